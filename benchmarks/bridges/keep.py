@@ -41,9 +41,10 @@ sys.path.append(str(Path(__file__).parents[1]))
 sys.path.append(str(Path(__file__).parents[2] / "tests/support"))
 
 import harness
-from bridge_harness.processes import WAIT_S, Bridge, program
+from bridge_harness.processes import Bridge, program
 from bridge_harness.ros_types import Header
 from namespaces import network
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.dds.settings import configuration
@@ -66,7 +67,7 @@ class Frame(IdlStruct, typename="sensor_msgs::msg::dds_::CompressedImage_"):
 def endpoint(kind):
     os.environ["CYCLONEDDS_URI"] = configuration()
     participant = DomainParticipant(0)
-    qos = Qos(Policy.Reliability.Reliable(WAIT_S * 10**9), Policy.History.KeepAll)
+    qos = Qos(Policy.Reliability.Reliable(DEADLINE_S * 10**9), Policy.History.KeepAll)
     return kind(participant, Topic(participant, "rt/camera", Frame), qos)
 
 
@@ -90,7 +91,7 @@ def camera():
 def frames_of(reader):
     waitset = WaitSet(reader.participant)
     waitset.attach(ReadCondition(reader, ANY_STATE))
-    while waitset.wait(WAIT_S * 10**9):
+    while waitset.wait(DEADLINE_S * 10**9):
         for data, info in ddspy_take(reader._ref, ANY_STATE, FILE_FRAMES):
             if info.valid_data:
                 yield data, info.source_timestamp
@@ -159,7 +160,7 @@ def start_bridge(stack, _host, card):
 
 
 def await_frames(received, count):
-    deadline = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + DEADLINE_S
     while (present := received()) < count:
         if time.monotonic() > deadline:
             raise TimeoutError(f"only {present} of {count} frames were received")

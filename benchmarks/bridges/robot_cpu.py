@@ -27,9 +27,10 @@ sys.path += [str(Path(__file__).parents[1]), str(Path(__file__).parents[2] / "te
 import harness
 from broker_harness.monitoring import Scrape
 from namespaces import network
+from polling import DEADLINE_S
 from robot_harness import jazzy
 from robot_harness.deployment import BRIDGE_METRICS, BROKER, ROBOT, Deployment
-from robot_harness.robot import WAIT_S, Robot
+from robot_harness.robot import Robot
 
 from orderwire.bridges.dds.adapter import RECORDING_BATCH_S
 from orderwire.bridges.dds.cyclone import Node
@@ -96,7 +97,7 @@ def in_log(login):
     config |= {"bootstrap.servers": BROKER, "group.id": "check", "enable.partition.eof": True}
     with closing(Consumer(config)) as consumer:
         consumer.assign([TopicPartition(KAFKA_TOPIC, 0, 0)])
-        while (record := consumer.poll(WAIT_S)) is not None and not record.error():
+        while (record := consumer.poll(DEADLINE_S)) is not None and not record.error():
             if source_ns := dict(record.headers() or ()).get("dds-timestamp"):
                 yield record.key().decode().split()[0].removeprefix(ROBOT), int(source_ns)
 
@@ -148,7 +149,7 @@ def measure(stack, seconds):
 
     for reader in readers.values():
         reader.terminate()
-        reader.wait(WAIT_S)
+        reader.wait(DEADLINE_S)
     messages = list(published(folder / "journal"))
     check(folder, deployment, messages, start_ns)
     robot.shut_down()

@@ -24,9 +24,10 @@ from confluent_kafka import Consumer, KafkaException, TopicPartition
 sys.path.append(str(Path(__file__).parents[1]))
 sys.path.append(str(Path(__file__).parents[2] / "tests/support"))
 
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto, program
+from bridge_harness.processes import Bridge, Mosquitto, program
 from harness import at_least, cpu_s_of
 from namespaces import network
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Topic, sync
 from orderwire.aio.launch.broker import BrokerProcess
@@ -81,7 +82,7 @@ def dds_endpoint(kind, type_name):
     participant = DomainParticipant(0)
     topic = Topic(participant, "rt/data", getattr(ros_types, type_name))
     limits = Policy.ResourceLimits(max_samples=4_096)
-    qos = Qos(Policy.Reliability.Reliable(WAIT_S * 10**9), Policy.History.KeepAll, limits)
+    qos = Qos(Policy.Reliability.Reliable(DEADLINE_S * 10**9), Policy.History.KeepAll, limits)
     return kind(participant, topic, qos)
 
 
@@ -110,7 +111,7 @@ def dds_subscriber(count, type_name):
     waitset.attach(ReadCondition(reader, 127))
     print(flush=True)
     while not meter.add(len(reader.take(256))):
-        assert waitset.wait(WAIT_S * 10**9)
+        assert waitset.wait(DEADLINE_S * 10**9)
     print(*meter.result())
 
 
@@ -156,7 +157,7 @@ def count_logged(meter, brokers):
             time.sleep(0.05)
             with contextlib.suppress(KafkaException):  # until the topic exists
                 before = end
-                _, end = consumer.get_watermark_offsets(TopicPartition("devices", 0), WAIT_S)
+                _, end = consumer.get_watermark_offsets(TopicPartition("devices", 0), DEADLINE_S)
     return meter.result()
 
 
@@ -180,7 +181,7 @@ def watch(meter, publish):
     from websockets.sync.client import connect
 
     with connect("ws://127.0.0.1:8765", subprotocols=["foxglove.sdk.v1"], proxy=None) as client:
-        while not (channels := json.loads(client.recv(WAIT_S)).get("channels")):
+        while not (channels := json.loads(client.recv(DEADLINE_S)).get("channels")):
             pass
         time.sleep(0.5)  # the server confirms neither a new channel nor a subscription
         wanted = [{"id": 1, "channelId": channels[0]["id"]}]
@@ -190,7 +191,7 @@ def watch(meter, publish):
         while True:
             publish()
             for _ in range(WINDOW):
-                assert isinstance(client.recv(WAIT_S), bytes)
+                assert isinstance(client.recv(DEADLINE_S), bytes)
             if meter.add(WINDOW):
                 return meter.result()
 
@@ -202,7 +203,7 @@ def measure_foxglove(stack, folder, host, count, *, bridged):
         return watch(Meter(count, child.pid), lambda: print(file=child.stdin, flush=True))
     bridge = Bridge(stack, folder, "foxglove").wait_for("ws://")
     writer = stack.enter_context(sync.Participant("writer")).writer(Topic("data", Fifo()))
-    writer.wait_matched(timeout_s=WAIT_S)
+    writer.wait_matched(timeout_s=DEADLINE_S)
     writer.write(data := as_json())
     meter = Meter(count, bridge.process.pid)
     return watch(meter, lambda: [writer.write(data) for _ in range(WINDOW)])
@@ -213,7 +214,7 @@ async def read(meter, publish):
         reader = participant.reader("data", order=Fifo())
         await asyncio.sleep(0.5)  # the bridge has no writer yet whose match could be awaited
         publish()
-        async with asyncio.timeout(10 * WAIT_S):
+        async with asyncio.timeout(2 * DEADLINE_S):
             async for _ in reader:
                 if meter.add():
                     return meter.result()

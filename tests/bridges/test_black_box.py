@@ -7,11 +7,12 @@ import time
 from contextlib import asynccontextmanager
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto
+from bridge_harness.processes import Bridge, Mosquitto
 from broker_harness.persistent_topics import consume
 from broker_harness.status import drops, source_when
 from click.testing import CliRunner
 from loopback import free_members
+from polling import DEADLINE_S, NEVER_S
 from view_cluster import until
 
 from orderwire import Fifo, Participant, Persistent
@@ -45,7 +46,7 @@ async def recording(brokers, spool, prefix, after_ns=0, before_ns=MINUTE_NS, ala
     bridge, report = Participant("bridge", brokers=brokers, spool=spool), Report()
     patterns = (f"{prefix}/**",)
     bridge.declare_bridge(BridgeRole("mqtt", prefix, patterns, "", (f"{prefix}/kept/*",), 1 << 20))
-    async with bridge, asyncio.timeout(WAIT_S):
+    async with bridge, asyncio.timeout(DEADLINE_S):
         report.recording.begin(bridge.start_status(), prefix)
         triggers = Triggers(tuple(f"{prefix}/{each}" for each in alarms), before_ns, after_ns)
         box = BlackBox(bridge, triggers, report)
@@ -80,7 +81,7 @@ def fetch(log, robot, start_ns, end_ns, *options):
 
 
 def test_a_trigger_is_passed_on_only_after_its_window_is_on_disk(tmp_path, log, monkeypatch):
-    monkeypatch.setattr(black_box, "HOLD_S", WAIT_S)
+    monkeypatch.setattr(black_box, "HOLD_S", NEVER_S)
 
     async def run():
         async with recording(log, tmp_path, "r1") as (inbound, report, write):
@@ -109,7 +110,7 @@ def test_a_storm_is_bounded_and_reported_and_a_plain_participant_uploads_the_res
                     write("alarm", b"1")
                 await inbound.flush()
         async with Participant("other", brokers=log, spool=tmp_path) as other:
-            await other.flush(WAIT_S)
+            await other.flush(DEADLINE_S)
             await asyncio.to_thread(source_when, log, "other", is_uploaded)
         return report
 
@@ -248,7 +249,7 @@ def test_a_noisy_trigger_does_not_silence_another(tmp_path, log, monkeypatch, li
             write("alarm", b"1")
             await inbound.flush()
         async with Participant("other", brokers=log, spool=tmp_path) as other:
-            await other.flush(WAIT_S)
+            await other.flush(DEADLINE_S)
 
     asyncio.run(run())
     assert values(log, f"{limit}.kept.camera")[-1] == b"incident"
@@ -265,7 +266,7 @@ def test_a_condition_in_the_configuration_file_selects_and_watches_its_topic(sta
     server.publish("camera", "-m", "frame")
     for topic in "oven/1", "oven/2":
         server.publish(topic, lines=[json.dumps({"heat": each}) for each in (20, 81, 90, 95)])
-    until(lambda: bridge.count("in", "forwarded") == 8, seconds=WAIT_S)
+    until(lambda: bridge.count("in", "forwarded") == 8)
     assert bridge.count("in", "trigger") == 2
     source_when(log, "r7", is_uploaded)
     assert values(log, "r7.camera") == [b"frame"]
@@ -280,7 +281,7 @@ def test_fetches_work_in_any_order_and_while_the_robot_is_off(stack, tmp_path, l
     bridge, times = Bridge(stack, tmp_path, *options).wait_for("connected to"), [time.time_ns()]
     for first, stop in (0, 20), (20, 140), (140, 150), (150, 160), (160, 170):
         server.publish("camera/front", lines=[f"{n:<10000}" for n in range(first, stop)])
-        until(lambda stop=stop: bridge.count("in", "kept") == stop, seconds=WAIT_S)
+        until(lambda stop=stop: bridge.count("in", "kept") == stop)
         times.append(time.time_ns())
     source_when(log, "r4")
 
@@ -326,7 +327,7 @@ def test_a_kill_during_a_slow_upload_neither_loses_nor_repeats_a_frame(stack, tm
     options += ["--partitions=2"]
     bridge = Bridge(stack, tmp_path, *options, "--upload-kbit=400").wait_for("connected to")
     server.publish("camera", lines=[f"{n} {os.urandom(5_000).hex()}" for n in range(200)])
-    until(lambda: bridge.count("in", "kept") == 200, seconds=WAIT_S)
+    until(lambda: bridge.count("in", "kept") == 200)
     server.publish("alarm", "-m", "1")
     source_when(log, "r5", lambda it: any(0 < w.waiting < 200 for w in it.runs[-1].windows()))
     bridge.kill()

@@ -75,7 +75,7 @@ def test_an_mqtt_bridge_reports_sparkplug_gaps_and_a_lost_server(stack, tmp_path
     server.kill()
     down_ns = time.time_ns()
     server.start()
-    running.wait_for("connected to", 2).stop()
+    running.wait_for("connected to", count=2).stop()
     source = source_when(log, "plant")
     outage, gap = sorted(drops(source), key=lambda drop: drop.reason)
     assert (gap.topic, gap.reason, gap.count) == ("plant/spBv1.0/hall/*/edge/**", "lost", 2)

@@ -7,8 +7,9 @@ import subprocess
 import sys
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto
+from bridge_harness.processes import Bridge, Mosquitto
 from loopback import free_members
+from polling import DEADLINE_S, NEVER_S
 from view_cluster import until
 
 from orderwire import Fifo, Sample, Topic, sync
@@ -34,12 +35,12 @@ def flood(stack, members, count, size):
     """Write numbered samples as fast as their reader allows."""
     ana = stack.enter_context(sync.Participant("ana", members=members))
     writer = ana.writer(Topic("t", Fifo()))
-    writer.wait_matched(1, WAIT_S)
+    writer.wait_matched(1, DEADLINE_S)
     payloads = [b"%*d" % (size, number) for number in range(count)]
     step = max(1, 20_000 // size)
     for at in range(0, count, step):
         writer.write_many(payloads[at : at + step])
-    writer.flush(10 * WAIT_S)
+    writer.flush(DEADLINE_S)
     return payloads
 
 
@@ -64,7 +65,7 @@ def test_a_tool_saves_all_of_a_flood(stack, members, tmp_path, kind, tool):
     stack.enter_context(process)
     stack.callback(process.kill)
     payloads = flood(stack, members, count, size)
-    until(lambda: process.poll() == 0 or "too slow" in errors.read_text(), seconds=10 * WAIT_S)
+    until(lambda: process.poll() == 0 or "too slow" in errors.read_text())
     assert "too slow" not in errors.read_text()
     if tool == "sub":
         assert output.read_bytes().splitlines() == payloads
@@ -83,7 +84,6 @@ def test_the_mqtt_bridge_forwards_all_of_a_flood(stack, members, tmp_path, count
     flood(stack, members, count, size)
     until(
         lambda: bridge.count("out") + bridge.metric("dropped_messages_total") >= count,
-        seconds=10 * WAIT_S,
     )
     assert (bridge.count("out"), bridge.stop()) == (count, 0)
 
@@ -125,7 +125,7 @@ def test_a_bridge_holds_its_writers_only_while_the_other_system_takes_samples(mo
         await queue.flush()
         assert system.taken == [0, *range(90, 100)]
 
-        monkeypatch.setattr(outbound, "HOLD_S", WAIT_S)
+        monkeypatch.setattr(outbound, "HOLD_S", NEVER_S)
         await put_all(queue, range(100, 200))
         await queue.flush()
         assert system.taken[11:] == list(range(100, 200))

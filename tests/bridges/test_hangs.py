@@ -12,8 +12,9 @@ import uuid
 import psutil
 import pytest
 from bridge_harness import hanging
-from bridge_harness.processes import WAIT_S, program
+from bridge_harness.processes import program
 from loopback import free_members
+from polling import DEADLINE_S, NEVER_S
 from process_harness.systemd_unit import TEMPLATE, relocated, service_settings
 from process_state import is_running
 from view_cluster import until
@@ -31,7 +32,6 @@ from orderwire.recorder.status import reporter
 from orderwire.recorder.upload import appender
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs glibc and systemd")
-NEVER_S = 100 * WAIT_S
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def manager():
     name = uuid.uuid4().hex
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(f"\0{name}")
-        listener.settimeout(WAIT_S)
+        listener.settimeout(DEADLINE_S)
         yield listener, f"@{name}"
 
 
@@ -84,7 +84,7 @@ def queued(listener):
 def test_sigterm_ends_a_bridge_that_hangs(start, fault):
     bridge = begin_fault(start(fault, 2))
     bridge.terminate()
-    assert bridge.wait(WAIT_S) == -signal.SIGKILL
+    assert bridge.wait(DEADLINE_S) == -signal.SIGKILL
     assert "has not stopped 2 s after SIGTERM" in bridge.stderr.read()
 
 
@@ -92,7 +92,7 @@ def test_sigterm_ends_a_bridge_that_hangs(start, fault):
 def test_ctrl_c_ends_a_bridge_whose_standard_error_is_full(start):
     bridge = begin_fault(start("full_stderr", 0.2))
     os.killpg(bridge.pid, signal.SIGINT)
-    assert bridge.wait(WAIT_S) == -signal.SIGKILL
+    assert bridge.wait(DEADLINE_S) == -signal.SIGKILL
 
 
 @pytest.mark.extended
@@ -104,10 +104,10 @@ def test_a_slow_stop_finishes_unless_a_second_signal_ends_it(start, status):
     assert bridge.stdout.readline() == "faulty\n"
     if status:
         bridge.terminate()
-    _, errors = bridge.communicate("\n", WAIT_S)
+    _, errors = bridge.communicate("\n", DEADLINE_S)
     assert bridge.returncode == status
     assert "killing" not in errors
-    until(lambda: not is_running(guard.pid), seconds=WAIT_S)
+    until(lambda: not is_running(guard.pid))
 
 
 @pytest.mark.extended
@@ -118,7 +118,7 @@ def test_the_watchdog_is_fed_during_an_outage_but_not_during_a_hang(start, manag
     begin_fault(bridge)
     queued(listener)
     bridge.terminate()
-    assert bridge.wait(WAIT_S) == -signal.SIGKILL
+    assert bridge.wait(DEADLINE_S) == -signal.SIGKILL
     assert queued(listener) == []
 
 
@@ -130,7 +130,7 @@ def test_without_its_own_watchdog_a_bridge_reports_only_its_start(
     monkeypatch.setenv("NOTIFY_SOCKET", address)
     monkeypatch.setenv("WATCHDOG_USEC", timeout)
     monkeypatch.setenv("WATCHDOG_PID", str(os.getpid() + pid_offset))
-    asyncio.run(asyncio.wait_for(systemd.feed_watchdog(), WAIT_S))
+    asyncio.run(asyncio.wait_for(systemd.feed_watchdog(), DEADLINE_S))
     assert queued(listener) == [b"READY=1"]
 
 

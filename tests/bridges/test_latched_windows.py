@@ -5,7 +5,7 @@ import time
 from contextlib import asynccontextmanager
 
 import pytest
-from bridge_harness.processes import WAIT_S
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent, Volatile
 from orderwire.aio.launch.broker import BrokerProcess
@@ -50,7 +50,7 @@ class Robot:
         member, name = Participant("bridge", brokers=self.log, spool=self.spool), self.name
         shared, kept = self.durability.kafka_topic or "", (f"{name}/kept/*",)
         member.declare_bridge(BridgeRole("ros2", name, (f"{name}/**",), shared, kept, 1 << 20))
-        async with member, asyncio.timeout(WAIT_S):
+        async with member, asyncio.timeout(DEADLINE_S):
             self.report.recording.begin(member.start_status(), name)
             box = BlackBox(member, self.triggers, self.report, self.state)
             options = {"prefix": name, "patterns": ["**"], "black_box": box}

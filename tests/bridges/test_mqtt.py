@@ -16,10 +16,11 @@ import urllib.request
 from functools import partial
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto, program, suspended
+from bridge_harness.processes import Bridge, Mosquitto, program, suspended
 from broker_harness.persistent_topics import administer, asynchronous, consume, produce
 from certificates import Authority
 from confluent_kafka.admin import NewTopic
+from polling import DEADLINE_S
 from registry_harness import sparkplug
 from view_cluster import until
 
@@ -72,13 +73,13 @@ def subscribe(stack, server, topic_filter):
     client.loop_start()
     stack.callback(client.loop_stop)
     stack.callback(client.disconnect)
-    take = partial(events.get, timeout=WAIT_S)
+    take = partial(events.get, timeout=DEADLINE_S)
     take()
     return take
 
 
 def payloads(reader, count):
-    return [reader.take(WAIT_S).data for _ in range(count)]
+    return [reader.take(DEADLINE_S).data for _ in range(count)]
 
 
 def persistently(log):
@@ -91,7 +92,7 @@ def values(log, topic):
 
 def readiness(running):
     try:
-        response = urllib.request.urlopen(f"http://{running.http}/readyz", timeout=WAIT_S)
+        response = urllib.request.urlopen(f"http://{running.http}/readyz", timeout=DEADLINE_S)
     except urllib.error.HTTPError as error:
         response = error
     with response:
@@ -102,31 +103,31 @@ def leave_session(server, client_id, topic_filter, qos=1):
     """Subscribe without an identifier and disconnect, as release 0.3.0 does."""
     command = [program("mosquitto_sub"), "-h", "127.0.0.1", "-p", server.port, "-V", 5, "-c", "-E"]
     command += ["-i", client_id, "-t", topic_filter, "-q", qos]
-    subprocess.run([*map(str, command)], check=True, timeout=WAIT_S)
+    subprocess.run([*map(str, command)], check=True, timeout=DEADLINE_S)
 
 
 def test_names_and_properties_carry_over_both_ways(stack, server, bridge, ana):
     reader = ana.reader("**", order=Fifo(), own=False)
     running = bridge(server.url, "--in=#", "--in=+/b", "--out=cmd/**").wait_for("connected to")
     server.publish("a/b", "-m", 1, "-V", 5, "-D", "publish", "user-property", "unit", "bar")
-    sample = reader.take(WAIT_S)
+    sample = reader.take(DEADLINE_S)
     assert (sample.topic, sample.data, sample.headers["unit"]) == ("a/b", b"1", b"bar")
     server.publish("/hall 1/küche", "-m", 2)
-    assert reader.take(WAIT_S).topic == "%/hall%201/küche"
+    assert reader.take(DEADLINE_S).topic == "%/hall%201/küche"
     server.publish("x" * 300, "-m", 3)
-    assert reader.take(WAIT_S).headers["mqtt-topic"] == b"x" * 300
+    assert reader.take(DEADLINE_S).headers["mqtt-topic"] == b"x" * 300
 
     bom = "\ufeffHall 1"  # legal, but paho refuses it
     properties = ["user-property", bom, bom], ["content-type", bom], ["response-topic", bom]
     properties += ["correlation-data", "7"], ["message-expiry-interval", 600]
     server.publish("a", "-m", 4, "-V", 5, *(x for p in properties for x in ("-D", "publish", *p)))
-    headers = reader.take(WAIT_S).headers
+    headers = reader.take(DEADLINE_S).headers
     assert {headers[n] for n in (bom, "mqtt-content-type", "mqtt-response-topic")} == {bom.encode()}
     assert headers["mqtt-correlation-data"] == b"7"
 
     take = subscribe(stack, server, "cmd/#")
     writer = ana.writer(Topic("cmd/valve%207", Fifo()))
-    writer.wait_matched(timeout_s=WAIT_S)
+    writer.wait_matched(timeout_s=DEADLINE_S)
     writer.write(b"open", key="k", headers={"by": "ana", bom: bom})
     message = take()
     assert (message.topic, message.payload) == ("cmd/valve 7", b"open")
@@ -142,15 +143,15 @@ def test_retained_messages_are_last_values(stack, server, bridge, ana, protocol)
     ana.writer(Topic("out/mode", Fifo(), durability=TransientLocal())).write(b"auto")
     live = ana.reader("in/*", order=Fifo(), durability=TransientLocal())
     running = bridge(server.url, "--in=in/*", "--out=out/*", "--protocol", protocol)
-    assert live.take(WAIT_S).data == b"old"
+    assert live.take(DEADLINE_S).data == b"old"
     server.publish("in/during", "-r", "-m", "kept")
     server.publish("in/during", "-m", "passing")
     server.publish("in/before", "-r", "-n")
     assert payloads(live, 3) == [b"kept", b"passing", b""]
     late = ana.reader("in/*", order=Fifo(), durability=TransientLocal())
-    assert late.take(WAIT_S).data == b"kept"
+    assert late.take(DEADLINE_S).data == b"kept"
     server.publish("in/during", "-m", "end")
-    assert late.take(WAIT_S).data == b"end"
+    assert late.take(DEADLINE_S).data == b"end"
     until(lambda: running.count("out") == 1)
     message = subscribe(stack, server, "out/#")()
     assert (message.payload, message.retain) == (b"auto", True)
@@ -190,14 +191,14 @@ def test_overlapping_patterns_and_two_bridges_do_not_loop(stack, server, bridge,
     take = subscribe(stack, server, "#")
     options = url, "--in=**", "--out=**", "--protocol", protocol
     one = bridge(*options).wait_for("connected to")
-    writer.wait_matched(2, WAIT_S)
+    writer.wait_matched(2, DEADLINE_S)
     writer.write(b"out")
     assert take().payload == b"out"
     server.publish("a", "-m", "in")
     assert (payloads(reader, 2), take().payload) == ([b"out", b"in"], b"in")
 
     other = bridge(*options).wait_for("connected to")
-    writer.wait_matched(3, WAIT_S)
+    writer.wait_matched(3, DEADLINE_S)
     server.publish("a", "-m", "twice")
     assert (payloads(reader, 2), take().payload) == ([b"twice"] * 2, b"twice")
     until(lambda: one.count("out", "looped") and other.count("out", "looped"))
@@ -223,7 +224,7 @@ def test_a_sample_that_the_server_refuses_does_not_block_later_ones(
     server = Mosquitto(stack, tmp_path, "allow_anonymous true", "max_packet_size 1000")
     take, writer = subscribe(stack, server, "a"), ana.writer(Topic("a", Fifo()))
     running = bridge(server.url, "--out=a", "--protocol", protocol)
-    writer.wait_matched(timeout_s=WAIT_S)
+    writer.wait_matched(timeout_s=DEADLINE_S)
     writer.write_many([bytes(2_000), b"small"])
     assert take().payload == b"small"
     assert running.stop() == 1
@@ -234,7 +235,7 @@ def test_an_oversized_command_is_one_refusal(stack, tmp_path, bridge, ana):
     settings = "allow_anonymous true", "message_size_limit 1000"
     server = Mosquitto(stack, tmp_path, *settings, queued=1_000)
     writer, running = ana.writer(Topic("a", Fifo())), bridge(server.url, "--out=a")
-    writer.wait_matched(timeout_s=WAIT_S)
+    writer.wait_matched(timeout_s=DEADLINE_S)
     writer.write_many([bytes(2_000), *[b"small"] * 15])
     until(lambda: running.count("out") >= 15)
     assert running.stop() == 1
@@ -258,7 +259,7 @@ def test_tls_and_password(stack, tmp_path, bridge, ana):
     lines = [f"{n}" * (n % 50 * 100 + 1) for n in range(200)]
     server.publish("a", "--cafile", authority.ca, "-u", "ana", "-P", "sesame", lines=lines)
     assert payloads(reader, 200) == [line.encode() for line in lines]
-    assert (wrong.process.wait(WAIT_S), untrusted.process.wait(WAIT_S)) == (1, 1)
+    assert (wrong.process.wait(DEADLINE_S), untrusted.process.wait(DEADLINE_S)) == (1, 1)
     assert "login refused: Not authorized" in wrong.log
     assert "certificate verify failed" in untrusted.log
 
@@ -306,10 +307,10 @@ def test_a_refused_message_that_delays_no_other_waits_for_the_fix(stack, log, se
     administer(log.address, "create_topics", compacted)
     running = bridge(server.url, "--in=keyed", *persistently(log)).wait_for("connected to")
     server.publish("keyed", "-m", "no key")
-    running.wait_for("requires key=", 2)
+    running.wait_for("requires key=", count=2)
     administer(log.address, "delete_topics", "keyed")
     ana = stack.enter_context(Participant("ana", brokers=log.address))
-    assert ana.reader("keyed", order=Fifo(), start="earliest").take(WAIT_S).data == b"no key"
+    assert ana.reader("keyed", order=Fifo(), start="earliest").take(DEADLINE_S).data == b"no key"
     assert running.stop() == 0
     assert values(log, "keyed") == ["no key"]
 
@@ -367,7 +368,7 @@ def test_an_unknown_filter_in_the_session_causes_no_duplicates(server, bridge, a
     running.wait_for("resumed session")
     server.publish("plant/1/temp", lines=["on"] * 100)
     server.publish("plant/end", "-m", "end")
-    while reader.take(WAIT_S).data != b"end":
+    while reader.take(DEADLINE_S).data != b"end":
         pass
     assert running.count("in") == queued + 101
     copies = running.count("in", "duplicate")
@@ -391,7 +392,7 @@ def test_an_outage_of_the_log_is_reported_and_a_reconnection_repeats_nothing(log
             paho.CallbackAPIVersion.VERSION2, "site1", clean_session=False, manual_ack=True
         )
         other.connect("127.0.0.1", server.port)
-        running.wait_for("connected to", 2)
+        running.wait_for("connected to", count=2)
         other.socket().close()
         until(lambda: "messages wait for the log" in readiness(running))
         running.wait_for("are not acknowledged; the server drops")
@@ -476,7 +477,7 @@ def test_old_commands_are_not_sent_and_a_stalled_server_is_reported(stack, log, 
     writer.write(b"old")
     take = subscribe(stack, server, "valve")
     running = bridge(server.url, "--out=valve").wait_for("connected to")
-    writer.wait_matched(timeout_s=WAIT_S)
+    writer.wait_matched(timeout_s=DEADLINE_S)
     until(lambda: running.count("out") or running.count("out", "old"))
     with suspended(server.process.pid):
         writer.write(b"new")
@@ -515,7 +516,7 @@ def test_a_failed_position_does_not_disconnect_the_source(log, server, bridge):
 def test_a_sample_that_expires_on_its_way_to_the_bridge_gives_status_1(server, bridge, ana):
     writer = ana.writer(Topic("a", DeltaCausal(lifetime_ms=50)))
     running = bridge(server.url, "--out=a").wait_for("connected to")
-    writer.wait_matched(timeout_s=WAIT_S)
+    writer.wait_matched(timeout_s=DEADLINE_S)
     with suspended(running.process.pid):
         writer.write(b"late")
         time.sleep(0.3)
@@ -534,7 +535,7 @@ def test_records_stay_small_when_many_persistent_topics_interleave(stack, tmp_pa
     multiple(messages, "127.0.0.1", server.port)
     ana = stack.enter_context(Participant("ana", brokers=broker.address))
     reader = ana.reader("*/*", order=Fifo(), start="earliest")
-    samples = [reader.take(WAIT_S) for _ in messages]
+    samples = [reader.take(DEADLINE_S) for _ in messages]
     assert [each.data for each in samples if each.topic == "a%20b/99"] == [b"0", b"1"]
     assert running.stop() == 0
     last = consume(broker.address, kafka_name("a%20b/99"))[-1]
@@ -550,7 +551,7 @@ def test_position_sends_what_was_logged_while_the_bridge_was_away(stack, tmp_pat
     options += ("--retain=orders",)
     for payload in b"1", b"2":
         writer.write(payload)
-        writer.flush(WAIT_S)
+        writer.flush(DEADLINE_S)
         running = bridge(server.url, *options, f"--brokers={broker.address}")
         assert take().payload == payload
         if payload == b"1":
@@ -558,7 +559,7 @@ def test_position_sends_what_was_logged_while_the_bridge_was_away(stack, tmp_pat
     assert subscribe(stack, server, "orders")().payload == b"2"
     reader = ana.reader("big/*", order=Fifo())
     with Participant("ben", brokers=broker.address) as ben:  # creates a topic for 1 MiB
-        ben.writer(Topic("big/old", Fifo(), durability=Persistent())).flush(WAIT_S)
+        ben.writer(Topic("big/old", Fifo(), durability=Persistent())).flush(DEADLINE_S)
     for topic in "big/old", "big/new":
         server.publish(topic, lines=["x" * 2_000_000, "small"])
         assert [*map(len, payloads(reader, 2))] == [2_000_000, 5]
@@ -575,7 +576,7 @@ def test_samples_wait_for_the_server_and_thousands_of_topics_arrive(stack, serve
     server.kill()
     running = bridge(server.url, "--in=in/*", "--out=out").wait_for("reconnecting")
     writer = ana.writer(Topic("out", Fifo(), durability=TransientLocal()))
-    writer.wait_matched(timeout_s=WAIT_S)
+    writer.wait_matched(timeout_s=DEADLINE_S)
     writer.write_many([b"%d" % n for n in range(100)])
     until(lambda: running.metric("pending_messages") == 100)
     server.start()
@@ -583,7 +584,7 @@ def test_samples_wait_for_the_server_and_thousands_of_topics_arrive(stack, serve
     assert subscribe(stack, server, "out")().payload == b"99"
     topics = [f"in/{n}" for n in range(3_000)]
     multiple([(topic, b"") for topic in topics], "127.0.0.1", server.port)
-    assert [reader.take(WAIT_S).topic for _ in topics] == topics
+    assert [reader.take(DEADLINE_S).topic for _ in topics] == topics
     assert running.stop() == 0
 
 
@@ -608,7 +609,7 @@ def test_a_shared_subscription_does_not_loop(server, bridge, ana, protocol):
     writer = ana.writer(Topic("a", Fifo()))
     running = bridge(server.url, "--in=$share/g/a", "--out=a", "--protocol", protocol)
     running.wait_for("connected to")
-    writer.wait_matched(1, WAIT_S)
+    writer.wait_matched(1, DEADLINE_S)
     writer.write(b"out")
     until(lambda: running.count("in", "looped") == 1)
     assert running.count("in") == 0
@@ -663,7 +664,7 @@ def test_the_commands_of_an_outage_expire_and_state_does_not(stack, server, brid
     command, state = (ana.writer(Topic(name, Fifo())) for name in ("command", "state"))
     running = bridge(server.url, "--out=*", "--retain=state", "--max-age-ms=1")
     for writer in (command, state):
-        writer.wait_matched(1, WAIT_S)
+        writer.wait_matched(1, DEADLINE_S)
         writer.write(b"old")
     until(lambda: running.metric("pending_messages", direction="out") == 2)
     server.start()
@@ -675,20 +676,20 @@ def test_the_commands_of_an_outage_expire_and_state_does_not(stack, server, brid
 def test_the_server_gets_the_rest_of_a_commands_lifetime(stack, server, bridge, ana):
     writer, take = ana.writer(Topic("a", Fifo())), subscribe(stack, server, "a")
     bridge(server.url, "--out=a", "--max-age-ms=600000").wait_for("connected to")
-    writer.wait_matched(1, WAIT_S)
+    writer.wait_matched(1, DEADLINE_S)
     writer.write(b"go")
-    assert 600 - WAIT_S <= take().properties.MessageExpiryInterval <= 600
+    assert 600 - DEADLINE_S <= take().properties.MessageExpiryInterval <= 600
 
 
 @pytest.mark.ci_cases
 @pytest.mark.parametrize("window", [1, 20])
 def test_the_sync_interval_does_not_limit_the_throughput(stack, tmp_path, bridge, window):
     server = Mosquitto(stack, tmp_path, "allow_anonymous true", f"max_inflight_messages {window}")
-    options = "--durability=persistent", "--brokers=127.0.0.1:1", "--spool-sync-ms=1000"
+    options = "--durability=persistent", "--brokers=127.0.0.1:1", "--spool-sync-ms=10000"
     running = bridge(server.url, "--in=a", "--protocol=3.1.1", *options).wait_for("connected to")
-    count = 2 * WAIT_S * window  # twice what one window per interval would carry
+    count = 2 * DEADLINE_S // 10 * window  # twice what one window per interval would carry
     server.publish("a", lines=range(count))
-    until(lambda: running.count("in") == count, seconds=WAIT_S)
+    until(lambda: running.count("in") == count)
 
 
 def test_a_bridge_that_receives_nothing_warns(server, bridge):

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto, suspended
+from bridge_harness.processes import Bridge, Mosquitto, suspended
 from broker_harness.persistent_topics import consume
 from broker_harness.status import source_when, states
 from paho.mqtt.publish import multiple
@@ -53,7 +53,7 @@ class Plant:
         multiple([*messages, ("barrier", "", 1)], "127.0.0.1", self.server.port)
 
     def receive(self, count):
-        until(lambda: self.bridge.count("in") >= count, seconds=WAIT_S)
+        until(lambda: self.bridge.count("in") >= count)
 
     def save_server(self):
         self.saved.unlink(missing_ok=True)
@@ -129,7 +129,7 @@ def test_a_stop_that_loses_messages_is_unknown(plant, tmp_path, fault, is_truste
 
     site.start(*options)
     site.publish([110])
-    until(lambda: 110 in site.numbers(), seconds=WAIT_S)
+    until(lambda: 110 in site.numbers())
     unknown, report = site.stop()
     assert len(site.numbers()) < 111 or fault == "per_listener"  # that depends on the version
     assert "stopped" in unknown
@@ -154,8 +154,8 @@ def test_the_guides_server_keeps_everything_for_a_trusting_bridge(plant, tmp_pat
         site.publish(range(1_250, 1_280), qos=0)
         site.restart_server()
         site.publish(range(1_280, 1_300), qos=0)
-    site.bridge.wait_for("connected to", 2)
-    until(lambda: 1_299 in site.numbers(), seconds=WAIT_S)
+    site.bridge.wait_for("connected to", count=2)
+    until(lambda: 1_299 in site.numbers())
     unknown, report = site.stop()
     assert site.numbers() == [*range(1_300)]
     assert (unknown, assumed(report)) == (set(), ["trusted_session"] * 2)
@@ -180,7 +180,7 @@ def test_a_trusted_stop_loses_no_qos_0_message_in_flight(plant):
         enough.set()
         publisher.join()
     site.start(TRUST)
-    until(lambda: sent[-1] in site.numbers(), seconds=WAIT_S)
+    until(lambda: sent[-1] in site.numbers())
     unknown, report = site.stop()
     assert site.numbers() == sent
     assert (unknown, set(assumed(report))) == (set(), {"qos_0", "trusted_session"})
@@ -197,7 +197,7 @@ def test_a_disconnection_needs_trust_a_session_and_qos_1(plant, change, options)
     site.publish([1], qos=0)
     site.receive(1)
     site.restart_server()
-    site.bridge.wait_for("connected to", 2)
+    site.bridge.wait_for("connected to", count=2)
     unknown, report = site.stop()
     assert "disconnected" in unknown
     assert "trusted_session" not in assumed(report)
@@ -215,7 +215,7 @@ def test_an_overflow_of_retained_readings_is_a_gap_or_an_assumption(
     with suspended(site.bridge.process.pid):
         site.server.publish("a/n", "-r", lines=range(4_500))
     site.receive(100)
-    until(lambda: site.publish([-1], retain=True) or -1 in site.numbers(), seconds=WAIT_S)
+    until(lambda: site.publish([-1], retain=True) or -1 in site.numbers())
     unknown, report = site.stop()
     assert len(site.numbers()) < 4_500
     assert unknown - {"paused", "stalled"} == gaps
@@ -237,7 +237,7 @@ def test_the_values_that_a_crashed_server_replays_are_marked(plant, protocol, qo
     with suspended(site.bridge.process.pid):
         site.restart_server(signal.SIGKILL)
         site.publish([2], 0, retain=True, topic="a/early")
-    site.bridge.wait_for("connected to", 2)
+    site.bridge.wait_for("connected to", count=2)
     site.publish([146, 143], qos, retain=True)
     site.receive(7)
     site.stop()

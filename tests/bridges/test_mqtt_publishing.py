@@ -5,6 +5,7 @@ import itertools
 import pytest
 from bridge_harness.mqtt_server import DISCONNECT, IGNORE, MockServer, bridged, eventually
 from broker_harness.persistent_topics import asynchronous
+from polling import NEVER_S
 
 from orderwire import Sample
 from orderwire.bridges.mqtt import adapter, publishing
@@ -15,10 +16,10 @@ COMMANDS = [b"%d" % n for n in range(40)]
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
-    monkeypatch.setattr(publishing, "ACKNOWLEDGE_S", 0.02)
+    monkeypatch.setattr(publishing, "ACKNOWLEDGE_S", NEVER_S)
     monkeypatch.setattr(publishing, "RETRY_MAX_S", 0.001)
     monkeypatch.setattr(publishing, "RETRY_MIN_S", 0.001)
-    monkeypatch.setattr(publishing, "GROW_S", 3_600)
+    monkeypatch.setattr(publishing, "GROW_S", NEVER_S)
     monkeypatch.setattr(adapter, "RECONNECT_MIN_S", 0.001)
 
 
@@ -33,7 +34,9 @@ async def send(mqtt, payloads):
     [(Protocol.V5, 0x97), (Protocol.V5, DISCONNECT), (Protocol.V311, IGNORE)],
 )
 @asynchronous
-async def test_throttled_commands_arrive_once_and_in_order(protocol, response):
+async def test_throttled_commands_arrive_once_and_in_order(protocol, response, monkeypatch):
+    if response == IGNORE:
+        monkeypatch.setattr(publishing, "ACKNOWLEDGE_S", 0.02)
     server, attempts = MockServer(), itertools.count()
     throttled = {3, *range(10, 12 + publishing.ATTEMPTS_MAX)}
     server.respond = lambda _: response if next(attempts) in throttled else 0

@@ -5,9 +5,10 @@ import subprocess
 from functools import partial
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto, program, suspended
+from bridge_harness.processes import Bridge, Mosquitto, program, suspended
 from broker_harness.persistent_topics import consume
 from paho.mqtt.publish import multiple
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -72,7 +73,7 @@ def test_only_changed_retained_values_are_logged_again(plant, protocol):
     with suspended(running.process.pid):
         site.server.start()
         site.publish(("a/same", "1", 1, True), ("a/queued", "4", 1, True))
-    running.wait_for("connected to", 2)
+    running.wait_for("connected to", count=2)
     site.publish(("a/end", "2", 1))
     until(lambda: running.count("in") >= 7)
     running.stop()
@@ -87,11 +88,11 @@ def test_more_retained_values_than_the_queue_holds_are_all_logged_once(plant, pr
     values = [(f"a/{n}", "1") for n in range(8_000 if protocol == "5" else 2_000)]
     site.publish(*[(*each, 1, True) for each in values])
     running = site.start(*options)
-    until(lambda: running.count("in") >= len(values), seconds=WAIT_S)
+    until(lambda: running.count("in") >= len(values))
     assert running.stop() == 0
     site.publish(last := (values[-1][0], "2", 0, True))
     running = site.start(*options)
-    until(lambda: running.count("in"), seconds=WAIT_S)
+    until(lambda: running.count("in"))
     assert running.stop() == 0
     assert site.logged() == sorted([*values, last[:2]])
 
@@ -110,7 +111,7 @@ def test_crossing_patterns_replace_the_wider_filter_of_an_earlier_release(
     file.write_text(json.dumps(json.loads(file.read_text()) | {"version": 1}))
     command = [program("mosquitto_sub"), "-h", "127.0.0.1", "-p", str(site.server.port), "-c", "-E"]
     command += ["-i", "site1", "-t", "+/#", "-q", "1", "-V", protocol.replace(".", "")]
-    subprocess.run(command, check=True, timeout=WAIT_S)
+    subprocess.run(command, check=True, timeout=DEADLINE_S)
     options = "--in=plant/#", "--in=+/status", "--exclude=test/#", "--mqtt-client-id=site1"
     equal = [("plant/status", "on", 1)] * 4 + [("plant/status", "kept", 1, True)] * 2
     others = [("test/status", "excluded", 1), ("office/camera", "unselected", 1)]

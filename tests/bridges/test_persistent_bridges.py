@@ -9,10 +9,11 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto, program
+from bridge_harness.processes import Bridge, Mosquitto, program
 from broker_harness.persistent_topics import consume, persistent
 from click.testing import CliRunner
 from loopback import free_members
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Fifo, Participant, Persistent, Topic, sync
@@ -27,7 +28,7 @@ from orderwire.cli.main import main
 
 def readiness(bridge):
     try:
-        with urllib.request.urlopen(f"http://{bridge.http}/readyz", timeout=WAIT_S) as response:
+        with urllib.request.urlopen(f"http://{bridge.http}/readyz", timeout=DEADLINE_S) as response:
             return response.read().decode()
     except urllib.error.HTTPError as error:
         with error:
@@ -56,7 +57,7 @@ def test_mqtt_messages_outlast_an_outage_a_kill_and_changed_patterns(stack, tmp_
     server.publish("a", lines=[21])
     with sync.Participant("ana", brokers=log) as ana:
         reader = ana.reader(persistent("a"), start="earliest")
-        while reader.take(WAIT_S).data != b"21":
+        while reader.take(DEADLINE_S).data != b"21":
             pass
     until(lambda: readiness(running) == "ok\n")
     assert running.stop() == 0
@@ -133,9 +134,9 @@ def test_a_prefix_and_one_kafka_topic_for_many_devices(stack, tmp_path):
     server.publish("dev/2/temp", "-m", "a")
     server.publish("alarm", "-m", "b", *key)
     server.publish("dev/hall 1/temp", "-m", "c")
-    assert live.take(WAIT_S).data == b"c"
+    assert live.take(DEADLINE_S).data == b"c"
     replay = ana.reader("site/one/**", start="earliest")
-    samples = [replay.take(WAIT_S) for _ in range(3)]
+    samples = [replay.take(DEADLINE_S) for _ in range(3)]
     assert [(each.topic, each.key, each.data) for each in samples] == [
         ("site/one/dev/2/temp", None, b"a"),
         ("site/one/alarm", b"k", b"b"),

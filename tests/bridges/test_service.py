@@ -6,10 +6,11 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto
+from bridge_harness.processes import Bridge, Mosquitto
 from broker_harness.persistent_topics import consume, persistent
 from click.testing import CliRunner
 from loopback import free_members
+from polling import DEADLINE_S
 from process_harness.systemd_unit import Unit
 from snippets import snippets
 from view_cluster import until
@@ -29,7 +30,7 @@ LOG = "127.0.0.1:1"
 
 def readiness(address):
     try:
-        response = urllib.request.urlopen(f"http://{address}/readyz", timeout=WAIT_S)
+        response = urllib.request.urlopen(f"http://{address}/readyz", timeout=DEADLINE_S)
     except urllib.error.HTTPError as error:
         response = error
     with response:
@@ -180,21 +181,21 @@ def test_the_manuals_unit_records_through_an_outage_and_a_restart(stack, tmp_pat
     def start():
         unit = Unit(stack, tmp_path, "bridge")
         journal, process = unit.journal, unit.process
-        until(lambda: "connected to" in journal.read_text() or process.poll(), seconds=WAIT_S)
+        until(lambda: "connected to" in journal.read_text() or process.poll())
         assert process.poll() is None
         return unit
 
     def has_spooled():
-        with urllib.request.urlopen(f"http://{http}/metrics", timeout=WAIT_S) as response:
+        with urllib.request.urlopen(f"http://{http}/metrics", timeout=DEADLINE_S) as response:
             return b"\norderwire_spool_samples 5" in response.read()
 
     service = start()
     server.publish("plant/boiler", lines=range(5))
-    until(has_spooled, seconds=WAIT_S)
+    until(has_spooled)
     assert service.stop() == 0
     assert {each.name for each in service.state.iterdir()} == {"spool", "mqtt-sessions", "names"}
     stack.enter_context(BrokerProcess.start(tmp_path / "log", listen=log, tied=True))
     service = start()
-    until(lambda: not has_spooled() and readiness(http) == "ok\n", seconds=WAIT_S)
+    until(lambda: not has_spooled() and readiness(http) == "ok\n")
     assert service.stop() == 0
     assert [int(each.value()) for each in consume(log, "plant")] == [*range(5)]

@@ -7,10 +7,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto
+from bridge_harness.processes import Bridge, Mosquitto
 from broker_harness.persistent_topics import asynchronous, consume
 from broker_harness.status import drops, source_when
 from loopback import free_members
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import (
@@ -70,7 +71,7 @@ class Plant:
         lines = [str(self.published + n).ljust(size) for n in range(count)]
         self.published += count
         self.server.publish("wave", lines=lines)
-        until(lambda: self.bridge.count("in") == self.published, seconds=WAIT_S)
+        until(lambda: self.bridge.count("in") == self.published)
 
     def stop_and_check(self):
         assert self.bridge.stop() == 0
@@ -88,9 +89,9 @@ def plant(stack, tmp_path, log):
 
 
 def take_through(reader, number):
-    samples = [reader.take(WAIT_S)]
+    samples = [reader.take(DEADLINE_S)]
     while int(samples[-1].data) < number:
-        samples.append(reader.take(WAIT_S))
+        samples.append(reader.take(DEADLINE_S))
     return samples
 
 
@@ -150,7 +151,7 @@ async def test_a_lost_membership_interrupts_only_live_delivery(plant, layout):
         goals = ana.writer(Topic(f"{plant.name}/goal", Fifo(), durability=TransientLocal()))
 
         async def send_goal(count):
-            await goals.wait_matched(1, WAIT_S)
+            await goals.wait_matched(1, DEADLINE_S)
             goals.write(b"dock")
             await asyncio.to_thread(until, lambda: plant.bridge.count("out") >= count)
 
@@ -168,7 +169,7 @@ async def test_a_lost_membership_interrupts_only_live_delivery(plant, layout):
 
         reader = ben.reader(plant.topic, durability=TransientLocal())
         if layout != "shared":  # which has no last values
-            assert (await reader.read(WAIT_S)).data == b"19"
+            assert (await reader.read(DEADLINE_S)).data == b"19"
         while not reader.pending:
             await asyncio.to_thread(plant.publish, 1)
         await send_goal(2)
@@ -187,9 +188,9 @@ async def test_recording_starts_while_the_discovery_server_is_frozen(plant, layo
         assert plant.bridge.metric("receiving")
     async with bootstrap_server(address), Participant("ana", bootstrap=address) as ana:
         reader = ana.reader(plant.topic, durability=TransientLocal())
-        assert (await reader.read(WAIT_S)).data == b"9"
+        assert (await reader.read(DEADLINE_S)).data == b"9"
         await asyncio.to_thread(plant.publish, 1)
-        assert (await reader.read(WAIT_S)).data == b"10"
+        assert (await reader.read(DEADLINE_S)).data == b"10"
         await asyncio.to_thread(plant.stop_and_check)
 
 
@@ -204,9 +205,9 @@ async def recording(log, name):
     async with bridge, Participant("ana", members=members) as ana:
         recorder.attach(bridge)
         reader = ana.reader(name, order=Fifo(), durability=TransientLocal())
-        await bridge.matching.wait_until(bridge.matching.advertised, WAIT_S)
+        await bridge.matching.wait_until(bridge.matching.advertised, DEADLINE_S)
         write(b"first")
-        await reader.read(WAIT_S)
+        await reader.read(DEADLINE_S)
         try:
             yield write, reader, bridge
         finally:
@@ -217,16 +218,16 @@ async def recording(log, name):
 async def test_a_reader_of_last_values_learns_what_it_missed_while_unreachable(log):
     async with recording(log, "absent") as (write, reader, bridge):
         (outlet,) = (each for each in bridge.matching.outlets() if each.name == "absent")
-        await outlet.wait(1)
+        await outlet.wait(count=1)
         (stream,) = bridge._endpoint.connections._streams.values()
         stream.abort()
-        await bridge.matching.wait_until(lambda: not outlet.destinations, WAIT_S)
+        await bridge.matching.wait_until(lambda: not outlet.destinations, DEADLINE_S)
         write(b"missed")
-        await outlet.wait(1)
+        await outlet.wait(count=1)
         reported = 0
         while not reported:
             write(b"later")
-            reported = (await reader.read(WAIT_S)).dropped_before
+            reported = (await reader.read(DEADLINE_S)).dropped_before
         assert reported == 1
 
 

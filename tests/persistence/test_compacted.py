@@ -2,7 +2,6 @@
 
 import pytest
 from broker_harness.persistent_topics import (
-    WAIT_S,
     administer,
     answer_requests,
     asynchronous,
@@ -10,6 +9,7 @@ from broker_harness.persistent_topics import (
     persistent,
 )
 from confluent_kafka.admin import NewTopic
+from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Fifo, Participant, PersistenceError, SelectiveTotal
 
@@ -39,7 +39,7 @@ async def test_without_causes_a_replay_follows_the_log(log, name, order):
     await answer_requests(log, name, order, record_causes=order != CAUSAL)
     async with Participant("cy", brokers=log) as cy:
         reader = cy.reader(persistent(name, order), start="earliest")
-        replayed = [(await reader.read(WAIT_S)).data for _ in range(2)]
+        replayed = [(await reader.read(DEADLINE_S)).data for _ in range(2)]
     assert replayed == [each.value() for each in consume(log, name)]
 
 
@@ -50,6 +50,6 @@ async def test_a_restarted_writer_may_follow_what_it_has_replayed(log, name):
         async with Participant("ana", brokers=log) as ana:
             reader = ana.reader(topic, start="earliest")
             for _ in range(run):
-                await reader.read(WAIT_S)
+                await reader.read(DEADLINE_S)
             ana.writer(topic).write(b"%d" % run, key="k")
     assert [each.value() for each in consume(log, name)] == [b"0", b"1"]

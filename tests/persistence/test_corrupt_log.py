@@ -9,7 +9,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from broker_harness.corruption import flip
 from broker_harness.persistent_topics import (
-    WAIT_S,
     administer,
     asynchronous,
     consume,
@@ -20,6 +19,7 @@ from broker_harness.persistent_topics import (
 from confluent_kafka import KafkaError, KafkaException, Producer
 from confluent_kafka.admin import NewTopic
 from discovered import until
+from polling import DEADLINE_S
 
 from orderwire import Participant, PersistenceError, Position
 from orderwire.aio.launch.broker import BrokerProcess
@@ -54,7 +54,7 @@ def append(producer, topic, batch):
         header = RecordHeader(1, 7, sequence, topic, topic, "ana", time.time_ns())
         headers = {} if topic == "plain" else {HEADER: encode_header(header)}
         producer.produce(topic, value, value, partition=0, headers=headers)
-    assert producer.flush(WAIT_S) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 def fill(address):
@@ -64,9 +64,9 @@ def fill(address):
         policy = {"cleanup.policy": "compact" if topic == "compacted" else "delete"}
         administer(address, "create_topics", NewTopic(topic, 1, 1, config=policy))
     for topic in [*CORRUPT, "unrepaired"]:
-        plain.list_topics(topic, WAIT_S)
-        atomic.list_topics(topic, WAIT_S)
-    atomic.init_transactions(WAIT_S)
+        plain.list_topics(topic, DEADLINE_S)
+        atomic.list_topics(topic, DEADLINE_S)
+    atomic.init_transactions(DEADLINE_S)
     for batch in range(3):
         for topic in {*CORRUPT, "unrepaired"} - {"transactions", "harmless"}:
             append(plain, topic, batch)
@@ -74,7 +74,7 @@ def fill(address):
             atomic.begin_transaction()
             append(atomic, "transactions", number)
             append(atomic, "harmless", number)
-            end(WAIT_S)
+            end(DEADLINE_S)
 
 
 def corrupt(folder, topic, batch):
@@ -88,7 +88,7 @@ def corrupt_text(folder, text):
 
 def repair(folder):
     command = [sys.executable, "-m", "orderwire", "log", "repair", "--data", folder]
-    subprocess.run(command, check=True, timeout=WAIT_S)
+    subprocess.run(command, check=True, timeout=DEADLINE_S)
 
 
 @pytest.fixture(scope="module")
@@ -121,7 +121,7 @@ def expected(topic):
 
 
 async def replay(reader):
-    await reader.wait_replayed(WAIT_S)
+    await reader.wait_replayed(DEADLINE_S)
     lost = reader.counters.lost
     return [(each.data, each.dropped_before) for each in await take(reader, reader.pending)], lost
 
@@ -149,7 +149,7 @@ async def test_a_loss_at_the_end_is_reported_with_the_next_sample_and_only_once(
         ben.writer(topic).write_many([b"a", b"b"])
         assert [each.dropped_before for each in await take(reader, 2)] == [SIZE, 0]
         assert [each.dropped_before for each in await take(latest, 2)] == [0, 0]
-        await asyncio.gather(ben.flush(WAIT_S), reader.commit(WAIT_S))
+        await asyncio.gather(ben.flush(DEADLINE_S), reader.commit(DEADLINE_S))
         reader.close()
         assert await replay(ben.reader(topic, start=Position("p"))) == ([], 0)
 
@@ -169,7 +169,7 @@ async def test_a_gap_is_not_passed_while_the_brokers_fail_to_explain_it(log, mon
 async def test_a_reader_names_lost_aliases(log):
     async with Participant("ben", brokers=log) as ben:
         reader = ben.reader(persistent("aliased"), start="earliest")
-        await reader.wait_replayed(WAIT_S)
+        await reader.wait_replayed(DEADLINE_S)
         with pytest.raises(TimeoutError, match="written with kafka_topic= may be missing"):
             await reader.read(0.01)
 
@@ -194,13 +194,13 @@ async def test_a_position_whose_commit_is_corrupt_fails(tmp_path):
         async with Participant("ben", brokers=broker.address) as ben:
             for start in position, Position("other"):
                 reader = ben.reader(persistent("t"), start=start)
-                await reader.read(WAIT_S)
-                await reader.commit(WAIT_S)
+                await reader.read(DEADLINE_S)
+                await reader.commit(DEADLINE_S)
     corrupt_text(tmp_path, position.name.encode())
     with BrokerProcess.start(tmp_path) as broker:
         async with Participant("ben", brokers=broker.address) as ben:
             with pytest.raises(PersistenceError, match="'billing-position' is unknown"):
-                await ben.reader(persistent("t"), start=position).read(WAIT_S)
+                await ben.reader(persistent("t"), start=position).read(DEADLINE_S)
 
 
 @asynchronous
@@ -213,7 +213,7 @@ async def test_compacted_records_around_a_loss_are_not_counted(tmp_path):
             writer = ana.writer(persistent("t"))
             for key in "aaAbCdddef":
                 writer.write(key.encode() * 600, key=key)
-                await writer.flush(WAIT_S)
+                await writer.flush(DEADLINE_S)
         await until(lambda: len(consume(broker.address, "t")) == 7)
     corrupt_text(tmp_path, b"b" * 600)
     repair(tmp_path)

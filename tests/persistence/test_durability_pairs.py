@@ -14,7 +14,7 @@ from collections import Counter
 
 import pytest
 from loopback import free_members
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from simulated_network import Link, simulate
 
 from orderwire import (
@@ -446,6 +446,6 @@ def test_a_process_that_is_stopped_and_then_killed(orderwire_broker, name, caplo
 
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as ben:
         try:
-            asyncio.run(asyncio.wait_for(main(ben), 120))
+            asyncio.run(asyncio.wait_for(main(ben), DEADLINE_S))
         finally:
             ben.kill()

@@ -7,7 +7,6 @@ from contextlib import closing
 import pytest
 from broker_harness.cluster_client import in_sync
 from broker_harness.persistent_topics import (
-    WAIT_S,
     administer,
     asynchronous,
     consume,
@@ -33,6 +32,7 @@ from confluent_kafka.admin import (
 )
 from discovered import until
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Participant, PersistenceError, Position, sync
 from orderwire.aio.launch.broker import BrokerProcess
@@ -62,7 +62,7 @@ async def test_the_log_ends_before_a_sample_that_the_topic_refuses(brokers, name
     async with Participant("ana", brokers=brokers) as ana:
         write_with_one_bad_sample(ana.writer(persistent(name)), 0, 700, 3_000)
         with pytest.raises(PersistenceError, match="last 2300 samples") as failure:
-            await ana.flush(WAIT_S)
+            await ana.flush(DEADLINE_S)
     assert failure.value.unacknowledged == 2_300
     assert values(brokers, name) == numbers(700)
 
@@ -76,7 +76,7 @@ async def test_a_refused_batch_leaves_no_hole_and_spares_other_topics(brokers, n
     async with Participant("ana", brokers=brokers, broker_config={"retries": 1}) as ana:
         refused, *others = (ana.writer(persistent(name + end)) for end in ("", "a", "b"))
         refused.write(b"0", key="k")
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
         change = ConfigEntry(*setting, incremental_operation=AlterConfigOpType.SET)
         resource = ConfigResource("topic", name, incremental_configs=[change])
         administer(brokers, "incremental_alter_configs", resource)
@@ -88,17 +88,17 @@ async def test_a_refused_batch_leaves_no_hole_and_spares_other_topics(brokers, n
         write_with_one_bad_sample(refused, 1, bad, 5_000)
         others[1].write_many(numbers(5_000))
         with pytest.raises(PersistenceError, match="none is in the log") as failure:
-            await refused.flush(WAIT_S)
+            await refused.flush(DEADLINE_S)
         for other in others:
             other.write(b"5000")
-            await other.flush(WAIT_S)
+            await other.flush(DEADLINE_S)
             assert values(brokers, other.topic.name) == numbers(5_001)
         kept = 5_000 - failure.value.unacknowledged
         assert kept <= bad
         assert values(brokers, name) == numbers(kept)
         again = ana.writer(persistent(name))
         again.write_many(numbers(kept, 5_000), key="k")
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
         assert values(brokers, name) == numbers(5_000)
 
 
@@ -134,7 +134,7 @@ async def test_own_false_skips_nothing_of_a_namesake(orderwire_broker, name):
         live = one.reader(topic, own=False)
         for participant, payloads in ((one, [b"own"]), (two, numbers(20))):
             participant.writer(topic).write_many(payloads)
-            await participant.flush(WAIT_S)
+            await participant.flush(DEADLINE_S)
         for reader in (live, one.reader(topic, own=False, start="earliest")):
             assert await data(reader, 20) == numbers(20)
 
@@ -152,12 +152,12 @@ async def test_a_warning_names_a_restarted_writer_that_waits_for_the_log(tmp_pat
             assert await data(reader, 1) == [b"old"]
         async with Participant("ana", brokers=address) as ana:
             writer = ana.writer(topic)
-            await writer.wait_matched(1, WAIT_S)
+            await writer.wait_matched(1, DEADLINE_S)
             writer.write(b"new")
             await until(lambda: "samples of 'ana' on 't' wait for brokers" in caplog.text)
             with await asyncio.to_thread(start):
                 assert await data(reader, 1) == [b"new"]
-                await writer.flush(WAIT_S)
+                await writer.flush(DEADLINE_S)
 
 
 @pytest.mark.extended
@@ -175,15 +175,15 @@ def test_a_reader_without_a_position_needs_no_group(tmp_path):
         admin = AdminClient({"bootstrap.servers": broker.address, **login("root")})
         subject = ResourceType.TOPIC, "t", ResourcePatternType.LITERAL, "User:guest", "*"
         rule = AclBinding(*subject, AclOperation.READ, AclPermissionType.ALLOW)
-        admin.create_acls([rule])[rule].result(WAIT_S)
+        admin.create_acls([rule])[rule].result(DEADLINE_S)
         with sync.Participant("root", brokers=broker.address, broker_config=login("root")) as root:
             root.writer(topic).write(b"guarded")
         with sync.Participant("ben", brokers=broker.address, broker_config=login("guest")) as ben:
             reader = ben.reader(topic, start="earliest")
             with pytest.raises(PersistenceError, match="position 'billing'"):
-                ben.reader(topic, start=Position("billing")).take(WAIT_S)
-            reader.wait_replayed(WAIT_S)
-            assert reader.take(WAIT_S).data == b"guarded"
+                ben.reader(topic, start=Position("billing")).take(DEADLINE_S)
+            reader.wait_replayed(DEADLINE_S)
+            assert reader.take(DEADLINE_S).data == b"guarded"
 
 
 @pytest.mark.extended
@@ -194,7 +194,7 @@ async def test_readers_and_positions_follow_an_unclean_election(tmp_path, caplog
     async def append(payloads):
         async with Participant("ana", brokers=brokers, members=free_members("ana")) as ana:
             ana.writer(topic).write_many(payloads[::2])
-            await ana.flush(WAIT_S)
+            await ana.flush(DEADLINE_S)
         records = [{"value": each} for each in payloads[1::2]]
         await asyncio.to_thread(produce, brokers, "t", records)
         return payloads[::2] + payloads[1::2]
@@ -212,8 +212,8 @@ async def test_readers_and_positions_follow_an_unclean_election(tmp_path, caplog
             running, at_the_end = ben.reader(topic, start="earliest"), ben.reader(topic)
             with closing(ben.reader(topic, start=Position("p"))) as stopped:
                 assert await data(stopped, 150) == await data(running, 150) == old
-                await stopped.commit(WAIT_S)
-            await at_the_end.wait_replayed(WAIT_S)
+                await stopped.commit(DEADLINE_S)
+            await at_the_end.wait_replayed(DEADLINE_S)
             paused = ben.reader(topic, start="earliest")
             await take(paused, 150)
             paused._tail.fetch = lambda now: False
@@ -254,7 +254,7 @@ async def test_a_writer_that_was_given_a_dead_broker_reconnects_to_the_others(tm
             await asyncio.to_thread(cluster.restart, 1)
             await asyncio.to_thread(produce, cluster.bootstrap, "t", [{"value": b"other"}])
             try:
-                await ana.flush(5)
+                await ana.flush(5)  # expires
             finally:  # nothing is lost in either case
                 await asyncio.to_thread(cluster.restart, 0)
                 await ana.flush()

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 from broker_harness.persistent_topics import (
-    WAIT_S,
     administer,
     asynchronous,
     consume,
@@ -29,6 +28,7 @@ from confluent_kafka.admin import (
     NewTopic,
 )
 from discovered import until
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -84,7 +84,7 @@ async def test_keys_go_where_the_java_client_puts_them(brokers, name):
         for key in expected:
             writer.write(b"", key=key)
         writer.write_many([bytes(4_000)] * 40)
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
     logs = [consume(brokers, name, number) for number in range(7)]
     records = [each for log in logs for each in log]
     assert {it.key(): it.partition() for it in records if it.key() is not None} == expected
@@ -106,14 +106,14 @@ async def test_readers_keep_the_order_while_partitions_are_added(brokers, name, 
             write(writer, step * 1_000, step * 1_000 + 500)
             await until(lambda count=count: writer._stream.router.partitions == count)
             write(writer, step * 1_000 + 500, step * 1_000 + 1_000)
-            await writer.flush(WAIT_S)
+            await writer.flush(DEADLINE_S)
         late = bo.reader(persistent(name), start="earliest")
-        await late.wait_replayed(WAIT_S)
+        await late.wait_replayed(DEADLINE_S)
         write(writer, 3_000, 3_100)
         for reader in (live, early, late):
             assert await data(reader, 3_100) == numbers(3_100)
             assert (reader.counters.lost, reader.counters.out_of_order) == (0, 0)
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
     counts = [len(consume(brokers, name, number)) for number in range(5)]
     assert (sum(counts), all(counts)) == (3_100, True)
 
@@ -131,7 +131,7 @@ async def test_an_existing_topic_and_its_position_continue_with_more_partitions(
             if first == 100:
                 write(ana.writer(persistent(name, partitions=4)), 300, 700)
             assert await data(reader, last - first) == numbers(first, last)
-            await reader.commit(WAIT_S)
+            await reader.commit(DEADLINE_S)
             assert reader.counters.lost == 0
     assert consume(orderwire_broker, name, 3)
 
@@ -165,7 +165,7 @@ async def test_a_record_that_follows_its_timeout_is_delivered_after_a_restart(
     async with Participant("ana", brokers=orderwire_broker) as ana:
         with closing(ana.reader(topic, start=Position(name))) as reader:
             assert [each.dropped_before for each in await take(reader, 2)] == [0, 1]
-            await reader.commit(WAIT_S)
+            await reader.commit(DEADLINE_S)
         produce(orderwire_broker, name, [logged(name, 2, 1, 1), logged(name, 4, 0, 3)])
         reader = ana.reader(topic, start=Position(name))
         assert (await data(reader, 2), reader.counters.out_of_order) == ([b"2", b"4"], 1)
@@ -176,7 +176,7 @@ async def test_a_trimmed_partition_delays_no_replay(orderwire_broker, name):
     topic = persistent(name, partitions=3, cause_timeout_ms=1_000_000)
     async with Participant("ana", brokers=orderwire_broker) as ana:
         write(ana.writer(topic), 0, 500)
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
         gone = [each.value() for each in consume(orderwire_broker, name, 1)[:100]]
         administer(orderwire_broker, "delete_records", TopicPartition(name, 1, 100))
         reader = ana.reader(topic, start="earliest")
@@ -219,7 +219,7 @@ async def test_a_compacted_topic_replays_last_values_and_tombstones(tmp_path, na
 async def test_a_refused_batch_fails_one_stream_and_duplicates_nothing(orderwire_broker, name):
     async with Participant("ana", brokers=orderwire_broker) as ana:
         refused, other = (ana.writer(persistent(name + end, partitions=3)) for end in ("", "a"))
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
         limit = ConfigEntry("max.message.bytes", "100000", incremental_operation=SET)
         resource = ConfigResource("topic", name, incremental_configs=[limit])
         administer(orderwire_broker, "incremental_alter_configs", resource)
@@ -228,8 +228,8 @@ async def test_a_refused_batch_fails_one_stream_and_duplicates_nothing(orderwire
         refused.write(bytes(200_000), key=b"k0")
         write(refused, 501, 1_000)
         with pytest.raises(PersistenceError) as failure:
-            await refused.flush(WAIT_S)
-        await other.flush(WAIT_S)
+            await refused.flush(DEADLINE_S)
+        await other.flush(DEADLINE_S)
 
     def stored(topic):
         logs = (consume(orderwire_broker, topic, number) for number in range(3))
@@ -253,7 +253,7 @@ async def test_a_gap_does_not_time_out_while_its_partition_refuses_appends(tmp_p
         produce(cluster.bootstrap, name, [logged(name, 1, 0, 1), logged(name, 3, 0, 2)])
         cluster.brokers[2].stop()
         admin = AdminClient({"bootstrap.servers": cluster.brokers[1].address, "log_level": 0})
-        await until(lambda: 2 not in admin.list_topics(name, WAIT_S).brokers)
+        await until(lambda: 2 not in admin.list_topics(name, DEADLINE_S).brokers)
         async with Participant("ana", brokers=cluster.bootstrap) as ana:
             reader = ana.reader(topic, start="earliest")
             assert await data(reader, 1) == [b"1"]
@@ -266,15 +266,15 @@ async def test_a_gap_does_not_time_out_while_its_partition_refuses_appends(tmp_p
 @pytest.mark.extended
 @asynchronous
 async def test_lanes_and_partitions_survive_the_loss_of_a_broker(tmp_path, name):
-    topic = persistent(name, partitions=3, mode="active-active-lanes", cause_timeout_ms=60_000)
+    topic = persistent(name, partitions=3, mode="active-active-lanes", cause_timeout_ms=600_000)
     with ClusterProcess.start(tmp_path, session_ms=4_000) as cluster:
         async with Participant("ana", brokers=cluster.bootstrap) as ana:
             writer = ana.writer(topic)
             write(writer, 0, 1_000)
-            await writer.flush(WAIT_S)
+            await writer.flush(DEADLINE_S)
             admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
             (found,) = admin.describe_configs([ConfigResource("topic", name)]).values()
-            assert found.result(WAIT_S)["orderwire.mode"].value == "active-active-lanes"
+            assert found.result(DEADLINE_S)["orderwire.mode"].value == "active-active-lanes"
             assert writer._stream.producer.client_id.startswith("orderwire-")
             async with Participant("bo", brokers=cluster.bootstrap) as bo:
                 reader = bo.reader(topic, start="earliest")

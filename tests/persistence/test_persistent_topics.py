@@ -13,7 +13,6 @@ from datetime import UTC, datetime
 import pytest
 from broker_harness.persistent_topics import (
     FIFO,
-    WAIT_S,
     administer,
     asynchronous,
     consume,
@@ -29,6 +28,7 @@ from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import NewTopic
 from discovered import until
 from loopback import free_members
+from polling import DEADLINE_S
 from view_cluster import views
 
 from orderwire import (
@@ -100,13 +100,13 @@ async def test_a_late_reader_with_a_small_queue_catches_up_and_goes_live(brokers
         writer = ana.writer(topic)
         writer.write_many(numbers(500))
         reader = ben.reader(topic, start="earliest", queue_samples_max=7)
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write_many(numbers(500, 1_000))
         await until(lambda: reader.pending == 7)
         assert await data(reader, 1_000) == numbers(1_000)
         for payload in numbers(1_000, 2_000):
             writer.write(payload)
-            sample = await reader.read(WAIT_S)
+            sample = await reader.read(DEADLINE_S)
             assert sample.data == payload
             if not sample.replayed:
                 break
@@ -121,7 +121,7 @@ async def test_samples_lost_on_the_network_come_from_the_log(orderwire_broker, n
         Participant("ben", brokers=orderwire_broker) as ben,
     ):
         writer, reader = ana.writer(topic), ben.reader(topic, start="earliest")
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         for payload in numbers(100):
             writer.write(payload)
             await asyncio.sleep(0.001)
@@ -142,7 +142,7 @@ async def test_start_at_a_time_or_at_the_end(brokers, name):
         start = datetime.fromtimestamp(writer.write(b"1").stamp / 1e9 - 2e-6, UTC)
         await writer.flush()
         timed, latest = ana.reader(topic, start=start), ana.reader(topic)
-        await latest.wait_replayed(WAIT_S)
+        await latest.wait_replayed(DEADLINE_S)
         writer.write(b"2")
         for skipped, reader in enumerate((first, timed, latest)):
             assert await data(reader, 3 - skipped) == numbers(skipped, 3)
@@ -153,11 +153,11 @@ def test_a_position_survives_restarts_of_reader_and_writer(brokers, name):
     for run in range(3):
         with sync.Participant("ana", brokers=brokers) as ana:
             reader = ana.reader(topic, start=Position(name))
-            reader.wait_replayed(WAIT_S)
+            reader.wait_replayed(DEADLINE_S)
             ana.writer(topic).write_many(numbers(4 * run, 4 * run + 4))
-            got += [reader.take(WAIT_S).data for _ in range(3)]
-            reader.commit(WAIT_S)
-            reader.take(WAIT_S)
+            got += [reader.take(DEADLINE_S).data for _ in range(3)]
+            reader.commit(DEADLINE_S)
+            reader.take(DEADLINE_S)
     assert got == numbers(9)
 
 
@@ -186,10 +186,10 @@ async def test_an_effect_that_is_logged_first_is_replayed_after_its_cause(
     async with Participant("ana", **options) as ana, Participant("ben", **options) as ben:
         asks, signals = ana.writer(topic), ana.writer(signal)
         live = ben.reader(signal if through_volatile else topic)
-        await (signals if through_volatile else asks).wait_matched(1, WAIT_S)
+        await (signals if through_volatile else asks).wait_matched(1, DEADLINE_S)
         asks.write(b"question")
         signals.write(b"")
-        await live.read(WAIT_S)
+        await live.read(DEADLINE_S)
         ben.writer(topic).write(b"answer")
         await ben.flush()
         await ana.flush()
@@ -207,7 +207,7 @@ async def test_an_expired_sample_is_delivered_as_replayed(orderwire_broker, name
         reader = ana.reader(topic)
         ana.writer(topic).write(b"old")
         await asyncio.sleep(0.05)
-        sample = await reader.read(WAIT_S)
+        sample = await reader.read(DEADLINE_S)
         assert (sample.data, sample.replayed, reader.counters.expired) == (b"old", True, 0)
 
 
@@ -291,7 +291,7 @@ async def test_retention_passing_a_position_is_reported(brokers, name):
             await take(reader, 2)
             await reader.commit()
         administer(brokers, "delete_records", TopicPartition(name, 0, 7))
-        sample = await ana.reader(topic, start=Position(name)).read(WAIT_S)
+        sample = await ana.reader(topic, start=Position(name)).read(DEADLINE_S)
     assert (sample.data, sample.dropped_before) == (b"7", 5)
     assert [each.count for each in drops if each.reason == "lost"] == [5]
 
@@ -312,7 +312,7 @@ async def test_causes_before_the_start_are_neither_awaited_nor_lost(brokers, nam
                 for _ in range(3):
                     await take(reader, 100)
                     await reader.commit()
-        sample = await ana.reader(topic, start=Position(name)).read(WAIT_S)
+        sample = await ana.reader(topic, start=Position(name)).read(DEADLINE_S)
     assert (sample.data, sample.dropped_before) == (b"1.1", 0)
 
 
@@ -325,11 +325,11 @@ async def test_a_deleted_topic_is_skipped_and_a_recreated_one_raises(orderwire_b
     async with Participant("ana", brokers=brokers) as ana:
         options = {"durability": Persistent(cause_timeout_ms=1), "start": Position(name)}
         reader = ana.reader(f"{name}/**", order=FIFO, **options)
-        await reader.wait_replayed(WAIT_S)
+        await reader.wait_replayed(DEADLINE_S)
         administer(brokers, "delete_topics", gone)
         produce(brokers, name, [logged(name, 1, 1, (2, 1))])
         assert await data(reader, 3) == [b"old", b"old", b"1.1"]
-        await reader.commit(WAIT_S)
+        await reader.commit(DEADLINE_S)
         produce(brokers, gone, [{"value": each} for each in numbers(3)])
         with pytest.raises(TopicRecreatedError, match="recreated"):
             await take(reader, 4)
@@ -343,13 +343,13 @@ async def test_a_topic_that_is_never_created_does_not_block_commits(
     produce(orderwire_broker, name, [{"value": each} for each in numbers(2)])
     async with Participant("ana", brokers=orderwire_broker) as ana:
         with closing(ana.reader(f"{name}/**", order=FIFO, start=Position(name))) as reader:
-            await reader.wait_replayed(WAIT_S)
+            await reader.wait_replayed(DEADLINE_S)
             ana.writer(persistent(f"{name}/refused", replicas=9)).write(b"only live")
             with pytest.raises(PersistenceError):
                 await ana.flush()
             await until(lambda: reader.pending == 3)
             await take(reader, 1)
-            await reader.commit(WAIT_S)
+            await reader.commit(DEADLINE_S)
         assert await data(ana.reader(persistent(name), start=Position(name)), 1) == [b"1"]
 
 
@@ -375,7 +375,7 @@ threading.Thread(target=work).start()
 def test_a_reader_outlives_the_main_thread_and_exit_flushes(orderwire_broker, name):
     produce(orderwire_broker, name, [{"value": b"x"}])
     command = [sys.executable, "-c", NEVER_CLOSES, orderwire_broker, name]
-    subprocess.run(command, check=True, timeout=WAIT_S)
+    subprocess.run(command, check=True, timeout=DEADLINE_S)
     assert [each.value() for each in consume(orderwire_broker, name)] == [b"x", b"xx"]
 
 
@@ -523,15 +523,15 @@ async def test_replay_has_the_agreed_order_across_views(orderwire_broker, name, 
 @asynchronous
 async def test_transaction_markers_and_aborted_records_are_skipped(brokers, name):
     producer = Producer({"bootstrap.servers": brokers, "transactional.id": name})
-    producer.init_transactions(WAIT_S)
+    producer.init_transactions(DEADLINE_S)
     for n in range(4):
         producer.begin_transaction()
         producer.produce(name, b"%d" % n)
-        producer.flush(WAIT_S)
-        (producer.abort_transaction if n % 2 else producer.commit_transaction)(WAIT_S)
+        producer.flush(DEADLINE_S)
+        (producer.abort_transaction if n % 2 else producer.commit_transaction)(DEADLINE_S)
     async with Participant("ana", brokers=brokers) as ana:
         reader = ana.reader(persistent(name), start="earliest")
-        await reader.wait_replayed(WAIT_S)
+        await reader.wait_replayed(DEADLINE_S)
         ana.writer(persistent(name)).write(b"live")
         assert await data(reader, 3) == [b"0", b"2", b"live"]
         assert reader.counters.lost == 0
@@ -569,12 +569,12 @@ def test_tls_sasl_and_access_control(tmp_path):
 
     def write(participant):
         participant.writer(topic).write(b"guarded")
-        participant.flush(WAIT_S)
+        participant.flush(DEADLINE_S)
 
     with BrokerProcess.start(tmp_path / "data", *options) as broker:
         with login("root") as root:
             write(root)
-            assert root.reader(topic, start="earliest").take(WAIT_S).data == b"guarded"
+            assert root.reader(topic, start="earliest").take(DEADLINE_S).data == b"guarded"
         for user, kind, problem in (
             ("guest", AppendDeniedError, "(?i)authoriz"),
             ("unknown", LoginRejectedError, "(?i)authenticat"),
@@ -583,7 +583,7 @@ def test_tls_sasl_and_access_control(tmp_path):
                 with pytest.raises(kind, match=problem):
                     write(refused)
                 with pytest.raises(PersistenceError, match=problem):
-                    refused.reader(topic, start="earliest").take(WAIT_S)
+                    refused.reader(topic, start="earliest").take(DEADLINE_S)
 
 
 @pytest.mark.parametrize(("backlog", "left"), [(0, 0), (5, 0), (50, 40)])
@@ -609,7 +609,7 @@ async def test_a_reader_far_behind_ignores_live_samples_until_it_has_caught_up(
     async with Participant("ana", brokers=orderwire_broker) as ana:
         writer = ana.writer(topic)
         writer.write_many(numbers(200))
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         reader = ana.reader(topic, start="earliest", queue_samples_max=10)
         await until(lambda: reader._merge.behind)
         for each in numbers(200, 300):

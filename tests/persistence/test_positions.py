@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from broker_harness.persistent_topics import (
     FIFO,
-    WAIT_S,
     administer,
     asynchronous,
     data,
@@ -29,6 +28,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 from discovered import until
+from polling import DEADLINE_S
 
 from orderwire import Participant, PersistenceError, Position
 from orderwire.aio.launch.broker import BrokerProcess
@@ -52,7 +52,7 @@ def spread(name, stream, sequence, partition):
 
 def committed(brokers, group, name):
     with closing(Consumer({"bootstrap.servers": brokers, "group.id": group})) as consumer:
-        return consumer.committed([TopicPartition(name, 0)], WAIT_S)[0]
+        return consumer.committed([TopicPartition(name, 0)], DEADLINE_S)[0]
 
 
 def position_command(brokers, *words):
@@ -64,7 +64,7 @@ async def run_reader(brokers, name, count):
     async with Participant("ben", brokers=brokers) as ben:
         reader = ben.reader(persistent(name, cause_timeout_ms=600_000), start=Position(name))
         taken = await data(reader, count)
-        await reader.commit(WAIT_S)
+        await reader.commit(DEADLINE_S)
         assert reader.counters.lost == 0
         return taken
 
@@ -196,14 +196,14 @@ async def test_live_samples_of_many_writers_are_not_repeated(orderwire_broker, n
         writers = [ana.writer(persistent(f"{name}/{each}", **options)) for each in range(250)]
         for writer in writers:
             writer.write(b"first")
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
         reader = ana.reader(f"{name}/*", **start)
         await data(reader, len(writers))
-        await reader.wait_replayed(WAIT_S)
+        await reader.wait_replayed(DEADLINE_S)
         for writer, payload in zip(writers * 2, numbers(500), strict=True):
             writer.write(payload, key=payload)
         taken = await data(reader, 400)
-        await reader.commit(WAIT_S)
+        await reader.commit(DEADLINE_S)
         reader.close()
         taken += await data(ana.reader(f"{name}/*", **start), 100)
     assert sorted(taken) == sorted(numbers(500))
@@ -228,15 +228,15 @@ async def test_a_position_that_may_not_write_pages_commits_with_a_warning(tmp_pa
         for kind in (ResourceType.TOPIC, ResourceType.GROUP):
             subject = kind, "t", ResourcePatternType.LITERAL, "User:guest", "*"
             rule = AclBinding(*subject, AclOperation.READ, AclPermissionType.ALLOW)
-            admin.create_acls([rule])[rule].result(WAIT_S)
+            admin.create_acls([rule])[rule].result(DEADLINE_S)
         producer.produce("t", **logged("t", 1, 1, (2, 1)))
         for each in range(250):
             producer.produce("t", **logged("t", FIRST + each, 1))
-        assert producer.flush(WAIT_S) == 0
+        assert producer.flush(DEADLINE_S) == 0
         async with Participant("ben", brokers=broker.address, broker_config=login("guest")) as ben:
             reader = ben.reader(persistent("t", cause_timeout_ms=600_000), start=Position("t"))
             await data(reader, 250)
-            await reader.commit(WAIT_S)
+            await reader.commit(DEADLINE_S)
         del admin, producer
     assert "allow Read on the groups with the prefix 't.marks-'" in caplog.text
 
@@ -247,7 +247,7 @@ async def test_a_renewal_uses_no_admin_request(brokers, name):
     async with Participant("ana", brokers=brokers) as ana:
         writer = ana.writer(persistent(name))
         writer.write(b"1")
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         reader = ana.reader(persistent(name), start=Position(name))
         await data(reader, 1)
         await reader.commit()

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 
 import pytest
 from broker_harness.persistent_topics import (
-    WAIT_S,
     administer,
     asynchronous,
     consume,
@@ -18,6 +17,7 @@ from broker_harness.persistent_topics import (
 from confluent_kafka.admin import NewTopic
 from discovered import until
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Topic
 from orderwire.aio.launch.broker import BrokerProcess
@@ -103,12 +103,12 @@ async def test_records_follow_a_correction_during_a_run(orderwire_broker, name, 
     async with host.participant(brokers=orderwire_broker) as ana:
         writer = ana.writer(topic)
         write(writer, numbers(3))
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         host.error_ns = 0
         await asyncio.sleep(0.01)  # beyond the margin
         latest = ana.reader(topic)
         span = write(writer, numbers(3, 6))
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         live = await take(latest, 3)
         assert [each.data for each in live] == numbers(3, 6)
         assert abs(ana.now_ns() - time.time_ns() - ERRORS[error]) < HOUR  # lifetimes do not jump
@@ -133,10 +133,10 @@ async def test_a_clock_that_stays_ahead_blocks_nothing(
     async with host.participant(brokers=brokers, spool=tmp_path if spools else None) as ana:
         writer = ana.writer(persistent(name, partitions=partitions))
         write(writer, numbers(10))
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         host.error_ns = ERRORS["year"]
         write(writer, numbers(10, 3_000))
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
     records = [each for at in range(partitions or 1) for each in consume(brokers, name, at)]
     values = [each.value() for each in records]
     assert (sorted(values, key=int) if partitions else values) == numbers(3_000)
@@ -152,7 +152,7 @@ async def test_a_later_process_corrects_the_spool(orderwire_broker, name, host, 
         span = write(ana.writer(persistent(name)), numbers(5))
     host.error_ns = 0
     async with host.participant(**offline | {"brokers": orderwire_broker}) as ana:
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
     assert_times(consume(orderwire_broker, name), 5, span)
 
 
@@ -164,11 +164,11 @@ async def test_a_correction_survives_a_reboot_with_a_wrong_clock(
     host.error_ns = ERRORS["1970"]
     async with host.participant(**offline) as ana:
         span = write(ana.writer(persistent(name)), numbers(5))
-        await ana.flush_spool(WAIT_S)
+        await ana.flush_spool(DEADLINE_S)
         host.error_ns = 0
     host.reboot(ERRORS[next_error])
     async with host.participant(**offline | {"brokers": orderwire_broker}) as ana:
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
     assert_times(consume(orderwire_broker, name), 5, span)
 
 
@@ -180,11 +180,11 @@ async def test_future_samples_of_an_earlier_boot_keep_their_intervals(brokers, n
         stamps = []
         for value in numbers(3):
             span = write(writer, [value])
-            stamps.append((await reader.read(WAIT_S)).stamp)
+            stamps.append((await reader.read(DEADLINE_S)).stamp)
     host.reboot(0)
     async with host.participant(**offline | {"brokers": brokers}) as ana:
         later = write(ana.writer(topic), [b"3"])
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
     *old, new = consume(brokers, name)
     assert_times([new], 1, later)
     assert_times(old[-1:], 1, range(span.start, later.stop))
@@ -202,7 +202,7 @@ async def test_a_jump_of_the_group_time_moves_no_record(orderwire_broker, name, 
             await until(lambda: ana.now_ns() > before.start)
         after = write(writer, numbers(3, 6))
     async with Participant("ana", **offline | {"brokers": orderwire_broker}) as ana:
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
     records = consume(orderwire_broker, name)
     assert_times(records[:3], 3, before)
     assert_times(records[3:], 3, range(after.start - 1_000 * MS, after.stop + 1_000 * MS))
@@ -217,7 +217,7 @@ async def test_records_follow_a_correction_during_an_outage(name, host, tmp_path
         async with host.participant(brokers=broker.address, spool=spool) as ana:
             writer = ana.writer(persistent(name))
             write(writer, [b"first"])
-            await writer.flush(WAIT_S)
+            await writer.flush(DEADLINE_S)
             broker.kill()
             (producer,) = ana._persistent._appender._producers
             await until(lambda: producer.poll() or producer.disconnected.is_set())
@@ -226,7 +226,7 @@ async def test_records_follow_a_correction_during_an_outage(name, host, tmp_path
                 await writer.flush(0.1)
             host.error_ns = 0
             with BrokerProcess.start(tmp_path / "log", listen=broker.address, tied=True):
-                await writer.flush(WAIT_S)
+                await writer.flush(DEADLINE_S)
                 assert_times(consume(broker.address, name)[1:], 5, span)
 
 
@@ -239,7 +239,7 @@ async def test_a_clock_that_stays_behind_lets_nothing_expire(
     host.error_ns = ERRORS[error]
     async with host.participant(brokers=brokers) as ana:
         span = write(ana.writer(persistent(name)), [b"x"])
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
     (record,) = consume(brokers, name)
     assert span.start - 30_000 * MS < record.timestamp()[1] * MS < span.stop
     assert "behind the clock of brokers" in caplog.text
@@ -255,7 +255,7 @@ async def test_a_backlog_that_will_expire_is_reported(
         write(ana.writer(persistent(name)), numbers(5))
     host.reboot(0)
     async with host.participant(**offline | {"brokers": brokers}) as ana:
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
     assert caplog.text.count("will expire on arrival") == 1
 
 
@@ -270,7 +270,7 @@ async def test_narrow_timestamp_limits_block_nothing(brokers, name, host):
         for number, error_ns in enumerate([-50_000 * MS, 50_000 * MS, -DAY, 0]):
             host.error_ns = error_ns
             span = write(writer, [b"%d" % number])
-            await writer.flush(WAIT_S)
+            await writer.flush(DEADLINE_S)
     records = consume(brokers, name)
     assert [each.value() for each in records] == numbers(4)
     assert_times(records[-1:], 1, span)
@@ -284,6 +284,6 @@ async def test_without_the_brokers_clock_refused_records_get_no_timestamp(
     host.error_ns, topic = ERRORS["hours"], persistent(name)
     async with host.participant(brokers=brokers) as ana:
         write(ana.writer(topic), numbers(3))
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
         assert await data(ana.reader(topic, start="earliest"), 3) == numbers(3)
     assert [each.timestamp()[1] for each in consume(brokers, name)] == [-1] * 3

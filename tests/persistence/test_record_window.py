@@ -8,13 +8,13 @@ from functools import partial
 
 import pytest
 from broker_harness.dated_log import DatedRun, iso, ns, window
-from broker_harness.persistent_topics import WAIT_S, administer, consume, produce
+from broker_harness.persistent_topics import administer, consume, produce
 from click.testing import CliRunner
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewTopic
 from loopback import free_members
 from mcap.reader import make_reader
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from rosbags.highlevel import AnyReader
 
 from orderwire import Fifo, Persistent, Schema, Topic
@@ -90,7 +90,7 @@ def test_a_partitioned_shared_topic_becomes_a_ros_bag(brokers, name, record, fil
             key = f"{name}/r{value % 2}/t{value % 7}"
             writer.write(b"\0\1\0\0" + value.to_bytes(4, "little"), key=key)
             if value % 100 == 99:
-                writer.flush(WAIT_S)
+                writer.flush(DEADLINE_S)
     assert record("--end", now(), read=f"all-{name}")["samples"] == 300
     start, end = (time_text(messages(file)[at].publish_time) for at in (100, 200))
     assert gaps(record("--start", start, "--end", end, read=f"{name}/r1/#")) == []
@@ -112,7 +112,7 @@ def test_the_order_is_that_of_a_replay_despite_clocks_and_late_uploads(brokers, 
     assert "2 samples follow later ones" in summary["warnings"][-1]
     with Participant(name, brokers=brokers, members=free_members(name)) as member:
         reader = member.reader(f"{name}/**", order=Fifo(), start="earliest")
-        replayed = [(reader.read(WAIT_S).stamp - ns(0)) / 1e9 for _ in range(33)]
+        replayed = [(reader.read(DEADLINE_S).stamp - ns(0)) / 1e9 for _ in range(33)]
     assert seconds(file) == [each for each in replayed if 10 <= each < 15]
 
 
@@ -205,7 +205,7 @@ def test_the_status_of_a_running_writer_is_awaited(brokers, name, record):
     with Participant(name, brokers=brokers, members=free_members(name)) as robot:
         writer = robot.writer(Topic(name, Fifo(), durability=Persistent()))
         writer.write(b"x")
-        writer.flush(WAIT_S)
+        writer.flush(DEADLINE_S)
         summary = record("--end", now(4))
     assert (summary["samples"], summary["gaps"], summary["warnings"]) == (1, [], [])
 
@@ -295,7 +295,7 @@ def test_compacted_records_are_reported(tmp_path, file):
             produce(broker.address, "state", [{"key": "c", "value": "x"}])
             return consume(broker.address, "state")[1].offset() == 2
 
-        Poller(seconds=WAIT_S, interval_s=0.5).blocking(is_compacted)
+        Poller(interval_s=0.5).blocking(is_compacted)
         result = invoke(file, "--brokers", broker.address, *window(0, 3))
     assert (result.exit_code, seconds(file)) == (1, [0, 2])
     assert "compacted" in result.stderr

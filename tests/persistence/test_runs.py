@@ -3,8 +3,9 @@
 import random
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous, persistent, produce
+from broker_harness.persistent_topics import asynchronous, persistent, produce
 from msgspec.structs import replace
+from polling import DEADLINE_S
 
 from orderwire import Participant, Position
 from orderwire.participant.persistent import runs, tail
@@ -74,7 +75,7 @@ def records():
 async def replay(participant, **options):
     reader, samples = participant.reader(persistent("t"), **options), []
     while not samples or samples[-1].data != b"the last one":
-        samples.append(replace(await reader.read(WAIT_S), arrived=0, delivered=0))
+        samples.append(replace(await reader.read(DEADLINE_S), arrived=0, delivered=0))
         assert reader.pending < options.get("queue_samples_max", 65_536)
     assert reader._merge.partitions[0].size == 0
     return samples, reader.counters.lost

@@ -8,6 +8,7 @@ import pytest
 from broker_harness.persistent_topics import administer, asynchronous, consume, produce
 from confluent_kafka.admin import NewTopic
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -25,7 +26,6 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.participant.persistent import by_name
 from orderwire.persistence.records import HEADER, decode_header
 
-WAIT_S = 60
 NUMBERS = count()
 
 
@@ -50,7 +50,7 @@ def member(name, brokers, members=None, **options):
 
 
 async def read(reader, number):
-    samples = [await reader.read(WAIT_S) for _ in range(number)]
+    samples = [await reader.read(DEADLINE_S) for _ in range(number)]
     return [(each.topic, each.key, each.data) for each in samples]
 
 
@@ -72,7 +72,7 @@ async def test_readers_of_the_log_see_the_names(brokers, site, tmp_path, partiti
         writer = ana.writer(topic)
         for name, key, data in written:
             writer.write(data, key=name.encode() + (b" " + key if key else b""))
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         for subject, wanted in [
             (topic, lambda name: True),
             (f"{site}/*/temp", lambda name: name.endswith("temp")),
@@ -83,7 +83,7 @@ async def test_readers_of_the_log_see_the_names(brokers, site, tmp_path, partiti
             reader = ana.reader(subject, start="earliest")
             expected = [each for each in written if wanted(each[0])]
             assert await read(reader, len(expected)) == expected
-            await reader.wait_replayed(WAIT_S)
+            await reader.wait_replayed(DEADLINE_S)
             assert (reader.pending, reader.counters.lost) == (0, 0)
             reader.close()
 
@@ -97,11 +97,11 @@ async def test_a_position_continues_among_other_topics(brokers, site, explicit):
         writer = ana.writer(topic)
         for number in range(8):
             writer.write(b"%d" % number, key=f"{site}/{'ab'[number % 2]}")
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         for expected in b"0", b"2", b"4":
             reader = ana.reader(subject, start=Position(site))
-            assert (await reader.read(WAIT_S)).data == expected
-            await reader.commit(WAIT_S)
+            assert (await reader.read(DEADLINE_S)).data == expected
+            await reader.commit(DEADLINE_S)
             assert reader.counters.lost == 0
             reader.close()
 
@@ -117,12 +117,12 @@ async def test_live_readers_get_only_their_topics_in_order(brokers, site, monkey
             ben.reader(f"{site}/3/flow", order=Fifo(), start="latest"),
         ]
         writer = ana.writer(devices(site))
-        await writer.wait_matched(3, WAIT_S)
+        await writer.wait_matched(3, DEADLINE_S)
         names = [f"{site}/{n % 20}/{kind}" for n in range(60) for kind in ("temp", "flow")]
         written = [(name, None, b"%d" % n) for n, name in enumerate(names)]
         for name, _, data in written:
             writer.write(data, key=name)
-        assert await writer.flush(WAIT_S) == {}
+        assert await writer.flush(DEADLINE_S) == {}
         assert len(ana._matching.outlets()) == 1 + 4
         for reader in readers:
             expected = [each for each in written if reader.pattern.matches(each[0])]
@@ -138,12 +138,12 @@ async def test_a_reply_to_a_live_sample_names_it_as_its_cause(brokers, site):
     async with member("ana", brokers, **options) as ana, member("ben", brokers, **options) as ben:
         alarms = ben.reader(f"{site}/7/alarm", order=order)
         writer = ana.writer(devices(site, order))
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write(b"other", key=f"{site}/6/alarm")
         writer.write(b"hot", key=f"{site}/7/alarm")
-        assert (await alarms.read(WAIT_S)).data == b"hot"
+        assert (await alarms.read(DEADLINE_S)).data == b"hot"
         ben.writer(Topic(f"{site}/stop", order, durability=Persistent())).write(b"stop")
-        await asyncio.gather(ben.flush(WAIT_S), ana.flush(WAIT_S))
+        await asyncio.gather(ben.flush(DEADLINE_S), ana.flush(DEADLINE_S))
         replay = await read(ana.reader(f"{site}/**", start="earliest"), 3)
     assert [data for _, _, data in replay] == [b"other", b"hot", b"stop"]
     [record] = consume(brokers, f"{site}.stop")
@@ -159,7 +159,7 @@ def test_memory_and_metadata_do_not_grow_with_the_topics(brokers, site):
         def write(numbers):
             for number in numbers:
                 writer.write(b"1", key=f"{site}/{number}")
-            writer.flush(WAIT_S)
+            writer.flush(DEADLINE_S)
             return tracemalloc.get_traced_memory()[0]
 
         tracemalloc.start()
@@ -199,7 +199,7 @@ async def test_a_write_needs_one_matching_name(brokers, site):
         with pytest.raises(LocalProtocolError, match="several topics"):
             writer.write_many([b"", b""], keys=[f"{site}/a", f"{site}/b"])
         writer.write_many([b"1", b"2"], keys=[f"{site}/a x", f"{site}/a y"])
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         with pytest.raises(LocalProtocolError, match="characters together"):
             ana.writer(devices("a" * 130))
     assert [each.value() for each in consume(brokers, f"all-{site}")] == [b"1", b"2"]

@@ -20,7 +20,6 @@ from pathlib import Path
 import psutil
 import pytest
 from broker_harness.persistent_topics import (
-    WAIT_S,
     administer,
     asynchronous,
     consume,
@@ -32,6 +31,7 @@ from broker_harness.persistent_topics import (
 from confluent_kafka.admin import NewTopic
 from discovered import until
 from loopback import free_members
+from polling import DEADLINE_S
 from web_harness.console import serving
 
 from orderwire import (
@@ -121,7 +121,7 @@ def header_of(record):
 
 def get(address, path):
     try:
-        with urllib.request.urlopen(f"http://{address}/{path}", timeout=WAIT_S) as response:
+        with urllib.request.urlopen(f"http://{address}/{path}", timeout=DEADLINE_S) as response:
             return response.read().decode()
     except urllib.error.HTTPError as error:
         with error:
@@ -130,7 +130,7 @@ def get(address, path):
 
 async def upload(brokers, spool):
     async with Participant("ben", brokers=brokers, spool=spool) as ben:
-        await ben.flush(WAIT_S)
+        await ben.flush(DEADLINE_S)
         assert (ben.spool.samples, ben.spool.lost) == (0, 0)
 
 
@@ -153,7 +153,7 @@ async def test_the_next_process_continues_after_a_kill_and_a_torn_tail(
         started_ns = ben.now_ns()
         assert ben.spool.samples == 600
         ben.writer(persistent(f"{name}/a")).write(b"600")
-        await ben.flush(WAIT_S)
+        await ben.flush(DEADLINE_S)
         samples = await take(ben.reader(f"{name}/*", order=Fifo(), start="earliest"), 601)
     assert [each.data for each in samples] == numbers(601)
     assert {(s.source, s.key, s.headers["h"]) for s in samples[:600]} == {("ana", b"k", b"v")}
@@ -211,7 +211,7 @@ async def test_an_outage_and_another_cluster_at_the_same_address(tmp_path, spool
         writer = ana.writer(persistent("t"))
         with start("first") as first:
             writer.write(b"before")
-            await writer.flush(WAIT_S)
+            await writer.flush(DEADLINE_S)
             assert await readiness() == "ok\n"
             first.kill()
         await until(lambda: ana.spool.problems)
@@ -220,17 +220,17 @@ async def test_an_outage_and_another_cluster_at_the_same_address(tmp_path, spool
         for number in range(160):  # more than a participant keeps in memory
             writer.write(b"%-500000d" % number)
             await writer.drain()
-            assert int((await live.read(WAIT_S)).data) == number
-        await ana.flush_spool(WAIT_S)
+            assert int((await live.read(DEADLINE_S)).data) == number
+        await ana.flush_spool(DEADLINE_S)
         assert ana._persistent.spool.incoming.size == ana._persistent.spool.buffer.size == 0
         assert "orderwire_spool_samples 160.0" in await asyncio.to_thread(get, ana.http, "metrics")
         with pytest.raises(TimeoutError, match="160 samples in the spool"):
             await ana.flush(0.01)
         with start("second"), pytest.raises(PersistenceError, match="has samples for cluster"):
-            await ana.flush(WAIT_S)
+            await ana.flush(DEADLINE_S)
         with start("first"):
             await until(lambda: not ana.spool.problems)
-            await ana.flush(WAIT_S)
+            await ana.flush(DEADLINE_S)
             before, *rest = values(unused_address, "t")
             assert (before, [*map(int, rest)]) == (b"before", [*range(160)])
             await until(lambda: sum(each.stat().st_size for each in spool.iterdir()) < 1 << 20)
@@ -245,7 +245,7 @@ async def test_a_spool_of_another_cluster_is_kept_until_the_user_decides(
     (spool / "cluster").write_text("elsewhere\n")
     async with Participant("ben", brokers=broker.address, spool=spool) as ben:
         with pytest.raises(PersistenceError, match=r"cluster elsewhere.*Keeping 3 samples"):
-            await ben.flush(WAIT_S)
+            await ben.flush(DEADLINE_S)
         (spool / "cluster").unlink()
         await until(lambda: not ben.spool.samples)
     assert values(broker.address, name) == numbers(3)
@@ -263,11 +263,11 @@ async def test_a_camera_leaves_space_and_bandwidth_for_a_small_topic(
         while not ana.spool.problems or "is full" not in ana.spool.problems[-1]:
             camera.write(bytes(30_000))
             frames += 1
-            await ana.flush_spool(WAIT_S)
+            await ana.flush_spool(DEADLINE_S)
         with pytest.raises(SpoolFullError, match=f"its limit is {limit} bytes"):
             camera.write_many([b"x", b"y"])
         small.write_many(numbers(100))
-        await ana.flush_spool(WAIT_S)
+        await ana.flush_spool(DEADLINE_S)
         assert limit / 2 < sum(each.stat().st_size for each in spool.iterdir()) <= limit
     assert (ana.spool.samples, ana.spool.refused, ana.spool.lost) == (frames + 100, 2, 0)
     assert f"{frames + 100} samples remain in the spool {spool}" in caplog.text
@@ -282,7 +282,7 @@ async def test_a_camera_leaves_space_and_bandwidth_for_a_small_topic(
 async def test_a_new_topics_burst_leaves_space_before_an_outage_is_noticed(broker, spool, name):
     options = {"brokers": broker.address, "spool": spool, "spool_bytes_max": 4 << 20}
     async with Participant("ana", **options) as ana:
-        await ana.writer(persistent(name)).flush(WAIT_S)
+        await ana.writer(persistent(name)).flush(DEADLINE_S)
         camera, frames = ana.writer(persistent(f"{name}/camera")), 0
         with contextlib.suppress(SpoolFullError):
             while frames < 100:  # nothing shows yet that the log will take them
@@ -301,7 +301,7 @@ async def test_a_full_disk_refuses_writes_and_counts_what_closing_loses(
     async with Participant("ana", brokers=unused_address, spool=spool) as ana:
         writer = ana.writer(persistent(name))
         writer.write(b"stored")
-        await ana.flush_spool(WAIT_S)
+        await ana.flush_spool(DEADLINE_S)
         monkeypatch.setattr(os, "pwrite", refuse)
         writer.write_many([bytes(100_000)] * 3)
         await until(lambda: any("disk is full" in each for each in ana.spool.problems))
@@ -314,7 +314,7 @@ async def test_a_full_disk_refuses_writes_and_counts_what_closing_loses(
     assert (failure.value.unacknowledged, ana.spool.lost, ana.spool.samples) == (3, 3, 1)
     async with Participant("ben", brokers=broker.address, spool=spool) as ben:
         disk = ben._persistent.spool._disk
-        await ben.flush(WAIT_S)
+        await ben.flush(DEADLINE_S)
         await until(lambda: not disk.store.sizes and not ben.spool.problems)
     assert values(broker.address, name) == [b"stored"]
 
@@ -329,12 +329,12 @@ async def test_corrupt_and_oversized_samples_are_counted_and_spare_the_others(
         writer = ana.writer(persistent(name))
         for batch in [b"0", bytes(60_000), b"1"], [b"flipped", b"2"], [b"flipped"], [b"3"]:
             writer.write_many(batch)
-            await ana.flush_spool(WAIT_S)
+            await ana.flush_spool(DEADLINE_S)
     database = spool / "spool.db"
     database.write_bytes(database.read_bytes().replace(b"flipped", b"flopped"))
     async with Participant("ben", brokers=broker.address, spool=spool) as ben:
         with pytest.raises(PersistenceError, match="3 spooled samples were dropped") as failure:
-            await ben.flush(WAIT_S)
+            await ben.flush(DEADLINE_S)
         reader = ben.reader(persistent(name), start="earliest")
         assert await data(reader, 4) == numbers(4)
         assert failure.value.unacknowledged == ben.spool.lost == reader.counters.lost == 3
@@ -357,7 +357,7 @@ async def test_a_bad_block_is_counted_and_recording_continues(
     async with Participant("ben", brokers=broker.address, spool=spool) as ben:
         ben.writer(persistent(name)).write(b"60.")
         with pytest.raises(PersistenceError, match="are corrupt in the spool"):
-            await ben.flush(WAIT_S)
+            await ben.flush(DEADLINE_S)
     logged = [int(each[:-1]) for each in values(broker.address, name)]
     assert logged == sorted({*logged, 60})
     assert 61 - len(logged) == ben.spool.lost <= 9
@@ -385,10 +385,10 @@ async def test_a_deleted_spool_is_reported_counted_and_replaced(
     async with Participant("ana", brokers=unused_address, spool=spool, http="127.0.0.1:0") as ana:
         writer = ana.writer(persistent(name))
         writer.write_many(numbers(3))
-        await ana.flush_spool(WAIT_S)
+        await ana.flush_spool(DEADLINE_S)
         shutil.rmtree(spool)
         writer.write(b"3")
-        await ana.flush_spool(WAIT_S)
+        await ana.flush_spool(DEADLINE_S)
         assert "was deleted while in use" in await asyncio.to_thread(get, ana.http, "readyz")
     with pytest.raises(PersistenceError, match="3 spooled samples were dropped"):
         await upload(broker.address, spool)
@@ -404,7 +404,7 @@ async def test_small_topics_write_at_most_ten_times_their_payload(unused_address
         for _ in range(200):  # each is one interval at 10 Hz
             for writer in writers:
                 writer.write(os.urandom(100))
-            await ana.flush_spool(WAIT_S)
+            await ana.flush_spool(DEADLINE_S)
         assert psutil.Process().io_counters().write_bytes - before <= 10 * 200 * 20 * 100
 
 
@@ -430,11 +430,11 @@ async def test_refused_samples_stay_until_the_topic_accepts_them(broker, spool, 
         refused, other = ana.writer(persistent(name)), ana.writer(persistent(name + "b"))
         refused.write(b"0")
         with pytest.raises(PersistenceError, match=r"requires key=.*Keeping 1 samples") as failure:
-            await refused.flush(WAIT_S)
+            await refused.flush(DEADLINE_S)
         assert failure.value.unacknowledged == 0
         refused.write(b"1")
         other.write(b"0")
-        await other.flush(WAIT_S)
+        await other.flush(DEADLINE_S)
         administer(broker.address, "delete_topics", name)
         await until(lambda: not ana.spool.samples and not ana.spool.problems)
     assert values(broker.address, name) == numbers(2)
@@ -455,16 +455,16 @@ async def test_a_participant_starts_before_its_deployment_and_joins_later(
         writers = {each: each.writer(persistent(each.name)) for each in (ana, twin)}
         for each, writer in writers.items():
             writer.write(b"alone")
-            await each.flush_spool(WAIT_S)
+            await each.flush_spool(DEADLINE_S)
         with serving("up", f"--listen={unused_address}", f"--data={tmp_path / 'up'}", "--no-web"):
             await until(lambda: not ana.unready() and not twin.unready())
             assert ana.id != twin.id
             async with Participant("ben", address=unused_address) as ben:
                 for each, writer in writers.items():
                     live = ben.reader(Topic(each.name, Fifo()))
-                    await writer.wait_matched(1, WAIT_S)
+                    await writer.wait_matched(1, DEADLINE_S)
                     writer.write(b"later")
-                    await each.flush(WAIT_S)
+                    await each.flush(DEADLINE_S)
                     assert values(unused_address, each.name) == [b"alone", b"later"]
                     assert await data(live, 1) == [b"later"]
             for each in writers:
@@ -494,7 +494,7 @@ async def test_a_spool_of_version_1_is_uploaded(broker, spool):
     stored = lzma.decompress((Path(__file__).parent / "spool-1.db.xz").read_bytes())
     (spool / "spool.db").write_bytes(stored)
     async with Participant("ben", brokers=broker.address, spool=spool) as ben:
-        await ben.flush(WAIT_S)
+        await ben.flush(DEADLINE_S)
         samples = await take(ben.reader("stored/*", order=Fifo(), start="earliest"), 3)
     assert [(each.topic, each.source, each.key, dict(each.headers)) for each in samples] == [
         ("stored/text", "ana", b"k", {"unit": b"bar"}),
@@ -509,7 +509,7 @@ async def test_a_spool_of_version_2_is_uploaded(broker, spool):
     """It has the sealed segment of one process, and the open one of another that was killed."""
     shutil.unpack_archive(Path(__file__).parent / "spool-2.zip", spool)
     async with Participant("ben", brokers=broker.address, spool=spool) as ben:
-        await ben.flush(WAIT_S)
+        await ben.flush(DEADLINE_S)
         samples = await take(ben.reader("second/*", order=Fifo(), start="earliest"), 3)
     assert [(each.topic, each.data, each.key, dict(each.headers)) for each in samples] == [
         ("second/text", b"open", b"k", {"unit": b"bar"}),
@@ -555,12 +555,12 @@ async def test_unsent_requests_do_not_outlive_their_participant(tmp_path, capfd)
         async with Participant("ana", spool=tmp_path / "spool", **options) as ana:
             writer = ana.writer(persistent("t"))
             writer.write(b"")
-            await writer.flush(WAIT_S)
+            await writer.flush(DEADLINE_S)
             os.kill(broker.pid, signal.SIGSTOP)
             try:
                 for _ in range(30):  # more than the broker's kernel accepts
                     writer.write(bytes(500_000))
-                await ana.flush_spool(WAIT_S)
+                await ana.flush_spool(DEADLINE_S)
                 await ana.close(linger_s=0)
                 await until(lambda: psutil.CONN_FIN_WAIT1 not in states(broker.address))
             finally:

@@ -10,10 +10,11 @@ import urllib.request
 from types import SimpleNamespace
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, data, persistent
+from broker_harness.persistent_topics import data, persistent
 from click.testing import CliRunner
 from discovered import domain, in_a_loop, until
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Credentials, Fifo, MembershipLostError, Participant, PersistenceError, Topic
 from orderwire.aio.launch.broker import BrokerProcess
@@ -50,7 +51,7 @@ def load(ca, name, **options):
 
 def get(participant, path):
     try:
-        response = urllib.request.urlopen(f"http://{participant.http}{path}", timeout=WAIT_S)
+        response = urllib.request.urlopen(f"http://{participant.http}{path}", timeout=DEADLINE_S)
     except urllib.error.HTTPError as error:
         response = error
     with response:
@@ -95,11 +96,11 @@ async def test_kafka_clients_use_a_renewed_file_without_a_restart(
         assert (await asyncio.to_thread(get, robot, "/readyz")).count("ca.pem expired on") == 1
         assert f'seconds{{file="{trusted}"}} -' in await asyncio.to_thread(get, robot, "/metrics")
         if spooled:
-            await robot.flush_spool(WAIT_S)
+            await robot.flush_spool(DEADLINE_S)
             assert any("ca.pem expired on" in each for each in robot.spool.problems)
         shutil.copy(current, trusted)
         writer.write(b"after")
-        await robot.flush(WAIT_S)
+        await robot.flush(DEADLINE_S)
         await until(lambda: not robot.unready())
     shutil.copy(expired, trusted)
     config = {"security.protocol": "SSL", "ssl.ca.location": str(trusted)}
@@ -131,14 +132,14 @@ async def test_a_robot_records_and_joins_after_the_renewal(
     ):
         writer = robot.writer(persistent(name))
         writer.write(b"before")
-        await robot.flush_spool(WAIT_S)
+        await robot.flush_spool(DEADLINE_S)
         assert "expired" in caplog.text
         await until(lambda: "expired" in "".join(robot.unready()))
         ca.renew_all()
         await until(lambda: not robot.unready())
         async with Participant("ben", bootstrap=server, credentials=held["ben"]) as ben:
             reader = ben.reader(Topic(name, Fifo()))
-            await writer.wait_matched(1, WAIT_S)
+            await writer.wait_matched(1, DEADLINE_S)
             writer.write(b"after")
             assert await data(reader, 1) == [b"after"]
 
@@ -155,7 +156,7 @@ async def test_a_renewed_fleet_loses_no_sample_when_its_old_certificates_expire(
     ):
         topic = Topic("plans", Fifo())
         reader, writer = ben.reader(topic), ana.writer(topic)
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         assert CliRunner().invoke(main, ["certs", str(ca.ca.parent), "--renew"]).exit_code == 0
         await until(lambda: all(each.server.renewed for each in held.values()))
         for receiver in ("ana", "ben"):
@@ -170,7 +171,7 @@ async def test_a_renewed_fleet_loses_no_sample_when_its_old_certificates_expire(
             await asyncio.sleep(0.01)
         async with Participant("ben-2@ben", bootstrap=server, credentials=held["ben"]) as newcomer:
             await until(lambda: len(newcomer.connected) == 2)
-        assert (await ana.flush(WAIT_S), ana.unready()) == ({}, [])
+        assert (await ana.flush(DEADLINE_S), ana.unready()) == ({}, [])
 
 
 def options_of(ca, name):
@@ -184,7 +185,10 @@ def test_pub_spools_with_an_expired_certificate(ca, tmp_path):
     command = ["pub", "pos", "sample-17", "--durability=persistent", f"--address={nowhere}"]
     command += [f"--spool={tmp_path / 'spool'}", *options_of(ca, "r1")]
     result = subprocess.run(
-        [sys.executable, "-m", "orderwire", *command], capture_output=True, text=True, timeout=150
+        [sys.executable, "-m", "orderwire", *command],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
     )
     assert (result.returncode, "r1.pem expired on" in result.stderr) == (0, True), result.stderr
     files = [each for each in (tmp_path / "spool").rglob("*") if each.is_file()]

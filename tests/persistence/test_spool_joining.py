@@ -4,8 +4,9 @@ import asyncio
 import gc
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, consume, data, persistent
+from broker_harness.persistent_topics import consume, data, persistent
 from discovered import domain, in_a_loop, until
+from polling import DEADLINE_S
 
 from orderwire import Credentials, DeltaCausal, Fifo, Participant, Published, Topic, TransientLocal
 from orderwire.aio.net import renewal
@@ -95,7 +96,7 @@ async def test_writers_readers_and_services_continue_under_another_id(
         ana.responder("ana/echo", lambda request: request.data)
         for writer in writers:
             writer.write(b"alone")
-        assert (await ana.request("ana/echo", b"0", timeout_s=WAIT_S)).data == b"0"
+        assert (await ana.request("ana/echo", b"0", timeout_s=DEADLINE_S)).data == b"0"
         assert "Matching" in holders_of_id(ana, OWN_ID)
 
         await fleet.admit(ana)
@@ -105,27 +106,27 @@ async def test_writers_readers_and_services_continue_under_another_id(
             assert holders_of_id(ana, OWN_ID) == set()
         remote = [ben.reader(each) for each in topics[:3]]
         for writer, readers in zip(writers, (3, 2, 2), strict=False):
-            await writer.wait_matched(readers, WAIT_S)
+            await writer.wait_matched(readers, DEADLINE_S)
         for writer in writers:
             writer.write(b"joined")
         for reader in (*own, following, remote[2]):
-            samples = [await reader.read(WAIT_S) for _ in range(2)]
+            samples = [await reader.read(DEADLINE_S) for _ in range(2)]
             assert [(s.source, s.data, s.dropped_before) for s in samples] == [
                 ("ana", b"alone", 0),
                 ("ana", b"joined", 0),
             ]
         for reader in remote[:2]:
-            sample = await reader.read(WAIT_S)
+            sample = await reader.read(DEADLINE_S)
             assert (sample.source, sample.data, sample.dropped_before) == ("ana", b"joined", 0)
         answer = ben.writer(Topic("ben/answer", Fifo()))
-        await answer.wait_matched(1, WAIT_S)
+        await answer.wait_matched(1, DEADLINE_S)
         answer.write(b"welcome")
         assert await data(incoming, 1) == [b"welcome"]
-        assert (await ana.request("ana/echo", b"1", timeout_s=WAIT_S)).data == b"1"
+        assert (await ana.request("ana/echo", b"1", timeout_s=DEADLINE_S)).data == b"1"
         ben.responder("ana/other", lambda request: b"from ben")
         await until(lambda: ana.matching.subscribers("ana/other"))
-        assert (await ana.request("ana/other", timeout_s=WAIT_S)).data == b"from ben"
-        assert await ana.flush(WAIT_S) == {}
+        assert (await ana.request("ana/other", timeout_s=DEADLINE_S)).data == b"from ben"
+        assert await ana.flush(DEADLINE_S) == {}
         assert [each.pending for each in (*own, following, foreign)] == [0] * 6
     records = await asyncio.to_thread(consume, orderwire_broker, f"ana.{name}.logged")
     assert [each.value() for each in records] == [b"alone", b"joined"]
@@ -143,5 +144,5 @@ async def test_a_sample_that_waits_for_its_deadline_survives_the_change(fleet, t
         reader = ana.reader(topic)
         ana.writer(topic).write(b"alone")
         await fleet.admit(ana)
-        sample = await reader.read(WAIT_S)
+        sample = await reader.read(DEADLINE_S)
         assert (sample.source, sample.data) == ("ana", b"alone")

@@ -1,9 +1,10 @@
 """What a spool keeps when a power cut discards everything that was not synced."""
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous, consume, numbers, persistent
+from broker_harness.persistent_topics import asynchronous, consume, numbers, persistent
 from discovered import until
 from loopback import free_members
+from polling import DEADLINE_S
 from spool_harness.disk import volatile_disk
 from spool_harness.store import Model, load, opened, payloads_in, restore, write_version_1
 
@@ -148,7 +149,7 @@ async def test_samples_are_durable_when_flush_spool_returns(offline, disk, spool
         writer = ana.writer(persistent("t"))
         for count, payload in enumerate(numbers(3), 1):
             writer.write(payload)
-            await ana.flush_spool(WAIT_S)
+            await ana.flush_spool(DEADLINE_S)
             assert payloads_in(disk.synced_image(spool), rebooted) == numbers(count)
 
 
@@ -167,7 +168,7 @@ async def test_closing_makes_the_samples_and_the_status_durable(offline, disk, s
     async with offline(spool_sync_ms=SPOOL_SYNC_MS_MAX) as ana:
         writer = ana.writer(persistent("t"))
         writer.write(b"flushed")
-        await ana.flush_spool(WAIT_S)
+        await ana.flush_spool(DEADLINE_S)
         await until(lambda: ana.spool.problems)  # closing then does not wait for the log
         writer.write(b"last")
     assert payloads_in(disk.synced_image(spool), rebooted) == [b"flushed", b"last"]
@@ -192,8 +193,8 @@ async def test_a_power_cut_during_the_first_upload_repeats_no_sample(
 
     monkeypatch.setattr(Backlog, "start", start_upload)
     async with Participant("ana", brokers=orderwire_broker, spool=spool) as ana:
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
     restore(rebooted, images[0])
     async with Participant("ana", brokers=orderwire_broker, spool=rebooted) as ana:
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
     assert [record.value() for record in consume(orderwire_broker, name)] == numbers(3)

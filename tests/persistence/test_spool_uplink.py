@@ -9,7 +9,6 @@ import time
 
 import pytest
 from broker_harness.persistent_topics import (
-    WAIT_S,
     administer,
     asynchronous,
     consume,
@@ -22,6 +21,7 @@ from confluent_kafka.admin import NewTopic
 from discovered import until
 from loopback import free_members
 from namespaces import network
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent
 from orderwire.aio.launch.broker import BrokerProcess
@@ -82,7 +82,7 @@ async def test_a_returning_robot_neither_downloads_the_fleet_nor_repeats_itself(
         writers = [robot.writer(persistent(each, kafka_topic="fleet")) for each in "abcd"]
         for writer in writers:
             writer.write(b"0", key=writer.topic.name)
-        await robot.flush(WAIT_S)
+        await robot.flush(DEADLINE_S)
         site.robot.drop("tcp sport 9092")  # records arrive, but acknowledgements do not
         writers[0].write(b"1", key="a")
         await until(lambda: len(site.values()) == 5)
@@ -95,7 +95,7 @@ async def test_a_returning_robot_neither_downloads_the_fleet_nor_repeats_itself(
     site.robot.restore()
     before = site.link_bytes()
     async with site.participant() as robot:
-        await robot.flush(WAIT_S)
+        await robot.flush(DEADLINE_S)
     assert site.link_bytes() - before < 200_000
     assert [site.values(key.encode()) for key in "abcd"] == [numbers(10)] * 4
 
@@ -130,7 +130,7 @@ async def test_two_copies_of_a_spool_that_start_together_log_it_once(
 
     async def upload(copy):
         async with Participant(copy, brokers=orderwire_broker, spool=tmp_path / copy) as clone:
-            await clone.flush(WAIT_S)
+            await clone.flush(DEADLINE_S)
 
     await asyncio.gather(upload("a"), upload("b"))
     assert [each.value() for each in consume(orderwire_broker, name)] == numbers(100)
@@ -155,7 +155,7 @@ async def test_small_topics_pass_a_large_sample_and_each_topic_keeps_its_order(s
     async with site.participant() as robot:
         write = bridge_to_fleet(robot)
         await write("plant/tick", b"0")
-        await robot.flush(WAIT_S)
+        await robot.flush(DEADLINE_S)
         site.robot.limit(0.25)
         before = site.link_bytes()
         for payload in b"before", large, b"after":
@@ -171,9 +171,9 @@ async def test_small_topics_pass_a_large_sample_and_each_topic_keeps_its_order(s
         await until(lambda: site.values(b"plant/tick") == numbers(3))
         assert site.values(b"plant/map") == [b"before"]
         site.robot.limit(1_000)
-        await robot.flush(WAIT_S)
+        await robot.flush(DEADLINE_S)
         reader = robot.reader("plant/map", order=Fifo(), start="earliest")
-        replayed = [(await reader.read(WAIT_S)).data for _ in range(4)]
+        replayed = [(await reader.read(DEADLINE_S)).data for _ in range(4)]
     assert replayed == site.values(b"plant/map") == [b"before", large, b"after", b"restarted"]
 
 
@@ -181,10 +181,10 @@ async def test_small_topics_pass_a_large_sample_and_each_topic_keeps_its_order(s
 async def test_a_request_that_progresses_outlasts_the_socket_timeout(site):
     async with site.participant(broker_config={"socket.timeout.ms": 1_500}) as robot:
         writer = robot.writer(persistent("fleet"))
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         site.robot.limit(2)
         writer.write(large := os.urandom(1_000_000))
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
     assert site.link_bytes() < 1.5 * len(large)
     assert site.values() == [large]
 

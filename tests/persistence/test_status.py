@@ -12,7 +12,6 @@ from unittest.mock import Mock
 
 import pytest
 from broker_harness.persistent_topics import (
-    WAIT_S,
     administer,
     asynchronous,
     consume,
@@ -33,6 +32,7 @@ from confluent_kafka.admin import (
 )
 from discovered import until
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, PersistenceError, sync
 from orderwire.aio.launch.broker import BrokerProcess
@@ -60,7 +60,7 @@ KEEP_FOREVER = {"retention.ms": "-1"}
 def _short_waits(monkeypatch):
     monkeypatch.setattr(reporter, "INTERVAL_S", 0.05)
     monkeypatch.setattr(reporter, "IDLE_S", 0.1)
-    monkeypatch.setattr(reporter, "STOP_S", WAIT_S)
+    monkeypatch.setattr(reporter, "STOP_S", DEADLINE_S)
     monkeypatch.setattr(watch, "PROBE_S", 0.05)
 
 
@@ -108,10 +108,10 @@ async def test_a_run_reports_its_streams_from_start_to_stop(
     assert (stream.topic, run.heartbeat.written, run.heartbeat.backlog.samples) == (name, 7, 0)
     assert abs(run.heartbeat.clock_offset_ms) <= 1_001
     admin = AdminClient({"bootstrap.servers": brokers})
-    assert (status_topic(robot) in admin.list_topics(timeout=WAIT_S).topics) == has_spool
+    assert (status_topic(robot) in admin.list_topics(timeout=DEADLINE_S).topics) == has_spool
     if has_spool:
         (found,) = admin.describe_configs([ConfigResource("topic", status_topic(robot))]).values()
-        config = {key: entry.value for key, entry in found.result(WAIT_S).items()}
+        config = {key: entry.value for key, entry in found.result(DEADLINE_S).items()}
         assert (config["cleanup.policy"], config["retention.ms"]) == ("compact,delete", "-1")
 
 
@@ -123,7 +123,7 @@ async def test_a_generated_name_gets_no_topic_and_patterns_match_no_status(
     assert not source_when(orderwire_broker, f"worker-{name}").is_stable
     async with Participant("ben", brokers=orderwire_broker) as ben:
         reader = ben.reader("**", order=Fifo(), start="earliest")
-        await reader.wait_replayed(WAIT_S)
+        await reader.wait_replayed(DEADLINE_S)
         reader.close()
         topics = {sample.topic async for sample in reader}
     assert name in topics
@@ -251,18 +251,18 @@ def test_a_follower_resumes_and_notices_a_recreated_topic(orderwire_broker, robo
     create()
     log(1, 2)
     with closing(StatusFollower(config)) as first:
-        assert topic in first.read(WAIT_S)
-        assert topic not in first.read(WAIT_S)
+        assert topic in first.read(DEADLINE_S)
+        assert topic not in first.read(DEADLINE_S)
     runs = first.fold.topics[topic].runs
     runs.clear()
     log(3)
     with closing(StatusFollower(config, first.fold)) as second:
-        second.read(WAIT_S)
+        second.read(DEADLINE_S)
         assert list(runs) == [3]
         administer(orderwire_broker, "delete_topics", topic)
         create()
         log(4, 5, 6, 7)
-        second.read(WAIT_S)
+        second.read(DEADLINE_S)
     assert (list(runs), second.unreadable) == ([3, 4, 5, 6, 7], {})
 
 
@@ -279,7 +279,7 @@ def test_a_follower_does_not_read_past_runs_again_after_compaction(orderwire_bro
     with closing(StatusFollower(config, fold)) as follower:
         consumer = follower._consumer
         follower._consumer = Mock(wraps=consumer, consume=compacted)
-        follower.read(WAIT_S)
+        follower.read(DEADLINE_S)
     assert list(fold.topics[topic].runs) == [4]
 
 
@@ -300,13 +300,13 @@ def test_acls_reserve_a_status_topic_and_need_no_describe_configs(tmp_path, capl
             subject = ResourceType.TOPIC, topic, ResourcePatternType.LITERAL, "User:r1", "*"
             for operation in AclOperation.CREATE, AclOperation.WRITE:
                 rule = AclBinding(*subject, operation, AclPermissionType.ALLOW)
-                admin.create_acls([rule])[rule].result(WAIT_S)
+                admin.create_acls([rule])[rule].result(DEADLINE_S)
         for robot in "r1", "r2":
             access = {"brokers": broker.address, "broker_config": login("r1")}
             with sync.Participant(robot, spool=tmp_path / robot, **access) as participant:
                 participant.writer(persistent("pose", kafka_topic="data")).write(b"recorded")
-                participant.flush(WAIT_S)
+                participant.flush(DEADLINE_S)
         assert progress(source_when(broker.address, "r1", config=login("root"))) == [(1, 1, 1)]
-        assert status_topic("r2") not in admin.list_topics(timeout=WAIT_S).topics
+        assert status_topic("r2") not in admin.list_topics(timeout=DEADLINE_S).topics
     (warning,) = [each for each in caplog.messages if "status records" in each]
     assert status_topic("r2") in warning

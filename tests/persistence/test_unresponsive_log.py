@@ -3,7 +3,8 @@
 import asyncio
 import threading
 
-from broker_harness.persistent_topics import WAIT_S, asynchronous
+from broker_harness.persistent_topics import asynchronous
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent, Position, Topic
 
@@ -17,7 +18,7 @@ class Consumer:
 
     def commit(self, **options):
         self.committing.set()
-        self.respond.wait(WAIT_S)
+        self.respond.wait(DEADLINE_S)
         return self.real.commit(**options)
 
     def __getattr__(self, name):
@@ -40,18 +41,18 @@ async def test_the_event_loop_leaves_a_busy_consumer_alone(orderwire_broker, nam
         writer.write(b"logged")
         await writer.flush()
         reader = ana.reader(topic, start=Position(name))
-        await reader.read(WAIT_S)
+        await reader.read(DEADLINE_S)
         reader._tail._consumer = consumer = Consumer(reader._tail._consumer)
         reader._tail._positions.reconnect(consumer)
-        commit = asyncio.ensure_future(reader.commit(WAIT_S))
-        assert await asyncio.to_thread(consumer.committing.wait, WAIT_S)
+        commit = asyncio.ensure_future(reader.commit(DEADLINE_S))
+        assert await asyncio.to_thread(consumer.committing.wait, DEADLINE_S)
         commit.cancel()  # as a timeout does; the request continues
         try:
             for _ in range(5):
                 writer.write(b"live")
-                assert (await reader.read(WAIT_S)).data == b"live"
+                assert (await reader.read(DEADLINE_S)).data == b"live"
                 await asyncio.sleep(0.02)
         finally:
             consumer.respond.set()
         assert consumer.blocked == []
-        await reader.commit(WAIT_S)
+        await reader.commit(DEADLINE_S)

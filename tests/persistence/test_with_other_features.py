@@ -6,8 +6,9 @@ from datetime import UTC, datetime
 
 import pytest
 from discovered import domain, in_a_loop, until
-from every_order import WAIT_S, group, take
+from every_order import group, take
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent, Topic, TransientLocal
 from orderwire.aio.net.clock import GroupClock
@@ -23,7 +24,7 @@ async def test_a_transient_local_reader_gets_the_last_values(kind, orderwire_bro
         topic = Topic(name, order, durability=Persistent(history_depth=2))
         first, second = ana.writer(topic), ana.writer(topic)
         live = ben.reader(name, order=order)
-        await first.wait_matched(1, WAIT_S)
+        await first.wait_matched(1, DEADLINE_S)
         for index in range(8):
             first.write(b"%d" % index, key=b"%d" % (index % 2))
         first.close()
@@ -35,7 +36,7 @@ async def test_a_transient_local_reader_gets_the_last_values(kind, orderwire_bro
         ana.writer(topic).write_many([b"9", b"10"])
         samples += await take(reader, 3)
         assert [(int(s.data), s.replayed) for s in samples] == [(n, n < 8) for n in range(4, 11)]
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)
 
 
 @in_a_loop
@@ -46,8 +47,8 @@ async def test_the_first_write_reaches_a_discovered_live_reader(orderwire_broker
             reader = ben.reader(name, order=Fifo())
             await until(lambda: any(peer.map.endpoints for peer in ana.peers()))
             assert ana.writer(Topic(name, Fifo(), durability=Persistent())).write(b"x")
-            assert (await reader.read(WAIT_S)).data == b"x"
-            await ana.flush(WAIT_S)
+            assert (await reader.read(DEADLINE_S)).data == b"x"
+            await ana.flush(DEADLINE_S)
 
 
 @in_a_loop
@@ -62,13 +63,13 @@ async def test_a_member_that_was_years_ahead_does_not_postdate_records(orderwire
             await until(lambda: ana.now_ns() > time.time_ns() + YEAR_NS)
         writer = ana.writer(topic)
         writer.write(b"before")
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         await asyncio.sleep(0.002)  # record timestamps are in milliseconds
         start, latest = datetime.now(UTC), ana.reader(topic)
         writer.write(b"after")
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         for reader in (latest, ana.reader(topic, start=start)):
-            assert (await reader.read(WAIT_S)).data == b"after"
+            assert (await reader.read(DEADLINE_S)).data == b"after"
 
 
 @in_a_loop
@@ -76,11 +77,11 @@ async def test_a_reader_without_an_order_replays_the_log_and_continues_live(orde
     async with group("causal", brokers=orderwire_broker) as (order, ana, ben):
         writer = ana.writer(Topic(name, order, durability=Persistent()))
         writer.write(b"old")
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         events = []
         reader = ben.reader(name, start="earliest", deadline_ms=50, on_deadline=events.append)
-        assert (await reader.read(WAIT_S)).data == b"old"
-        await writer.wait_matched(1, WAIT_S)
+        assert (await reader.read(DEADLINE_S)).data == b"old"
+        await writer.wait_matched(1, DEADLINE_S)
         assert [(each.order, each.durability) for each in reader.writers] == [(order, "Persistent")]
         await until(lambda: events and events[-1].silent and reader.silent_topics)
         events.clear()
@@ -88,4 +89,4 @@ async def test_a_reader_without_an_order_replays_the_log_and_continues_live(orde
         assert [each.data for each in await take(reader, 2)] == [b"new", b"newer"]
         await until(lambda: len(events) >= 2)
         assert ([each.silent for each in events[:2]], reader.pending) == ([False, True], 0)
-        await ana.flush(WAIT_S)
+        await ana.flush(DEADLINE_S)

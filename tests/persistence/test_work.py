@@ -4,7 +4,8 @@ import sys
 from contextlib import contextmanager
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous, numbers, persistent
+from broker_harness.persistent_topics import asynchronous, numbers, persistent
+from polling import DEADLINE_S
 
 from orderwire import Participant, Sample, Topic, TransientLocal
 from orderwire._compiled import why_interpreted
@@ -36,11 +37,11 @@ def at_most(compiled, interpreted):
 async def test_writing_and_replaying_need_few_calls_per_sample(orderwire_broker, name):
     async with Participant("ana", brokers=orderwire_broker) as ana:
         writer = ana.writer(persistent(name))
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         with at_most(2.5, 22):
             for payload in numbers(COUNT):
                 writer.write(payload, key=payload[-1:])
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         reader = ana.reader(persistent(name), start="earliest")
         await anext(reader)
         with at_most(7, 10):

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import pytest
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Persistent, Topic
 from orderwire.sync import Participant
@@ -43,7 +44,9 @@ if __name__ == "__main__":
 def run(tmp_path, *arguments):
     (script := tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, "-W", "ignore::DeprecationWarning", script, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stderr
+    return subprocess.run(
+        command, capture_output=True, text=True, timeout=DEADLINE_S, check=True
+    ).stderr
 
 
 @pytest.mark.parametrize(
@@ -58,5 +61,5 @@ def test_an_unclosed_participant_flushes(orderwire_broker, name, tmp_path, metho
     assert "lost" not in run(tmp_path, method, kind, orderwire_broker, name)
     with Participant("w", members=ALONE, brokers=orderwire_broker) as participant:
         reader = participant.reader(Topic(name, Fifo(), durability=Persistent()), start="earliest")
-        reader.wait_replayed(60)
+        reader.wait_replayed(DEADLINE_S)
         assert reader.pending == 1

@@ -11,6 +11,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness import delta_spark
 from maven import connector_jars, delta_jars
+from polling import DEADLINE_S
 from py4j.protocol import Py4JError
 from pyspark.sql import SparkSession
 
@@ -115,7 +116,7 @@ def new_topic(servers: str) -> Callable[..., str]:
     def make(prefix: str, partitions: int = 4) -> str:
         name = f"{prefix}-{uuid.uuid4().hex[:8]}"
         (made,) = admin.create_topics([NewTopic(name, partitions, 1)]).values()
-        made.result(30)
+        made.result(DEADLINE_S)
         return name
 
     return make

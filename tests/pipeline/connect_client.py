@@ -8,6 +8,7 @@ import json
 import sys
 from pathlib import Path
 
+from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline import Lake, causal_past, gaps, replay_order
@@ -43,7 +44,7 @@ def main(topic_at: str, trace: str, folder: str, json_topic: str) -> None:
     with audit_frame(spark.read.parquet(trace)) as found:
         framed = found.report
     live = LiveAudit(Path(folder))
-    streamed = start_live_audit(source.stream(spark, topic), live).finish(60)
+    streamed = start_live_audit(source.stream(spark, topic), live).finish(DEADLINE_S)
     chain = spark.range(1, 5).selectExpr(
         *("'t' _topic", "0 _partition", "-id _offset", "'t' _stream_topic", "-id _stamp_ns"),
         *("id _stream", "string(id) _source", "1L _sequence"),

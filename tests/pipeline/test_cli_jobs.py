@@ -20,6 +20,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 from msgspec.structs import replace
+from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -60,7 +61,7 @@ def text_topic(servers: str, new_topic: Callable[..., str]) -> str:
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
     for at in range(0, len(TEXT), 10):
         producer.produce(topic, TEXT[at : at + 10])
-    assert producer.flush(20) == 0
+    assert producer.flush(DEADLINE_S) == 0
     return topic
 
 
@@ -133,7 +134,7 @@ def test_topics_behind_tls_and_a_login_are_read_with_a_clients_settings(
         }
         admin = AdminClient({"bootstrap.servers": broker.address, "log_level": 0, **login})
         for topic in ("trace", "text"):
-            admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(20)
+            admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(DEADLINE_S)
             may_read = AclBinding(
                 ResourceType.TOPIC,
                 topic,
@@ -143,12 +144,12 @@ def test_topics_behind_tls_and_a_login_are_read_with_a_clients_settings(
                 AclOperation.READ,
                 AclPermissionType.ALLOW,
             )
-            admin.create_acls([may_read])[may_read].result(20)
+            admin.create_acls([may_read])[may_read].result(DEADLINE_S)
         with TopicSink(broker.address, "trace", producer_settings=login) as sink:
             sink.write(trace.to_batches()[0])
         producer = Producer({"bootstrap.servers": broker.address, "log_level": 0, **login})
         producer.produce("text", TEXT)
-        assert producer.flush(20) == 0
+        assert producer.flush(DEADLINE_S) == 0
         settings = tmp_path / "client.properties"
         settings.touch(0o600)
         login |= {"sasl.username": "ann", "sasl.password": "anns secret"}
@@ -254,9 +255,9 @@ def test_ingest_names_a_remedy_that_works(orderwire, servers, new_topic, tmp_pat
     if remedy == "--skip-gaps":
         write(15)
         (deleted,) = admin.delete_records([TopicPartition(topic, 0, 12)]).values()
-        deleted.result(30)
+        deleted.result(DEADLINE_S)
     else:
-        admin.delete_topics([topic])[topic].result(30)
+        admin.delete_topics([topic])[topic].result(DEADLINE_S)
         write(15)
     refused = orderwire(*ingest)
     assert refused.exit_code == 1
@@ -270,7 +271,7 @@ def test_ingest_names_a_remedy_that_works(orderwire, servers, new_topic, tmp_pat
 def test_ingest_takes_the_name_of_a_persistent_topic(orderwire, servers, tmp_path, name):
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
     producer.produce(kafka_name(name), b'{"id": 1}')
-    assert producer.flush(20) == 0
+    assert producer.flush(DEADLINE_S) == 0
     options = ("--bootstrap", servers, "--lake", tmp_path.as_uri(), "--table", "t", "--json")
     added = document(orderwire("ingest", "--topic", name, *options))["added"]
     assert added == {"t": 1, "t_dead_letters": 0}

@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 import pytest
 from confluent_kafka import Producer
 from lake_harness.frames import produce
+from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 
 from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
@@ -48,7 +49,7 @@ def test_a_connect_client_reads_a_topic_and_audits_it(
         for batch in mine.to_batches(max_chunksize=RECORD_EVENTS):
             producer.produce(topic, record_bytes(batch), f"synthetic/{process}")
             records += 1
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
     produce(servers, json_topic := new_topic("typed", 1), b'{"n": 1}', b"{")
     client = subprocess.run(
         [

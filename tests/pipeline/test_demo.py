@@ -15,6 +15,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from polling import DEADLINE_S
 from release_harness.distributions import GIT, ROOT, Environment, built_wheel, user_variables
 from web_harness.report_tables import assert_replicas_match_json, tables_of
 
@@ -28,7 +29,6 @@ TEXT = "".join(
     f"CHAPTER {chapter}\r\n" + "".join(f"Line {k} of Zoë’s tale.\r\n" for k in range(40))
     for chapter in ("I", "II", "III")
 )
-END_SECONDS_MAX = 60
 
 
 @cache
@@ -76,7 +76,7 @@ def left_running(mark: str) -> list[str]:
 
 
 def assert_nothing_left(mark: str) -> None:
-    deadline = time.monotonic() + END_SECONDS_MAX
+    deadline = time.monotonic() + DEADLINE_S
     while (left := left_running(mark)) and time.monotonic() < deadline:
         time.sleep(0.05)
     assert left == []
@@ -110,7 +110,7 @@ def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path, program
         (tmp_path / "tale.txt").write_bytes(TEXT.encode())
         options += ["--text", str(tmp_path / "tale.txt")]
     with demo(program, tmp_path, *options) as (process, mark):
-        out, err = process.communicate(timeout=400)
+        out, err = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 0, (err + out).decode()[-6_000:]
     assert_nothing_left(mark)
     found = json.loads(out)
@@ -226,7 +226,7 @@ def test_interrupted_demo_ends_at_once_and_leaves_nothing(tmp_path: Path, moment
         else:
             pytest.fail(f"the demo never told {moment!r}")
         process.send_signal(signal.SIGINT)
-        out, err = process.communicate(timeout=END_SECONDS_MAX)
+        out, err = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 130, err.decode()[-2_000:]
     assert out == b""
     assert b"Traceback" not in err

@@ -14,6 +14,7 @@ from broker_harness.cluster_client import until
 from broker_harness.transactional import create, read
 from confluent_kafka import Producer
 from deltalake import DeltaTable
+from polling import DEADLINE_S
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import SparkSession
 from pyspark.sql.readwriter import DataFrameWriter
@@ -74,12 +75,12 @@ class Traces:
         self._producer.produce(
             self.name, record_bytes(batch), f"{run}/{process}", partition=process % 4
         )
-        assert self._producer.flush(10) == 0
+        assert self._producer.flush(DEADLINE_S) == 0
         self.keys |= {(run, process, position) for position in chosen}
 
     def junk(self, value: bytes) -> None:
         self._producer.produce(self.name, value, partition=0)
-        assert self._producer.flush(10) == 0
+        assert self._producer.flush(DEADLINE_S) == 0
 
 
 @pytest.fixture
@@ -115,7 +116,7 @@ def test_messages_land_once_as_they_were(
     for number in range(20):
         key = None if number % 2 else b"k"
         producer.produce(topic, b"v%d" % number, key, timestamp=now_ms + number, headers={"h": key})
-    assert producer.flush(10) == 0
+    assert producer.flush(DEADLINE_S) == 0
     source = TopicSource(bootstrap=servers, rows_max=8)
     assert ingest(spark, source, lake, topics=[topic]) == Ingested(20, 0, 0)
     rows = lake.read_arrow("raw_messages").to_pylist()
@@ -138,7 +139,7 @@ def test_a_topic_that_is_compacted_between_runs(spark, lake, tmp_path):
         def run(records, survivors):
             for key, value in records:
                 producer.produce(topic, value, key)
-                assert producer.flush(10) == 0
+                assert producer.flush(DEADLINE_S) == 0
             until(lambda: read(broker.address, topic, 1) == [survivors], "not compacted")
             return ingest(spark, source, lake, topics=[topic])
 
@@ -233,7 +234,7 @@ def test_a_running_query_holds_its_topic(
     while not lake.rows("raw_messages"):
         query.processAllAvailable()
     query.stop()
-    monkeypatch.setattr("orderwire.pipeline.storage.lake.LOCK_SECONDS", 60)
+    monkeypatch.setattr("orderwire.pipeline.storage.lake.LOCK_SECONDS", DEADLINE_S)
     assert ingest(spark, traces.source, lake, topics=[traces.name]) == Ingested(0, 0, 0)
 
 
@@ -371,7 +372,7 @@ def test_a_process_killed_before_its_commit(
     doomed = subprocess.run(
         [sys.executable, "-c", _DOOMED, servers, str(lake.root), traces.name],
         capture_output=True,
-        timeout=200,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert doomed.returncode == -signal.SIGKILL, doomed.stderr.decode()

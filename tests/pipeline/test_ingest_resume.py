@@ -13,6 +13,7 @@ from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 from deltalake import DeltaTable
 from msgspec.structs import replace
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.errors import (
@@ -61,7 +62,7 @@ class Topic:
         producer = Producer(self.settings)
         for number in range(self.written, self.written + count):
             producer.produce(self.name, b"%d" % number, partition=partition)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
         self.written += count
 
     def recreate(self) -> None:

@@ -7,6 +7,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 from confluent_kafka import TopicPartition as ClientPartition
 from confluent_kafka.admin import AdminClient
+from polling import DEADLINE_S
 
 from orderwire.pipeline.errors import (
     DataLossError,
@@ -29,7 +30,7 @@ def fill(servers: str, topic: str, count: int, partition: int = 0) -> None:
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
     for number in range(count):
         producer.produce(topic, b"v%d" % number, partition=partition)
-    assert producer.flush(20) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 @pytest.fixture(scope="module")
@@ -37,9 +38,9 @@ def mock_servers() -> Iterator[str]:
     """HOST:PORT of librdkafka's mock cluster: topics of four partitions, made on demand."""
     settings = {"bootstrap.servers": "127.0.0.1:1", "test.mock.num.brokers": 1, "log_level": 0}
     owner = Producer(settings)
-    brokers = owner.list_topics(timeout=10).brokers.values()
+    brokers = owner.list_topics(timeout=DEADLINE_S).brokers.values()
     yield ",".join(f"{broker.host}:{broker.port}" for broker in brokers)
-    owner.flush(1)
+    owner.flush(DEADLINE_S)
 
 
 @pytest.fixture(params=["ours", "mock"])
@@ -123,7 +124,7 @@ def test_a_trimmed_start_is_a_loss_in_bounded_time(
     fill(servers, topic, 100)
     admin = AdminClient({"bootstrap.servers": servers, "log_level": 0})
     (trimmed,) = admin.delete_records([ClientPartition(topic, 0, 60)]).values()
-    assert trimmed.result(20).low_watermark == 60
+    assert trimmed.result(DEADLINE_S).low_watermark == 60
     client = KafkaClient([("bootstrap.servers", servers)])
     with pytest.raises(DataLossError, match=r"offset 10 was requested .* start offset is 60"):
         offsets(client, OffsetRange(topic, 0, 10, 80), ReadLimits(stuck_ms=3_600_000))

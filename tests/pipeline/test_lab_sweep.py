@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 import pyspark
 import pytest
 from click.testing import CliRunner
-from polling import Poller
+from polling import DEADLINE_S, NEVER_S, Poller
 from process_state import is_running
 from pyspark.sql import SparkSession
 
@@ -51,25 +51,30 @@ def test_failures_are_rows_and_good_rows_are_not_run_again(
         if spec == "exit":
             os._exit(3)
         if spec == "hang":
-            time.sleep(60)
+            time.sleep(NEVER_S)
         return spec + "!"
 
     names = ("good", "raise", "exit", "hang")
     work = [Work(key=name, spec=name, replay=f"again {name}") for name in names]
-    found = sweep(spark, work, act, tmp_path, limit_s=2)
+    found = [
+        *sweep(spark, work[:3], act, tmp_path, limit_s=DEADLINE_S),
+        *sweep(spark, work[3:], act, tmp_path, limit_s=0.2),
+    ]
     assert [each.status for each in found] == ["ok", "failed", "crashed", "timeout"]
     assert [each.replay for each in found] == [f"again {name}" for name in names]
     assert found[0].result == "good!"
     assert "no good" in found[1].error
     told: list[str] = []
-    again = sweep(spark, work[:2], lambda spec: "mended", tmp_path, limit_s=2, tell=told.append)
+    again = sweep(
+        spark, work[:2], lambda spec: "mended", tmp_path, limit_s=DEADLINE_S, tell=told.append
+    )
     assert [each.result for each in again] == ["good!", "mended"]
     assert told[0] == "1 of 2 rows are done already"
     assert len(results(tmp_path)) == 4
 
 
 def test_run_apart_reports_the_fatal_signal() -> None:
-    found: Result = run_apart(lambda spec: str(os.kill(os.getpid(), 9)), "k", "s", 5.0)
+    found: Result = run_apart(lambda spec: str(os.kill(os.getpid(), 9)), "k", "s", DEADLINE_S)
     assert (found.status, found.error) == ("crashed", "the process ended by signal 9")
 
 
@@ -155,14 +160,14 @@ def test_a_stopped_sweep_resumes_and_leaves_no_process(tmp_path: Path, how: sign
         started = _descendants(stopped.pid)
         assert len(started) >= 3  # Spark, the daemon of its workers, a worker, a row.
         stopped.send_signal(how)
-        assert stopped.wait(60) == (130 if how == signal.SIGINT else -how)
+        assert stopped.wait(DEADLINE_S) == (130 if how == signal.SIGINT else -how)
     finally:
         stopped.kill()
         stopped.wait()
     _until(lambda: not any(is_running(pid) for pid in started))
     done = len(results(parts))
     assert 2 <= done < 5
-    again = subprocess.run(line, capture_output=True, text=True, check=True, timeout=200)
+    again = subprocess.run(line, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
     assert f"{done} of 5 rows are done already" in again.stderr
     (figure,) = json.loads(again.stdout)["figures"]
     assert (len(figure["rows"]), figure["failed"]) == (5, [])
@@ -172,7 +177,7 @@ def test_a_stopped_sweep_resumes_and_leaves_no_process(tmp_path: Path, how: sign
     assert set(Counter(keys).values()) == {1}
 
 
-_until = Poller(seconds=120, interval_s=0.1).blocking
+_until = Poller(interval_s=0.1).blocking
 
 
 def _descendants(pid: int) -> list[int]:
@@ -192,11 +197,11 @@ def act(spec):
     return json.dumps([executor, os.getcwd(), orderwire.__file__, run_spec(spec)])
 
 if __name__ == "__main__":
-    spec, folder, python = sys.argv[1:]
+    spec, folder, python, limit_s = sys.argv[1:]
     with spark_session(SessionSettings(master="local-cluster[2,1,1024]")) as spark:
         spark.sparkContext.pythonExec = python
         work = [Work(key=f"k{at}", spec=spec) for at in range(6)]
-        found = sweep(spark, work, act, Path(folder), limit_s=60)
+        found = sweep(spark, work, act, Path(folder), limit_s=float(limit_s))
         print(json.dumps([json.loads(each.result or repr(each.error)) for each in found]))
 """
 
@@ -212,13 +217,14 @@ def test_executors_in_other_jvms_without_our_package_find_the_same(tmp_path: Pat
     script.write_text(ELSEWHERE)
     row = Row(config=Config(algorithm="jang-delta", members=3, messages=40), seed=1)
     spec = msgspec.json.encode(row).decode()
+    arguments = spec, tmp_path / "cluster", python / "bin" / "python", str(DEADLINE_S)
     told = subprocess.run(
-        [sys.executable, script, spec, tmp_path / "cluster", python / "bin" / "python"],
+        [sys.executable, script, *arguments],
         env={**os.environ, "SPARK_WORKER_DIR": str(tmp_path / "work")},
         capture_output=True,
         text=True,
         check=False,
-        timeout=800,
+        timeout=DEADLINE_S,
     )
     assert not told.returncode, told.stderr[-2_000:]
     found = json.loads(told.stdout)

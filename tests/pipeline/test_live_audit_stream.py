@@ -9,6 +9,7 @@ import pyarrow.compute as pc
 import pytest
 from click.testing import CliRunner
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 
 from orderwire.cli.audit import command
@@ -68,11 +69,11 @@ class TracedRuns:
                 for batch in part.to_batches(max_chunksize=RECORD_EVENTS):
                     key = f"{batch.column('run_id')[0]}/{process}"
                     self._producer.produce(self.topic, record_bytes(batch), key)
-        assert self._producer.flush(30) == 0
+        assert self._producer.flush(DEADLINE_S) == 0
 
     def read(self, spark: SparkSession, live: LiveAudit) -> None:
         """Audit what the topic holds now."""
-        start_live_audit(self.source.stream(spark, self.topic), live).finish(120)
+        start_live_audit(self.source.stream(spark, self.topic), live).finish(DEADLINE_S)
 
 
 def _before(timeline: pa.Table, ratio: float, ends: dict[str, int]) -> int:
@@ -183,7 +184,7 @@ def test_a_live_audit_ends_by_itself_when_the_runs_have_ended(
     )
     traced.write(0, 0.5)
     traced.write(0.5, 1)
-    report = running.finish(120)
+    report = running.finish(DEADLINE_S)
     assert not running.query.isActive
     expected, violations = audit(TableSource(traced.whole))
     assert report.verdict is expected.verdict is Verdict.INVALID
@@ -206,7 +207,7 @@ def test_a_killed_member_does_not_keep_the_audit_from_ending(
     running = start_live_audit(stream, live, every="100 milliseconds")
     for part in range(20):  # a member's trace may be ahead of another's by less than the silence
         traced.write(part / 20, (part + 1) / 20)
-    report = running.finish(120)
+    report = running.finish(DEADLINE_S)
     assert not running.query.isActive
     assert live.ended
     expected, violations = audit(TableSource(traced.whole))

@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from polling import DEADLINE_S
 from view_cluster import views
 
 from orderwire import (
@@ -43,7 +44,6 @@ from orderwire.verify.logs.survey import TracedEvent
 from orderwire.verify.verdict import Verdict
 
 pytestmark = [pytest.mark.network, pytest.mark.extended]
-WAIT_S = 60
 CAUSAL = DeltaCausal(lifetime_ms=60_000)
 FAST = {"fetch.wait.max.ms": "10"}
 
@@ -63,11 +63,11 @@ async def converse(brokers, folder, name, order, partitions=None, clock=None):
         readers = [each.reader(name, order=order) for each in (ana, ben)]
         writers = [each.writer(topic) for each in (ana, ben)]
         for turn, writer in enumerate(writers * 4):
-            await writer.wait_matched(2, WAIT_S)
+            await writer.wait_matched(2, DEADLINE_S)
             writer.write(b"%d" % turn, key=partitions and b"%d" % turn)
             for reader in readers:
-                await reader.read(WAIT_S)
-            await writer.flush(WAIT_S)
+                await reader.read(DEADLINE_S)
+            await writer.flush(DEADLINE_S)
 
 
 @pytest.fixture(scope="module")
@@ -99,15 +99,15 @@ def rewrite(broker, records, tamper, name="talk", start=0):
     tamper(records)
     settings = {"bootstrap.servers": broker, "log_level": 0}
     admin, producer = AdminClient(settings), Producer(settings)
-    admin.delete_topics([name])[name].result(WAIT_S)
-    admin.create_topics([NewTopic(name, 1, 1)])[name].result(WAIT_S)
-    producer.list_topics(name, WAIT_S)
+    admin.delete_topics([name])[name].result(DEADLINE_S)
+    admin.create_topics([NewTopic(name, 1, 1)])[name].result(DEADLINE_S)
+    producer.list_topics(name, DEADLINE_S)
     for record in records:
         producer.produce(name, record.value, headers={HEADER: encode_header(record.header)})
-    assert producer.flush(WAIT_S) == 0
+    assert producer.flush(DEADLINE_S) == 0
     if start:
         (deleted,) = admin.delete_records([TopicPartition(name, 0, start)]).values()
-        deleted.result(WAIT_S)
+        deleted.result(DEADLINE_S)
 
 
 def failed(report):
@@ -178,7 +178,7 @@ def test_a_topic_with_partitions_is_valid_also_after_retention(broker, tmp_path)
     assert audit_log(str(tmp_path), broker, client_config=FAST).verdict is Verdict.VALID
     admin = AdminClient({"bootstrap.servers": broker})
     (deleted,) = admin.delete_records([TopicPartition("spread", 1, 2)]).values()
-    deleted.result(WAIT_S)
+    deleted.result(DEADLINE_S)
     report = audit_log(str(tmp_path), broker, client_config=FAST)
     assert (report.verdict, report.removed) == (Verdict.VALID, 2)
 
@@ -304,7 +304,7 @@ def test_concurrent_writers_that_restart_and_replay_are_valid(broker, tmp_path, 
                         writer.write(b"one")
                     random.choice(writers).write_many([b"x" * 900] * 3)
                     await asyncio.sleep(random.random() / 50)
-                await asyncio.gather(*(writer.flush(WAIT_S) for writer in writers))
+                await asyncio.gather(*(writer.flush(DEADLINE_S) for writer in writers))
 
     async def run():
         await asyncio.gather(member("ana", None), member("ben", "earliest"), member("cy", "latest"))

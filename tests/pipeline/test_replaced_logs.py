@@ -10,6 +10,7 @@ from broker_harness.cluster_client import in_sync, until
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from loopback import free_members
+from polling import DEADLINE_S
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 from pyspark.sql.types import StructType
 
@@ -39,7 +40,7 @@ def write(servers, topic, values):
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
     for value in values:
         producer.produce(topic, value, partition=0, timestamp=NOW_MS)
-    assert producer.flush(60) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 @pytest.fixture
@@ -101,13 +102,13 @@ def test_a_checkpoint_with_offsets_only_continues_and_gains_the_checks(servers, 
 def test_the_anchor_is_found_before_markers_and_aborted_records(servers, new_topic):
     topic, settings = new_topic("markers", 2), {"bootstrap.servers": servers, "log_level": "0"}
     producer = Producer(settings | {"transactional.id": topic})
-    producer.init_transactions(30)
+    producer.init_transactions(DEADLINE_S)
     for count, finish in ((2, producer.commit_transaction), (40, producer.abort_transaction)):
         producer.begin_transaction()
         for _ in range(count):
             producer.produce(topic, b"x", partition=0)
-        producer.flush(30)
-        finish(30)
+        producer.flush(DEADLINE_S)
+        finish(DEADLINE_S)
     with closing(KafkaClient({**settings, "isolation.level": "read_committed"}.items())) as client:
         names = client.partitions([topic])
         until(lambda: client.bounds(names)[names[0]].high == 44, "the markers are not written")

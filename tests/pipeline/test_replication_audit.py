@@ -14,6 +14,7 @@ from broker_harness.replication_histories import broken, history
 from broker_harness.replication_shapes import random_run
 from click.testing import CliRunner
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 
 from orderwire.broker.replication.settings import Mode
@@ -99,7 +100,7 @@ def test_a_topic_holds_histories(
     for key, events in told.items():
         for batch in batches_from(*key, events):
             producer.produce(topic, record_bytes(batch), f"{key}".encode())
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
     source = f"{topic}@{servers}"
     assert is_history_source(source)
     with history_frame(spark, source) as frame:
@@ -127,7 +128,7 @@ def test_brokers_in_a_topic_join_their_clients_files(
             producer.produce(topic, record_bytes(batch))
         for batch in noted_batches("cluster", "another", partition, "all/1", iter(noted)):
             producer.produce(topic, record_bytes(batch))
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
     write_history(clients, own)
     source = f"{topic}@{servers}"
     with history_frame(spark, source, str(clients)) as frame:

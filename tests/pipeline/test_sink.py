@@ -2,6 +2,7 @@
 
 import pyarrow as pa
 import pytest
+from polling import DEADLINE_S
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from orderwire.pipeline.errors import PipelineError
@@ -64,5 +65,5 @@ def test_a_stream_copies_a_topic_and_resumes(spark, servers, new_topic, checkpoi
         write(servers, {"value": data}, {"topic": source})
         writer = records.writeStream.format("orderwire").queryName("copy")
         writer = writer.options(**brokers, topic=copy, checkpointLocation=checkpoint)
-        assert writer.trigger(availableNow=True).start().awaitTermination(120)
+        assert writer.trigger(availableNow=True).start().awaitTermination(DEADLINE_S)
     assert values(servers, copy) == [b"a", None, b"c"]

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
@@ -34,7 +35,7 @@ class Topic:
                 headers=headers,
             )
             self._sent += 1
-        assert self._producer.flush(10) == 0
+        assert self._producer.flush(DEADLINE_S) == 0
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from broker_harness import sealed_topic
 from broker_harness.cluster_client import QUIET, in_sync, make_topic, until
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
+from polling import DEADLINE_S
 from pyspark.sql import DataFrame, SparkSession
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -27,7 +28,6 @@ pytestmark = [
 ]
 FORMATS = ("orderwire", "kafka")
 PARTITIONS = 3
-SECONDS_MAX = 90.0
 IMPATIENT = {"kafka.request.timeout.ms": "3000", "kafka.default.api.timeout.ms": "6000"}
 """Java's administrator asks a leader that it was told just before it was killed until its time is
 over, whatever the metadata say since: by default a minute."""
@@ -80,7 +80,7 @@ def write(servers: str, topic: str, first: int, end: int, **settings: Any) -> No
             headers=[("n", None), ("h", b"%d" % number)] if number % 7 == 3 else None,
             on_delivery=lambda error, _: failed.append(error) if error else None,
         )
-    assert producer.flush(60) == 0
+    assert producer.flush(DEADLINE_S) == 0
     assert not failed, failed[0]
 
 
@@ -182,21 +182,21 @@ def stream_through_a_kill(
     make_topic(servers, topic, PARTITIONS)
     write(servers, topic, 0, 300)
     query = streaming(spark, kind, servers, topic, into, processingTime="200 milliseconds")
-    until(lambda: landed(query) >= 300, "nothing comes", SECONDS_MAX)
+    until(lambda: landed(query) >= 300, "nothing comes")
     admin = AdminClient({"bootstrap.servers": servers, **QUIET})
-    original = admin.list_topics(topic, 30).topics[topic].partitions[0].leader
+    original = admin.list_topics(topic, DEADLINE_S).topics[topic].partitions[0].leader
     cluster.brokers[original].kill()
     settings = {"enable.idempotence": True}
     writing = threading.Thread(target=write, args=(servers, topic, 300, 600), kwargs=settings)
     writing.start()
-    until(lambda: landed(query) >= 600, "the query does not go on", SECONDS_MAX)
-    writing.join(60)
+    until(lambda: landed(query) >= 600, "the query does not go on")
+    writing.join(DEADLINE_S)
     query.stop()
     cluster.restart(original)
     until(lambda: in_sync(servers, topic) == [0, 1, 2], "it did not come back")
     write(servers, topic, 600, 660)
     query = streaming(spark, kind, servers, topic, into, availableNow=True)
-    assert query.awaitTermination(int(SECONDS_MAX))
+    assert query.awaitTermination(DEADLINE_S)
     assert landed(query) == 60
     found = spark.read.parquet(str(into / "rows")).collect()
     batch = source(spark.read, "orderwire", servers, topic).load()
@@ -228,7 +228,7 @@ def test_both_select_the_same_rows(spark, servers, new_topic):
     for topic, partition, count in ((a, 0, 10), (a, 1, 4), (b, 0, 6)):
         for n in range(count):
             producer.produce(topic, b"%d" % n, partition=partition, timestamp=t + n)
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
     by_pattern = {
         "subscribePattern": "selected-.*",
         "startingTimestamp": t + 5,

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import Producer
 from lake_harness.frames import active
 from loopback import free_members
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from pyspark.sql import SparkSession
 from snippets import ROOT, Snippet, run_in_shell, snippets
 
@@ -16,7 +16,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 
 pytestmark = [pytest.mark.extended, pytest.mark.spark]
 
-until = Poller(seconds=200, interval_s=0.5).blocking
+until = Poller(interval_s=0.5).blocking
 FRAME_BLOCKS = 3
 """The commands that write the first records, and the two jobs that read them as typed rows."""
 
@@ -50,7 +50,7 @@ def test_the_watermark_survives_a_fast_clock(spark, servers, new_topic, tmp_path
         producer.produce(
             topic, json.dumps({"celsius": celsius, "stamp": stamp}), timestamp=timestamp
         )
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
 
     def means():
         rows = spark.table("means").where(f"_topic_name = '{right}'")

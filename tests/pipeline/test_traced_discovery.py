@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from discovered import domain
 from loopback import free_members
+from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 from traced_member import ANSWERS, CHAT, RUN, SLACK_MS
 
@@ -96,7 +97,7 @@ async def _hold(folder: Path, *, same_id: bool) -> None:
             first = await Child.start(**settings, listen=place, wish=None)
             children.push_async_callback(first.kill)
             there = await first.read("listens")
-            await writer.wait_matched(1, timeout_s=60)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
             await write_until_received(writer, first)
             await first.kill()
             ana.trace_gone(there["id"])
@@ -109,7 +110,7 @@ async def _hold(folder: Path, *, same_id: bool) -> None:
             assert (again["id"] == there["id"]) == same_id
             while not any(peer.id == again["id"] for peer in ana.peers()):
                 await asyncio.sleep(0.01)
-            await writer.wait_matched(1, timeout_s=60)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
             await write_until_received(writer, second)
             await asyncio.sleep(QUIET_S)
             await second.leave()
@@ -118,7 +119,7 @@ async def _hold(folder: Path, *, same_id: bool) -> None:
 @pytest.fixture(scope="module", params=[True, False], ids=["same id", "another id"])
 def traces(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("traces")
-    asyncio.run(asyncio.wait_for(_hold(folder, same_id=request.param), 200))
+    asyncio.run(asyncio.wait_for(_hold(folder, same_id=request.param), DEADLINE_S))
     return folder
 
 

@@ -4,7 +4,8 @@ import json
 from contextlib import closing
 
 import pytest
-from broker_harness.transactional import SECONDS, begin, producer
+from broker_harness.transactional import begin, producer
+from polling import DEADLINE_S
 
 from orderwire.pipeline.errors import PipelineError, TopicChangedError
 from orderwire.pipeline.ingestion import resume
@@ -28,14 +29,14 @@ def test_only_committed_records_reach_the_lake(spark, servers, new_topic, tmp_pa
         return sorted(raw), sorted(lake.read_arrow("typed").column("n").to_pylist())
 
     begin(writer, topic, b'{"n": 1}', 1)
-    writer.commit_transaction(SECONDS)
+    writer.commit_transaction(DEADLINE_S)
     begin(writer, topic, b'{"n": 2}', 1)
-    writer.abort_transaction(SECONDS)
+    writer.abort_transaction(DEADLINE_S)
     begin(writer, topic, b'{"n": 3}', 1)
     assert landed() == ([0], [1])
     uncommitted = TopicSource(bootstrap=servers, client={"isolation.level": "read_uncommitted"})
     assert sorted(row.offset for row in uncommitted.batch(spark, topic).collect()) == [0, 2, 4]
-    writer.commit_transaction(SECONDS)
+    writer.commit_transaction(DEADLINE_S)
     assert landed() == ([0, 4], [1, 3])
 
 
@@ -59,5 +60,5 @@ def test_a_position_inside_an_open_transaction_is_not_a_truncation(
         with pytest.raises(PipelineError, match="open transaction"):
             resume_at(1)
     commits = [writer.commit_transaction]
-    monkeypatch.setattr(resume, "sleep", lambda _: commits and commits.pop()(SECONDS))
+    monkeypatch.setattr(resume, "sleep", lambda _: commits and commits.pop()(DEADLINE_S))
     assert resume_at(1) == 1

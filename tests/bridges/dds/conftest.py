@@ -3,8 +3,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from bridge_harness.processes import WAIT_S, Bridge, program
+from bridge_harness.processes import Bridge, program
 from namespaces import network
+from polling import DEADLINE_S
 
 from orderwire.sync import Participant
 
@@ -36,7 +37,7 @@ def dds(stack, host):
 
     stack.callback(domain.Domain(0).__del__)
     participant, policy = domain.DomainParticipant(0), qos.Policy
-    reliable = policy.Reliability.Reliable(WAIT_S * 10**9), policy.History.KeepAll
+    reliable = policy.Reliability.Reliable(DEADLINE_S * 10**9), policy.History.KeepAll
 
     def create(group, kind, name, data_type, policies, partition):
         parent = group(participant, qos.Qos(policy.Partition([partition])))

@@ -7,8 +7,8 @@ from select import select
 
 import pytest
 from bridge_harness.dds import BACKPRESSURE, STRING, cdr, matched, string_topic, take, texts, total
-from bridge_harness.processes import WAIT_S
 from bridge_harness.rtps import RtpsWriter
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Fifo, Persistent, Schema, Topic, TransientLocal
@@ -31,7 +31,7 @@ def test_writers_of_any_qos_arrive_once_with_their_schema(dds, bridge, ana):
     imu = matched(dds.writer("rt/robot/imu", policy.Userdata(type_hash), data_type=dds.types.Imu))
     message = dds.types.Imu(linear_acceleration=dds.types.Vector3(x=9.5))
     imu.write(message, timestamp=123)
-    sample = live.take(WAIT_S)
+    sample = live.take(DEADLINE_S)
     assert (sample.topic, sample.data) == ("robot/imu", message.serialize())
     assert sample.schema.decode(sample.data)["linear_acceleration"]["x"] == 9.5
     assert sample.headers["dds-timestamp"] == b"123"
@@ -64,7 +64,7 @@ def test_excluded_topics_pass_in_neither_direction(dds, bridge, ana):
     writers = [ana.writer(string_topic(name)) for name in ("out/camera/zoom", "out/goal")]
     until(outgoing.get_matched_publications)
     for writer in writers:
-        writer.wait_matched(timeout_s=WAIT_S)
+        writer.wait_matched(timeout_s=DEADLINE_S)
         writer.write(cdr(writer.topic.name))
     assert [each.data for each in take(outgoing, 1)] == ["out/goal"]
     assert not camera.get_matched_subscriptions()
@@ -81,7 +81,7 @@ def test_topics_are_merged_by_source_timestamp_and_a_stop_loses_none(dds, bridge
     assert texts(reader, 4) == ["10", "20", "30", "40"]
     b.write(dds.types.String("35"), 35)
     b.write(dds.types.String("clock step"), 5)
-    assert b.wait_for_acks(WAIT_S * 10**9)
+    assert b.wait_for_acks(DEADLINE_S * 10**9)
     assert running.stop() == 0
     assert texts(reader, 2) == ["35", "clock step"]
     assert "2 late in" in running.log
@@ -100,7 +100,7 @@ def test_samples_go_out_without_loops_and_mismatches_are_reported(dds, bridge, a
     theirs, ours = dds.reader("rt/chat"), ana.reader("chat", order=Fifo(), own=False)
     until(theirs.get_matched_publications)
     writer = ana.writer(Topic("chat", Fifo()))
-    writer.wait_matched(timeout_s=WAIT_S)
+    writer.wait_matched(timeout_s=DEADLINE_S)
     writer.write(b"not CDR")
     writer.write(cdr("out"))
     assert [each.data for each in take(theirs, 1)] == ["out"]
@@ -108,7 +108,7 @@ def test_samples_go_out_without_loops_and_mismatches_are_reported(dds, bridge, a
     other = bridge("ros2", "--in=chat", "--out=chat")
     talker = matched(dds.writer("rt/chat"), 3)
     until(lambda: theirs.get_subscription_matched_status().current_count == 3)
-    writer.wait_matched(2, WAIT_S)
+    writer.wait_matched(2, DEADLINE_S)
     talker.write(dds.types.String("in"))
     assert texts(ours, 2) == ["in", "in"]
     until(lambda: running.count("out", "looped") == other.count("out", "looped") == 1)
@@ -148,12 +148,12 @@ def test_keyed_xcdr2_topics_in_a_partition_pass_both_ways(dds, bridge, ana):
     writer.dispose(valves[0])
     writer.write(valves[1])
     writer.write(valves[2])
-    samples = [reader.take(WAIT_S) for _ in valves]
+    samples = [reader.take(DEADLINE_S) for _ in valves]
     assert [dds.types.Valve.deserialize(each.data) for each in samples] == valves
     assert samples[0].schema == Schema("plant/Valve", "cdr")
     until(theirs.get_matched_publications)
     back = ana.writer(Topic("Commands", Fifo(), schema=samples[0].schema))
-    back.wait_matched(timeout_s=WAIT_S)
+    back.wait_matched(timeout_s=DEADLINE_S)
     back.write_many([each.data for each in samples])
     assert sorted(each.name for each in take(theirs, 3)) == ["a", "a", "b"]
     assert running.stop() == 0
@@ -212,7 +212,7 @@ def test_byte_order_and_sequence_numbers_come_from_the_packet(stack, host, bridg
     for _ in range(3):
         next(numbers)
     write(23.5, ">")
-    samples = iter(lambda: reader.take(WAIT_S), None)
+    samples = iter(lambda: reader.take(DEADLINE_S), None)
     values = filter(None, (each.schema.decode(each.data)["data"] for each in samples))
     assert [*itertools.islice(values, 3)] == [21.5, 22.5, 23.5]
     assert running.stop() == 1
@@ -229,7 +229,7 @@ def test_samples_overwritten_while_the_bridge_is_suspended_are_counted(dds, brid
     for _ in range(100):  # more than the largest socket buffer
         writer.write(dds.types.String("x" * 400_000))
     running.process.send_signal(signal.SIGCONT)
-    assert writer.wait_for_acks(WAIT_S * 10**9)
+    assert writer.wait_for_acks(DEADLINE_S * 10**9)
     assert running.stop() == 1
     lost = total(running, r"dropped in \(lost\)")
     assert (total(running, "forwarded in") + lost, total(running, "lost in")) == (101, lost)
@@ -255,11 +255,11 @@ def test_under_backpressure_a_camera_costs_other_topics_nothing(
         camera.write(dds.types.Image("x" * 10_000))
         command.write(dds.types.String(str(number)))
         if number % 10 == 9:
-            assert all(each.wait_for_acks(WAIT_S * 10**9) for each in (camera, command))
+            assert all(each.wait_for_acks(DEADLINE_S * 10**9) for each in (camera, command))
     running.process.terminate()
     (tmp_path / "full").unlink()
     assert texts(reader, count) == [*map(str, range(count))]
-    assert running.process.wait(WAIT_S) == (not keep_all)
+    assert running.process.wait(DEADLINE_S) == (not keep_all)
     dropped = 0 if keep_all else total(running, r"dropped in \(overflow\)")
     assert total(running, "forwarded in") + dropped == 1 + 2 * count
     assert ("dropping samples of 'camera'" in running.log) == (not keep_all)
@@ -298,7 +298,7 @@ def test_ownership_and_last_values_are_per_key(dds, bridge, ana):
         events.write(dds.types.String(str(number)))
     until(lambda: running.count("in") == 2_200)
     late = ana.reader("States", order=Fifo(), durability=TransientLocal())
-    values = [valve.deserialize(late.take(WAIT_S).data) for _ in expected]
+    values = [valve.deserialize(late.take(DEADLINE_S).data) for _ in expected]
     assert {each.name: each.position for each in values} == expected
     late = ana.reader("Events", order=Fifo(), durability=TransientLocal())
     assert texts(late, 1_100) == [*map(str, range(1_100))]
@@ -312,7 +312,7 @@ def test_ownership_and_last_values_are_per_key(dds, bridge, ana):
     def check(writer, written, delivered):
         for each in written:
             writer.write(each)
-        assert [valve.deserialize(reader.take(WAIT_S).data) for _ in delivered] == delivered
+        assert [valve.deserialize(reader.take(DEADLINE_S).data) for _ in delivered] == delivered
 
     check(strong, [valve("a", 1)], [valve("a", 1)])
     others = [valve("bc"[number % 2], number) for number in range(50)]

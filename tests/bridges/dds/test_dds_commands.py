@@ -6,7 +6,7 @@ from select import select
 
 import pytest
 from bridge_harness.dds import STRING, cdr, string_topic, take, total
-from bridge_harness.processes import WAIT_S
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Persistent, TransientLocal
@@ -83,7 +83,7 @@ def test_a_stalled_bridge_drops_old_commands_and_sends_the_newest_state(dds, bri
     command = ana.writer(string_topic("cmd_vel"))
     mode = ana.writer(string_topic("mode", durability=TransientLocal()))
     for writer, reader in (command, commands), (mode, modes):
-        writer.wait_matched(timeout_s=WAIT_S)
+        writer.wait_matched(timeout_s=DEADLINE_S)
         until(reader.get_matched_publications)
         writer.write(cdr("first"))
         assert next_texts(reader, 1) == ["first"]

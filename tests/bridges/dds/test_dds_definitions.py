@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 import pytest
 from bridge_harness.dds import matched, take
-from bridge_harness.processes import WAIT_S
 from broker_harness.persistent_topics import consume
+from polling import DEADLINE_S
 from robot_harness import jazzy
 from rosbags.typesys import Stores, get_types_from_msg, get_typestore
 from view_cluster import until
@@ -99,7 +99,7 @@ def recording(stack, tmp_path, host):
 
 
 def decoded(reader):
-    sample = reader.take(WAIT_S)
+    sample = reader.take(DEADLINE_S)
     return sample.schema.decode(sample.data)
 
 
@@ -125,7 +125,7 @@ def test_an_unknown_version_stays_bytes_until_its_file_is_installed(bridge, ana,
     running = bridge("ros2", "--in=/motor", "--types", tmp_path / "install")
     first = motor(NEW)
     first()
-    sample = reader.take(WAIT_S)
+    sample = reader.take(DEADLINE_S)
     assert sample.schema == Schema(MOTOR, "cdr")
     assert sample.data[4:] == struct.pack("<ff", 60, 2)
     assert sample.headers["dds-type"].decode() == hash_of(NEW)
@@ -170,7 +170,7 @@ def test_a_real_node_describes_every_kind_of_field(host, bridge, ana, recording)
     reader = ana.reader("types/*", order=Fifo())
     running = bridge(*recording, "--in=/types/*")
     node = host.start(*jazzy.python(), "-c", EVERY_TYPE_NODE)
-    samples = [reader.take(WAIT_S) for _ in range(int(node.stdout.readline()))]
+    samples = [reader.take(DEADLINE_S) for _ in range(int(node.stdout.readline()))]
     values = {each.topic: each.schema.decode(each.data) for each in samples}
     assert len(values) == 15
     assert values["types/Empty"] == {}

@@ -8,7 +8,7 @@ import urllib.request
 
 import pytest
 from bridge_harness.dds import STRING, cdr, matched, texts, total
-from bridge_harness.processes import WAIT_S
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Fifo
@@ -81,7 +81,7 @@ def blockable(tmp_path):
 
 def unready(running):
     try:
-        with urllib.request.urlopen(f"http://{running.http}/readyz", timeout=WAIT_S):
+        with urllib.request.urlopen(f"http://{running.http}/readyz", timeout=DEADLINE_S):
             return ""
     except urllib.error.HTTPError as error:
         with error:
@@ -132,7 +132,7 @@ def test_writers_that_come_and_go_while_the_bridge_is_busy(
     def publish(name, *policies, readers=1):
         writer = matched(dds.writer(f"rt/{name}", *policies), readers)
         writer.write(dds.types.String(name))
-        assert writer.wait_for_acks(WAIT_S * 10**9)
+        assert writer.wait_for_acks(DEADLINE_S * 10**9)
         writer.__del__()
 
     broker = stack.enter_context(BrokerProcess.start(tmp_path / "log", tied=True))
@@ -174,7 +174,7 @@ def test_expired_samples_are_counted(dds, bridge, tmp_path, blockable, interpret
     with busy(tmp_path):
         for writer in writers * 5:
             writer.write(dds.types.String("expires"))
-        assert all(each.wait_for_acks(WAIT_S * 10**9) for each in writers)
+        assert all(each.wait_for_acks(DEADLINE_S * 10**9) for each in writers)
         time.sleep(1.3)
     whole.__del__()
     middle.write(dds.types.String("last"))
@@ -191,5 +191,5 @@ def test_a_writer_without_a_type_hash_gets_the_definition_that_decodes(host, bri
     talker = host.start(fast_dds, "pub", "rt/range", range_type, "reliable", "durable")
     without_variance = b"\0\1\0\0" + struct.pack("<iII3sB4f", 0, 0, 3, b"ab", 0, 1, 0, 4, 2.5)
     print(without_variance.hex(), file=talker.stdin, flush=True)
-    sample = reader.take(WAIT_S)
+    sample = reader.take(DEADLINE_S)
     assert sample.schema.decode(sample.data)["range"] == 2.5

@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 from bridge_harness.dds import STRING, cdr, matched, string_topic, take
-from bridge_harness.processes import WAIT_S
 from broker_harness.monitoring import Scrape
 from broker_harness.persistent_topics import consume
 from broker_harness.status import drops, source_when
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from robot_harness import jazzy
 from view_cluster import until
 
@@ -23,7 +22,7 @@ pytestmark = pytest.mark.extended
 MEMORY_BYTES = 2 << 30
 BEYOND_ONE_BUCKET = 40
 """Cyclone's hash tables hold 32 entries with one hash, and grow indefinitely for another."""
-patiently = Poller(seconds=240, interval_s=1).blocking
+patiently = Poller(interval_s=1).blocking
 SUPPORT = Path(__file__).parents[2] / "support"
 WAITING_NODE = """
 import time, rclpy
@@ -123,7 +122,7 @@ def test_more_topics_than_one_hash_bucket_holds(dds, limited, ana, shape):
         expected[name] = message
     for writer, message in zip(writers, expected.values(), strict=True):
         matched(writer).write(message)
-    samples = [reader.take(WAIT_S) for _ in writers]
+    samples = [reader.take(DEADLINE_S) for _ in writers]
     assert {each.topic: expected[each.topic].deserialize(each.data) for each in samples} == expected
     assert running.stop() == 0
 
@@ -200,7 +199,7 @@ def test_writers_whose_readers_have_left_are_deleted(dds, limited, ana, tmp_path
     for name in "abcda":
         reader = dds.reader(f"rt/{name}")
         writer = ana.writer(string_topic(name))
-        writer.wait_matched(timeout_s=WAIT_S)
+        writer.wait_matched(timeout_s=DEADLINE_S)
         until(lambda: writer.write(cdr(name)) and reader.read())  # noqa: B023
         seen.append(take(reader, 1)[0].sample_info.publication_handle)
         reader.__del__()
@@ -215,4 +214,4 @@ def test_a_real_node_does_not_wait_for_a_deleted_reader(stack, host):
     readers = [node.reader(Profile(topic="rt/state", type_name=STRING), 10) for _ in "ab"]
     assert ros.stdout.readline() == "True\n"
     node.delete(readers[0])
-    assert ros.communicate(timeout=WAIT_S)[0] == "True\n"
+    assert ros.communicate(timeout=DEADLINE_S)[0] == "True\n"

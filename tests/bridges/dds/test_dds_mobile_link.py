@@ -7,7 +7,6 @@ from collections import Counter
 from statistics import median
 
 import pytest
-from bridge_harness.processes import WAIT_S
 from bridge_harness.small_sources import Publisher, play, small_robot
 from broker_harness.persistent_topics import administer, consume
 from confluent_kafka.admin import NewTopic
@@ -17,8 +16,8 @@ from polling import Poller
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.persistence.records import decode_header
 
-pytestmark = pytest.mark.extended
-until = Poller(seconds=WAIT_S, interval_s=0.5).blocking
+pytestmark = [pytest.mark.extended, pytest.mark.serial]
+until = Poller(interval_s=0.5).blocking
 DELAY_MAX_S = 5
 """Without compression, the delay grows by three seconds per second."""
 

@@ -2,7 +2,7 @@
 
 import pytest
 from bridge_harness.dds import cdr, matched, string_topic, texts
-from bridge_harness.processes import WAIT_S
+from polling import DEADLINE_S
 from view_cluster import until
 
 pytestmark = pytest.mark.extended
@@ -80,7 +80,7 @@ def test_an_endpoint_that_leaves_during_its_check_is_compatible(dds, bridge, ana
     else:
         endpoint = dds.reader("rt/chat")
         writer = ana.writer(string_topic("chat"))
-        writer.wait_matched(timeout_s=WAIT_S)
+        writer.wait_matched(timeout_s=DEADLINE_S)
         until(lambda: writer.write(cdr("hello")) and endpoint.read())
     (tmp_path / "due").touch()
     until((tmp_path / "checking").exists)

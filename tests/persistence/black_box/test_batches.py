@@ -4,8 +4,9 @@ import asyncio
 import os
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous, consume, data, numbers
+from broker_harness.persistent_topics import asynchronous, consume, data, numbers
 from discovered import until
+from polling import DEADLINE_S
 from spool_harness.recording import Log, recording
 
 from orderwire import Fifo, Participant
@@ -49,7 +50,7 @@ async def test_stored_messages_wait_for_one_zstd_batch(
         await write_slowly(bridge, numbers(8))
         assert (bridge.inbound.unstored, bridge.participant.spool.samples) == (0, 8)
         if reason == "flush":
-            await bridge.participant.flush(WAIT_S)
+            await bridge.participant.flush(DEADLINE_S)
         elif reason == "trigger":
             # The trigger waits for its window, so it may need the second batch that it releases.
             monkeypatch.setattr(batches, "SAVED_MAX", 1)
@@ -123,7 +124,7 @@ async def test_types_share_a_batch_without_causes_and_replay_in_order(log, name,
         for batch in range(5), range(5, 25):
             for number in batch:
                 bridge.write(f"t{number % 5}", b"%d" % number, schemas[number % 5])
-            await bridge.participant.flush(WAIT_S)
+            await bridge.participant.flush(DEADLINE_S)
     for record in consume(log.address, name)[10:]:
         header = decode_header(record.headers()[0][1])
         assert {each.stream for each in header.causes} == {header.stream}

@@ -4,10 +4,11 @@ import asyncio
 import json
 
 import pytest
-from bridge_harness.processes import WAIT_S, suspended
+from bridge_harness.processes import suspended
 from broker_harness.persistent_topics import administer
 from confluent_kafka.admin import NewTopic
 from namespaces import network
+from polling import DEADLINE_S
 
 from orderwire import Participant
 from orderwire.aio.launch.broker import BrokerProcess
@@ -51,7 +52,7 @@ def test_an_idle_bridge_sends_little_and_notices_a_dead_link(tmp_path, monkeypat
     async def idle(host, broker):
         bridge = Participant("bridge", brokers=broker.address, spool=tmp_path / "spool")
         bridge.declare_bridge(BridgeRole("ros2", "r1", ("r1/**",), "", ("r1/camera",), 1 << 20))
-        async with bridge, asyncio.timeout(WAIT_S):
+        async with bridge, asyncio.timeout(DEADLINE_S):
             run = bridge.start_status()
             await after_heartbeats(run, HEARTBEATS)
             began_ns, before = run.now_ns(), loopback_bytes(host)

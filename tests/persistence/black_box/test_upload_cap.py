@@ -7,7 +7,8 @@ import time
 from collections import deque
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous, persistent
+from broker_harness.persistent_topics import asynchronous, persistent
+from polling import DEADLINE_S
 from spool_harness.counting_proxy import proxied_broker
 
 from orderwire import Participant
@@ -224,7 +225,7 @@ async def test_neither_a_large_record_nor_small_ones_exceed_the_cap(tmp_path):
             proxy.arrivals.clear()
             began, total = time.monotonic(), 0
             writer.write_many([os.urandom(size)] * count)
-            await writer.flush(WAIT_S)
+            await writer.flush(DEADLINE_S)
             for at, arrived in proxy.arrivals:
                 total += arrived
                 assert total < 1.1 * rate * (at - began) + unpaced_bytes

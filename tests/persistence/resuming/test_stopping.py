@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 from broker_harness.persistent_topics import (
     FIFO,
-    WAIT_S,
     administer,
     asynchronous,
     data,
@@ -19,6 +18,7 @@ from broker_harness.persistent_topics import (
 from confluent_kafka import TopicPartition
 from discovered import until
 from loopback import free_members
+from polling import DEADLINE_S
 
 import orderwire
 from orderwire import (
@@ -48,7 +48,7 @@ async def total_group(**options):
             for each in members
         ]
         ana.reader(Topic("joined", order))
-        await ben.writer(Topic("joined", order)).wait_matched(1, WAIT_S)
+        await ben.writer(Topic("joined", order)).wait_matched(1, DEADLINE_S)
         yield order, ana, ben
 
 
@@ -88,7 +88,7 @@ async def test_a_total_order_callback_stops_until_it_skips(kind, caplog):
         topic = Topic("orders", order, decode=int)
         stops, skips = Application(ben, topic, kind), Application(ben, topic, kind, skips=True)
         writer = ana.writer(Topic("orders", order))
-        await writer.wait_matched(2, WAIT_S)
+        await writer.wait_matched(2, DEADLINE_S)
         writer.write_many([b"1", b"cancel", b"2", b"0", b"3"])
         await until(lambda: skips.applied == [1, 2, 3])
         assert skips.errors == [(ValueError, b"cancel"), (ZeroDivisionError, 0)]
@@ -109,7 +109,7 @@ async def test_a_stopped_reader_does_not_block_its_group():
     async with total_group() as (order, ana, ben):
         stops = Application(ben, Topic("orders", order, decode=int), queue_samples_max=3)
         healthy, writer = ben.reader(Topic("orders", order)), ana.writer(Topic("orders", order))
-        await writer.wait_matched(2, WAIT_S)
+        await writer.wait_matched(2, DEADLINE_S)
         for each in numbers(20):
             writer.write(each)
             assert await data(healthy, 1) == [each]
@@ -126,9 +126,9 @@ async def test_on_error_reports_a_lost_membership_after_the_last_sample(kind, fo
     async with total_group() as (order, _, ben):
         service = Application(ben, "orders", kind, order=None if follows else order)
         writer, witness = ben.writer(Topic("orders", order)), ben.reader("orders", order=order)
-        await writer.wait_matched(2, WAIT_S)
+        await writer.wait_matched(2, DEADLINE_S)
         writer.write(b"last")
-        await witness.read(WAIT_S)
+        await witness.read(DEADLINE_S)
         for reader in list(witness._domain.readers):
             reader.lose("excluded")
             reader.lose("excluded again")
@@ -148,7 +148,7 @@ async def test_a_position_stays_before_the_sample_that_failed(orderwire_broker, 
         old = Application(ana, topic, kind, start=Position(name))
         ana.writer(persistent(name)).write_many([b"1", bad, b"2"])
         await until(lambda: old.errors or len(old.applied) == 2)
-        await old.reader.commit(WAIT_S)
+        await old.reader.commit(DEADLINE_S)
         assert old.applied == [1]
         old.reader.close()
         assert await data(ana.reader(persistent(name), start=Position(name)), 2) == [bad, b"2"]
@@ -158,16 +158,16 @@ def test_blocking_reads_raise_until_the_sample_is_skipped(orderwire_broker, name
     produce(orderwire_broker, name, [{"value": each} for each in (b"1", b"cancel", b"2")])
     with sync.Participant("ana", brokers=orderwire_broker) as ana:
         reader = ana.reader(name, decode=int, start=Position(name))
-        assert reader.take(WAIT_S).data == 1
+        assert reader.take(DEADLINE_S).data == 1
         for read in (reader.take, reader.read_nowait, reader.__next__):
             with pytest.raises(orderwire.OrderwireError, match="decoder raised") as stop:
                 read()
             assert stop.value.sample.data == b"cancel"
         reader.skip()
-        reader.commit(WAIT_S)
-        assert reader.take(WAIT_S).dropped_before == 1
+        reader.commit(DEADLINE_S)
+        assert reader.take(DEADLINE_S).dropped_before == 1
         reader.close()
-        assert ana.reader(name, start=Position(name)).take(WAIT_S).data == b"2"
+        assert ana.reader(name, start=Position(name)).take(DEADLINE_S).data == b"2"
 
 
 @pytest.mark.default_cases
@@ -181,14 +181,14 @@ async def test_a_replay_stops_at_a_hole(orderwire_broker, name, effect):
         reader = ana.reader(topic, start=Position(name))
         assert await data(reader, 1) == [b"1.1"]
         with pytest.raises(orderwire.PersistenceError, match="the log lacks"):
-            await reader.read(WAIT_S)
-        await reader.commit(WAIT_S)
+            await reader.read(DEADLINE_S)
+        await reader.commit(DEADLINE_S)
         reader.close()
         reader = ana.reader(topic, start=Position(name))
         with pytest.raises(orderwire.MissingSamplesError):
             await anext(reader)
         reader.skip()
-        sample = await reader.read(WAIT_S)
+        sample = await reader.read(DEADLINE_S)
         assert (sample.data, reader.counters.lost) == (later["value"], 1)
         await until(lambda: service.errors)
         assert service.applied == [b"1.1"]
@@ -207,8 +207,8 @@ async def test_deleted_records_are_reported(orderwire_broker, name, has_commit, 
         topic = persistent(name, order, cause_timeout_ms=1)
         if has_commit:
             reader = ana.reader(topic, start=Position(name))
-            await reader.read(WAIT_S)
-            await reader.commit(WAIT_S)
+            await reader.read(DEADLINE_S)
+            await reader.commit(DEADLINE_S)
             reader.close()
         administer(brokers, "delete_records", TopicPartition(name, 0, 2))
         assert await data(ana.reader(persistent(name), start="earliest"), 1) == [b"1.2"]
@@ -216,12 +216,12 @@ async def test_deleted_records_are_reported(orderwire_broker, name, has_commit, 
         for start in ("earliest", Position(name), Position(name)):
             reader = ana.reader(topic, start=start)
             with pytest.raises(orderwire.MissingSamplesError, match="were deleted"):
-                await reader.read(WAIT_S)
-            await reader.wait_replayed(WAIT_S)
+                await reader.read(DEADLINE_S)
+            await reader.wait_replayed(DEADLINE_S)
             if start != "earliest":
-                await reader.commit(WAIT_S)
+                await reader.commit(DEADLINE_S)
             reader.skip()
-            sample = await reader.read(WAIT_S)
+            sample = await reader.read(DEADLINE_S)
             assert sample.data == b"1.2"
             reader.close()
         produce(brokers, name, [logged(name, 1, 3, (2, 1))])
@@ -245,15 +245,15 @@ async def test_two_users_of_a_position_get_a_warning(orderwire_broker, name, cap
     async with Participant("ana", brokers=orderwire_broker) as ana:
         for restarts in (True, False):
             reader = ana.reader(name, start=Position(name))
-            await reader.read(WAIT_S)
-            await reader.commit(WAIT_S)
-            await reader.commit(WAIT_S)
+            await reader.read(DEADLINE_S)
+            await reader.commit(DEADLINE_S)
+            await reader.commit(DEADLINE_S)
             if restarts:
                 reader.close()
         assert "is shared" not in caplog.text
         command = sys.executable, "-c", WORKER, orderwire_broker, name
         assert await (await asyncio.create_subprocess_exec(*command)).wait() == 0
-        await reader.commit(WAIT_S)
+        await reader.commit(DEADLINE_S)
         assert "is shared: another reader or an operator" in caplog.text
-        await ana.reader(name, start=Position(name)).read(WAIT_S)
+        await ana.reader(name, start=Position(name)).read(DEADLINE_S)
         assert "is shared: another reader in this process" in caplog.text

@@ -9,7 +9,6 @@ import msgspec
 import pytest
 from broker_harness.persistent_topics import (
     FIFO,
-    WAIT_S,
     administer,
     asynchronous,
     data,
@@ -21,6 +20,7 @@ from broker_harness.persistent_topics import (
 )
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewTopic
+from polling import DEADLINE_S
 
 from orderwire import LocalProtocolError, Participant, PersistenceError, Position
 from orderwire.persistence.tokens import decode_token
@@ -32,7 +32,7 @@ FIXTURE = json.loads(Path(__file__).with_name("token-1.json").read_text())
 async def replay(brokers, subject, start, **options):
     async with Participant("successor", brokers=brokers) as successor:
         reader = successor.reader(subject, start=start, **options)
-        await reader.wait_replayed(WAIT_S)
+        await reader.wait_replayed(DEADLINE_S)
         assert reader.counters.lost == 0
         return await take(reader, reader.pending)
 
@@ -58,8 +58,8 @@ async def test_tokens_of_live_samples(orderwire_broker, name, start, partitions)
             writers[0].write_many(numbers(at, at + 3), keys=numbers(3))
             writers[1].write(b"%d" % (at + 3))
         tokens = [each.token for each in await take(reader, 40)]
-        assert decode_token((await narrow.read(WAIT_S)).token, f"{name}/a")
-        await ana.flush(WAIT_S)
+        assert decode_token((await narrow.read(DEADLINE_S)).token, f"{name}/a")
+        await ana.flush(DEADLINE_S)
     rest = await replay(orderwire_broker, f"{name}/*", tokens[1], order=FIFO)
     assert payloads(rest) == numbers(2, 40)
     assert payloads(await replay(orderwire_broker, f"{name}/*", rest[17].token)) == numbers(20, 40)
@@ -90,7 +90,7 @@ async def test_a_token_includes_the_position_from_which_its_reader_began(orderwi
     async with Participant("ana", brokers=orderwire_broker) as ana:
         reader = ana.reader(topic, start=Position(name))
         assert await data(reader, 1) == [b"3.1"]
-        await reader.commit(WAIT_S)
+        await reader.commit(DEADLINE_S)
     produce(orderwire_broker, name, [logged(name, 2, 1)])
     first, _ = await replay(orderwire_broker, topic, Position(name))
     assert payloads(await replay(orderwire_broker, topic, first.token)) == [b"1.1"]
@@ -103,7 +103,7 @@ async def test_a_token_fails_exactly_when_a_later_sample_is_gone(orderwire_broke
     administer(brokers, "create_topics", NewTopic(name, 1, 1))
     async with Participant("ana", brokers=brokers) as ana:
         reader = ana.reader(topic)
-        await reader.wait_replayed(WAIT_S)
+        await reader.wait_replayed(DEADLINE_S)
         ana.writer(topic).write_many(numbers(10))
         tokens = [each.token for each in await take(reader, 10)]
     administer(brokers, "delete_records", TopicPartition(name, 0, 5))

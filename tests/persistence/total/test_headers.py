@@ -3,8 +3,9 @@
 import asyncio
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous, data, persistent, take
+from broker_harness.persistent_topics import asynchronous, data, persistent, take
 from discovered import until
+from polling import DEADLINE_S
 from service_harness.total_log import SOLE_VOTER, crash, domain_of, settled, stop_appending, values
 from service_harness.voter_groups import people
 
@@ -20,9 +21,7 @@ async def members(group):
     started = await group.voters()
     for each in started:
         each.reader("unrelated", order=SOLE_VOTER)
-    await until(
-        lambda: all(len(domain_of(it)._seats.participants) == 3 for it in started), seconds=WAIT_S
-    )
+    await until(lambda: all(len(domain_of(it)._seats.participants) == 3 for it in started))
     return started
 
 
@@ -42,7 +41,7 @@ async def test_a_writer_without_the_bodies_keeps_the_order(orderwire_broker, nam
     async with people(brokers=orderwire_broker) as group:
         a, b, c = await members(group)
         live, large, small = a.reader(topic), b.writer(topic), c.writer(topic)
-        await large.wait_matched(1, WAIT_S)
+        await large.wait_matched(1, DEADLINE_S)
         received, original = [], domain_of(c)._take
 
         def measure(group, message, position):
@@ -59,7 +58,7 @@ async def test_a_writer_without_the_bodies_keeps_the_order(orderwire_broker, nam
         agreed = await take(live, 27)
         assert [each.number for each in agreed if each.source == "b"] == written
         for each in c, b:
-            await each.flush(WAIT_S)
+            await each.flush(DEADLINE_S)
         await until(lambda: len({domain_of(each)._position for each in (a, b, c)}) == 1)
         assert max(received) < 400
         late = c.reader(topic, **from_the_start(durability))

@@ -5,9 +5,10 @@ import random
 import time
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous, data, numbers, persistent
+from broker_harness.persistent_topics import asynchronous, data, numbers, persistent
 from discovered import until
 from msgspec.structs import replace
+from polling import DEADLINE_S
 from service_harness.total_log import (
     SOLE_VOTER,
     domain_of,
@@ -51,8 +52,8 @@ async def test_a_replica_catches_up_and_rejoins_after_any_outage(orderwire_broke
         assert await data(reader, 10) == numbers(10)
         await until(lambda: len(attempts) > 1)
         admit()
-        await own.wait_matched(2, WAIT_S)
-        await group.b.flush(WAIT_S)
+        await own.wait_matched(2, DEADLINE_S)
+        await group.b.flush(DEADLINE_S)
         assert await data(reader, 1) == [b"written outside"]
         assert await data(group.readers[0], 11) == [*numbers(10), b"written outside"]
         assert not losing.done()
@@ -70,7 +71,7 @@ async def test_a_write_in_doubt_is_reported_and_a_new_writer_works(
         orderwire_broker, name, client={"spool": tmp_path if spool else None}
     ) as group:
         client, writer = group.client, group.writer
-        flushing = asyncio.create_task(writer.flush(WAIT_S))
+        flushing = asyncio.create_task(writer.flush(DEADLINE_S))
         writer.write(b"never sent")
         await exclude(client)
         for wait in flushing, writer.flush(), writer.drain(), client.lost(), client.flush():
@@ -79,7 +80,7 @@ async def test_a_write_in_doubt_is_reported_and_a_new_writer_works(
         client.writer(group.topic).write(b"next")
         with pytest.raises(MembershipLostError):
             writer.write(b"refused")
-        await client.flush(WAIT_S)
+        await client.flush(DEADLINE_S)
         assert await data(group.readers[0], 1) == [b"next"]
         assert await values(orderwire_broker, name) == [b"next"]
 
@@ -93,9 +94,9 @@ async def test_only_the_volatile_endpoints_are_lost(orderwire_broker, name):
         await exclude(group.client)
         group.writer.write(b"continues")
         await group.writer.drain()
-        await group.writer.flush(WAIT_S)
+        await group.writer.flush(DEADLINE_S)
         group.client.writer(quotes)
-        for wait in reader.read(WAIT_S), writer.flush():
+        for wait in reader.read(DEADLINE_S), writer.flush():
             with pytest.raises(MembershipLostError):
                 await wait
 
@@ -111,7 +112,7 @@ async def test_repeated_exclusions_leave_nothing_behind(orderwire_broker, name, 
         for payload in numbers(5):
             await exclude(group.client)
             group.writer.write(payload)
-            await group.writer.flush(WAIT_S)
+            await group.writer.flush(DEADLINE_S)
         assert await data(group.readers[1], 5) == numbers(5)
         endpoints = group.client._persistent
         appender = endpoints._appender
@@ -119,7 +120,7 @@ async def test_repeated_exclusions_leave_nothing_behind(orderwire_broker, name, 
         assert list(map(len, kept)) == [1, 1, 1]
         assert not group.writer._former_streams
         await until(lambda: len(appender._backlogs if spool else appender.streams) == 1)
-        await until(lambda: len(domain_of(group.a).log.held.streams) == 1, seconds=WAIT_S)
+        await until(lambda: len(domain_of(group.a).log.held.streams) == 1)
 
 
 @asynchronous
@@ -128,13 +129,13 @@ async def test_a_voter_keeps_joining_without_readers():
         a, b, c = await group.voters()
         reader = a.reader("t", order=replace(ORDER, enter_ms=1_000))
         with pytest.raises(MembershipLostError, match="needs all voters"):
-            await reader.read(WAIT_S)
+            await reader.read(DEADLINE_S)
         for each in b, c:
             each.reader("t", order=ORDER)
-        await until(lambda: names_in_view(a) == [*VOTERS] and domain_of(b)._group, seconds=WAIT_S)
+        await until(lambda: names_in_view(a) == [*VOTERS] and domain_of(b)._group)
         former = domain_of(b)._group
         await exclude(b)
-        await until(lambda: domain_of(b)._group not in (None, former), seconds=WAIT_S)
+        await until(lambda: domain_of(b)._group not in (None, former))
 
 
 @pytest.mark.extended
@@ -149,7 +150,7 @@ async def test_the_order_continues_when_all_members_rejoin(orderwire_broker, nam
         await until(lambda: group.writer._stream.ordered)
         await exclude(group.a, group.b, group.client)
         writer.write(b"1")
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
         await settled(group.a, group.b, group.client)
         late = (await group.start("late")).reader(group.topic, start="earliest")
         assert await data(late, 2) == numbers(2)
@@ -168,7 +169,7 @@ async def test_a_new_group_with_a_slow_clock_follows_the_log(orderwire_broker, n
             member = await group.start(voter, clock=clock)
             writers = [member.writer(persistent(each.name, order)) for each in topics]
             writers[run].write(b"%d" % run)
-            await member.flush(WAIT_S)
+            await member.flush(DEADLINE_S)
             replay = member.reader(f"{name}/*", order=order, start="earliest")
             assert await data(replay, run + 1) == numbers(run + 1)
 
@@ -191,11 +192,11 @@ async def test_a_replica_learns_that_a_new_group_has_missed_its_samples(
         await group.a.close(linger_s=0)
         founder = await group.start("a")
         founder.writer(group.topic).write(b"new")
-        await founder.flush(WAIT_S)
+        await founder.flush(DEADLINE_S)
         admit()
         with pytest.raises(MembershipLostError, match="founded again without"):
             await data(reader, 2)
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
 
 
 def test_pasts_merge_into_the_order_of_delivery():

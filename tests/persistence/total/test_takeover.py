@@ -3,9 +3,10 @@
 import asyncio
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous, data, numbers, persistent
+from broker_harness.persistent_topics import asynchronous, data, numbers, persistent
 from discovered import until
 from loopback import free_members
+from polling import DEADLINE_S
 from service_harness.total_log import (
     SOLE_VOTER,
     crash,
@@ -35,7 +36,7 @@ DURABLE = "orderwire.participant.total.durable"
 
 async def deliver_unlogged(group, logged=5, total=20):
     group.writer.write_many(numbers(logged))
-    await group.writer.flush(WAIT_S)
+    await group.writer.flush(DEADLINE_S)
     stop_appending(group.client)
     for payload in numbers(logged, total):
         group.writer.write(payload, key=payload)
@@ -79,7 +80,7 @@ async def test_a_request_that_arrives_after_the_takeover_is_refused(
         monkeypatch.undo()
         await exclude(group.client)
         group.writer.write(b"20")
-        await group.writer.flush(WAIT_S)
+        await group.writer.flush(DEADLINE_S)
         assert sorted(await values(orderwire_broker, name, partitions or 1)) == sorted(numbers(21))
 
 
@@ -123,8 +124,8 @@ async def test_an_excluded_writer_repeats_nothing(orderwire_broker, name, spool,
         await exclude(group.client)
         resume_appending(group.client)
         group.writer.write(b"20")
-        await group.writer.flush(WAIT_S)
-        await group.client.flush(WAIT_S)
+        await group.writer.flush(DEADLINE_S)
+        await group.client.flush(DEADLINE_S)
         await settled(group.a, group.b, group.client)
         assert await values(orderwire_broker, name) == numbers(21)
 
@@ -142,7 +143,7 @@ async def test_a_writer_that_wakes_up_checks_its_membership_before_it_appends(
         resume_appending(group.client)
         group.client._persistent._appender._step()
         assert stream.produced == 5
-        await group.writer.flush(WAIT_S)
+        await group.writer.flush(DEADLINE_S)
 
 
 @pytest.mark.extended
@@ -150,11 +151,11 @@ async def test_a_writer_that_wakes_up_checks_its_membership_before_it_appends(
 async def test_a_spool_skips_what_the_survivors_have_appended(orderwire_broker, name, tmp_path):
     async with service(orderwire_broker, name, client={"spool": tmp_path}) as group:
         await deliver_unlogged(group)
-        await group.client.flush_spool(WAIT_S)
+        await group.client.flush_spool(DEADLINE_S)
         await crash(group.client)
         await settled(group.a, group.b)
         assert await values(orderwire_broker, name) == numbers(20)
-        await (await group.start("client", spool=tmp_path)).flush(WAIT_S)
+        await (await group.start("client", spool=tmp_path)).flush(DEADLINE_S)
         assert await values(orderwire_broker, name) == numbers(20)
 
 
@@ -166,7 +167,7 @@ async def test_a_closing_member_of_a_fixed_group_appends_first(orderwire_broker,
     options = {"members": free_members("ana", "ben"), "brokers": orderwire_broker}
     async with Participant("ana", **options) as ana, Participant("ben", **options) as ben:
         reader, writer = ana.reader(topic), ben.writer(topic)
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         stop_appending(ben)
         writer.write(b"delivered")
         await data(reader, 1)
@@ -188,12 +189,12 @@ async def test_a_replay_fails_where_no_holder_had_space(
         assert "keeps no copy" in caplog.text
         await crash(group.client)
         group.a.writer(group.topic).write(b"later")
-        await group.a.flush(WAIT_S)
+        await group.a.flush(DEADLINE_S)
         await settled(group.a, group.b)
         late = (await group.start("late")).reader(group.topic, start="earliest")
         assert await data(late, 3) == numbers(3)
         with pytest.raises(MissingSamplesError, match="up to number 20"):
-            await late.read(WAIT_S)
+            await late.read(DEADLINE_S)
 
 
 @pytest.mark.extended
@@ -219,12 +220,12 @@ async def test_a_holder_that_may_not_append_logs_an_error(tmp_path, caplog):
             a = await group.start("a", broker_config=login("guest"))
             b = await group.start("b", broker_config=login("root"))
             reader, writer = a.reader("t", order=SOLE_VOTER), b.writer(topic)
-            await writer.wait_matched(1, WAIT_S)
+            await writer.wait_matched(1, DEADLINE_S)
             stop_appending(b)
             writer.write(b"delivered")
             await data(reader, 1)
             await crash(b)
-            await until(lambda: "that 'b' has left unlogged" in caplog.text, seconds=WAIT_S)
+            await until(lambda: "that 'b' has left unlogged" in caplog.text)
             assert "authorization failed" in caplog.text
 
 
@@ -238,7 +239,7 @@ async def test_the_log_audit_accepts_takeovers_and_rejoins(orderwire_broker, nam
         resume_appending(group.client)
         for each in group.client, group.b, group.a:
             each.writer(group.topic).write(bytes(1_000))
-            await each.flush(WAIT_S)
+            await each.flush(DEADLINE_S)
             await each.close()
     report = await asyncio.to_thread(audit_log, str(tmp_path), orderwire_broker)
     assert (report.verdict.value, report.records, report.unflushed) == ("VALID", 23, 0)

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from loopback import free_members
+from polling import DEADLINE_S
 from snippets import Snippet, run_in_shell, section, snippets
 
 from orderwire.cli.main import main
@@ -28,7 +29,7 @@ def produce(servers, topic, *values):
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
     for value in values:
         producer.produce(topic, value)
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 def test_the_guide_prints_what_it_shows_and_agrees_with_the_batch_audit(servers, tmp_path):
@@ -49,10 +50,10 @@ def test_a_checkpoint_is_refused_after_retention_or_on_another_log(servers, new_
     assert follow_audit(f"{topic}@{servers}", STOPPED, checkpoint=tmp_path).records == 1
     produce(servers, topic, *rest)
     for deleted in admin.delete_records([TopicPartition(topic, 0, 3)]).values():
-        deleted.result(30)
+        deleted.result(DEADLINE_S)
     with pytest.raises(DataLossError, match=rf"2 record\(s\) of {topic}/0 were deleted before"):
         follow_audit(f"{topic}@{servers}", STOPPED, checkpoint=tmp_path)
-    admin.delete_topics([topic])[topic].result(30)
+    admin.delete_topics([topic])[topic].result(DEADLINE_S)
     produce(servers, topic, first, *rest)  # creates it again
     with pytest.raises(TopicChangedError, match="was recreated"):
         follow_audit(f"{topic}@{servers}", STOPPED, checkpoint=tmp_path)

@@ -15,13 +15,13 @@ import psutil
 import pyspark
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 from pyarrow.fs import S3FileSystem
 
 import orderwire
 from orderwire.aio.child_process import kill_group, log_tail, reap, spawn
 from orderwire.trace.locations import locate, put
 
-START_SECONDS = 120
 KEY, SECRET = "test-key", "test-secret"
 PLAIN_WORKER = (
     "pyspark",
@@ -97,7 +97,7 @@ def bucket(seaweedfs):
             secret_key=SECRET,
             allow_bucket_creation=True,
         )
-        deadline = time.monotonic() + START_SECONDS
+        deadline = time.monotonic() + DEADLINE_S
         while True:
             try:
                 store.create_dir("tests")

@@ -20,6 +20,7 @@ from fleet_harness import checker, traffic
 from fleet_harness.site import Site
 from lake_filters import append
 from maven import s3a_jars
+from polling import DEADLINE_S
 from process_harness.jvms import extra_class_path
 from registry_harness.producers import framed_avro, record
 from registry_harness.server import RegistryServer
@@ -63,7 +64,7 @@ def orders(servers, new_topic):
     for number in range(RECORDS):  # a number with a leading zero is not JSON
         value = f"{number:04}\n" if number in BAD else f'{{"id":{number}}}\n'
         producer.produce(topic, value, str(number), partition=number % 2)
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
     return topic
 
 
@@ -107,7 +108,7 @@ def test_workers_without_the_libraries_decode_widen_and_upsert(cluster, lake, se
             topic, ros.encode({"data": 0.5}), "d", headers={SCHEMA_HEADER: reference(ros)}
         )
         producer.produce(topic, None, "b")
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
         line = f"ingest --address {servers} --topic {topic} --table encoded --lake {lake.root} "
         line += f"--schema-registry {registry.url} --upsert --partition-by _date --rows-max 3"
         driver = cluster.start_driver("orderwire", *line.split(), "--master", cluster.url)

@@ -6,6 +6,7 @@ import pytest
 from click.testing import CliRunner
 from confluent_kafka import Producer
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake, TopicSource, ingest_table
@@ -20,10 +21,10 @@ class Table:
 
     def publish(self, *payloads, partition=0):
         producer = Producer({"bootstrap.servers": self.servers, "log_level": 0, "linger.ms": 0})
-        producer.list_topics(self.topic, 30)
+        producer.list_topics(self.topic, DEADLINE_S)
         for payload in payloads:
             producer.produce(self.topic, payload, partition=partition)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
 
     def ingest(self, *payloads, **options):
         """Return the numbers of rows and of dead letters that were added."""

@@ -7,6 +7,7 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 from lake_harness.robots import Robots
+from polling import DEADLINE_S
 from robot_harness import jazzy
 
 from orderwire import Schema
@@ -36,7 +37,7 @@ HARD = (
 def installed(tmp_path_factory):
     file = tmp_path_factory.mktemp("jazzy") / "messages"
     command = [*jazzy.python(), "-m", "robot_harness.serialized", file, str(RANDOM_MESSAGES)]
-    subprocess.run(command, check=True, timeout=300)
+    subprocess.run(command, check=True, timeout=DEADLINE_S)
     return pickle.loads(file.read_bytes())
 
 

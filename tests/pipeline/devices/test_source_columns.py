@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 from confluent_kafka import Producer
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 from registry_harness.tables import Table
@@ -45,9 +46,9 @@ def record(header=None, dds=None, written=None, kafka_ms=NOW // 10**6 + 900, fie
 
 def publish_keyed(table, key, value, headers=None):
     producer = Producer({"bootstrap.servers": table.servers, "log_level": 0, "linger.ms": 0})
-    producer.list_topics(table.topic, 30)
+    producer.list_topics(table.topic, DEADLINE_S)
     producer.produce(table.topic, value, key, 0, headers=headers)
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 TIMES = {

@@ -11,6 +11,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness import reference_plant
 from lake_harness.frames import Frame, produce, struct
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, TopicSource, ingest_table
@@ -137,12 +138,12 @@ def test_two_thousand_kafka_topics_are_read_together(tmp_path, request):
         settings = {"bootstrap.servers": (servers := broker.address), "log_level": 0}
         admin, producer = AdminClient(settings), Producer(settings)
         new = [NewTopic(topic, 1, 1) for topic in topics]
-        for created in admin.create_topics(new, request_timeout=200).values():
+        for created in admin.create_topics(new, request_timeout=DEADLINE_S).values():
             created.result()
-        producer.list_topics(timeout=60)
+        producer.list_topics(timeout=DEADLINE_S)
         for n, topic in enumerate(topics):
             producer.produce(topic, b'{"n": %d}' % n)
-        assert producer.flush(200) == 0
+        assert producer.flush(DEADLINE_S) == 0
         del admin, producer
 
         stored, letters = ingested(servers, tmp_path, "plant/#")

@@ -9,7 +9,7 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness.frames import Frame, produce, struct
 from loopback import free_members
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.errors import BrokerUnavailableError, DataLossError, PipelineError
@@ -18,7 +18,7 @@ from orderwire.pipeline.log import kafka_client
 pytestmark = pytest.mark.extended
 
 N = struct(n=pa.int64())
-until = Poller(seconds=120, interval_s=0.05).blocking
+until = Poller(interval_s=0.05).blocking
 
 
 class Log:
@@ -28,18 +28,18 @@ class Log:
         self.admin = AdminClient(settings | {"log_level": 0})
 
     def create(self, topic, *values, partitions=1):
-        self.admin.create_topics([NewTopic(topic, partitions, 1)])[topic].result(30)
+        self.admin.create_topics([NewTopic(topic, partitions, 1)])[topic].result(DEADLINE_S)
         self.write(topic, *values)
 
     def write(self, topic, *values):
         produce(self.servers, topic, *(b'{"n": %d}' % n for n in values))
 
     def delete(self, topic):
-        self.admin.delete_topics([topic])[topic].result(30)
+        self.admin.delete_topics([topic])[topic].result(DEADLINE_S)
 
     def expire(self, topic, offset):
         (done,) = self.admin.delete_records([TopicPartition(topic, 0, offset)]).values()
-        done.result(30)
+        done.result(DEADLINE_S)
 
 
 @pytest.fixture
@@ -244,4 +244,4 @@ def test_a_stream_waits_for_a_stopped_broker(tmp_path, monkeypatch, caplog, requ
         until(lambda: rows.done() or caplog.text.count("; retrying") >= 2)
         monkeypatch.undo()
         with BrokerProcess.start(tmp_path, listen=servers):
-            assert numbers(rows.result(120)) == [1]
+            assert numbers(rows.result(DEADLINE_S)) == [1]

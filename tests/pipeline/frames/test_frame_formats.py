@@ -12,6 +12,7 @@ from debezium_harness import feeds
 from lake_harness.frames import produce, struct
 from lake_harness.inline_spark import inline_spark
 from lake_harness.robots import Robots, version
+from polling import DEADLINE_S
 from registry_harness.producers import avro_bytes, framed_avro, logical, proto_class, record
 from registry_harness.server import RegistryServer
 from registry_harness.sparkplug import metric, payload
@@ -265,7 +266,7 @@ def test_births_outlast_the_log_in_their_location(site, servers, publish, load, 
     assert load(data, **options).trigger()["name"].to_pylist() == ["a"]
     admin = AdminClient({"bootstrap.servers": servers, "log_level": 0})
     for done in admin.delete_records([TopicPartition(kafka_name(birth), 0, 1)]).values():
-        done.result(30)
+        done.result(DEADLINE_S)
     assert load(data, **options).trigger()["name"].to_pylist() == ["a"]
     (row,) = load(data, decode="sparkplug").trigger().to_pylist()
     assert (row["name"], "alias 1 is unknown" in row["_error"]) == (None, True)

@@ -13,7 +13,7 @@ import pytest
 from confluent_kafka import Producer
 from lake_harness.frames import active, produce
 from loopback import free_members
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from pyspark.sql import functions as F
 from snippets import ROOT
 
@@ -23,7 +23,7 @@ from orderwire.sync import Participant
 
 pytestmark = [pytest.mark.spark, pytest.mark.extended]
 
-until = Poller(seconds=280, interval_s=0.05).blocking
+until = Poller(interval_s=0.05).blocking
 WRITER = Path(__file__).with_name("table_writer.py")
 
 
@@ -83,7 +83,7 @@ def test_a_watermark_closes_windows_across_restarts(spark, servers, topic, check
         producer = Producer({"bootstrap.servers": servers, "log_level": 0})
         for second, value in records:
             producer.produce(topic, value, timestamp=(start + second) * 1_000)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
         rows = source(spark.readStream, servers, topic).withWatermark("_time", "1 second")
         sums = rows.groupBy(F.window("_time", "1 minute")).sum("n")
         writer = sums.writeStream.option("checkpointLocation", checkpoint)

@@ -8,6 +8,7 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness.frames import produce, struct
+from polling import DEADLINE_S
 from pyspark.sql.types import StructType, VariantType
 
 from orderwire.pipeline.errors import DataLossError, OptionError, PipelineError, UnknownTopicError
@@ -171,10 +172,10 @@ def test_lost_records_fail_the_query_unless_that_is_allowed(servers, topic, load
     if fault == "expired":
         produce(servers, topic, b'{"celsius": 2}', b'{"celsius": 3}')
         (deleted,) = admin.delete_records([TopicPartition(topic, 0, 2)]).values()
-        deleted.result(30)
+        deleted.result(DEADLINE_S)
     else:
-        admin.delete_topics([topic])[topic].result(30)
-        admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(30)
+        admin.delete_topics([topic])[topic].result(DEADLINE_S)
+        admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(DEADLINE_S)
         produce(servers, topic, b'{"celsius": 2}', b'{"celsius": 3}')
     strict, lenient = load(topic, CELSIUS), load(topic, CELSIUS, failOnDataLoss=False)
     strict.position = lenient.position = first.position
@@ -224,4 +225,4 @@ def test_a_topic_has_watermarks_as_soon_as_it_is_listed(servers, site):
             while name not in client.topics():
                 assert not created.done() or created.result() is None
             assert [*client.bounds(client.partitions([name])).values()] == [(0, 0)]
-            created.result(30)
+            created.result(DEADLINE_S)

@@ -25,7 +25,7 @@ from orderwire.kernel.names import decode
 pytestmark = [pytest.mark.spark, pytest.mark.extended, pytest.mark.timeout(1_500)]
 
 JOB = Path(__file__).with_name("plant_job.py")
-until = Poller(seconds=600, interval_s=0.05).blocking
+until = Poller(interval_s=0.05).blocking
 
 
 class Job:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 
 from orderwire.pipeline import optimize, vacuum
 from orderwire.pipeline.ingestion.history import ingest
@@ -32,10 +33,10 @@ def topic(new_topic):
 def live(plant, servers, topic):
     def run(payloads, *flags):
         producer = Producer({"bootstrap.servers": servers, "log_level": 0, "linger.ms": 0})
-        producer.list_topics(topic, 30)
+        producer.list_topics(topic, DEADLINE_S)
         for at, payload in enumerate(payloads):
             producer.produce(topic, payload, timestamp=SENT_MS + at)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
         words = ("--address", servers, "--topic", topic, "--table=plant", "--format=tags")
         done = plant.command("ingest", *words, *flags)
         assert done.exit_code == 0, done.output

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from deltalake import write_deltalake
 from lake_harness.inline_spark import inline_spark
 from playwright.sync_api import expect
+from polling import DEADLINE_S
 from web_harness.console import chromium
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -148,7 +149,7 @@ def test_timeline(lake, tmp_path):
         lefts = worst.locator(".lost").evaluate_all("all => all.map(i => parseFloat(i.style.left))")
         assert lefts == pytest.approx([9 / 1.04, 40 / 1.04], abs=0.1)  # an open gap adds a margin
         worst.click()
-        expect(worst.locator("table")).to_contain_text(MARKUP, timeout=60_000)
+        expect(worst.locator("table")).to_contain_text(MARKUP, timeout=1_000 * DEADLINE_S)
         page.goto(large.as_uri())
         page.get_by_text("Show more (906 left)").click()
         assert page.locator(".source").count() == 200

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.serial, pytest.mark.spark, pytest.mark.timeout(900)]
 RATE = 0.05
 DRIVE_S = 21
 """The e-stop's window then begins after the calibration, and ends before the last frame."""
-until = Poller(seconds=60, interval_s=0.2).blocking
+until = Poller(interval_s=0.2).blocking
 
 
 @pytest.fixture(scope="module")

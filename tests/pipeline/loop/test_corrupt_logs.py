@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness.frames import Frame, struct
 from lake_harness.inline_spark import inline_spark
 from lake_harness.plant import KINDS, Polls, _trace_record
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from pyspark.sql.types import LongType, StructType
 
 from orderwire import pipeline
@@ -52,7 +52,7 @@ def write_pair(producer, topic, number, *, is_doomed=False, key=None):
         producer.produce(
             topic, value, f"{key or number}{letter}", timestamp=ns(10 * number) // 10**6
         )
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 def fill(servers):
@@ -61,12 +61,12 @@ def fill(servers):
     admin = AdminClient(config)
     topics = [NewTopic(name, 1, config=COMPACT if name == "compacted" else {}) for name in LOST]
     for created in admin.create_topics([*topics, NewTopic("traces", 1)]).values():
-        created.result(30)
+        created.result(DEADLINE_S)
     plain, transactional = Producer(config), Producer(config | {"transactional.id": "line"})
     for name in ("plain", "compacted", "traces"):
-        plain.list_topics(name, 30)
-    transactional.list_topics("transactional", 30)
-    transactional.init_transactions(30)
+        plain.list_topics(name, DEADLINE_S)
+    transactional.list_topics("transactional", DEADLINE_S)
+    transactional.init_transactions(DEADLINE_S)
     for number in range(4):
         write_pair(plain, "plain", number, is_doomed=number in (1, 3))
         key = "reused" if number in (0, 2) else None
@@ -74,11 +74,11 @@ def fill(servers):
         transactional.begin_transaction()
         write_pair(transactional, "transactional", number, is_doomed=number == 1)
         if number == 2:
-            transactional.abort_transaction(30)
+            transactional.abort_transaction(DEADLINE_S)
         else:
-            transactional.commit_transaction(30)
+            transactional.commit_transaction(DEADLINE_S)
         plain.produce("traces", _trace_record(number), "doomed" if number == 1 else "")
-        assert plain.flush(30) == 0
+        assert plain.flush(DEADLINE_S) == 0
     run = DatedRun(servers, "plant", STREAM, [0, 10, 20, 30])
     for without in ([20, 30], [0, 10, 30], [0, 10, 20]):
         run.upload(without)
@@ -97,7 +97,7 @@ def brokers(tmp_path_factory):
     root = tmp_path_factory.mktemp("corrupt")
     with BrokerProcess.start(root / "corrupt", "--cleaner-interval-ms=100") as broker:
         fill(broker.address)
-        Poller(seconds=30).blocking(lambda: is_compacted(broker.address), "no compaction")
+        Poller().blocking(lambda: is_compacted(broker.address), "no compaction")
     for path in root.glob("corrupt/topics/*/0/*.log"):
         data = path.read_bytes()
         for at, header in walk(data):

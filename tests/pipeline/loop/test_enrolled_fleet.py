@@ -12,6 +12,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from deltalake import write_deltalake
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 
 from orderwire import Schema
 from orderwire.cli.main import main
@@ -35,15 +36,15 @@ class Site:
         self.config = {"bootstrap.servers": servers, "log_level": 0}
         admin = AdminClient(self.config)
         for created in admin.create_topics([NewTopic(t, 1) for t in self.topics.values()]).values():
-            created.result(30)
+            created.result(DEADLINE_S)
 
     def log(self, robot, *names, value='{"x": 1}', headers=None):
         producer = Producer(self.config)
-        producer.list_topics(self.topics[robot], 30)
+        producer.list_topics(self.topics[robot], DEADLINE_S)
         for name in names:
             key = f"{self.name}/{robot}/{name}"
             producer.produce(self.topics[robot], value, key, headers=headers)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
 
     def ingest(self, **options):
         return ingest_fleet(*self.given, topics=self.topics.values(), **options).rows
@@ -142,7 +143,7 @@ def test_extreme_status_records_stop_neither_the_ingest_nor_its_report(site):
     most, least = 2**63 - 1, -(2**63)
     source, log, producer = f"{site.name}/bad", site.topics["bad"], Producer(site.config)
     topic, admin = f"_orderwire_status.{site.name}.bad", AdminClient(site.config)
-    admin.create_topics([NewTopic(topic, 1)])[topic].result(30)
+    admin.create_topics([NewTopic(topic, 1)])[topic].result(DEADLINE_S)
     runs = ("running", least, most), ("stopped", most, least), ("killed", most, most)
     for run, (state, *times) in enumerate(runs, 1):
         streams = (
@@ -156,12 +157,12 @@ def test_extreme_status_records_stop_neither_the_ingest_nor_its_report(site):
             status.Heartbeat(run, 1, state, *times, 1, most, most, most, clock_offset_ms=times[0]),
         ):
             producer.produce(topic, status.encode_status(record), status.status_key(record))
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
     site.log("good", "pos")
     try:
         assert site.ingest() == {"pos": 1}
     finally:
-        admin.delete_topics([topic])[topic].result(30)
+        admin.delete_topics([topic])[topic].result(DEADLINE_S)
     command = ["lake", "gaps", "--lake", str(site.lake.root)]
     assert source in CliRunner().invoke(main, command, catch_exceptions=False).stdout
     printed = CliRunner().invoke(main, [*command, "--json"], catch_exceptions=False).stdout

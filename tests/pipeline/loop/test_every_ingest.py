@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from lake_harness.inline_spark import inline_spark
 from lake_harness.plant import KINDS, Plant, Polls, expired_leases
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Persistent, Schema, Topic
 from orderwire.aio.launch.broker import BrokerProcess
@@ -112,7 +113,7 @@ def test_topics_of_one_batch_have_their_own_keys_and_common_types(plant):
     for values in ({a: 1, b: 2, c: 3}, {a: 4, b: 5.5}):
         for topic, value in values.items():
             plant.producer.produce(topic, json.dumps({"n": value}), "key")
-        assert plant.producer.flush(30) == 0
+        assert plant.producer.flush(DEADLINE_S) == 0
         plant.ingest()
     assert Lake(plant.root).read_arrow("plant").sort_by("_topic")["n"].to_pylist() == [4, 5.5, 3]
 
@@ -145,7 +146,7 @@ def test_ingests_of_different_topics_share_raw_messages(plant):
 @only("typed")
 def test_a_topic_that_is_recreated_while_followed_is_refused(plant):
     def polls():
-        plant.admin.delete_topics(plant.topics)[where[0]].result(30)
+        plant.admin.delete_topics(plant.topics)[where[0]].result(DEADLINE_S)
         plant.logs.clear()
         plant.producer = type(plant.producer)(plant.settings)
         plant.write(plant.add_topic(), 3)

@@ -10,6 +10,7 @@ import pytest
 from lake_harness.ingest_model import Killed
 from lake_harness.plant import Plant, expired_leases
 from lake_harness.robots import Robots, version
+from polling import DEADLINE_S
 
 from orderwire import Schema
 from orderwire.persistence.records import SCHEMA_HEADER
@@ -52,7 +53,7 @@ def log_types(plant, count, *values):
         headers = {SCHEMA_HEADER: reference(Schema(f"type{number}", "json"))}
         for value in values:
             plant.producer.produce(plant.topics[0], value, headers=headers)
-    assert plant.producer.flush(30) == 0
+    assert plant.producer.flush(DEADLINE_S) == 0
 
 
 def jobs_of_ingest(plant, **options):

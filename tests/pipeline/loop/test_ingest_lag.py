@@ -16,6 +16,7 @@ from confluent_kafka.admin import (
 )
 from lake_harness.inline_spark import inline_spark
 from lake_harness.plant import Plant, Polls
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -122,9 +123,9 @@ def test_an_ingest_without_permission_continues_with_one_warning(tmp_path, caplo
         admin, producer = AdminClient(root), Producer(root)
         topic = ResourceType.TOPIC, "t", ResourcePatternType.LITERAL
         grant = AclBinding(*topic, "User:lake", "*", AclOperation.READ, AclPermissionType.ALLOW)
-        admin.create_acls([grant])[grant].result(60)
+        admin.create_acls([grant])[grant].result(DEADLINE_S)
         producer.produce("t", '{"n": 1}')
-        assert producer.flush(60) == 0
+        assert producer.flush(DEADLINE_S) == 0
         source, lake = (
             TopicSource(bootstrap=broker.address, client=login("lake")),
             Lake(tmp_path / "lake"),

@@ -11,6 +11,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness.ingest_model import Killed, expire_history
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, LakeError, TopicSource, find_gaps, ingest_fleet, status
@@ -31,10 +32,10 @@ def lake(tmp_path):
 def publish_and_ingest(servers, lake, topics, *values):
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
     for topic in topics:
-        producer.list_topics(topic, 30)
+        producer.list_topics(topic, DEADLINE_S)
         for value in values:
             producer.produce(topic, value)
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
     ingest_fleet(inline_spark(), TopicSource(bootstrap=servers), lake, topics=TOPICS)
 
 

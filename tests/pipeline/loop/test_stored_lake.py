@@ -9,6 +9,7 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 from pyspark.sql.types import StructType
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -24,7 +25,7 @@ FIXTURE = Path(__file__).with_name("lake-2.tar.xz")
 def publish_and_ingest(servers, folder, topic, number, **declarations):
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
     producer.produce(topic, f'{{"celsius": "{number},5", "at": "2026-07-01T12:00:00"}}')
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
     given = inline_spark(), TopicSource(bootstrap=servers), Lake(folder / "lake")
     ingest(*given, topics=["plant/#"])
     ingest_table(*given, topics="plant/#", table="typed", **declarations)

@@ -8,20 +8,13 @@ from random import Random
 
 import pyarrow as pa
 import pytest
-from broker_harness.persistent_topics import (
-    FIFO,
-    WAIT_S,
-    asynchronous,
-    consume,
-    persistent,
-    produce,
-    take,
-)
+from broker_harness.persistent_topics import FIFO, asynchronous, consume, persistent, produce, take
 from confluent_kafka.admin import AdminClient
 from loopback import free_members
 from order_harness import merged_replay
 from order_harness.series import SimulatedBridge
 from order_harness.traffic import HOUR, Traffic, in_order
+from polling import DEADLINE_S
 from pyspark.sql import functions as F
 from view_cluster import QUICK
 
@@ -157,7 +150,7 @@ async def replayed(servers, pattern):
     samples = []
     async with Participant("late", members=free_members("late"), brokers=servers) as late:
         reader = late.reader(pattern, order=FIFO, start="earliest", callback=samples.append)
-        await reader.wait_replayed(WAIT_S)
+        await reader.wait_replayed(DEADLINE_S)
         await late.drain()
     return [sample.data for sample in samples]
 
@@ -288,7 +281,7 @@ async def test_a_table_of_a_recreated_topic_keeps_all_rows(spark, servers, tmp_p
         await ana.flush()
     records, admin = consume(servers, name), AdminClient({"bootstrap.servers": servers})
     for part in (records[:100], records[100:]):
-        admin.delete_topics([name])[name].result(WAIT_S)
+        admin.delete_topics([name])[name].result(DEADLINE_S)
         produce(servers, name, [{"value": r.value(), "headers": r.headers()} for r in part])
         recovery = Recovery(accept_changed_topic=True)
         ingest_table(spark, source, lake, topics=name, table="t", recovery=recovery)
@@ -342,7 +335,7 @@ async def test_causal_order_with_restarts_duplicates_and_plain_records(spark, se
                 for reader in [other.reader(f"{name}/{each.name}", order=order, start="latest")]
             ]
             for writer, _ in sides:
-                await writer.wait_matched(1, WAIT_S)
+                await writer.wait_matched(1, DEADLINE_S)
             for writer, reader in sides * 10:
                 writer.write(b"%d" % (number := number + 1), key=str(number))
                 # For a clock that is behind, the last round's plain records are also new.

@@ -19,7 +19,7 @@ from polling import Poller
 
 from orderwire.cli.main import main
 
-until = Poller(seconds=240, interval_s=0.2).blocking
+until = Poller(interval_s=0.2).blocking
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from orderwire.sql.limits import STATEMENT_BYTES_MAX, Limits
 from orderwire.web.logins import FAILURES_MAX, Logins
 
 pytestmark = [pytest.mark.spark, pytest.mark.extended]
-until = Poller(seconds=240, interval_s=0.05).blocking
+until = Poller(interval_s=0.05).blocking
 ENDLESS = "SELECT max(id % 7) FROM range(0, 1000000000000000, 1, 1)"
 USERS = {"ana": "secret", "robot": "other"}
 

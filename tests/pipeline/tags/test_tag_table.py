@@ -16,6 +16,7 @@ from lake_harness.gap_commands import run
 from lake_harness.inline_spark import inline_spark
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, listed, totals
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, Maintenance, OptionError, TopicSource, ingest_table, optimize
@@ -91,7 +92,7 @@ def test_old_rows_expire_but_not_those_of_a_late_clock(plant):
     for number, (stated, sent) in enumerate([(40, 40), (40, 0), (1, 1)]):
         value = json.dumps({"at": now - stated * DAY_S, "n": number})
         plant.producer.produce(topic, value, timestamp=(now - sent * DAY_S) * 1_000)
-    assert plant.producer.flush(30) == 0
+    assert plant.producer.flush(DEADLINE_S) == 0
     ingest(plant, time_field="at")
     ingest(plant, maintenance=Maintenance(keep_days=30))
     assert (column(plant, "number"), listed(report(plant))) == ([1, 2], [])
@@ -165,7 +166,7 @@ def test_a_table_has_all_columns_before_its_first_row(plant):
 def publish_and_ingest(servers, folder, number, **options):
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
     producer.produce("plant.a", json.dumps({"n": number, "at": f"2026-07-01T12:00:0{number}"}))
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
     lake, source = Lake(folder / "lake"), TopicSource(bootstrap=servers)
     options |= {"topics": "plant/#", "table": "plant", "payload_format": "tags"}
     ingest_table(inline_spark(), source, lake, **options)

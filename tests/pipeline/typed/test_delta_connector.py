@@ -13,6 +13,7 @@ from confluent_kafka import Producer
 from lake_filters import append, counters, fill_as_released
 from lake_harness import queries
 from lake_harness.foreign_tables import CITIES, MOMENTS, Cities
+from polling import DEADLINE_S
 
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.maintenance.operations import optimize, repair, vacuum
@@ -122,7 +123,7 @@ def test_upserts_continue_after_the_connectors_optimize(
             rows[key := f"{prefix}{number}".encode()] = city, moment, count
             value = {"city": city, "valid_to": moment.isoformat(), "count": count}
             producer.produce(topic, json.dumps(value), key)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
         options = {"schema": "valid_to timestamp", "partition_by": ["city"], "upsert": True}
         ingest_table(
             spark, TopicSource(bootstrap=servers), lake, topics=topic, table="t", **options

@@ -14,6 +14,7 @@ from confluent_kafka import Producer
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
 from loopback import free_members
+from polling import DEADLINE_S
 from registry_harness.producers import framed_avro, proto_class, record, serialized
 from registry_harness.server import RegistryServer
 
@@ -52,7 +53,7 @@ def write(servers):
         producer = Producer({"bootstrap.servers": servers, "log_level": 0})
         for key, value in records:
             producer.produce(topic, value, key)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
 
     return run
 

@@ -17,6 +17,7 @@ from confluent_kafka.admin import AdminClient
 from kafka import KafkaProducer
 from lake_filters import OPERATORS, conditions, fill, wrong_filters
 from loopback import free_members
+from polling import DEADLINE_S
 from pyspark.sql import functions as F
 
 from orderwire import Fifo, Persistent, Topic
@@ -53,7 +54,7 @@ class Orders:
         for value in values:
             encoded = json.dumps(value) if isinstance(value, dict) else value
             producer.produce(self.topic, encoded, partition=partition, **more)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
 
     def write_pair(self):
         self.write({"id": self.pairs}, b"0%d" % self.pairs)  # JSON has no leading zeros

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 from registry_harness.producers import framed_avro, logical, record
 from registry_harness.server import RegistryServer
 
@@ -34,7 +35,7 @@ def ingest(spark, servers, lake, new_topic, registry):
         producer = Producer({"bootstrap.servers": servers, "log_level": 0})
         for value in values:
             producer.produce(topic, value)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
         source, where = TopicSource(bootstrap=servers), {"topics": topic, "table": "t"}
         done = ingest_table(spark, source, lake, **where, schema_registry=registry.url, **options)
         return done.rows, done.dead_letters

@@ -5,6 +5,7 @@ import json
 import pytest
 from confluent_kafka import Producer
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 
@@ -19,7 +20,7 @@ class Devices:
         for key, value in records.items():
             payload = json.dumps(value) if isinstance(value, dict) else value
             producer.produce(topic or self.topic, payload, key, headers=list(headers))
-        assert producer.flush(60) == 0
+        assert producer.flush(DEADLINE_S) == 0
 
     def ingest(self, rows_max=None, **options):
         source = TopicSource(bootstrap=self.servers, rows_max=rows_max)

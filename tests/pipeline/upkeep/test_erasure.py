@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from confluent_kafka.admin import AdminClient
 from debezium_harness.feeds import events, produce
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 from registry_harness.sparkplug import metric, payload
 from released import unpack
 
@@ -137,7 +138,7 @@ def test_a_deleted_topic_leaves_the_offsets_of_every_ingest(devices):
     ingest_all()
     assert devices.column("n") == devices.column("n", "pose") == [2]
     admin, topic = AdminClient({"bootstrap.servers": devices.servers}), f"{plant}.rover-x.pose"
-    admin.delete_topics([topic])[topic].result(30)
+    admin.delete_topics([topic])[topic].result(DEADLINE_S)
     erase(devices.lake, f"--topic={plant}/rover-x/#", "--forget-offsets", "--verify=rover-x")
     send("rover-y", 3)
     ingest_all()

@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from confluent_kafka.admin import NewTopic
 from lake_harness.plant import Plant, Polls
 from lake_harness.recorders import EPOCH, Recorder, listed
+from polling import DEADLINE_S
 
 from orderwire.cli import ingest as ingest_command
 from orderwire.cli.main import main
@@ -61,15 +62,15 @@ def write(plant, where, *times_ms, value=None):
         payload = value or json.dumps({"n": number})
         plant.producer.produce(where[0], payload, str(number), timestamp=time_ms, headers=headers)
         plant.logs[where].append(number)
-    assert plant.producer.flush(30) == 0
+    assert plant.producer.flush(DEADLINE_S) == 0
 
 
 def add_topic(plant):
     """The broker must accept any time, and keep old records."""
     name = f"{plant.site}.d{len(plant.topics)}.{('heat', 'flow')[len(plant.topics) % 2]}"
     config = {"retention.ms": "-1", "message.timestamp.after.max.ms": str(YEAR_2099_MS)}
-    plant.admin.create_topics([NewTopic(name, 1, 1, config=config)])[name].result(30)
-    plant.producer.list_topics(name, 30)
+    plant.admin.create_topics([NewTopic(name, 1, 1, config=config)])[name].result(DEADLINE_S)
+    plant.producer.list_topics(name, DEADLINE_S)
     plant.logs[name, 0] = []
     return name, 0
 

@@ -7,7 +7,7 @@ import pytest
 from broker_harness.monitoring import Scrape
 from namespaces import network
 from polling import Poller
-from process_harness.fleet_guide import WAIT_S, commands, run
+from process_harness.fleet_guide import commands, run
 from process_harness.systemd_unit import TEMPLATE, Unit
 from snippets import ROOT
 
@@ -16,7 +16,7 @@ from orderwire.pipeline import Lake
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 METRICS = "127.0.0.1:9100"
-until = Poller(seconds=WAIT_S, interval_s=0.2).blocking
+until = Poller(interval_s=0.2).blocking
 
 
 @pytest.mark.parametrize("ingests", [False, pytest.param(True, marks=pytest.mark.release)])

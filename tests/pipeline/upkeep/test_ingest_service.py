@@ -26,6 +26,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness import device_payloads, gap_commands, reference_plant
 from lake_harness.inline_spark import inline_spark
 from loopback import free_members
+from polling import DEADLINE_S, NEVER_S
 from process_harness.systemd_unit import TEMPLATE, Unit, relocated
 from process_state import is_running
 from snippets import ROOT, section, snippets
@@ -43,7 +44,6 @@ from orderwire.pipeline.maintenance import upkeep
 pytestmark = pytest.mark.extended
 
 
-WAIT_S = 150
 GUIDE = (ROOT / "docs/guides/plant.md").read_text()
 AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
 DUCKDB_QUERY = """
@@ -115,7 +115,7 @@ def test_a_signal_commits_the_records_that_wait(devices, monkeypatch, name):
     monkeypatch.setattr(IngestService, "report", observed)
     monkeypatch.setattr(ingest_command, "session", lambda *_: nullcontext(inline_spark()))
     monkeypatch.setattr("orderwire.pipeline.ingestion.loop.POLL_S", 0.01)
-    monkeypatch.setattr("orderwire.pipeline.ingestion.auto.trigger.URGENT_INTERVAL_S", 300)
+    monkeypatch.setattr("orderwire.pipeline.ingestion.auto.trigger.URGENT_INTERVAL_S", NEVER_S)
     devices.send({"0": {"n": 0}})
     source = f"--address={devices.servers}", f"--topic={devices.topic}"
     target = f"--lake={devices.lake.root}", "--table=t"
@@ -191,11 +191,11 @@ def run_section(heading, folder, addresses):
     code = block.code.replace("-p 1883", f"-p {addresses['1883'].partition(':')[2]}")
     code = code.replace(f" {folder} ", f" {folder}/*.toml ")  # the folder also has the archive
     code = re.sub("(?m)^systemctl .*", "", code)
-    subprocess.run(["bash", "-ec", code], check=True, timeout=WAIT_S)
+    subprocess.run(["bash", "-ec", code], check=True, timeout=DEADLINE_S)
 
 
 def wait(unit, condition):
-    until(lambda: unit.process.poll() is not None or condition(), seconds=WAIT_S)
+    until(lambda: unit.process.poll() is not None or condition())
     assert unit.process.poll() is None
 
 
@@ -232,9 +232,11 @@ def has_topics(lake, topics):
 
 def log_an_old_record(servers):
     admin, producer = (kind({"bootstrap.servers": servers}) for kind in (AdminClient, Producer))
-    admin.create_topics([NewTopic("old", 1, 1, config={"retention.ms": "-1"})])["old"].result(60)
+    admin.create_topics([NewTopic("old", 1, 1, config={"retention.ms": "-1"})])["old"].result(
+        DEADLINE_S
+    )
     producer.produce("old", '{"kelvin": 1}', timestamp=int(time.time() - 400 * 86_400) * 1_000)
-    assert producer.flush(60) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 def charted_series(console, lake, **changes):

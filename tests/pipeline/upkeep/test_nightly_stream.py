@@ -89,7 +89,7 @@ def test_a_stream_continues_past_the_removal_of_old_rows(plant, option):
     optimize(lake, "t")  # so that one file has old and new rows
     assert erase_before(lake, ["t"], cutoff_ms)[0]["t"] == BATCHES_PER_DAY
     plant.day(DAYS[0])
-    plant.wait(1)
+    plant.wait(days=1)
     if option == "skipChangeCommits":
         with pytest.raises(StreamingQueryException, match="DELTA_SOURCE_IGNORE_DELETE"):
             plant.night()

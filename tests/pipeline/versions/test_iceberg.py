@@ -15,7 +15,7 @@ from spark_versions import BETWEEN, OLDEST, python_with
 
 pytestmark = [pytest.mark.spark, pytest.mark.extended, pytest.mark.timeout(1200)]
 WRITER = Path(__file__).with_name("iceberg_writer.py")
-until = Poller(seconds=280, interval_s=0.02).blocking
+until = Poller(interval_s=0.02).blocking
 
 
 def start(command):

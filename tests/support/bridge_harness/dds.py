@@ -3,7 +3,7 @@
 import re
 import struct
 
-from bridge_harness.processes import WAIT_S
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Fifo, Schema, Topic
@@ -32,7 +32,7 @@ def cdr(text, order="<"):
 
 
 def texts(reader, count):
-    samples = [reader.take(WAIT_S) for _ in range(count)]
+    samples = [reader.take(DEADLINE_S) for _ in range(count)]
     return [sample.schema.decode(sample.data)["data"] for sample in samples]
 
 

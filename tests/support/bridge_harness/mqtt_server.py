@@ -5,6 +5,8 @@ import contextlib
 import itertools
 from types import SimpleNamespace
 
+from polling import DEADLINE_S
+
 from orderwire import Fifo, Participant
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.inbound import Inbound
@@ -12,7 +14,6 @@ from orderwire.bridges.mqtt.adapter import MqttAdapter
 from orderwire.bridges.mqtt.connection import Server
 from orderwire.bridges.mqtt.names import pattern_of
 
-WAIT_S = 60
 IGNORE, DISCONNECT = "ignore", "disconnect"
 
 
@@ -120,7 +121,7 @@ class MockServer:
 
 
 async def eventually(holds):
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(DEADLINE_S):
         while not holds():
             await asyncio.sleep(0.005)
 

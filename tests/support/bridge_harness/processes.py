@@ -13,9 +13,11 @@ import urllib.request
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 from view_cluster import until
 
-WAIT_S = 60
+WAIT_S = DEADLINE_S
+
 ROBOT_PYTHON = os.environ.get("ROBOT_PYTHON", sys.executable)
 """The interpreter of the programs that run on a robot. `.ci/arm` sets an emulated one."""
 
@@ -56,15 +58,13 @@ class Bridge:
         return self._log.read_text()
 
     def wait_for(self, text, count=1):
-        until(
-            lambda: self.log.count(text) >= count or self.process.poll() is not None, seconds=WAIT_S
-        )
+        until(lambda: self.log.count(text) >= count or self.process.poll() is not None)
         assert self.log.count(text) >= count, self.log
         return self
 
     def metric(self, name, **labels):
         """Return the sum of the series of `orderwire_bridge_NAME` that have these labels."""
-        with urllib.request.urlopen(f"http://{self.http}/metrics", timeout=WAIT_S) as response:
+        with urllib.request.urlopen(f"http://{self.http}/metrics", timeout=DEADLINE_S) as response:
             text = response.read().decode()
         series = re.findall(rf"^orderwire_bridge_{name}(\S*) (\S+)$", text, re.M)
         wanted = [f'{label}="{value}"' for label, value in labels.items()]
@@ -75,7 +75,7 @@ class Bridge:
 
     def stop(self):
         self.process.terminate()
-        status = self.process.wait(WAIT_S)
+        status = self.process.wait(DEADLINE_S)
         assert "Traceback" not in self.log
         return status
 
@@ -111,7 +111,7 @@ class Mosquitto:
 
     def start(self):
         self.process = subprocess.Popen([program("mosquitto"), "-c", self._config])
-        until(self._listens, seconds=WAIT_S)
+        until(self._listens)
 
     def _listens(self):
         assert self.process.poll() is None
@@ -127,4 +127,4 @@ class Mosquitto:
         command = [program("mosquitto_pub"), "-h", "127.0.0.1", "-p", self.port, "-q", 1]
         command += ["-t", topic, *options, *(["-l"] if lines else [])]
         text = "".join(f"{line}\n" for line in lines or ())
-        subprocess.run([*map(str, command)], input=text, text=True, check=True, timeout=WAIT_S)
+        subprocess.run([*map(str, command)], input=text, text=True, check=True, timeout=DEADLINE_S)

@@ -6,7 +6,7 @@ These depend on the addresses, which are therefore fixed. Use them in a network 
 import os
 from pathlib import Path
 
-from bridge_harness.processes import WAIT_S, Bridge, Mosquitto
+from bridge_harness.processes import Bridge, Mosquitto
 from registry_harness.sparkplug import metric, payload
 from view_cluster import until
 
@@ -39,5 +39,5 @@ def publish_sparkplug(server, bridge, folder, sequences):
     for sequence in sequences:
         message.write_bytes(payload(metric("level", 1, _INT32, sequence), seq=sequence))
         server.publish(f"spBv1.0/hall/{'NDATA' if sequence else 'NBIRTH'}/press", "-f", message)
-    until(lambda: bridge.count("in") == len(sequences), seconds=WAIT_S)
-    until(lambda: bridge.metric("unstored_messages") == 0, seconds=WAIT_S)
+    until(lambda: bridge.count("in") == len(sequences))
+    until(lambda: bridge.metric("unstored_messages") == 0)

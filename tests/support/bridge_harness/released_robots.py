@@ -7,8 +7,9 @@ import json
 from dataclasses import dataclass
 
 from bag_harness import TEXT, text
-from bridge_harness.processes import WAIT_S, Bridge
+from bridge_harness.processes import Bridge
 from bridge_harness.rtps import RtpsWriter
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, sync
@@ -79,8 +80,8 @@ def publish_dds(stack, host, bridge, sequences):
             writer.write(sequence, payload + bytes(-len(payload) % 4))
             return bridge.count("in") == count
 
-        until(has_arrived, seconds=WAIT_S)
-    until(lambda: bridge.metric("unstored_messages") == 0, seconds=WAIT_S)
+        until(has_arrived)
+    until(lambda: bridge.metric("unstored_messages") == 0)
 
 
 def drive(brokers, name, numbers):
@@ -98,4 +99,4 @@ def drive(brokers, name, numbers):
             untyped.write(document, key=f"{prefix}/status", headers=headers)
             battery.write(document, headers=headers)
         typed.write(b"undecodable", key=f"{prefix}/text", headers=headers)
-        assert robot.flush(WAIT_S) == {}
+        assert robot.flush(DEADLINE_S) == {}

@@ -133,9 +133,7 @@ def small_robot():
 
     publishers = [publisher(*each) for each in ROBOT_TOPICS]
     for writer in writers:
-        Poller(seconds=120, interval_s=0.05).blocking(
-            writer.get_matched_subscriptions, "no subscriber"
-        )
+        Poller(interval_s=0.05).blocking(writer.get_matched_subscriptions, "no subscriber")
     return publishers
 
 

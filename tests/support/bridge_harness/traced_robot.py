@@ -54,7 +54,8 @@ def record(stack, folder, brokers, alarms, *options):
 
     Call it in a network namespace. Returns the messages that the robot wrote, by id.
     """
-    from bridge_harness.processes import WAIT_S, Bridge
+    from bridge_harness.processes import Bridge
+    from polling import DEADLINE_S
     from view_cluster import until
 
     def start(name, run):
@@ -71,7 +72,7 @@ def record(stack, folder, brokers, alarms, *options):
     def wait_for_alarms(run):
         until(
             lambda: (folder / "safety-0.jsonl").read_text().count(f'"run": {run}') > alarms,
-            seconds=2 * WAIT_S + alarms,
+            seconds=DEADLINE_S + alarms,  # a benchmark asks for many
         )
 
     logged = "--in=**", f"--exclude={UNRECORDED}", "--durability=persistent", f"--brokers={brokers}"
@@ -86,7 +87,7 @@ def record(stack, folder, brokers, alarms, *options):
     wait_for_alarms(2)
     messages = {each["id"]: each for each in written("safety-0")}
     messages |= {each["id"]: each for each in written("*") if not each["id"].startswith("alarm")}
-    until(lambda: bridge.count("in") >= len(messages), seconds=WAIT_S)
+    until(lambda: bridge.count("in") >= len(messages))
     bridge.stop()
     for process in others:
         process.kill()

@@ -20,6 +20,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, TopicPar
 from debezium_harness.feeds import FEEDS, TABLES, Capture, Record, Source, save
 from loopback import free_members
 from maven import resolve_jars
+from polling import DEADLINE_S
 from registry_harness.server import RegistryServer, _Handler
 
 from orderwire.aio.child_process import log_tail, reap, spawn
@@ -30,7 +31,6 @@ PLUGINS = (
     "io.apicurio:apicurio-registry-utils-converter:2.6.13.Final",
     "org.slf4j:slf4j-simple:1.7.36",
 )
-SECONDS = 100
 HERE = Path(__file__).parent
 WORKER = {
     "key.converter": "org.apache.kafka.connect.json.JsonConverter",
@@ -96,7 +96,7 @@ def postgres(log):
             yield port, psql
         finally:
             server.send_signal(signal.SIGQUIT)
-            reap(server, SECONDS)
+            reap(server, DEADLINE_S)
 
 
 def _properties(file, settings):
@@ -123,9 +123,12 @@ def connect(folder, broker, port, registry, feeds=FEEDS):
 
 
 def end_offsets(consumer, suffix=""):
+    def end(*where):
+        return consumer.get_watermark_offsets(TopicPartition(*where), DEADLINE_S)[1]
+
     return {
-        (topic, number): consumer.get_watermark_offsets(TopicPartition(topic, number), SECONDS)[1]
-        for topic, about in consumer.list_topics(timeout=SECONDS).topics.items()
+        (topic, number): end(topic, number)
+        for topic, about in consumer.list_topics(timeout=DEADLINE_S).topics.items()
         for number in about.partitions
         if topic.endswith(suffix) and not topic.startswith(("__consumer", "_orderwire"))
     }
@@ -135,7 +138,7 @@ def all_records(consumer):
     ends, topics = end_offsets(consumer), {}
     consumer.assign([TopicPartition(*each, OFFSET_BEGINNING) for each in ends])
     for _ in range(sum(ends.values())):
-        each = consumer.poll(SECONDS)
+        each = consumer.poll(DEADLINE_S)
         position = each.partition(), each.offset(), each.timestamp()[1]
         record = Record(*position, each.key(), each.headers() or [], each.value())
         topics.setdefault(each.topic(), []).append(record)
@@ -158,12 +161,12 @@ def capture(folder, broker, registry):
         psql("-f", HERE / "before.sql")
         worker = connect(folder, broker, port, registry.url)
         try:
-            until(lambda: marked(1), f"no snapshot; see {folder}/connect.log", SECONDS)
+            until(lambda: marked(1), f"no snapshot; see {folder}/connect.log")
             psql("-f", HERE / "changes.sql")
-            until(lambda: marked(2), f"no changes; see {folder}/connect.log", SECONDS)
+            until(lambda: marked(2), f"no changes; see {folder}/connect.log")
             worker.terminate()  # which flushes the other topics
         finally:
-            reap(worker, SECONDS if worker.poll() is None and not sys.exception() else 0)
+            reap(worker, DEADLINE_S if worker.poll() is None and not sys.exception() else 0)
         sources = {
             table: Source(
                 json.loads(psql("-c", COLUMN_TYPES.format(table))),

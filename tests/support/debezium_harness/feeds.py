@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 
 FIXTURE = Path(__file__).with_name("capture.msgpack.xz")
 TABLES = ("types", "extremes", "orders", "keyed", "docs", "whole", "floats")
@@ -89,7 +90,7 @@ def produce(servers, topic, records):
     """Write records to their partitions, with the same intervals, ending about now."""
     producer = Producer({"bootstrap.servers": servers, "log_level": 0, "linger.ms": 0})
     shift = _NOW_MS - recorded().topics["json.public.done"][0].timestamp_ms
-    producer.list_topics(topic, 30)
+    producer.list_topics(topic, DEADLINE_S)
     for each in records:
         producer.produce(
             topic,
@@ -99,4 +100,4 @@ def produce(servers, topic, records):
             timestamp=each.timestamp_ms + shift,
             headers=each.headers,
         )
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0

@@ -17,6 +17,7 @@ from broker_harness.cluster_client import until
 from confluent_kafka import Consumer, KafkaException
 from debezium_harness import capture
 from debezium_harness.feeds import FEEDS, Record
+from polling import DEADLINE_S
 from registry_harness.server import RegistryServer
 
 from orderwire.aio.child_process import log_tail, reap
@@ -78,10 +79,10 @@ def _running(folder, consumer, *addresses):
 
     worker = capture.connect(folder, *addresses, KEY_FEEDS)
     try:
-        yield lambda count: until(lambda: has_sent(count), f"no record {count}", capture.SECONDS)
+        yield lambda count: until(lambda: has_sent(count), f"no record {count}")
     finally:
         worker.terminate()
-        reap(worker, capture.SECONDS)
+        reap(worker, DEADLINE_S)
 
 
 def record(folder, broker, registry):

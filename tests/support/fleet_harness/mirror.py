@@ -16,7 +16,7 @@ from threading import Event, main_thread
 import msgspec
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from msgspec.structs import replace
-from process_harness.fleet_guide import WAIT_S
+from polling import DEADLINE_S
 
 from fleet_harness.bridge import renamed_graph, settings_file, via_header
 from fleet_harness.recording import read_login
@@ -106,7 +106,7 @@ class Copier:
         self._producer.produce(self._account.status, encode_status(status), status_key(status), 0)
 
     def flush(self):
-        assert self._producer.flush(WAIT_S) == 0
+        assert self._producer.flush(DEADLINE_S) == 0
 
     def _order_header(self, order):
         own = replace(

@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from loopback import free_members
-from process_harness.fleet_guide import WAIT_S, commands, run
+from polling import DEADLINE_S
+from process_harness.fleet_guide import commands, run
 
 from fleet_harness.recording import read_login
 from fleet_harness.traffic import ROBOTS, read_journal
@@ -27,7 +28,7 @@ def write_settings(source, target, changes):
 
 def _stop(process):
     process.terminate()
-    process.wait(WAIT_S)
+    process.wait(DEADLINE_S)
 
 
 class Site:
@@ -95,7 +96,7 @@ class Site:
     def stop_robots(self):
         """Wait until the log has their messages, and return their journal."""
         self.robots.stdin.close()
-        assert self.robots.wait(WAIT_S) == 0, self.output("robots")
+        assert self.robots.wait(DEADLINE_S) == 0, self.output("robots")
         return read_journal(self.folder)
 
     def stop_server(self, seconds):

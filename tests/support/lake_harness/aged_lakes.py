@@ -16,6 +16,7 @@ from threading import Event
 
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
+from polling import DEADLINE_S
 
 from lake_harness.aged_logs import DAY_S, History
 from lake_harness.inline_spark import inline_spark
@@ -119,8 +120,8 @@ class Site:
         admin, logs = AdminClient(settings), [self.name, *map(status_topic, self.runs)]
         topics = [NewTopic(log, 1, config={"retention.ms": "-1"}) for log in logs]
         for log, created in admin.create_topics(topics).items():
-            created.result(30)
-            self.producer.list_topics(log, 30)
+            created.result(DEADLINE_S)
+            self.producer.list_topics(log, DEADLINE_S)
         self.end_s = time.time()
         self.follow(self._past_days(), keep_days=None)
         self._add_history()
@@ -170,7 +171,7 @@ class Site:
         for run in self.runs.values():
             run.write(time.clock_gettime(time.CLOCK_REALTIME))  # a caller may advance `time.time`
             run.announce("running")
-        assert self.producer.flush(60) == 0
+        assert self.producer.flush(DEADLINE_S) == 0
 
     def batches(self, number):
         """Return steps for `follow`."""
@@ -193,7 +194,7 @@ class Site:
         def advance():
             if next(steps, stop) is stop:
                 stop.set()
-            assert self.producer.flush(60) == 0
+            assert self.producer.flush(DEADLINE_S) == 0
 
         def on_progress(progress):
             if sum(progress.rows.values()) == self.written - before:

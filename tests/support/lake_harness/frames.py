@@ -7,6 +7,7 @@ from functools import partial
 
 import pyarrow as pa
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 from pyspark.sql.datasource import CaseInsensitiveDict, InputPartition
 from pyspark.sql.types import StructType
 
@@ -23,10 +24,10 @@ def struct(**types):
 
 def produce(servers, topic, *values, key=None):
     producer = Producer({"bootstrap.servers": servers, "log_level": 0, "linger.ms": 0})
-    producer.list_topics(topic, 30)
+    producer.list_topics(topic, DEADLINE_S)
     for value in values:
         producer.produce(topic, value, key, 0)
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 @contextmanager

@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
+from polling import DEADLINE_S
 
 from lake_harness.inline_spark import inline_spark
 from orderwire.pipeline import Lake, Recovery, TopicSource, ingest_fleet, ingest_table
@@ -59,22 +60,22 @@ class Plant:
 
     def close(self):
         for done in self.admin.delete_topics(self.topics).values() if self.logs else ():
-            done.result(30)
+            done.result(DEADLINE_S)
         self.admin = self.producer = None
 
     def add_topic(self):
         number = len(self.topics)
         topic = f"{self.site}.d{number}.{('heat', 'flow')[number % 2]}"
-        self.admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(30)
+        self.admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(DEADLINE_S)
         return self._added(topic, 0)
 
     def add_partition(self, topic):
         number = sum(name == topic for name, _ in self.logs)
-        self.admin.create_partitions([NewPartitions(topic, number + 1)])[topic].result(30)
+        self.admin.create_partitions([NewPartitions(topic, number + 1)])[topic].result(DEADLINE_S)
         return self._added(topic, number)
 
     def _added(self, topic, number):
-        self.producer.list_topics(topic, 30)
+        self.producer.list_topics(topic, DEADLINE_S)
         self.logs[topic, number] = []
         return topic, number
 
@@ -88,12 +89,12 @@ class Plant:
             self.producer.produce(topic, value, str(number), partition, headers=headers)
             self.logs[where].append(number)
         self.count += count
-        assert self.producer.flush(30) == 0
+        assert self.producer.flush(DEADLINE_S) == 0
 
     def expire(self, where, offset):
-        self.admin.list_topics(where[0], 30)  # it may not know a new partition
+        self.admin.list_topics(where[0], DEADLINE_S)  # it may not know a new partition
         (done,) = self.admin.delete_records([TopicPartition(*where, offset)]).values()
-        done.result(30)
+        done.result(DEADLINE_S)
 
     def ingest(self, stop=None, *, rows_max=None, skip_gaps=False, topics=None, **options):
         """Run once, or follow until `stop`."""

@@ -5,6 +5,7 @@ import time
 from itertools import count
 
 from confluent_kafka.admin import NewTopic
+from polling import DEADLINE_S
 
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import RecordHeader, Spread, SpreadHeader, encode_header
@@ -62,13 +63,13 @@ class Recorder:
     def create(self, topic, partitions, config):
         if topic not in self.plant.topics:
             new = NewTopic(topic, partitions, 1, config={"retention.ms": "-1", **config})
-            self.plant.admin.create_topics([new])[topic].result(30)
-            self.plant.producer.list_topics(topic, 30)
+            self.plant.admin.create_topics([new])[topic].result(DEADLINE_S)
+            self.plant.producer.list_topics(topic, DEADLINE_S)
             self.plant.logs[topic, 0] = []
 
     def write(self, *numbers, **options):
         self.send(*numbers, **options)
-        assert self.plant.producer.flush(30) == 0
+        assert self.plant.producer.flush(DEADLINE_S) == 0
 
     def send(self, *numbers, value=None, partition=0, sensor="heat", dds=None):
         """`dds` is the DDS writer's number of the first of these samples."""
@@ -132,4 +133,4 @@ class Recorder:
         self.create(topic := status_topic(self.source), 1, {})
         for record in (page, beat):
             self.plant.producer.produce(topic, encode_status(record), status_key(record), 0)
-        assert self.plant.producer.flush(30) == 0
+        assert self.plant.producer.flush(DEADLINE_S) == 0

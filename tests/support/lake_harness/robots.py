@@ -5,6 +5,7 @@ import uuid
 
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
+from polling import DEADLINE_S
 
 from lake_harness.inline_spark import inline_spark
 from orderwire import Schema
@@ -36,7 +37,7 @@ class Robots:
         admin = AdminClient(self._config)
         names = [*self.topics.values(), *map(schemas_topic, self.topics.values())]
         for created in admin.create_topics([NewTopic(name, 1) for name in names]).values():
-            created.result(30)
+            created.result(DEADLINE_S)
 
     def log(self, robot, schema, message, type_header=None, topic="state"):
         """Queue a payload, or a value to encode, for the next `flush` or `ingest`."""
@@ -51,11 +52,11 @@ class Robots:
     def flush(self):
         producer = Producer(self._config)
         for log in {each[0] for each in self._unsent}:
-            producer.list_topics(log, 30)
+            producer.list_topics(log, DEADLINE_S)
         for log, value, key, headers in self._unsent:
             self._time_ms += 1
             producer.produce(log, value, key, headers=headers, timestamp=self._time_ms)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
         self._unsent.clear()
 
     def ingest(self, **options):

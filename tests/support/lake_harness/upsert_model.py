@@ -17,6 +17,7 @@ from unittest.mock import patch
 from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 from loopback import free_members
+from polling import DEADLINE_S, Poller
 
 from orderwire import Fifo, Persistent, Topic
 from orderwire.persistence.past import Past
@@ -77,7 +78,8 @@ class Model:
         return Writer(f"w{number}", self.rng.randrange(1, 2**63), skew_ns)
 
     def create(self):
-        self.admin.create_topics([NewTopic(self.topic, self.partitions, 1)])[self.topic].result(30)
+        new = NewTopic(self.topic, self.partitions, 1)
+        self.admin.create_topics([new])[self.topic].result(DEADLINE_S)
         self.producer, self.logged = None, 0
 
     def write(self, *, delete=False, turn=0):
@@ -130,7 +132,7 @@ class Model:
                 self.topic, value, key, partition, timestamp=stamp // MS, headers=headers
             )
             self.logged += 1
-        assert self.producer.flush(30) == 0
+        assert self.producer.flush(DEADLINE_S) == 0
 
     def append(self):
         """Log a prefix of what one writer has for some partitions."""
@@ -145,7 +147,7 @@ class Model:
     def add_partitions(self):
         self.partitions += self.rng.randint(1, 3)
         more = NewPartitions(self.topic, self.partitions)
-        self.admin.create_partitions([more])[self.topic].result(30)
+        self.admin.create_partitions([more])[self.topic].result(DEADLINE_S)
         self.producer = None
 
     def change_schema(self):
@@ -197,12 +199,8 @@ class Model:
     def recreate(self):
         """Rows of the old log stay. The new one's records replace them, even with older times."""
         self.check()
-        self.admin.delete_topics([self.topic])[self.topic].result(30)
-        deadline = time.monotonic() + 30
-        while time.monotonic() < deadline:
-            with suppress(KafkaException):  # until the deletion has finished
-                self.create()
-                break
+        self.admin.delete_topics([self.topic])[self.topic].result(DEADLINE_S)
+        Poller().blocking(self.try_to_create, "the deletion has not finished")
         self.recreated = True
         if self.rng.random() < 0.5:  # the writers continue, and name causes that no log has
             self.contests = False
@@ -211,11 +209,17 @@ class Model:
             self.last, self.everything = {}, []
             self.writers = [self.new_writer(number) for number in range(WRITERS)]
 
+    def try_to_create(self):
+        with suppress(KafkaException):
+            self.create()
+            return True
+        return False
+
     def replay(self):
         topic = Topic(self.topic, Fifo(), durability=Persistent())
         with Participant("r", members=free_members("r"), brokers=self.servers) as late:
             reader = late.reader(topic, start="earliest")
-            samples = [reader.read(30) for _ in range(self.logged)]
+            samples = [reader.read(DEADLINE_S) for _ in range(self.logged)]
         return {each.key: json.loads(each.data or "null") for each in samples}
 
     def check(self):

@@ -9,8 +9,8 @@ import time
 from datetime import UTC, datetime
 
 from broker_harness.monitoring import Scrape
-from polling import Poller
-from process_harness.fleet_guide import WAIT_S, commands, run
+from polling import DEADLINE_S, Poller
+from process_harness.fleet_guide import commands, run
 from process_harness.systemd_unit import Unit
 
 from orderwire.bridges.recording import START_S
@@ -25,7 +25,7 @@ BRIDGE_BYTES_MAX = 2 << 30
 
 def orderwire(*arguments):
     command = [sys.executable, "-m", "orderwire", *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
 
 
 def lake_gaps(lake):
@@ -58,7 +58,7 @@ class Deployment:
         self._until(lambda: Scrape(SERVER_METRICS)("fleet_source_up", source=ROBOT), "no status")
         time.sleep(START_S)  # until then, a missed sample postpones the start of the account
 
-    def wait_for_upload(self, seconds=WAIT_S):
+    def wait_for_upload(self, seconds=DEADLINE_S):
         def is_empty():
             scrape = Scrape(BRIDGE_METRICS)
             names = "bridge_pending_messages", "bridge_unstored_messages", "spool_samples"
@@ -66,7 +66,7 @@ class Deployment:
 
         self._until(is_empty, "the bridge has a backlog", seconds)
 
-    def wait_for_ingest(self, seconds=WAIT_S):
+    def wait_for_ingest(self, seconds=DEADLINE_S):
         """Wait until the lake accounts for the time until now. Return the run of `lake gaps`."""
         now = datetime.now(UTC)
         self._request_empty_window()
@@ -100,7 +100,7 @@ class Deployment:
         access = "--address", BROKER, "--client-config", self.login
         return orderwire("record", file, "--robot", ROBOT, *window, *access)
 
-    def _until(self, condition, what, seconds=WAIT_S):
+    def _until(self, condition, what, seconds=DEADLINE_S):
         def checked():
             for unit in self.server, self.bridge:
                 assert unit.process.poll() is None, f"a service has ended: see {unit.journal}"

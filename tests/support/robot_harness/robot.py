@@ -6,9 +6,9 @@ reads all topics. `layout` lists the nodes, and `nodes.journal` records their ou
 
 import time
 
+from polling import DEADLINE_S
 from robot_harness import jazzy
 
-WAIT_S = 150
 TOOL_INTERVAL_S = 60
 
 
@@ -47,7 +47,7 @@ class Robot:
 
     def run_tool(self):
         tool = self._launch("tool", self._journal)
-        output, _ = tool.communicate(timeout=WAIT_S)
+        output, _ = tool.communicate(timeout=DEADLINE_S)
         assert "listed" in output.splitlines(), output
 
     def halt(self):
@@ -95,5 +95,5 @@ class Robot:
     def _end(self, *names):
         for name in names:
             self.processes[name].stdin.close()
-            if self.processes.pop(name).wait(WAIT_S):
+            if self.processes.pop(name).wait(DEADLINE_S):
                 self.failed.append(name)

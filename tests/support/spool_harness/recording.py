@@ -4,9 +4,9 @@ import asyncio
 import base64
 from contextlib import ExitStack, asynccontextmanager
 
-from broker_harness.persistent_topics import WAIT_S
 from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AdminClient
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent
 from orderwire.aio.launch.broker import BrokerProcess
@@ -61,5 +61,5 @@ async def recording(log, name, spool, upload_bytes_per_s=None, **options):
     kept = (f"{name}/kept",)
     role = BridgeRole("mqtt", name, (f"{name}/**",), name, kept, 1 << 20, upload_bytes_per_s)
     participant.declare_bridge(role)
-    async with participant, asyncio.timeout(WAIT_S):
+    async with participant, asyncio.timeout(DEADLINE_S):
         yield Bridge(participant, name)

@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 from lake_harness.plant import Plant
 from lake_harness.recorders import EPOCH, SECOND, Recorder, at, totals
+from polling import DEADLINE_S
 
 from orderwire.pipeline import Lake, find_gaps
 from orderwire.pipeline.account.lakes import combined, table_reports
@@ -67,7 +68,7 @@ def produce(plant, kafka_topic, messages):
         key = None if each == "-" else f"{plant.site}/r1/{each.lower()}"
         value = b"1" if each.islower() else b"\xff\1"
         plant.producer.produce(kafka_topic, value, key, 0, timestamp=at(number) // 1_000_000)
-    assert plant.producer.flush(30) == 0
+    assert plant.producer.flush(DEADLINE_S) == 0
 
 
 @pytest.mark.default_cases

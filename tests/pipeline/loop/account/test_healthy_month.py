@@ -16,6 +16,7 @@ from lake_harness.gap_commands import explain, gaps, run, window
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, at
 from msgspec.structs import replace
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.monitoring.monitor import _formatted
@@ -108,7 +109,7 @@ class Fleet:
         for (topic, key), (value, time_ms) in self.unsent.items():
             self.robots[0].recorder.create(topic, 1, {})
             self.plant.producer.produce(topic, value, key, 0, timestamp=time_ms)
-        assert self.plant.producer.flush(30) == 0
+        assert self.plant.producer.flush(DEADLINE_S) == 0
         self.unsent.clear()
         self.plant.ingest()
         report = gaps(self.plant, status=status)

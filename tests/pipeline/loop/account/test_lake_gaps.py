@@ -15,6 +15,7 @@ from lake_harness.ingest_model import Killed
 from lake_harness.plant import KINDS, Plant, Polls
 from lake_harness.recorders import Recorder, at, listed, totals
 from msgspec.structs import replace
+from polling import DEADLINE_S
 from pyspark.sql.types import StructType
 
 from orderwire import Fifo, Persistent, Topic, sync
@@ -294,17 +295,17 @@ def test_unused_offsets_explain_holes_only_in_a_compacted_topic(plant, policy, l
 def test_transactions_are_no_loss(plant):
     robot = Recorder(plant)
     producer = Producer(plant.settings | {"transactional.id": plant.site})
-    producer.list_topics(robot.kafka_topic, 30)
-    producer.init_transactions(30)
+    producer.list_topics(robot.kafka_topic, DEADLINE_S)
+    producer.init_transactions(DEADLINE_S)
     for finish in (producer.commit_transaction, producer.abort_transaction, producer.flush):
         producer.begin_transaction()
         producer.produce(robot.kafka_topic, "{}")
-        producer.flush(30)
-        finish(30)
+        producer.flush(DEADLINE_S)
+        finish(DEADLINE_S)
     robot.write(1)
     robot.announce(1)
     assert {gap[0] for gap in ingested(plant)} == {"pending"}
-    producer.commit_transaction(30)
+    producer.commit_transaction(DEADLINE_S)
     assert ingested(plant) == []
     delete(plant, "0")
     assert totals(report(plant)) == (2, 0, 1, 0)
@@ -405,7 +406,7 @@ def test_an_ingest_that_may_not_read_the_status_continues(tmp_path):
             robot.announce(9)
             topic = status_topic(robot.source)
             rule = AclBinding("TOPIC", topic, "LITERAL", "User:*", "*", "DELETE", "ALLOW")
-            plant.admin.create_acls([rule])[rule].result(30)
+            plant.admin.create_acls([rule])[rule].result(DEADLINE_S)
             assert ingested(plant) == [("lost", 1, None, 1, 3)]
     assert "cannot read status records" in report(plant).warnings[0]
     assert not report(plant).coverage[0].has_status

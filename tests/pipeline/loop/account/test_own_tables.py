@@ -14,6 +14,7 @@ from deltalake import write_deltalake
 from lake_harness.frames import Frame, produce, struct
 from lake_harness.plant import Plant
 from lake_harness.recorders import SECOND, Recorder, at
+from polling import DEADLINE_S
 from pyspark.errors import PySparkException
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -50,8 +51,8 @@ def recorded(plant, name, last, **options):
 
 def shared(plant, sensors, **options):
     robot = Recorder(plant, shared=True)
-    plant.admin.create_topics([NewTopic(ALIASES_TOPIC, 1, 1)])[ALIASES_TOPIC].exception(30)
-    plant.producer.list_topics(ALIASES_TOPIC, 30)
+    plant.admin.create_topics([NewTopic(ALIASES_TOPIC, 1, 1)])[ALIASES_TOPIC].exception(DEADLINE_S)
+    plant.producer.list_topics(ALIASES_TOPIC, DEADLINE_S)
     plant.producer.produce(ALIASES_TOPIC, robot.kafka_topic, robot.topic, 0)
     for number, sensor in enumerate(sensors, 1):
         robot.send(number, sensor=sensor, **options)
@@ -161,7 +162,7 @@ def test_a_status_that_may_not_be_read_is_unknown(spark, tmp_path, caplog):
         robot.announce(9)
         topic = status_topic(robot.source)
         rule = AclBinding("TOPIC", topic, "LITERAL", "User:*", "*", "DELETE", "ALLOW")
-        plant.admin.create_acls([rule])[rule].result(30)
+        plant.admin.create_acls([rule])[rule].result(DEADLINE_S)
         assert found(plant, table_of(plant)) == {
             ("**", "unknown", None, "status_missing"): 1,
             ("r1/heat", "unknown", None, "status_missing"): 1,
@@ -173,11 +174,11 @@ def test_a_status_that_may_not_be_read_is_unknown(spark, tmp_path, caplog):
 def test_samples_behind_an_open_transaction_are_pending(plant):
     robot = recorded(plant, "r1", 1)
     producer = Producer(plant.settings | {"transactional.id": plant.site})
-    producer.list_topics(robot.kafka_topic, 30)
-    producer.init_transactions(30)
+    producer.list_topics(robot.kafka_topic, DEADLINE_S)
+    producer.init_transactions(DEADLINE_S)
     producer.begin_transaction()
     producer.produce(robot.kafka_topic, "{}")
-    assert producer.flush(30) == 0
+    assert producer.flush(DEADLINE_S) == 0
     robot.write(2, 3)
     robot.announce(3)
     committed = {"kafka.isolation.level": "read_committed"}
@@ -186,7 +187,7 @@ def test_samples_behind_an_open_transaction_are_pending(plant):
         ("r1/heat", "pending", 1, "not_ingested"): 1,  # the transaction's own record
     }
     assert found(plant, table_of(plant)) == {("r1/heat", "pending", 3, "not_ingested"): 1}
-    producer.abort_transaction(30)
+    producer.abort_transaction(DEADLINE_S)
     assert found(plant, table_of(plant, **committed), caught_up=True) == {}
     assert found(plant, table_of(plant), caught_up=True) == {}
 
@@ -194,20 +195,20 @@ def test_samples_behind_an_open_transaction_are_pending(plant):
 def test_plain_records_transactions_and_replaced_topics(plant):
     (marked, _), expired, deleted, recreated = (plant.add_topic() for _ in range(4))
     producer = Producer(plant.settings | {"transactional.id": plant.site})
-    producer.list_topics(marked, 30)
-    producer.init_transactions(30)
+    producer.list_topics(marked, DEADLINE_S)
+    producer.init_transactions(DEADLINE_S)
     for number in range(100, 105):
         producer.begin_transaction()
         producer.produce(marked, b'{"n": %d}' % number)
-        producer.commit_transaction(30)
+        producer.commit_transaction(DEADLINE_S)
     for where in (expired, deleted, recreated):
         plant.write(where, 5)
     table = table_of(plant).where("n not in (1, 2, 101, 102, 104)")
     plant.expire(expired, 4)
     for where in (deleted, recreated):
-        plant.admin.delete_topics([where[0]])[where[0]].result(30)
+        plant.admin.delete_topics([where[0]])[where[0]].result(DEADLINE_S)
     del plant.logs[deleted]
-    plant.admin.create_topics([NewTopic(recreated[0], 1, 1)])[recreated[0]].result(30)
+    plant.admin.create_topics([NewTopic(recreated[0], 1, 1)])[recreated[0]].result(DEADLINE_S)
     produce(plant.servers, recreated[0], *[b"{}"] * 5)
     result = found(plant, table, topics=f"{plant.site}/#, mistyped/#", caught_up=True)
     assert result == Counter(
@@ -255,7 +256,7 @@ def test_an_empty_table_lacks_everything_since_its_start(plant):
     now_ms = time.time_ns() // 10**6
     for age_ms in (3, 2, 1):
         plant.producer.produce(topic, b"{}", timestamp=now_ms - age_ms)
-    assert plant.producer.flush(30) == 0
+    assert plant.producer.flush(DEADLINE_S) == 0
     log = TopicSource(bootstrap=plant.servers, starting_ms=now_ms - 2)
     result = found(plant, plant.spark.createDataFrame([], METADATA), log=log, caught_up=True)
     assert result == {("d0/heat", "lost", 2, "deleted"): 1}

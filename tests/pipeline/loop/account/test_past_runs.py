@@ -8,6 +8,7 @@ from lake_harness.plant import Plant, Polls
 from lake_harness.recorders import Recorder
 from lake_harness.restarts import Restarts
 from msgspec.structs import replace
+from polling import DEADLINE_S
 
 from orderwire.persistence.status.fold import TopicStatus
 from orderwire.persistence.status.records import encode_status, status_key
@@ -38,7 +39,7 @@ class Site:
         topic, producer = status_topic(self.robot.source), self.plant.producer
         for record in records:
             producer.produce(topic, encode_status(record), status_key(record), 0)
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
 
     def restart(self, days):
         self.log(record for day in days for record in self.robot.records(day))

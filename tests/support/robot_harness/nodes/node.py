@@ -4,6 +4,7 @@ import faulthandler
 import time
 
 import rclpy
+from polling import DEADLINE_S
 from rcl_interfaces.msg import ParameterEvent
 from rclpy import qos
 from rclpy.callback_groups import CallbackGroup
@@ -15,7 +16,6 @@ QOS = {
     "sensor": qos.qos_profile_sensor_data,
     "latched": qos.QoSProfile(depth=1, durability=qos.DurabilityPolicy.TRANSIENT_LOCAL),
 }
-SHUTDOWN_S = 20
 WITNESS_DEPTH = 1000
 _FAST_DDS = b"\x01\x0f"
 """The vendor id with which the GUIDs of the robot's own endpoints begin."""
@@ -23,7 +23,7 @@ _FAST_DDS = b"\x01\x0f"
 
 def shut_down(nodes):
     """Leave ROS. If that hangs, print the stacks and exit, as a launch system would enforce."""
-    faulthandler.dump_traceback_later(SHUTDOWN_S, exit=True)
+    faulthandler.dump_traceback_later(DEADLINE_S, exit=True)
     for node in nodes:
         node.destroy_node()
     rclpy.shutdown()

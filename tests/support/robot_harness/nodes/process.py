@@ -16,7 +16,7 @@ from pathlib import Path
 from random import Random
 
 import rclpy
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from rcl_interfaces.msg import Log
 from rclpy.duration import Duration
 from rclpy.executors import SingleThreadedExecutor
@@ -27,14 +27,12 @@ from robot_harness.nodes.journal import Journal, message_class
 from robot_harness.nodes.node import QOS, RobotNode, shut_down
 from robot_harness.nodes.values import Signal
 
-WAIT_S = 120
-ACKNOWLEDGE_S = 30
 ACTIVATE_S = 1.0
 """A node cannot see when the bridge has found its publishers, and earlier samples are `startup`."""
 TICK_S = 0.005
 CATCH_UP_S = 0.05
 """A publisher that is later than this skips messages, as a ROS timer does."""
-until = Poller(seconds=WAIT_S, interval_s=0.05).blocking
+until = Poller(interval_s=0.05).blocking
 
 
 class Stream:
@@ -147,7 +145,7 @@ class Process:
         """Return the topics whose messages a reader fails to acknowledge."""
         until(lambda: all(each.finish() for each in self._missions), "the goal is unfinished")
         until(lambda: all(log.count for log in self._rosout_logs), "a log line is missing")
-        deadline_s = time.monotonic() + ACKNOWLEDGE_S
+        deadline_s = time.monotonic() + DEADLINE_S
         unacknowledged = []
         for stream in self._streams:
             timeout = Duration(seconds=max(0.01, deadline_s - time.monotonic()))
