@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from polling import Poller
 
-POLLER = Poller(seconds=60, interval_s=0)
+POLLER = Poller(interval_s=0)
 
 
 def in_a_loop(*arguments):

@@ -13,7 +13,7 @@ import pytest
 
 TESTS = Path(__file__).parent
 DOWNLOADS_AND_BUILDS = {"maven.py", "jazzy.py", "spark_versions.py"}
-VIRTUAL = re.compile(r"import .*virtual|(from|import) (virtual_loop|simulated_net|cluster_simul)")
+VIRTUAL = re.compile(r"virtual_time|(from|import) (virtual_loop|simulated_net|cluster_simul)")
 REAL_TIME = re.compile(
     r"async |\b(asyncio|subprocess|threading|concurrent|socket|polling|time\.|sync\b|timeout(_s)?=)"
     r"|kafka|(process|broker|bridge)_harness"
@@ -21,7 +21,8 @@ REAL_TIME = re.compile(
 """A module without any of these drives a model, whose `wait` or `join` takes no real time."""
 POSITIONS = {
     **dict.fromkeys(("timeout", "settimeout", "wait", "join", "result", "flush"), 0),
-    **dict.fromkeys(("wait_for", "create_connection"), 1),
+    **dict.fromkeys(("init_transactions", "commit_transaction", "abort_transaction"), 0),
+    **dict.fromkeys(("wait_for", "create_connection", "wait_matched", "list_topics"), 1),
     **dict.fromkeys(("until", "blocking"), 2),
 }
 """Waiting call → the index of its deadline among the positional arguments."""
@@ -80,6 +81,9 @@ def _expects_expiry(node: ast.AST) -> bool:
     match node:
         case ast.With(items=items) | ast.AsyncWith(items=items):
             return any(EXPIRY.search(ast.unparse(item)) for item in items)
+        case ast.Try(handlers=handlers):  # one attempt of several
+            caught = " ".join(ast.unparse(each.type) for each in handlers if each.type)
+            return bool(re.search("Timeout|Empty|KafkaException", caught))
         case ast.Assert(test=ast.UnaryOp(op=ast.Not())):
             return True
         case ast.Assert(test=ast.Compare(ops=[ast.Is() | ast.Eq()], comparators=[expected])):
@@ -176,6 +180,7 @@ def test_the_check_rejects(source: str) -> None:
         "while True: reader.read(timeout_s=0.1)",
         "with pytest.raises(TimeoutError): future.result(5)",
         "assert not event.wait(2)",
+        "try: admin.list_topics(timeout=2)\nexcept KafkaException: pass",
         "thread.join(2)  # expires",
         "assert time.monotonic() - start > 2",
         "def f():\n end = time.monotonic() + DEADLINE_S\n assert time.monotonic() < end",

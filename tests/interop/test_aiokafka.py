@@ -9,18 +9,16 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from broker_harness.sealed_topic import TOPIC, VALUES
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.aio.launch.broker import BrokerProcess
 
 pytestmark = pytest.mark.interop
 
-SECONDS_MAX = 30.0
-
 
 def run(work: Any) -> None:
     async def limited() -> None:
-        async with asyncio.timeout(2 * SECONDS_MAX):
+        async with asyncio.timeout(DEADLINE_S):
             await work
 
     asyncio.run(limited())
@@ -56,7 +54,7 @@ async def create(admin: AIOKafkaAdminClient, topic: str, partitions: int) -> Non
     assert [error[1] for error in answer.topic_errors] == [0], answer
 
 
-soon = Poller(seconds=SECONDS_MAX, interval_s=0.05).until
+soon = Poller(interval_s=0.05).until
 """Waits for a change to reach the other brokers of a cluster."""
 
 

@@ -16,6 +16,7 @@ from confluent_kafka import (
     TopicPartition,
 )
 from confluent_kafka.admin import AdminClient, NewTopic
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.error_codes import ErrorCode
@@ -26,8 +27,6 @@ from orderwire.broker.wire.generated.offset_fetch import OffsetFetchRequest
 from orderwire.broker.wire.generated.sync_group import SyncGroupRequest, SyncGroupRequestAssignment
 
 pytestmark = pytest.mark.interop
-
-SECONDS_MAX = 60.0
 
 
 class Load:
@@ -82,7 +81,7 @@ class Load:
 
     def wait_for(self, count: int) -> None:
         """Return when this many messages are acknowledged."""
-        until = time.monotonic() + SECONDS_MAX
+        until = time.monotonic() + DEADLINE_S
         while len(self.acknowledged) < count:
             assert time.monotonic() < until, f"{len(self.acknowledged)} of {count} acknowledged"
             self._stop.wait(0.01)
@@ -91,7 +90,7 @@ class Load:
         """Stop, wait for what is under way, and return how many messages were sent."""
         self._stop.set()
         self._thread.join()
-        assert self._producer.flush(SECONDS_MAX) == 0
+        assert self._producer.flush(DEADLINE_S) == 0
         return self._sent
 
 
@@ -101,7 +100,7 @@ def read_all(address: str, topic: str) -> list[tuple[int, bytes]]:
     )
     reader.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
     records: list[tuple[int, bytes]] = []
-    until = time.monotonic() + SECONDS_MAX
+    until = time.monotonic() + DEADLINE_S
     try:
         while time.monotonic() < until:
             messages = reader.consume(10_000, 0.5)
@@ -152,11 +151,11 @@ def test_groups_and_offsets_survive_kill_9(tmp_path: Path) -> None:
     with BrokerProcess.start(tmp_path / "data", "--rebalance-delay-ms", "0") as broker:
         address = broker.address
         admin = AdminClient({"bootstrap.servers": address})
-        admin.create_topics([NewTopic("kept", 1)])["kept"].result(SECONDS_MAX)
+        admin.create_topics([NewTopic("kept", 1)])["kept"].result(DEADLINE_S)
         producer = Producer({"bootstrap.servers": address})
         for n in range(10):
             producer.produce("kept", b"%d" % n)
-        assert producer.flush(SECONDS_MAX) == 0
+        assert producer.flush(DEADLINE_S) == 0
         commit(address, "simple", TopicPartition("kept", 0, 7))
         with RawClient(address) as raw:
             member, generation = join_alone(raw, "strong")
@@ -208,7 +207,7 @@ def test_torn_tail_is_cut_and_commits_never_point_beyond_the_end(tmp_path: Path)
         producer = Producer({"bootstrap.servers": address, "linger.ms": 0})
         for n in range(20):
             producer.produce("torn", b"%d" % n, partition=0)
-            assert producer.flush(SECONDS_MAX) == 0
+            assert producer.flush(DEADLINE_S) == 0
         commit(address, "ahead", TopicPartition("torn", 0, 20))
         broker.kill()
     logs = (tmp_path / "data" / "topics").glob("*/0/*.log")
@@ -219,5 +218,5 @@ def test_torn_tail_is_cut_and_commits_never_point_beyond_the_end(tmp_path: Path)
     with BrokerProcess.start(tmp_path / "data", listen=address):
         assert [value for _, value in read_all(address, "torn")] == [b"%d" % n for n in range(19)]
         with closing(Consumer({"bootstrap.servers": address, "group.id": "ahead"})) as reader:
-            place = reader.committed([TopicPartition("torn", 0)], SECONDS_MAX)[0]
+            place = reader.committed([TopicPartition("torn", 0)], DEADLINE_S)[0]
         assert place.offset == 19, "a commit behind the end would skip the next message"

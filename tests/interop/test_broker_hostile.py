@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from broker_harness.kafka_raw import RawClient
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.error_codes import ErrorCode
@@ -142,7 +143,7 @@ def test_slow_loris_and_idle_connections_are_closed(strict: BrokerProcess) -> No
     slow = RawClient(strict.address)
     slow.call_api(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
     frame = slow.frame(ApiKey.METADATA, 1, MetadataRequest([MetadataRequestTopic(name="x" * 200)]))
-    slow.socket.settimeout(0.1)
+    slow.socket.settimeout(0.1)  # expires after each byte
     closed = False
     for byte in frame[:150]:
         try:
@@ -233,7 +234,7 @@ def test_sasl_is_answered_as_not_enabled(strict: BrokerProcess) -> None:
 def test_a_parked_request_of_a_vanished_client_is_dropped(broker: BrokerProcess) -> None:
     producer = Producer({"bootstrap.servers": broker.address})
     producer.produce("vanish", b"x")
-    assert producer.flush(20) == 0
+    assert producer.flush(DEADLINE_S) == 0
     topics = [FetchTopic("vanish", partitions=[FetchPartition(0, -1, 1, -1, -1, 100)])]
     ask = FetchRequest(max_wait_ms=30_000, min_bytes=1, topics=topics)
     for _ in range(20):
@@ -241,5 +242,5 @@ def test_a_parked_request_of_a_vanished_client_is_dropped(broker: BrokerProcess)
             raw.send(raw.frame(ApiKey.FETCH, 11, ask))
             raw.send(raw.frame(ApiKey.HEARTBEAT, 0, HeartbeatRequest("g", 0, "m")))
     producer.produce("vanish", b"y")
-    assert producer.flush(20) == 0
+    assert producer.flush(DEADLINE_S) == 0
     assert_serves(broker)

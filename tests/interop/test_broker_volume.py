@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from broker_harness.kafka_raw import RawClient
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.error_codes import ErrorCode
@@ -18,7 +19,6 @@ from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, 
 
 pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
-SECONDS_MAX = 60.0
 MESSAGE_BYTES = 500_000
 MESSAGES = 240
 SLACK_BYTES = 48 << 20
@@ -35,7 +35,7 @@ def fill(address: str, topic: str) -> "hashlib._Hash":
         producer.produce(topic, piece, partition=0)
         while len(producer) > 20:
             producer.poll(0.1)
-    assert producer.flush(SECONDS_MAX) == 0
+    assert producer.flush(DEADLINE_S) == 0
     return digest
 
 
@@ -110,7 +110,7 @@ def test_first_batch_larger_than_the_limit_is_sent_whole(broker: BrokerProcess) 
     """A consumer whose limit is smaller than a batch must not stand still."""
     producer = Producer({"bootstrap.servers": broker.address})
     producer.produce("whole", os.urandom(200_000), partition=0)
-    assert producer.flush(SECONDS_MAX) == 0
+    assert producer.flush(DEADLINE_S) == 0
     place = FetchPartition(0, -1, 0, -1, -1, 10)
     ask = FetchRequest(max_bytes=1, topics=[FetchTopic("whole", partitions=[place])])
     with RawClient(broker.address) as raw:
@@ -121,7 +121,7 @@ def test_first_batch_larger_than_the_limit_is_sent_whole(broker: BrokerProcess) 
 def test_fetch_waits_for_min_bytes_and_no_longer_than_max_wait(broker: BrokerProcess) -> None:
     producer = Producer({"bootstrap.servers": broker.address, "linger.ms": 0})
     producer.produce("waits", b"x", partition=0)
-    assert producer.flush(SECONDS_MAX) == 0
+    assert producer.flush(DEADLINE_S) == 0
     place = FetchPartition(0, -1, 1, -1, -1, 1 << 20)
     topics = [FetchTopic("waits", partitions=[place])]
     with RawClient(broker.address) as raw:
@@ -134,6 +134,6 @@ def test_fetch_waits_for_min_bytes_and_no_longer_than_max_wait(broker: BrokerPro
         ask = FetchRequest(max_wait_ms=3_600_000, min_bytes=1, topics=topics)
         raw.send(raw.frame(ApiKey.FETCH, 12, ask))
         producer.produce("waits", b"y", partition=0)
-        assert producer.flush(SECONDS_MAX) == 0
+        assert producer.flush(DEADLINE_S) == 0
         found = raw.response(ApiKey.FETCH, 12)
         assert found.responses[0].partitions[0].records

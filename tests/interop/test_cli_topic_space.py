@@ -6,6 +6,7 @@ import pytest
 from click.testing import CliRunner
 from confluent_kafka import Producer
 from kafka.admin import ConfigResource, ConfigResourceType, KafkaAdminClient
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -38,7 +39,7 @@ def fill(server, topic, partitions, count):
     for index in range(partitions):
         for number in range(count):
             producer.produce(topic, bytes(10_000), partition=index, timestamp=TIME_MS + number)
-    assert producer.flush(60) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 def test_sizes_are_shown_and_a_lower_retention_frees_them(server):

@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from confluent_kafka import Consumer, ElectionType, TopicPartition
 from confluent_kafka import admin as kafka
 from kazoo.client import KazooClient
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -58,7 +59,7 @@ def files(folder: Path, pattern: str = "**/*") -> dict[Path, bytes]:
 
 
 def results(futures: dict[Any, Any]) -> list[Any]:
-    return [future.result(60) for future in futures.values()]
+    return [future.result(DEADLINE_S) for future in futures.values()]
 
 
 def test_a_restored_zookeeper_is_refused_and_recovered_in_every_mode(tmp_path: Path) -> None:
@@ -92,7 +93,7 @@ def test_a_restored_zookeeper_is_refused_and_recovered_in_every_mode(tmp_path: P
     assert recover(f"--data={folder}") == preview | {"dry_run": False}
     with ClusterProcess.start(folder) as cluster:
         admin = kafka.AdminClient({"bootstrap.servers": cluster.bootstrap})
-        assert set(admin.list_topics(timeout=60).topics) == {*written, "__consumer_offsets"}
+        assert set(admin.list_topics(timeout=DEADLINE_S).topics) == {*written, "__consumer_offsets"}
         (configs,) = results(admin.describe_configs([kafka.ConfigResource("topic", "late")]))
         assert configs["retention.ms"].value == "123456789"
         assert group_offset(cluster.bootstrap, "late") == 3
@@ -133,8 +134,11 @@ def test_a_standalone_broker_becomes_a_member_and_survives_a_wipe(
         assert read_all(address, "t", count, **login) == records
         assert group_offset(address, "t", **login) == 4
         admin = kafka.AdminClient({"bootstrap.servers": address, **login})
-        assert len(admin.describe_acls(kafka.AclBindingFilter(*rule)).result(60)) == 1
-        assert admin.describe_configs([retention])[retention].result(60)[keep.name].value == "-1"
+        assert len(admin.describe_acls(kafka.AclBindingFilter(*rule)).result(DEADLINE_S)) == 1
+        assert (
+            admin.describe_configs([retention])[retention].result(DEADLINE_S)[keep.name].value
+            == "-1"
+        )
 
     member = f"--zookeeper={zookeeper}/first"
     with pytest.raises(BrokerDidNotStart, match=r"standalone broker.*cluster recover"):
@@ -157,7 +161,7 @@ def test_a_standalone_broker_becomes_a_member_and_survives_a_wipe(
     ):
         admin = kafka.AdminClient({"bootstrap.servers": broker.address, **login})
         until(
-            lambda: admin.list_topics("t", 60).topics["t"].partitions[0].isrs == [1, 2],
+            lambda: admin.list_topics("t", DEADLINE_S).topics["t"].partitions[0].isrs == [1, 2],
             "the second broker did not get a replica",
         )
         check(broker.address)
@@ -219,7 +223,10 @@ def test_a_restored_directory_does_not_truncate_other_replicas(
         assert "restored from a backup" in cluster.brokers[0].log.read_text()
         admin = kafka.AdminClient({"bootstrap.servers": cluster.bootstrap})
         if last_in_sync:
-            until(lambda: not admin.elect_leaders(ElectionType.UNCLEAN).result(60), "no leader")
+            until(
+                lambda: not admin.elect_leaders(ElectionType.UNCLEAN).result(DEADLINE_S),
+                "no leader",
+            )
         wait_for_isr(cluster.bootstrap, [0, 1, 2])
         for topic, records in written.items():
             more = produce(cluster.bootstrap, topic, 5)

@@ -23,7 +23,7 @@ from confluent_kafka.admin import (
     ScramMechanism,
     UserScramCredentialUpsertion,
 )
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -36,7 +36,6 @@ from orderwire.kernel import OrderwireError
 
 pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
-SECONDS_MAX = 60.0
 MECHANISM = "SCRAM-SHA-256"
 
 
@@ -81,12 +80,12 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
 
 
 def settle(futures: dict[Any, Any]) -> list[Any]:
-    return [future.result(SECONDS_MAX) for future in futures.values()]
+    return [future.result(DEADLINE_S) for future in futures.values()]
 
 
 def write(settings: dict[str, Any], topic: str) -> KafkaError | None:
-    producer = Producer({**settings, "acks": "all", "message.timeout.ms": 30_000})
-    return delivery_error(producer, topic, SECONDS_MAX, value=b"x")
+    producer = Producer({**settings, "acks": "all", "message.timeout.ms": 1_000 * DEADLINE_S})
+    return delivery_error(producer, topic, DEADLINE_S, value=b"x")
 
 
 def test_users_and_acls_set_at_one_broker_apply_at_all(guarded: Guarded) -> None:
@@ -96,7 +95,7 @@ def test_users_and_acls_set_at_one_broker_apply_at_all(guarded: Guarded) -> None
     settle(
         root.alter_user_scram_credentials([UserScramCredentialUpsertion("ann", info, b"secret")])
     )
-    until = time.monotonic() + SECONDS_MAX
+    until = time.monotonic() + DEADLINE_S
     for broker in range(3):
         while True:  # told by a watch
             try:
@@ -135,10 +134,10 @@ def test_every_broker_disconnects_a_revoked_robot(guarded: Guarded, tmp_path: Pa
     fleet("enrol", "fleet/r1", str(login))
     password = login.read_text().rpartition("=")[2].strip()
     robot = AdminClient(guarded.settings("fleet/r1", password))
-    assert robot.list_consumer_groups(request_timeout=SECONDS_MAX).result().errors == []  # asks all
+    assert robot.list_consumer_groups(request_timeout=DEADLINE_S).result().errors == []  # asks all
     fleet("revoke", "fleet/r1")
     logs = [broker.log for broker in guarded.cluster.brokers]
-    Poller(seconds=SECONDS_MAX).blocking(
+    Poller().blocking(
         lambda: all("connections of the deleted user 'fleet/r1'" in log.read_text() for log in logs)
     )
 

@@ -26,7 +26,7 @@ from confluent_kafka.admin import (
     OffsetSpec,
     ResourceType,
 )
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.apis import ApiKey
@@ -35,7 +35,6 @@ from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, 
 pytestmark = pytest.mark.interop
 
 CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
-SECONDS_MAX = 30.0
 
 
 def produce(
@@ -56,7 +55,7 @@ def produce(
     for value in values:
         producer.produce(topic, value, partition=partition, on_delivery=delivered)
         producer.poll(0)
-    assert producer.flush(SECONDS_MAX) == 0
+    assert producer.flush(DEADLINE_S) == 0
     return offsets
 
 
@@ -80,7 +79,7 @@ def consumer(broker: BrokerProcess, group: str, **settings: Any) -> closing[Cons
 
 def read_to_end(broker: BrokerProcess, topic: str, partition: int = 0) -> list[bytes]:
     values: list[bytes] = []
-    until = time.monotonic() + SECONDS_MAX
+    until = time.monotonic() + DEADLINE_S
     with consumer(broker, "nobody") as reader:
         reader.assign([TopicPartition(topic, partition, OFFSET_BEGINNING)])
         while time.monotonic() < until:
@@ -96,7 +95,7 @@ def read_to_end(broker: BrokerProcess, topic: str, partition: int = 0) -> list[b
 
 def next_of(reader: Consumer) -> Any:
     """The next message; of a topic that is new the client may hear that nobody knows it yet."""
-    until = time.monotonic() + SECONDS_MAX
+    until = time.monotonic() + DEADLINE_S
     said = None
     while time.monotonic() < until:
         message = reader.poll(1)
@@ -109,7 +108,7 @@ def next_of(reader: Consumer) -> Any:
 def wait_until(true: Callable[[], bool], *consumers: Consumer) -> list[Any]:
     """Poll the consumers until something holds; returns the messages that came."""
     messages = []
-    until = time.monotonic() + SECONDS_MAX
+    until = time.monotonic() + DEADLINE_S
     while not true():
         assert time.monotonic() < until, "it did not come true in time"
         for each in consumers:
@@ -170,7 +169,7 @@ def test_idempotent_producer_keys_headers_and_time(broker: BrokerProcess) -> Non
             timestamp=stamp + n,
             on_delivery=lambda error, _: failures.append(str(error)) if error else None,
         )
-    assert producer.flush(SECONDS_MAX) == 0
+    assert producer.flush(DEADLINE_S) == 0
     assert failures == []
     place = TopicPartition("confluent-idem", 0)
     with consumer(broker, "nobody") as reader:
@@ -180,14 +179,14 @@ def test_idempotent_producer_keys_headers_and_time(broker: BrokerProcess) -> Non
         assert got[7].headers() == [("n", b"7")]
         assert got[7].timestamp()[1] == stamp + 7
         wanted = TopicPartition("confluent-idem", 0, stamp + 42)
-        assert reader.offsets_for_times([wanted], SECONDS_MAX)[0].offset == 42
-        assert reader.get_watermark_offsets(place, timeout=SECONDS_MAX) == (0, 100)
+        assert reader.offsets_for_times([wanted], DEADLINE_S)[0].offset == 42
+        assert reader.get_watermark_offsets(place, timeout=DEADLINE_S) == (0, 100)
 
 
 @pytest.mark.default_cases
 def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
     admin = AdminClient({"bootstrap.servers": broker.address})
-    admin.create_topics([NewTopic("confluent-group", 4)])["confluent-group"].result(SECONDS_MAX)
+    admin.create_topics([NewTopic("confluent-group", 4)])["confluent-group"].result(DEADLINE_S)
     with consumer(broker, "confluent-g") as first:
         first.subscribe(["confluent-group"])
         wait_until(lambda: len(first.assignment()) == 4, first)
@@ -199,7 +198,7 @@ def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
                 second,
             )
             asked = admin.describe_consumer_groups(["confluent-g"])["confluent-g"]
-            described = asked.result(SECONDS_MAX)
+            described = asked.result(DEADLINE_S)
             assert len(described.members) == 2
             assert described.state.name == "STABLE"
         wait_until(lambda: len(first.assignment()) == 4, first)
@@ -228,7 +227,7 @@ def test_static_member_returns_without_a_rebalance(broker: BrokerProcess) -> Non
             wait_until(lambda member=member: len(member.assignment()) == 1, member)
 
 
-wait_for = Poller(seconds=SECONDS_MAX, interval_s=0.05).blocking
+wait_for = Poller(interval_s=0.05).blocking
 """Waits for a change to reach the other brokers of a cluster."""
 
 
@@ -237,16 +236,16 @@ def test_administration(broker: BrokerProcess) -> None:
     admin = AdminClient({"bootstrap.servers": broker.address})
     topic = "confluent-admin"
     made = NewTopic(topic, 2, config={"retention.ms": "3600000"})
-    admin.create_topics([made])[topic].result(SECONDS_MAX)
+    admin.create_topics([made])[topic].result(DEADLINE_S)
     with pytest.raises(KafkaException, match="already exists"):
-        admin.create_topics([made])[topic].result(SECONDS_MAX)
+        admin.create_topics([made])[topic].result(DEADLINE_S)
     with pytest.raises(KafkaException, match="shred"):
         admin.create_topics([NewTopic("c", 1, config={"cleanup.policy": "shred"})])["c"].result(
-            SECONDS_MAX
+            DEADLINE_S
         )
-    admin.create_partitions([NewPartitions(topic, 3)])[topic].result(SECONDS_MAX)
+    admin.create_partitions([NewPartitions(topic, 3)])[topic].result(DEADLINE_S)
     resource = ConfigResource(ResourceType.TOPIC, topic)
-    configs = admin.describe_configs([resource])[resource].result(SECONDS_MAX)
+    configs = admin.describe_configs([resource])[resource].result(DEADLINE_S)
     assert configs["retention.ms"].value == "3600000"
     change = ConfigResource(
         ResourceType.TOPIC,
@@ -256,23 +255,23 @@ def test_administration(broker: BrokerProcess) -> None:
             ConfigEntry("retention.ms", None, incremental_operation=AlterConfigOpType.DELETE),
         ],
     )
-    admin.incremental_alter_configs([change])[change].result(SECONDS_MAX)
-    configs = admin.describe_configs([resource])[resource].result(SECONDS_MAX)
+    admin.incremental_alter_configs([change])[change].result(DEADLINE_S)
+    configs = admin.describe_configs([resource])[resource].result(DEADLINE_S)
     assert configs["segment.bytes"].value == "1048576"
     assert configs["retention.ms"].value == "604800000"
-    cluster = admin.describe_cluster().result(SECONDS_MAX)
+    cluster = admin.describe_cluster().result(DEADLINE_S)
     assert sorted(node.id for node in cluster.nodes) in ([1], [0, 1, 2])
     assert produce(broker, topic, [b"%d" % n for n in range(10)], partition=0) == list(range(10))
     place = TopicPartition(topic, 0, 4)
-    low = admin.delete_records([place])[place].result(SECONDS_MAX)
+    low = admin.delete_records([place])[place].result(DEADLINE_S)
     assert low.low_watermark == 4
     place = TopicPartition(topic, 0)
-    start = admin.list_offsets({place: OffsetSpec.earliest()})[place].result(SECONDS_MAX)
+    start = admin.list_offsets({place: OffsetSpec.earliest()})[place].result(DEADLINE_S)
     assert start.offset == 4
     assert read_to_end(broker, topic) == [b"%d" % n for n in range(4, 10)]
-    wait_for(lambda: len(admin.list_topics(timeout=SECONDS_MAX).topics[topic].partitions) == 3)
-    admin.delete_topics([topic])[topic].result(SECONDS_MAX)
-    wait_for(lambda: topic not in admin.list_topics(timeout=SECONDS_MAX).topics)
+    wait_for(lambda: len(admin.list_topics(timeout=DEADLINE_S).topics[topic].partitions) == 3)
+    admin.delete_topics([topic])[topic].result(DEADLINE_S)
+    wait_for(lambda: topic not in admin.list_topics(timeout=DEADLINE_S).topics)
 
 
 @pytest.mark.default_cases
@@ -283,12 +282,12 @@ def test_groups_are_listed_and_deleted(broker: BrokerProcess) -> None:
         reader.subscribe(["confluent-gone"])
         wait_until(lambda: bool(reader.assignment()), reader)
         reader.commit(offsets=[TopicPartition("confluent-gone", 0, 1)], asynchronous=False)
-        listed = admin.list_consumer_groups().result(SECONDS_MAX)
+        listed = admin.list_consumer_groups().result(DEADLINE_S)
         assert "confluent-gone-g" in {group.group_id for group in listed.valid}
         with pytest.raises(KafkaException):
             admin.delete_consumer_groups(["confluent-gone-g"])["confluent-gone-g"].result(
-                SECONDS_MAX
+                DEADLINE_S
             )
-    admin.delete_consumer_groups(["confluent-gone-g"])["confluent-gone-g"].result(SECONDS_MAX)
-    listed = admin.list_consumer_groups().result(SECONDS_MAX)
+    admin.delete_consumer_groups(["confluent-gone-g"])["confluent-gone-g"].result(DEADLINE_S)
+    listed = admin.list_consumer_groups().result(DEADLINE_S)
     assert "confluent-gone-g" not in {group.group_id for group in listed.valid}

@@ -14,8 +14,9 @@ import time
 from pathlib import Path
 
 import pytest
-from broker_harness.cluster_client import QUIET, SECONDS_MAX, in_sync, make_topic, quick_in, until
+from broker_harness.cluster_client import QUIET, in_sync, make_topic, quick_in, until
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from polling import DEADLINE_S
 
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -58,7 +59,7 @@ def everything(
     """Read so many messages, by partition and offset."""
     told = {"bootstrap.servers": bootstrap, "group.id": "all", **QUIET}
     found: dict[tuple[int, int], bytes] = {}
-    end = time.monotonic() + SECONDS_MAX
+    end = time.monotonic() + DEADLINE_S
     with contextlib.closing(Consumer(told)) as consumer:
         consumer.assign([TopicPartition(topic, each, 0) for each in range(partitions)])
         while len(found) < count and time.monotonic() < end:
@@ -91,7 +92,7 @@ def test_4_a_flipped_bit_is_found_not_served_and_repaired(
             for partition in range(count):
                 value = b"%d of %d" % (number, partition)
                 producer.produce("t", value, partition=partition, on_delivery=on_delivery)
-            assert producer.flush(SECONDS_MAX) == 0
+            assert producer.flush(DEADLINE_S) == 0
         if killed:
             cluster.brokers[1].kill()
         else:
@@ -166,7 +167,7 @@ def cut_power(folder: Path, synced: Path) -> int:
 
 def latest_offset(consumer: Consumer, place: TopicPartition) -> int:
     """The first high watermark that a leader reports; retries while there is no leader."""
-    deadline = time.monotonic() + SECONDS_MAX
+    deadline = time.monotonic() + DEADLINE_S
     while True:
         try:
             return consumer.get_watermark_offsets(place, timeout=5)[1]
@@ -221,7 +222,7 @@ def test_17_no_group_is_ahead_of_what_is_left_after_a_power_cut(
             )
             consumer.subscribe(["t"])
             committed = 0
-            end = time.monotonic() + SECONDS_MAX
+            end = time.monotonic() + DEADLINE_S
             while committed < 10:
                 assert time.monotonic() < end, f"{committed} commits after {cuts} power cuts"
                 all_of_them.produce("t", b"all %d" % sent, on_delivery=on_delivery)

@@ -52,6 +52,7 @@ from broker_harness.chaos_process import run_chaos
 from broker_harness.cluster_client import make_topic
 from broker_harness.kafka_raw import RawClient
 from confluent_kafka.admin import AdminClient
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
@@ -164,9 +165,9 @@ def test_5_a_retried_batch_gets_its_first_offset(tmp_path: Path, mode: Mode) -> 
         admin = AdminClient({"bootstrap.servers": cluster.bootstrap, "log_level": 0})
         answers: list[list[int]] = []
         sent_ms = time.time_ns() // 1_000_000  # of today: retention removes what is old
-        until = time.monotonic() + 60
+        until = time.monotonic() + DEADLINE_S
         while len(answers) < 2:
-            leader = admin.list_topics("t", 20).topics["t"].partitions[0].leader
+            leader = admin.list_topics("t", DEADLINE_S).topics["t"].partitions[0].leader
             parts = five_in_flight(cluster.brokers[leader].address, sent_ms)
             if [part.error_code for part in parts] == [0] * 5:
                 answers.append([part.base_offset for part in parts])

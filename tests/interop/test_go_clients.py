@@ -10,6 +10,7 @@ import pytest
 from apache_kafka import running_kafka
 from broker_harness.sealed_topic import TOPIC, VALUES
 from isolation import host_network
+from polling import DEADLINE_S
 
 pytestmark = [
     pytest.mark.interop,
@@ -47,7 +48,7 @@ def kafka(tmp_path_factory):
 
 def run(program, client, scenario, address, topic=None):
     command = [program, client, scenario, address, topic or uuid.uuid4().hex]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=150, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 

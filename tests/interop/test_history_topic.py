@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 from confluent_kafka import Consumer, Producer, TopicPartition
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.server.history_options import HISTORY_TOPIC
@@ -32,7 +33,6 @@ pytestmark = [pytest.mark.network, pytest.mark.timeout(280), pytest.mark.extende
 
 TOPIC = "told"
 MESSAGES = 60
-SECONDS_MAX = 60.0
 
 
 def produced(cluster: ClusterProcess, first: int) -> list[Event]:
@@ -50,14 +50,14 @@ def produced(cluster: ClusterProcess, first: int) -> list[Event]:
             on_delivery=lambda error, message, name=name: heard.append((name, message.offset())),
         )
         producer.poll(0.001)
-    assert producer.flush(SECONDS_MAX) == 0
+    assert producer.flush(DEADLINE_S) == 0
     return events + [Acknowledged((name,), -1, offset) for name, offset in heard if offset >= 0]
 
 
 def consumed(cluster: ClusterProcess) -> list[Event]:
     """Read all of it."""
     records: list[tuple[int, str]] = []
-    end = time.monotonic() + SECONDS_MAX
+    end = time.monotonic() + DEADLINE_S
     told = {"bootstrap.servers": cluster.bootstrap, "group.id": "told"}
     with closing(Consumer(told)) as consumer:
         consumer.assign([TopicPartition(TOPIC, 0, 0)])
@@ -88,7 +88,7 @@ def verdicts(*options: str) -> tuple[dict[str, str], Any]:
 
 def wait_until_written(source: str, high: int) -> None:
     """Every broker has told of the last high watermark."""
-    end = time.monotonic() + SECONDS_MAX
+    end = time.monotonic() + DEADLINE_S
     brokers: set[int] = set()
     while time.monotonic() < end and len(brokers) < 3:
         try:

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from broker_harness.sealed_topic import TOPIC, VALUES
 from maven import KAFKA_CLIENTS, resolve_jars
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 
 pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
 SOURCE = Path(__file__).parent / "clients" / "JavaClient.java"
-SECONDS_MAX = 120.0
 
 
 @pytest.fixture(scope="session")
@@ -34,12 +34,12 @@ def run_client(class_path: str, folder: Path, *options: str) -> list[str]:
         compiled = subprocess.run(
             [javac, "-cp", class_path, "-d", str(folder), str(SOURCE)],
             capture_output=True,
-            timeout=SECONDS_MAX,
+            timeout=DEADLINE_S,
             check=False,
         )
         assert compiled.returncode == 0, compiled.stderr.decode()
         order += [f"{folder}{os.pathsep}{class_path}", "JavaClient", *options]
-    done = subprocess.run(order, capture_output=True, timeout=SECONDS_MAX, check=False)
+    done = subprocess.run(order, capture_output=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 0, done.stdout.decode() + done.stderr.decode()
     return done.stdout.decode().splitlines()
 

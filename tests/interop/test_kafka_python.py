@@ -12,12 +12,11 @@ from broker_harness.sealed_topic import TOPIC, VALUES
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.admin import ConfigResource, ConfigResourceType
 from kafka.errors import TopicAlreadyExistsError
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 
 pytestmark = pytest.mark.interop
-
-SECONDS_MAX = 30.0
 
 
 # Each client is closed whatever happens: one that stays open calls a broker that is gone for ever,
@@ -51,7 +50,7 @@ def write(broker: BrokerProcess, topic: str, count: int, **settings: Any) -> lis
     settings.setdefault("acks", "all")
     with producer(broker, **settings) as writer:
         futures = [writer.send(topic, value) for value in values]
-        assert [future.get(SECONDS_MAX).offset for future in futures] == list(range(count))
+        assert [future.get(DEADLINE_S).offset for future in futures] == list(range(count))
     return values
 
 
@@ -63,7 +62,7 @@ def read_to_end(broker: BrokerProcess, topic: str) -> list[bytes]:
         reader.assign([place])
         reader.seek_to_beginning(place)
         end = reader.end_offsets([place])[place]
-        until = time.monotonic() + SECONDS_MAX
+        until = time.monotonic() + DEADLINE_S
         while reader.position(place) < end:
             assert time.monotonic() < until, f"position {reader.position(place)} of {end}"
             for records in reader.poll(200).values():
@@ -77,7 +76,7 @@ def poll_until(true: Callable[[], bool], *readers: KafkaConsumer) -> None:
     The client discards a join that completes between two polls, and joins again. Readers that took
     turns could therefore keep restarting each other's rebalance.
     """
-    until, stop = time.monotonic() + SECONDS_MAX, Event()
+    until, stop = time.monotonic() + DEADLINE_S, Event()
 
     def keep_polling(reader: KafkaConsumer) -> None:
         while not stop.is_set():
@@ -137,7 +136,7 @@ def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
     with consumer(broker, "python-c", max_poll_records=1) as first:
         subscribe(first, "python-commit")
         seen = 0
-        until = time.monotonic() + SECONDS_MAX
+        until = time.monotonic() + DEADLINE_S
         while seen < 20 and time.monotonic() < until:
             seen += sum(map(len, first.poll(200).values()))
             if seen:
@@ -177,11 +176,11 @@ def test_administration(broker: BrokerProcess) -> None:
         poll_until(lambda: len(admin.describe_topics([topic])[0]["partitions"]) == 3)
         with producer(broker) as writer:
             sent = [writer.send(topic, b"%d" % n, partition=0) for n in range(10)]
-            assert [each.get(SECONDS_MAX).offset for each in sent] == list(range(10))
+            assert [each.get(DEADLINE_S).offset for each in sent] == list(range(10))
         admin.delete_records({TopicPartition(topic, 0): 6})
         assert len(read_to_end(broker, topic)) == 4
         admin.delete_topics([topic])
-        until = time.monotonic() + SECONDS_MAX
+        until = time.monotonic() + DEADLINE_S
         while topic in admin.list_topics():  # other brokers learn it a moment later
             assert time.monotonic() < until
             time.sleep(0.05)
@@ -196,7 +195,7 @@ def test_time_lookup(broker: BrokerProcess) -> None:
             writer.send(place.topic, b"x", timestamp_ms=start_ms + 10 * n, partition=0)
             for n in range(20)
         ]
-        assert [each.get(SECONDS_MAX).offset for each in sent] == list(range(20))
+        assert [each.get(DEADLINE_S).offset for each in sent] == list(range(20))
     with consumer(broker, None) as reader:
         assert reader.offsets_for_times({place: start_ms + 95})[place].offset == 10
         assert reader.offsets_for_times({place: start_ms + 1_000_000})[place] is None

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from broker_harness.sealed_topic import TOPIC, VALUES
 from isolation import exclusive, host_network
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 
@@ -16,8 +17,6 @@ pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
 PACKAGES = ["kafkajs@2.2.4", "kafkajs-snappy@1.1.0", "lz4js@0.2.0"]
 SCRIPT = Path(__file__).parent / "clients" / "kafkajs_client.js"
-INSTALL_SECONDS_MAX = 180.0
-SECONDS_MAX = 90.0
 
 
 def tool(name: str) -> str:
@@ -39,7 +38,7 @@ def modules(pytestconfig: pytest.Config) -> Path:
         order = [tool("npm"), "install", "--no-save", "--no-package-lock", "--no-audit"]
         order += ["--no-fund", "--ignore-scripts", "--prefix", str(folder), *PACKAGES]
         done = subprocess.run(
-            order, cwd=folder, capture_output=True, timeout=INSTALL_SECONDS_MAX, check=False
+            order, cwd=folder, capture_output=True, timeout=DEADLINE_S, check=False
         )
         assert done.returncode == 0, done.stderr.decode()
     return folder
@@ -49,7 +48,7 @@ def run_client(modules: Path, broker: BrokerProcess, *options: str) -> Any:
     done = subprocess.run(
         [tool("node"), str(SCRIPT), str(modules), broker.address, *options],
         capture_output=True,
-        timeout=SECONDS_MAX,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert done.returncode == 0, done.stderr.decode()

@@ -7,14 +7,13 @@ import subprocess
 import pytest
 from broker_harness.kafka_raw import RawClient
 from broker_harness.sealed_topic import TOPIC, VALUES
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
 pytestmark = [pytest.mark.interop, pytest.mark.extended]
-
-SECONDS_MAX = 30.0
 
 
 @pytest.fixture
@@ -31,7 +30,7 @@ def call(kcat: str, broker: BrokerProcess, *options: str, given: bytes = b"") ->
         [kcat, "-b", broker.address, *options],
         input=given,
         capture_output=True,
-        timeout=SECONDS_MAX,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert done.returncode == 0, done.stderr.decode()

@@ -30,13 +30,13 @@ from confluent_kafka.admin import (
     UserScramCredentialUpsertion,
 )
 from kafka import KafkaConsumer, KafkaProducer
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 
 pytestmark = pytest.mark.interop
 
-SECONDS_MAX = 30.0
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 TOPIC = "guarded"
 
@@ -92,7 +92,7 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
 
 
 def settle(futures: dict[Any, Any]) -> list[Any]:
-    return [future.result(SECONDS_MAX) for future in futures.values()]
+    return [future.result(DEADLINE_S) for future in futures.values()]
 
 
 def rule(
@@ -110,8 +110,8 @@ def rule(
 
 def write(settings: dict[str, Any], topic: str, value: bytes) -> KafkaError | None:
     """Produce one message; return what librdkafka says of it."""
-    producer = Producer({**settings, "message.timeout.ms": 8_000})
-    return delivery_error(producer, topic, SECONDS_MAX, value=value)
+    producer = Producer({**settings, "message.timeout.ms": 1_000 * DEADLINE_S})
+    return delivery_error(producer, topic, DEADLINE_S, value=value)
 
 
 def read(settings: dict[str, Any], group: str, topic: str, wanted: int) -> list[bytes]:
@@ -121,7 +121,7 @@ def read(settings: dict[str, Any], group: str, topic: str, wanted: int) -> list[
     found: list[bytes] = []
     try:
         while len(found) < wanted:
-            message = consumer.poll(SECONDS_MAX)
+            message = consumer.poll(DEADLINE_S)
             assert message is not None, "no message in time"
             if message.error():
                 raise KafkaException(message.error())
@@ -153,11 +153,11 @@ def test_wrong_credentials_get_the_protocols_error_and_nothing_else(
     errors: list[KafkaError] = []
     settings = guarded.settings(user, password, mechanism)
     client = AdminClient({**settings, "error_cb": errors.append})
-    end = time.monotonic() + SECONDS_MAX
+    end = time.monotonic() + DEADLINE_S
     while KafkaError._AUTHENTICATION not in [error.code() for error in errors]:
         assert time.monotonic() < end, errors
         with pytest.raises(KafkaException):
-            client.list_topics(timeout=3.0)
+            client.list_topics(timeout=3.0)  # expires
         client.poll(0.1)
     said = " ".join(error.str() for error in errors)
     assert "invalid user name or password" in said
@@ -169,11 +169,11 @@ def test_an_unauthenticated_client_gets_no_response(guarded: Guarded) -> None:
     context = ssl.create_default_context(cafile=str(guarded.ca))
     asked = bytes.fromhex("0003 0001 00000007 0003 657665 ffffffff")  # Metadata v1, all topics
     metadata = len(asked).to_bytes(4, "big") + asked
-    with socket.create_connection((host, int(port)), 10) as plain:
+    with socket.create_connection((host, int(port)), DEADLINE_S) as plain:
         plain.sendall(metadata)
         assert not _rest(plain).startswith(b"\x00\x00")
     with (
-        socket.create_connection((host, int(port)), 10) as plain,
+        socket.create_connection((host, int(port)), DEADLINE_S) as plain,
         context.wrap_socket(plain, server_hostname="127.0.0.1") as encrypted,
     ):
         encrypted.sendall(metadata)
@@ -193,8 +193,8 @@ def _rest(connection: socket.socket) -> bytes:
 def test_a_user_sees_and_does_only_what_rules_allow(guarded: Guarded) -> None:
     ann, bob = guarded.settings("ann", "anns secret"), guarded.settings("bob", "bobs=secret")
     anns = AdminClient(ann)
-    assert set(anns.list_topics(timeout=SECONDS_MAX).topics) == {TOPIC}
-    assert AdminClient(bob).list_topics(timeout=SECONDS_MAX).topics == {}
+    assert set(anns.list_topics(timeout=DEADLINE_S).topics) == {TOPIC}
+    assert AdminClient(bob).list_topics(timeout=DEADLINE_S).topics == {}
     refused = write(bob, TOPIC, b"no")
     assert refused is not None
     assert refused.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
@@ -215,7 +215,7 @@ def test_an_unauthorized_user_cannot_auto_create_a_topic(guarded: Guarded) -> No
     refused = write(ann, "newtopic", b"no")
     assert refused is not None
     assert refused.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
-    assert "newtopic" not in guarded.admin().list_topics(timeout=SECONDS_MAX).topics
+    assert "newtopic" not in guarded.admin().list_topics(timeout=DEADLINE_S).topics
 
 
 def test_rules_are_added_found_and_removed(guarded: Guarded) -> None:
@@ -237,10 +237,10 @@ def test_rules_are_added_found_and_removed(guarded: Guarded) -> None:
         AclOperation.ANY,
         AclPermissionType.ANY,
     )
-    found = admin.describe_acls(wanted).result(SECONDS_MAX)
+    found = admin.describe_acls(wanted).result(DEADLINE_S)
     assert {one.name for one in found} == {"for-", "for-nobody"}
     assert len(settle(admin.delete_acls([wanted]))[0]) == 2
-    assert admin.describe_acls(wanted).result(SECONDS_MAX) == []
+    assert admin.describe_acls(wanted).result(DEADLINE_S) == []
     assert write(bob, "for-bob", b"no") is not None
     bobs = AdminClient(bob)
     with pytest.raises(KafkaException) as failed:
@@ -256,7 +256,7 @@ def test_users_are_added_changed_and_removed(guarded: Guarded) -> None:
         errors: list[KafkaError] = []
         settings = guarded.settings("carl", password, mechanism)
         client = AdminClient({**settings, "error_cb": errors.append})
-        end = time.monotonic() + SECONDS_MAX
+        end = time.monotonic() + DEADLINE_S
         while KafkaError._AUTHENTICATION not in [error.code() for error in errors]:
             try:
                 client.list_topics(timeout=2.0)
@@ -306,13 +306,13 @@ def test_kafka_python_logs_in(guarded: Guarded, mechanism: str) -> None:
     }
     value = f"kafka-python {mechanism}".encode()
     with closing(KafkaProducer(**settings)) as producer:
-        producer.send(TOPIC, value).get(SECONDS_MAX)
+        producer.send(TOPIC, value).get(DEADLINE_S)
     consumer = KafkaConsumer(
         TOPIC,
         **settings,
         group_id=f"ann-kp-{mechanism}",
         auto_offset_reset="earliest",
-        consumer_timeout_ms=int(1000 * SECONDS_MAX),
+        consumer_timeout_ms=int(1000 * DEADLINE_S),
     )
     with closing(consumer):
         assert any(message.value == value for message in consumer)
@@ -336,7 +336,7 @@ def test_aiokafka_logs_in(guarded: Guarded, mechanism: str) -> None:
             TOPIC, **settings, group_id=f"ann-ak-{mechanism}", auto_offset_reset="earliest"
         )
         async with consumer:
-            async with asyncio.timeout(SECONDS_MAX):
+            async with asyncio.timeout(DEADLINE_S):
                 async for message in consumer:
                     if message.value == value:
                         return
@@ -376,7 +376,7 @@ def test_users_and_rules_survive_a_restart(tmp_path: Path) -> None:
         settle(admin.create_acls([rule(TOPIC, "User:ann", AclOperation.READ)]))
     with BrokerProcess.start(tmp_path / "data", *options) as broker:
         admin = root(broker)
-        assert len(admin.describe_acls(every).result(SECONDS_MAX)) == 1
+        assert len(admin.describe_acls(every).result(DEADLINE_S)) == 1
 
 
 @pytest.mark.parametrize(

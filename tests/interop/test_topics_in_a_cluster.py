@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from broker_harness.cluster_client import (
     QUIET,
-    SECONDS_MAX,
     Acked,
     in_sync,
     make,
@@ -26,6 +25,7 @@ from confluent_kafka import Consumer, ElectionType, KafkaError, KafkaException, 
 from confluent_kafka.admin import AdminClient, NewTopic
 from kafka import KafkaConsumer
 from kafka import TopicPartition as OtherPartition
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.error_codes import ErrorCode
@@ -43,7 +43,7 @@ def partitions(cluster: ClusterProcess, topic: str) -> dict[int, list[dict[str, 
     """What every broker that answers says of its replicas of a topic."""
     order = ("cluster", "status", "--zookeeper", cluster.zookeeper, "--json", "--topic", topic)
     done = subprocess.run(
-        [sys.executable, "-c", MAIN, *order], capture_output=True, text=True, timeout=60
+        [sys.executable, "-c", MAIN, *order], capture_output=True, text=True, timeout=DEADLINE_S
     )
     brokers = json.loads(done.stdout)["brokers"]
     return {one["broker"]: one["partitions"] for one in brokers}
@@ -83,7 +83,7 @@ def test_16_an_offset_beyond_the_end_is_out_of_range_at_every_replica(
                 }
             )
             seen: list[bytes | None] = []
-            until_s = time.monotonic() + SECONDS_MAX
+            until_s = time.monotonic() + DEADLINE_S
             with closing(consumer):
                 consumer.assign([TopicPartition("t", 0, FAR)])
                 while len(seen) < 5 and time.monotonic() < until_s:
@@ -96,7 +96,7 @@ def test_16_an_offset_beyond_the_end_is_out_of_range_at_every_replica(
                 client_id=name,
                 auto_offset_reset="earliest",
                 enable_auto_commit=False,
-                consumer_timeout_ms=20_000,
+                consumer_timeout_ms=1_000 * DEADLINE_S,
             )
             with closing(other):
                 other.assign([OtherPartition("t", 0)])
@@ -114,7 +114,7 @@ def test_deleted_records_do_not_reappear_under_another_leader(tmp_path: Path, mo
         every.flush()
         admin = AdminClient({"bootstrap.servers": cluster.bootstrap, **QUIET})
         place = TopicPartition("t", 0, 60)
-        assert admin.delete_records([place])[place].result(SECONDS_MAX).low_watermark == 60
+        assert admin.delete_records([place])[place].result(DEADLINE_S).low_watermark == 60
         told = partitions(cluster, "t")
         assert [told[each][0]["start_offset"] for each in range(3)] == [60] * 3
         cluster.brokers[told[0][0]["original"]].kill()
@@ -150,7 +150,7 @@ def committed(cluster: ClusterProcess, group: str) -> int:
 def commit(cluster: ClusterProcess, group: str, offset: int) -> None:
     consumer = Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": group, **QUIET})
     place = TopicPartition("t", 0, offset)
-    end = time.monotonic() + SECONDS_MAX
+    end = time.monotonic() + DEADLINE_S
     with closing(consumer):
         while True:
             try:
@@ -171,10 +171,10 @@ def test_topics_created_on_one_broker_gain_replicas_when_others_join(
         for index in (1, 2):
             cluster.brokers[index].kill()
         admin = AdminClient({"bootstrap.servers": cluster.brokers[0].address, **QUIET})
-        until(lambda: len(admin.list_topics(timeout=SECONDS_MAX).brokers) == 1, "the dead live on")
+        until(lambda: len(admin.list_topics(timeout=DEADLINE_S).brokers) == 1, "the dead live on")
         made = admin.create_topics([NewTopic("refused", 1, 3)])["refused"]
         with pytest.raises(KafkaException) as refusal:
-            made.result(SECONDS_MAX)
+            made.result(DEADLINE_S)
         assert refusal.value.args[0].code() == KafkaError.INVALID_REPLICATION_FACTOR
         every = Acked(cluster.bootstrap, "t")
         every.send(50)
@@ -213,7 +213,7 @@ def test_a_topic_deleted_while_a_broker_was_down_leaves_nothing_there(tmp_path: 
         assert len(before) == 2
         cluster.brokers[2].kill()
         admin = AdminClient({"bootstrap.servers": cluster.brokers[0].address, **QUIET})
-        admin.delete_topics(["goes"])["goes"].result(SECONDS_MAX)
+        admin.delete_topics(["goes"])["goes"].result(DEADLINE_S)
         assert set(os.listdir(folder)) == before
         (folder / "notes").mkdir()
         cluster.restart(2)
@@ -269,7 +269,7 @@ def test_elections_are_held_on_request(tmp_path: Path) -> None:
         cluster.brokers[2].kill()
         until(lambda: leader_of(cluster) in (0, 1), "nobody took over")
         place = TopicPartition("t", 0)
-        away = admin.elect_leaders(ElectionType.PREFERRED, [place]).result(SECONDS_MAX)[place]
+        away = admin.elect_leaders(ElectionType.PREFERRED, [place]).result(DEADLINE_S)[place]
         assert away is not None
         assert away.code() == KafkaError.PREFERRED_LEADER_NOT_AVAILABLE
         cluster.restart(2)
@@ -279,7 +279,7 @@ def test_elections_are_held_on_request(tmp_path: Path) -> None:
 
         def is_elected() -> bool:  # who is asked may learn a moment later that it is in sync
             asked = admin.elect_leaders(ElectionType.PREFERRED, [place])
-            error = asked.result(SECONDS_MAX)[place]
+            error = asked.result(DEADLINE_S)[place]
             assert error is None or error.code() in (
                 KafkaError.PREFERRED_LEADER_NOT_AVAILABLE,
                 KafkaError.ELECTION_NOT_NEEDED,
@@ -288,7 +288,7 @@ def test_elections_are_held_on_request(tmp_path: Path) -> None:
             return leader_of(cluster) == 2
 
         until(is_elected, "it is not given back")
-        again = admin.elect_leaders(ElectionType.PREFERRED, [place]).result(SECONDS_MAX)[place]
+        again = admin.elect_leaders(ElectionType.PREFERRED, [place]).result(DEADLINE_S)[place]
         assert again is not None
         assert again.code() == KafkaError.ELECTION_NOT_NEEDED
-        assert admin.elect_leaders(ElectionType.PREFERRED).result(SECONDS_MAX) == {}
+        assert admin.elect_leaders(ElectionType.PREFERRED).result(DEADLINE_S) == {}

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from broker_harness.cluster_client import QUIET, SECONDS_MAX, Acked, in_sync, make, read_all, until
+from broker_harness.cluster_client import QUIET, Acked, in_sync, make, read_all, until
 from confluent_kafka import ElectionType, KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
@@ -28,7 +29,7 @@ EARLIEST = {"auto.offset.reset": "earliest"}
 def status(cluster: ClusterProcess, *options: str) -> str:
     order = ("cluster", "status", "--zookeeper", cluster.zookeeper, "--topic", "t", *options)
     done = subprocess.run(
-        [sys.executable, "-c", MAIN, *order], capture_output=True, text=True, timeout=60
+        [sys.executable, "-c", MAIN, *order], capture_output=True, text=True, timeout=DEADLINE_S
     )
     return done.stdout
 
@@ -79,7 +80,7 @@ def test_an_operator_can_elect_a_leader_from_the_remaining_replicas(
             lambda: {one["original"] for one in partition_statuses(cluster)} == {None},
             "a dead broker stays original, or another is elected by itself",
         )
-        assert admin.elect_leaders(ElectionType.UNCLEAN, [PLACE]).result(SECONDS_MAX)[PLACE] is None
+        assert admin.elect_leaders(ElectionType.UNCLEAN, [PLACE]).result(DEADLINE_S)[PLACE] is None
         until(  # others learn it a moment later
             lambda: all(
                 one["original"] is not None and one["lost"] for one in partition_statuses(cluster)
@@ -92,10 +93,10 @@ def test_an_operator_can_elect_a_leader_from_the_remaining_replicas(
             assert one["lost"][0]["from"] == 20
         assert "unclean leader election" in cluster.brokers[2].log.read_text()
         assert "from offset 20 that no replica holds, by an unclean election" in status(cluster)
-        again = admin.elect_leaders(ElectionType.UNCLEAN, [PLACE]).result(SECONDS_MAX)[PLACE]
+        again = admin.elect_leaders(ElectionType.UNCLEAN, [PLACE]).result(DEADLINE_S)[PLACE]
         assert again is not None
         assert again.code() == KafkaError.ELECTION_NOT_NEEDED
-        assert admin.elect_leaders(ElectionType.UNCLEAN).result(SECONDS_MAX) == {}
+        assert admin.elect_leaders(ElectionType.UNCLEAN).result(DEADLINE_S) == {}
         until(lambda: in_sync(cluster.bootstrap, "t") == [0, 2], "the blank one did not copy")
         cluster.restart(1)
         until(lambda: in_sync(cluster.bootstrap, "t") == [0, 1, 2], "who returned is not in sync")
@@ -117,7 +118,7 @@ def test_a_topic_setting_enables_unclean_elections(tmp_path: Path) -> None:
         until(
             lambda: {one["original"] for one in partition_statuses(cluster)} == {2},
             "nobody was elected",
-            60,
+            DEADLINE_S,
         )
         more = Acked(cluster.bootstrap, "t")
         more.send(5)

@@ -6,6 +6,7 @@ import pytest
 from bag_harness import TEXT
 from click.testing import CliRunner
 from google.protobuf.type_pb2 import Field
+from polling import DEADLINE_S
 from snippets import Snippet, run_in_shell, section, snippets
 
 from orderwire import Fifo, Persistent, Schema, Topic
@@ -17,7 +18,7 @@ from orderwire.sync import Participant
 def test_sub_decodes_what_it_can(ana, start):
     process = start("sub", "t", "--count=3", "--json")
     writer = ana.writer(Topic("t", Fifo(), schema=TEXT))
-    writer.wait_matched(1, 30)
+    writer.wait_matched(1, DEADLINE_S)
     writer.write_many([TEXT.encode({"data": "é"}), b"bad", b"bad"])
     output, errors = process.communicate()
     good, bad, _ = map(json.loads, output.splitlines())
@@ -34,7 +35,7 @@ def test_pub_encodes_json_and_stops_at_a_wrong_value(ana, start, tmp_path):
     options = "--type=google.protobuf.Field", f"--schema={file}"
     process = start("pub", "t", *options, '{"number": 7}', '{"numbre": 7}')
     assert b"line 2 of the arguments" in process.communicate()[1]
-    assert (process.returncode, reader.take(30).data) == (2, Field(number=7))
+    assert (process.returncode, reader.take(DEADLINE_S).data) == (2, Field(number=7))
 
 
 def test_topic_read_prints_binary_messages_as_json_lines(log, name):

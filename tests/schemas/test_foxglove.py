@@ -11,6 +11,7 @@ import urllib.request
 import pytest
 from bag_harness import TEXT, text
 from click.testing import CliRunner
+from polling import DEADLINE_S
 from websockets.sync.client import connect
 
 from orderwire import Fifo, Topic, TransientLocal
@@ -51,7 +52,7 @@ def test_a_client_gets_schemas_last_values_and_live_samples(ana, start):
     channels, payloads = {}, {}
     with connect(urls[0], subprotocols=["foxglove.sdk.v1"], proxy=None) as client:
         while len(payloads) < 3:
-            if isinstance(message := client.recv(30), bytes):
+            if isinstance(message := client.recv(DEADLINE_S), bytes):
                 payloads[channels[struct.unpack_from("<I", message, 1)[0]]["topic"]] = message[13:]
                 continue
             for channel in json.loads(message).get("channels", ()):
@@ -60,7 +61,7 @@ def test_a_client_gets_schemas_last_values_and_live_samples(ana, start):
                 client.send(json.dumps({"op": "subscribe", "subscriptions": wanted}))
         assert payloads == {"ros": text(1), "typed": b'{"bars":[1.5]}', "bytes": b'{"data":"/w=="}'}
         written = ros.write(text(2))
-        assert client.recv(30)[5:] == struct.pack("<Q", written.stamp) + text(2)
+        assert client.recv(DEADLINE_S)[5:] == struct.pack("<Q", written.stamp) + text(2)
     by_topic = {each["topic"]: each for each in channels.values()}
     described = [by_topic["ros"][key] for key in ("encoding", "schemaName", "schema")]
     assert described == ["cdr", TEXT.name, "string data\n"]
@@ -82,7 +83,7 @@ def test_a_new_subscriber_gets_more_last_values_than_its_backlog_holds(ana, star
     received = []
     with connect(urls[0], subprotocols=["foxglove.sdk.v1"], proxy=None) as client:
         while payloads[-1] not in received[-1:]:
-            if isinstance(message := client.recv(30), bytes):
+            if isinstance(message := client.recv(DEADLINE_S), bytes):
                 received.append(message[13:])
                 continue
             for channel in json.loads(message).get("channels", ()):

@@ -5,11 +5,12 @@ import dataclasses
 import pickle
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous
+from broker_harness.persistent_topics import asynchronous
 from certificates import Authority
 from every_order import every_order, group, learn, take
 from google.protobuf.type_pb2 import Field
 from loopback import free_members
+from polling import DEADLINE_S
 from view_cluster import views
 
 from orderwire import (
@@ -72,11 +73,11 @@ async def test_each_sample_has_its_own_writers_schema_from_the_first_write(kind)
             assert received == dict(enumerate(schemas))
         # A joining writer sends to its whole group, so those samples may be in flight to Carl.
         marker = ana.writer(Topic("marker", order))
-        await marker.wait_matched(1, WAIT_S)
+        await marker.wait_matched(1, DEADLINE_S)
         marker.write(b"")
         await take(markers, 1)
         late = carl.reader(Topic("t/a", order))
-        await writers[0].wait_matched(3, WAIT_S)
+        await writers[0].wait_matched(3, DEADLINE_S)
         writers[0].write_many([b"1", b"2"])
         assert [each.schema for each in await take(late, 2)] == [OLD, OLD]
 
@@ -100,7 +101,7 @@ async def test_protobuf_history_reaches_typed_and_raw_late_readers(kind):
 async def test_messages_that_overtake_their_declaration_wait_in_order(arrives, monkeypatch):
     async with group("fifo") as (order, ana, ben):
         reader, plain = ben.reader("*", order=order), ana.writer(Topic("plain", order))
-        await plain.wait_matched(1, WAIT_S)
+        await plain.wait_matched(1, DEADLINE_S)
         await learn(ana, ben)
         (domain,) = [each for each in ben._domains if each.key == order.key]
         if not arrives:
@@ -146,7 +147,7 @@ async def test_a_member_that_joins_an_encrypted_domain_later_gets_shared_schemas
         async with participant("ben") as ben:
             reader = ben.reader("*")
             for writer in writers:
-                await writer.wait_matched(1, WAIT_S)
+                await writer.wait_matched(1, DEADLINE_S)
                 writer.write(b"")
             assert [each.schema for each in await take(reader, 4)] == schemas
 

@@ -9,7 +9,6 @@ import pytest
 from bag_harness import TEXT
 from broker_harness.persistent_topics import (
     FIFO,
-    WAIT_S,
     administer,
     asynchronous,
     consume,
@@ -27,6 +26,7 @@ from confluent_kafka.admin import (
     ResourcePatternType,
     ResourceType,
 )
+from polling import DEADLINE_S
 
 from orderwire import Participant, PersistenceError, Persistent, Schema, Topic, sync
 from orderwire.aio.launch.broker import BrokerProcess
@@ -131,12 +131,12 @@ def test_without_access_to_the_schemas_a_dataclass_topic_keeps_working(tmp_path,
         admin = AdminClient({"bootstrap.servers": broker.address, "sasl.username": "root", **login})
         subject = ResourceType.TOPIC, "t", ResourcePatternType.LITERAL, "User:guest", "*"
         rule = AclBinding(*subject, AclOperation.ALL, AclPermissionType.ALLOW)
-        admin.create_acls([rule])[rule].result(WAIT_S)
+        admin.create_acls([rule])[rule].result(DEADLINE_S)
         config = {"sasl.username": "guest", **login}
         with sync.Participant("ben", brokers=broker.address, broker_config=config) as ben:
             ben.writer(topic).write(Reading(1.0))
-            ben.flush(WAIT_S)
-            assert ben.reader(topic, start="earliest").take(WAIT_S).data == Reading(1.0)
+            ben.flush(DEADLINE_S)
+            assert ben.reader(topic, start="earliest").take(DEADLINE_S).data == Reading(1.0)
             with pytest.raises(PersistenceError, match=SCHEMAS_TOPIC):
-                ben.writer(Topic("t", FIFO, schema=TEXT, durability=Persistent())).flush(WAIT_S)
+                ben.writer(Topic("t", FIFO, schema=TEXT, durability=Persistent())).flush(DEADLINE_S)
     assert "readers of the log will lack it" in caplog.text

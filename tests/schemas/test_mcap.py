@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from bag_harness import LAYOUTS, TEXT, UNKNOWN, text, write_mcap
 from mcap.reader import make_reader
+from polling import DEADLINE_S
 from rosbags.highlevel import AnyReader
 from rosbags.rosbag2 import CompressionFormat, CompressionMode, StoragePlugin
 from rosbags.rosbag2 import Writer as BagWriter
@@ -169,7 +170,7 @@ def test_a_killed_recording_replays(ana, start, tmp_path):
     recording = start("record", path := tmp_path / "r.mcap")
     writers = [ana.writer(Topic(name, Fifo(), schema=s)) for name, s in (("a", TEXT), ("b", None))]
     for writer in writers:
-        writer.wait_matched(1, 30)
+        writer.wait_matched(1, DEADLINE_S)
     written = [(n % 2, text(n), b"%d" % n, {"n": b"%d" % n}) for n in range(200)]
     for at, data, key, headers in written:
         writers[at].write(data, key=key, headers=headers)
@@ -179,7 +180,7 @@ def test_a_killed_recording_replays(ana, start, tmp_path):
     recording.wait()
     reader = ana.reader("*", order=Fifo())
     replay = start("replay", path, "--speed=0")
-    samples = [reader.take(60) for _ in written]
+    samples = [reader.take(DEADLINE_S) for _ in written]
     assert [("ab".index(s.topic), s.data, s.key, s.headers) for s in samples] == written
     assert [each.schema for each in samples[:2]] == [TEXT, None]
     assert b"is unfinished" in replay.communicate()[1]

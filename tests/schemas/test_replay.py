@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from bag_harness import ROS1_TEXT, TEXT, ros1_text, text, write_db3, write_mcap, write_ros1
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Sample, Schema, TransientLocal
 from orderwire.bags.playback import open_bag
@@ -27,9 +28,9 @@ def late_reader_gets(bag):
         ):
             await write_bag(replaying, bag, None, (), 0, 0, ())
             reader = ana.reader("**", order=Fifo(), durability=TransientLocal())
-            samples = [await reader.read(60)]
+            samples = [await reader.read(DEADLINE_S)]
             while samples[-1].topic != "end":
-                samples.append(await reader.read(60))
+                samples.append(await reader.read(DEADLINE_S))
             return samples[:-1]
 
     return asyncio.run(run())
@@ -95,7 +96,7 @@ def test_the_command_replays_a_truncated_ros_1_bag_and_fails(ana, start, tmp_pat
     path.write_bytes(path.read_bytes()[:7_000])
     reader = ana.reader("a", order=Fifo())
     replay = start("replay", path, "--speed=0")
-    sample = reader.take(60)
+    sample = reader.take(DEADLINE_S)
     assert sample.schema.decode(sample.data) == {"data": "0"}
     assert b"is truncated" in replay.communicate()[1]
     assert replay.returncode == 1

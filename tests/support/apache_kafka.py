@@ -9,6 +9,7 @@ from pathlib import Path
 from confluent_kafka.admin import AdminClient
 from loopback import free_members
 from maven import kafka_jars
+from polling import DEADLINE_S
 
 from orderwire.aio.child_process import reap, spawn
 
@@ -45,7 +46,11 @@ def tool(name: str, address: str, *arguments: object) -> str:
     main = name if name.startswith("kafka.") else f"org.apache.kafka.tools.{name}"
     command = [*java("kafka_2.13", "kafka-tools"), main, "--bootstrap-server", address]
     done = subprocess.run(
-        [*command, *map(str, arguments)], capture_output=True, text=True, timeout=120, check=False
+        [*command, *map(str, arguments)],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -63,7 +68,7 @@ def running_kafka(folder: Path, *properties: str, jvm: Sequence[str] = SMALL_JVM
     process = spawn(server, folder / "kafka.log")
     try:
         config = {"bootstrap.servers": addresses["broker"], "reconnect.backoff.max.ms": 200}
-        AdminClient(config | {"log_level": 0}).list_topics(timeout=180)
+        AdminClient(config | {"log_level": 0}).list_topics(timeout=DEADLINE_S)
         yield addresses["broker"]
     finally:
         reap(process)

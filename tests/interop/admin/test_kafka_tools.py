@@ -11,6 +11,7 @@ import pytest
 from apache_kafka import java, running_kafka
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, ConfigResource
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -111,7 +112,7 @@ def produce(address):
     producer = Producer({"bootstrap.servers": address})
     for number in range(3):
         producer.produce("t", b"%d" % number * 100, partition=0, timestamp=1700000000000 + number)
-    assert producer.flush(60) == 0
+    assert producer.flush(DEADLINE_S) == 0
     return 0, ""
 
 
@@ -131,7 +132,7 @@ def transcript(run_tool, address, folder):
     for line in SCRIPT.strip().splitlines():
         command, pattern = line.split(" | ")
         words = command.replace("FOLDER", str(folder)).split()
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + DEADLINE_S
         while True:
             status, output = produce(address) if words == ["produce"] else run_tool(address, *words)
             found = re.search(pattern.removeprefix("~"), output)

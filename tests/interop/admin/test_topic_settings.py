@@ -11,6 +11,7 @@ from broker_harness.kafka_raw import RawClient, fetch_errors, produce_errors
 from broker_harness.nodes import fetch_request
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AclOperation, AdminClient, ConfigResource, NewTopic
+from polling import DEADLINE_S
 
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import COMPRESSION_MASK, LOG_APPEND_TIME, TRANSACTIONAL, walk
@@ -33,7 +34,7 @@ def admin(broker):
 def create(admin, **configs):
     name = f"t-{uuid.uuid4().hex}"
     config = {key.replace("_", "."): value for key, value in configs.items()}
-    admin.create_topics([NewTopic(name, 1, config=config)])[name].result(60)
+    admin.create_topics([NewTopic(name, 1, config=config)])[name].result(DEADLINE_S)
     return name
 
 
@@ -55,7 +56,7 @@ def produce_request(topic, batch, acks=-1):
 
 def stored(raw, topic, count):
     """Return the stored batches once they hold this many records."""
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + DEADLINE_S
     while True:
         response = raw.call_with_retries(
             ApiKey.FETCH, 10, fetch_request(topic, [(0, 0)]), fetch_errors
@@ -79,13 +80,13 @@ def test_log_append_time_reaches_producer_and_consumer(broker, admin, acks):
 
     for number in range(50):  # a timestamp that CreateTime would refuse
         producer.produce(topic, b"%d" % number, timestamp=1 << 60, on_delivery=delivered)
-    assert producer.flush(60) == 0
+    assert producer.flush(DEADLINE_S) == 0
     consumer = Consumer(
         {"bootstrap.servers": broker.address, "group.id": topic, "check.crcs": True}
     )
     consumer.assign([TopicPartition(topic, 0, 0)])
-    consumed = {each.value(): each.timestamp() for each in consumer.consume(50, 60)}
-    found = consumer.offsets_for_times([TopicPartition(topic, 0, int(start_ms) - 5000)], 30)
+    consumed = {each.value(): each.timestamp() for each in consumer.consume(50, DEADLINE_S)}
+    found = consumer.offsets_for_times([TopicPartition(topic, 0, int(start_ms) - 5000)], DEADLINE_S)
     consumer.close()
     assert len(consumed) == 50
     assert consumed == reported
@@ -121,10 +122,10 @@ def test_pipelined_batches_are_converted_in_order(broker, admin, acks):
 def test_transactional_batches_are_converted(broker, admin):
     topic = create(admin, compression_type="gzip", orderwire_mode="active-standby")
     producer = Producer({"bootstrap.servers": broker.address, "transactional.id": topic})
-    producer.init_transactions(60)
+    producer.init_transactions(DEADLINE_S)
     producer.begin_transaction()
     producer.produce(topic, b"committed")
-    producer.commit_transaction(60)
+    producer.commit_transaction(DEADLINE_S)
     with leader(broker, topic) as raw:
         data = stored(raw, topic, 1)
     assert next(read_records(data)).value == b"committed"
@@ -147,7 +148,7 @@ def test_alter_configs_of_aiokafka_replaces_all_settings(broker, admin):
             await client.close()
 
     assert asyncio.run(alter())[0].resources[0][0] == 0
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + DEADLINE_S
     while True:
         [described] = admin.describe_configs([ConfigResource("topic", topic)]).values()
         own = {name: one.value for name, one in described.result().items() if one.source == 1}
@@ -159,7 +160,7 @@ def test_alter_configs_of_aiokafka_replaces_all_settings(broker, admin):
 
 @pytest.mark.default_cases
 def test_authorized_operations_need_no_authorizer(admin):
-    described = admin.describe_cluster(include_authorized_operations=True).result(30)
+    described = admin.describe_cluster(include_authorized_operations=True).result(DEADLINE_S)
     assert AclOperation.ALTER_CONFIGS in described.authorized_operations
     assert len(described.authorized_operations) == 7
 
@@ -210,7 +211,7 @@ def test_a_real_producer_is_held_to_its_rate(broker, admin):
             producer = Producer({"bootstrap.servers": broker.address, **options})
             for _ in range(110):
                 producer.produce(topic, bytes(10_000))
-            assert producer.flush(60) == 0
+            assert producer.flush(DEADLINE_S) == 0
         finally:
             set_quota(raw, "raw", "producer_byte_rate", None)
     assert time.monotonic() - start > 0.8

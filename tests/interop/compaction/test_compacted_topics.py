@@ -10,8 +10,9 @@ from apache_kafka import running_kafka
 from broker_harness.cluster_client import in_sync, make_topic, until
 from broker_harness.compacted import table, visible
 from broker_harness.logs import open_log
-from broker_harness.transactional import SECONDS, client, create, producer
+from broker_harness.transactional import client, create, producer
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -32,7 +33,7 @@ def write(writer, topic, *pairs):
         writer.produce(
             topic, value if equals else None, key or None, on_delivery=lambda e, _: errors.append(e)
         )
-    assert writer.flush(SECONDS) == 0
+    assert writer.flush(DEADLINE_S) == 0
     time.sleep(0.002)  # the next batch starts a segment
     return [error.code() for error in errors if error]
 
@@ -42,9 +43,9 @@ def read(address, topic):
     settings = {"enable_partition_eof": True, "isolation_level": "read_uncommitted"}
     found = {}
     with closing(Consumer(client(address, group_id="g", fetch_wait_max_ms=20, **settings))) as c:
-        c.list_topics(topic, SECONDS)
+        c.list_topics(topic, DEADLINE_S)
         c.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
-        while (message := c.poll(SECONDS)).error() is None:
+        while (message := c.poll(DEADLINE_S)).error() is None:
             value = "" if message.value() is None else f"={message.value().decode()}"
             found[message.offset()] = message.key().decode() + value
         assert message.error().code() == KafkaError._PARTITION_EOF
@@ -66,7 +67,9 @@ def survivors(address, delete_retention_ms):
     for commit in (True, False):
         transactional.begin_transaction()
         assert not write(transactional, topic, f"k1=commit {commit}", f"only {commit}=1")
-        (transactional.commit_transaction if commit else transactional.abort_transaction)(SECONDS)
+        (transactional.commit_transaction if commit else transactional.abort_transaction)(
+            DEADLINE_S
+        )
 
     def remaining():
         # Kafka rolls a segment and removes tombstones only when new records arrive.
@@ -78,7 +81,7 @@ def survivors(address, delete_retention_ms):
         obsolete = len(pairs) > len({pair.partition("=")[0] for pair in pairs})
         return not obsolete and (delete_retention_ms > 0 or all("=" in pair for pair in pairs))
 
-    until(is_compacted, "obsolete records remain", 30)
+    until(is_compacted, "obsolete records remain")
     return remaining()
 
 

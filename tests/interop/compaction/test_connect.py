@@ -9,13 +9,13 @@ from apache_kafka import java
 from broker_harness.cluster_client import until
 from broker_harness.transactional import read
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.launch.broker import BrokerProcess
 
 pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
-SECONDS = 100
 WORKER = """
 bootstrap.servers={broker}
 listeners=http://{rest}
@@ -47,7 +47,7 @@ def worker(folder, broker):
     try:
         yield rest
         process.terminate()
-        process.wait(SECONDS)
+        process.wait(DEADLINE_S)
     finally:
         reap(process)
 
@@ -58,7 +58,7 @@ def configured(rest, name, config):
     headers = {"Content-Type": "application/json"}
     request = Request(url, json.dumps(config).encode(), headers, method="PUT")
     try:
-        build_opener(ProxyHandler({})).open(request, timeout=SECONDS).close()
+        build_opener(ProxyHandler({})).open(request, timeout=DEADLINE_S).close()
     except OSError as error:
         if hasattr(error, "close"):
             error.close()
@@ -74,7 +74,7 @@ def test_connect_copies_a_file_and_resumes_from_compacted_offsets(tmp_path):
     def copy(numbers):
         with source.open("a") as file:
             file.writelines(f"line {number}\n" for number in numbers)
-        until(lambda: sink.stat().st_size >= source.stat().st_size, "lines are missing", SECONDS)
+        until(lambda: sink.stat().st_size >= source.stat().st_size, "lines are missing")
 
     def only_the_last_offset_is_stored():
         (values,) = read(broker.address, "connect-offset", 1)
@@ -87,10 +87,10 @@ def test_connect_copies_a_file_and_resumes_from_compacted_offsets(tmp_path):
     with BrokerProcess.start(tmp_path / "data", "--cleaner-interval-ms=100") as broker:
         with worker(tmp_path, broker.address) as rest:
             for item in connectors.items():
-                until(lambda item=item: configured(rest, *item), "no connector", SECONDS)
+                until(lambda item=item: configured(rest, *item), "no connector")
             for start in (0, 500):
                 copy(range(start, start + 500))
-                until(only_the_last_offset_is_stored, "the offsets are not compacted", SECONDS)
+                until(only_the_last_offset_is_stored, "the offsets are not compacted")
         with worker(tmp_path, broker.address):
             copy(range(1_000, 1_500))
     assert sink.read_text() == source.read_text()

@@ -6,8 +6,9 @@ from contextlib import closing
 
 import pytest
 from broker_harness.cluster_client import until
-from broker_harness.transactional import SECONDS, client, create, read
+from broker_harness.transactional import client, create, read
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 
 from orderwire import OrderwireError, Persistent, Topic, Unordered, sync
 from orderwire.aio.launch.broker import BrokerProcess
@@ -33,7 +34,7 @@ def test_ranges_that_begin_or_end_in_removed_offsets_are_read(address):
     writer = Producer(client(address))
     for key, value in [("a", "1"), ("a", "2"), ("b", "3"), ("b", "4"), ("c", "5"), ("c", None)]:
         writer.produce(topic, value, key)
-        assert writer.flush(SECONDS) == 0
+        assert writer.flush(DEADLINE_S) == 0
     until(lambda: read(address, topic, 1) == [[b"2", b"4"]], "not compacted")
     settings = {"bootstrap.servers": address}
     with closing(KafkaClient(settings.items())) as source:  # the Spark source and ingest
@@ -43,7 +44,7 @@ def test_ranges_that_begin_or_end_in_removed_offsets_are_read(address):
     with closing(NativeProbe(topic, settings)) as probe:  # how ingest detects another topic
         assert [at for at in range(6) if probe.digest(0, at)] == [1, 3]
     command = [sys.executable, "-m", "orderwire", "topic", "read", topic, "--bootstrap", address]
-    assert subprocess.check_output(command, timeout=SECONDS) == b"24"
+    assert subprocess.check_output(command, timeout=DEADLINE_S) == b"24"
 
 
 def test_a_persistent_topic_replays_last_values_and_reports_a_missing_key(address):
@@ -57,7 +58,7 @@ def test_a_persistent_topic_replays_last_values_and_reports_a_missing_key(addres
         writer.flush()
         until(lambda: read(address, "state", 1) == [[b"0", b"3", b"4"]], "not compacted")
         reader = ana.reader(topic, start="earliest")
-        assert [reader.take(SECONDS).data for _ in range(3)] == [b"0", b"3", b"4"]
+        assert [reader.take(DEADLINE_S).data for _ in range(3)] == [b"0", b"3", b"4"]
         writer.write(b"no key")
         with pytest.raises(OrderwireError, match="key"):
             writer.flush()

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 import pytest
 from apache_kafka import running_kafka, tool
 from broker_harness.kafka_raw import RawClient
-from broker_harness.transactional import SECONDS, client, create, producer
+from broker_harness.transactional import client, create, producer
 from confluent_kafka import (
     Consumer,
     ConsumerGroupState,
@@ -19,6 +19,7 @@ from confluent_kafka import (
     TopicPartition,
 )
 from confluent_kafka.admin import AdminClient, NewPartitions
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -101,7 +102,7 @@ class Group(ExitStack):
         return [len(each) for each in owned]
 
     def until(self, done):
-        deadline = time.monotonic() + SECONDS
+        deadline = time.monotonic() + DEADLINE_S
         while not done():
             assert time.monotonic() < deadline, (self.shares(), self.values, self.errors)
             for member in self.members:
@@ -119,13 +120,13 @@ class Group(ExitStack):
         writer = Producer(client(self.address))
         for index in range(4):
             writer.produce(self.name, value, partition=index)
-        assert writer.flush(SECONDS) == 0
+        assert writer.flush(DEADLINE_S) == 0
         self.until(lambda: self.values.count(value) >= 4)
         assert self.values == [value] * 4
         self.values.clear()
 
     def describe(self):
-        return self.admin.describe_consumer_groups([self.name])[self.name].result(SECONDS)
+        return self.admin.describe_consumer_groups([self.name])[self.name].result(DEADLINE_S)
 
 
 @pytest.mark.extended
@@ -145,7 +146,7 @@ def test_members_share_partitions_and_take_over_at_the_committed_offsets(address
             2,
         ]
         listed = group.admin.list_consumer_groups(types={ConsumerGroupType.CONSUMER})
-        assert "share" in [each.group_id for each in listed.result(SECONDS).valid]
+        assert "share" in [each.group_id for each in listed.result(DEADLINE_S).valid]
         group.leave(first)
         group.transfer(b"two")
         assert group.errors == []
@@ -157,9 +158,11 @@ def test_a_pattern_follows_created_grown_and_deleted_topics(address):
         group.settle(4)
         create(address, "match-too", 1)
         group.settle(5)
-        group.admin.create_partitions([NewPartitions("match-too", 3)])["match-too"].result(SECONDS)
+        group.admin.create_partitions([NewPartitions("match-too", 3)])["match-too"].result(
+            DEADLINE_S
+        )
         group.settle(7)
-        group.admin.delete_topics(["match"])["match"].result(SECONDS)
+        group.admin.delete_topics(["match"])["match"].result(DEADLINE_S)
         group.settle(3)
         assert group.describe().partition_assignor == "range"
 
@@ -206,10 +209,10 @@ def test_a_transaction_commits_offsets_only_for_a_current_member(address, protoc
         writer.begin_transaction()
         writer.send_offsets_to_transaction(offsets, outdated := member.consumer_group_metadata())
         asked = [ConsumerGroupTopicPartitions(group.name, [TopicPartition(group.name, 0)])]
-        pending = group.admin.list_consumer_group_offsets(asked)[group.name].result(SECONDS)
+        pending = group.admin.list_consumer_group_offsets(asked)[group.name].result(DEADLINE_S)
         assert pending.topic_partitions[0].offset < 0
         writer.commit_transaction()
-        assert member.committed(offsets, SECONDS)[0].offset == 1
+        assert member.committed(offsets, DEADLINE_S)[0].offset == 1
         group.join(protocol)
         group.settle(2, 2)
         writer.begin_transaction()
@@ -246,16 +249,16 @@ def test_offsets_end_with_a_topic_that_is_deleted_while_the_coordinator_is_down(
     admin, place = AdminClient(client(address)), TopicPartition(create(address, name, 1), 0, 100)
     with closing(Consumer(client(address, group_id=name))) as consumer:
         consumer.commit(offsets=[place], asynchronous=False)
-    node = admin.describe_consumer_groups([name])[name].result(SECONDS).coordinator
+    node = admin.describe_consumer_groups([name])[name].result(DEADLINE_S).coordinator
     index = [each.address for each in cluster.brokers].index(f"{node.host}:{node.port}")
     cluster.brokers[index].kill()
     with RawClient(cluster.brokers[index - 1].address) as raw:
-        deletion = DeleteTopicsRequest(topic_names=[name], timeout_ms=SECONDS * 1_000)
+        deletion = DeleteTopicsRequest(topic_names=[name], timeout_ms=DEADLINE_S * 1_000)
         assert raw.call_api(ApiKey.DELETE_TOPICS, 5, deletion).responses[0].error_code == 0
     cluster.restart(index)
     create(address, name, 1)
     with closing(Consumer(client(address, group_id=name))) as consumer:
-        assert consumer.committed([TopicPartition(name, 0)], SECONDS)[0].offset < 0
+        assert consumer.committed([TopicPartition(name, 0)], DEADLINE_S)[0].offset < 0
 
 
 @pytest.mark.extended
@@ -301,8 +304,8 @@ def test_kafkas_formatter_reads_the_offsets_topic(standalone):
         member = group.join()
         group.transfer(b"one")
         group.leave(member)
-        group.admin.delete_consumer_groups(["lag"])["lag"].result(SECONDS)
-        end = group.join().get_watermark_offsets(TopicPartition(OFFSETS, 0), SECONDS)[1]
+        group.admin.delete_consumer_groups(["lag"])["lag"].result(DEADLINE_S)
+        end = group.join().get_watermark_offsets(TopicPartition(OFFSETS, 0), DEADLINE_S)[1]
     options = [f"--topic={OFFSETS}", "--partition=0", "--offset=earliest", f"--max-messages={end}"]
     formatter = "--formatter=org.apache.kafka.tools.consumer.OffsetsMessageFormatter"
     output = tool("consumer.ConsoleConsumer", standalone, *options, formatter)

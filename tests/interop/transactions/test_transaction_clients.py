@@ -11,10 +11,11 @@ from aiokafka import TopicPartition as AioPartition
 from aiokafka.errors import ProducerFenced
 from apache_kafka import java
 from broker_harness.cluster_client import until
-from broker_harness.transactional import SECONDS, begin, client, create, producer, read
+from broker_harness.transactional import begin, client, create, producer, read
 from click.testing import CliRunner
 from confluent_kafka import Consumer, IsolationLevel, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
+from polling import DEADLINE_S
 
 from orderwire.cli.main import main
 
@@ -25,7 +26,7 @@ def latest(address, topic, isolation):
     admin = AdminClient(client(address))
     asked = {TopicPartition(topic, 0): OffsetSpec.latest()}
     (found,) = admin.list_offsets(asked, isolation_level=isolation).values()
-    return found.result(SECONDS).offset
+    return found.result(DEADLINE_S).offset
 
 
 def settled(address, topic):
@@ -45,19 +46,19 @@ def test_readers_see_committed_transactions_only(address):
     topic = create(address, "isolation")
     first, second = producer(address, "first"), producer(address, "second")
     begin(first, topic, b"committed")
-    first.commit_transaction(SECONDS)
+    first.commit_transaction(DEADLINE_S)
     begin(first, topic, b"aborted")
-    first.abort_transaction(SECONDS)
+    first.abort_transaction(DEADLINE_S)
     begin(first, topic, b"open")
     begin(second, topic, b"blocked")
-    second.commit_transaction(SECONDS)
+    second.commit_transaction(DEADLINE_S)
     assert read(address, topic) == [[b"committed"]] * 3
     everything = [b"committed", b"aborted", b"open", b"blocked"]
     assert read(address, topic, isolation="read_uncommitted") == [everything] * 3
     assert latest(address, topic, IsolationLevel.READ_COMMITTED) == 4
     printed = CliRunner().invoke(main, ["topic", "read", topic, "--bootstrap", address])
     assert (printed.exit_code, printed.stdout_bytes) == (0, b"committed" * 3)
-    first.commit_transaction(SECONDS)
+    first.commit_transaction(DEADLINE_S)
     eventually_reads(address, topic, [b"committed", b"open", b"blocked"])
 
 
@@ -68,9 +69,9 @@ def test_a_successor_fences_its_predecessor(address):
     new = producer(address, "fencing")
     begin(new, topic, b"new")
     with pytest.raises(KafkaException) as fenced:
-        old.commit_transaction(SECONDS)
+        old.commit_transaction(DEADLINE_S)
     assert fenced.value.args[0].code() == KafkaError._FENCED
-    new.commit_transaction(SECONDS)
+    new.commit_transaction(DEADLINE_S)
     eventually_reads(address, topic, [b"new"])
 
 
@@ -84,7 +85,7 @@ def test_a_transaction_that_times_out_is_aborted(address):
     begin(slow, topic, b"late")
     settled(address, topic)
     with pytest.raises(KafkaException) as fenced:
-        slow.commit_transaction(SECONDS)
+        slow.commit_transaction(DEADLINE_S)
     assert fenced.value.args[0].code() == KafkaError._FENCED
     assert read(address, topic) == [[]] * 3
 
@@ -96,9 +97,9 @@ def test_offsets_commit_with_their_transaction(address):
         for offset, end in ((1, writer.commit_transaction), (2, writer.abort_transaction)):
             begin(writer, topic, b"v")
             position, group = TopicPartition(topic, 0, offset), consumer.consumer_group_metadata()
-            writer.send_offsets_to_transaction([position], group, SECONDS)
-            end(SECONDS)
-            assert consumer.committed([TopicPartition(topic, 0)], SECONDS)[0].offset == 1
+            writer.send_offsets_to_transaction([position], group, DEADLINE_S)
+            end(DEADLINE_S)
+            assert consumer.committed([TopicPartition(topic, 0)], DEADLINE_S)[0].offset == 1
 
 
 def test_aiokafka(address):
@@ -130,7 +131,7 @@ def test_aiokafka(address):
             consumer.seek(place, 0)
             assert [(await consumer.getone()).value for _ in range(2)] == [b"first", b"last"]
 
-    asyncio.run(asyncio.wait_for(run(), SECONDS))
+    asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
 
 
 @pytest.mark.ci_cases("cluster")
@@ -138,6 +139,6 @@ def test_aiokafka(address):
 def test_java(address):
     source = Path(__file__).parents[1] / "clients" / "JavaTransactions.java"
     command = [*java("kafka-clients"), source, address, create(address, "java-transactions", 1)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     expected = ["ProducerFencedException", "offset 1", "0 committed", "6 last"]
     assert done.stdout.splitlines() == expected, done.stderr

@@ -10,10 +10,11 @@ import pytest
 from apache_kafka import java, tool
 from broker_harness.cluster_client import in_sync, make, until
 from broker_harness.kafka_raw import RawClient
-from broker_harness.transactional import SECONDS, begin, client, create, producer, read
+from broker_harness.transactional import begin, client, create, producer, read
 from click.testing import CliRunner
 from confluent_kafka import KafkaError, KafkaException, Producer
 from confluent_kafka.admin import NewTopic
+from polling import DEADLINE_S
 
 from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.launch.broker import BrokerProcess
@@ -66,16 +67,16 @@ def test_active_active_topics_refuse_transactions(cluster, mode):
     writer = producer(cluster.address, mode)
     begin(writer, topic, b"refused", 1)
     with pytest.raises(KafkaException) as refused:
-        writer.commit_transaction(SECONDS)
+        writer.commit_transaction(DEADLINE_S)
     assert refused.value.args[0].code() == KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT
     assert "does not support" in refused.value.args[0].str()
     until(  # a broker logs after it has responded
         lambda: any("not support transactions" in one.log.read_text() for one in cluster.brokers),
         "no broker logs the reason",
     )
-    writer.abort_transaction(SECONDS)
+    writer.abort_transaction(DEADLINE_S)
     begin(writer, create(cluster.address, f"not-{mode}"), b"next")
-    writer.commit_transaction(SECONDS)
+    writer.commit_transaction(DEADLINE_S)
     assert read(cluster.address, topic, 1, "read_uncommitted") == [[]]
 
 
@@ -106,15 +107,15 @@ def test_streams_counts_words_exactly_once_across_a_broker_kill(cluster, tmp_pat
 
     try:
         feed(200)
-        until(updates, "Streams produces nothing", 120)
+        until(updates, "Streams produces nothing")
         index = coordinator_of(cluster, "word-count")
         victim = cluster.brokers[index]
         until(is_in_a_transaction, "Streams begins no transaction")
         feed(500)
         victim.kill()
         feed(500)
-        assert writer.flush(SECONDS) == 0
-        until(lambda: updates().total() >= expected.total(), "counts are missing", 120)
+        assert writer.flush(DEADLINE_S) == 0
+        until(lambda: updates().total() >= expected.total(), "counts are missing")
     finally:
         reap(streams)
     exact = Counter(f"{word} {n + 1}" for word, count in expected.items() for n in range(count))
@@ -129,10 +130,10 @@ def test_a_new_coordinator_completes_a_prepared_commit(cluster):
     away, third = (index for index in range(3) if index != first)
     make(address, NewTopic("prepared", 3, replica_assignment=[[first], [away], [third]]))
     begin(writer, "prepared", b"aborted")
-    writer.abort_transaction(SECONDS)
+    writer.abort_transaction(DEADLINE_S)
     begin(writer, "prepared", b"committed")
     cluster.brokers[away].kill()
-    writer.commit_transaction(SECONDS)
+    writer.commit_transaction(DEADLINE_S)
     assert state_of(cluster.brokers[first], "prepared") == "PrepareCommit"
     cluster.brokers[first].kill()
     cluster.restart(away)
@@ -147,7 +148,7 @@ def test_recovery_keeps_transactions_and_the_tool_aborts_a_hanging_one(tmp_path)
         patient = {"transaction.timeout.ms": 900_000}  # stays open while the tools run
         kept, lost = (producer(address, name, **patient) for name in ("kept", "lost"))
         begin(kept, create(address, "t", 1), b"aborted", 1)
-        kept.abort_transaction(SECONDS)
+        kept.abort_transaction(DEADLINE_S)
         begin(kept, "t", b"committed", 1)
         cluster_id = send_request(
             address, ApiKey.DESCRIBE_CLUSTER, 0, DescribeClusterRequest()
@@ -178,9 +179,9 @@ def test_recovery_keeps_transactions_and_the_tool_aborts_a_hanging_one(tmp_path)
             assert {row["CurrentTransactionStartOffset"] for row in producers} == {"2", "3"}
             (hanging,) = rows("find-hanging", "--broker-id", 1, "--max-transaction-timeout", 0)
             assert hanging["StartOffset"] == "3"
-            kept.commit_transaction(SECONDS)
+            kept.commit_transaction(DEADLINE_S)
             begin(kept, "t", b"blocked", 1)
-            kept.commit_transaction(SECONDS)
+            kept.commit_transaction(DEADLINE_S)
             assert read(address, "t", 1) == [[b"committed"]]
             rows("abort", *place, "--start-offset", 3)
             assert read(address, "t", 1) == [[b"committed", b"blocked"]]

@@ -15,9 +15,6 @@ from orderwire.kernel import Instant, ProcessId
 
 ResultT = TypeVar("ResultT")
 
-WAIT_S = 20.0
-"""No condition of a test may take longer; all are met within a fraction of it."""
-
 
 def run(test: Coroutine[Any, Any, ResultT], loop: str = "asyncio") -> ResultT:
     """Run a test on this kind of loop; what a callback raised fails the test."""
@@ -37,7 +34,7 @@ def run(test: Coroutine[Any, Any, ResultT], loop: str = "asyncio") -> ResultT:
     return result
 
 
-until = Poller(seconds=WAIT_S, interval_s=0.001).until
+until = Poller(interval_s=0.001).until
 
 
 class Log:

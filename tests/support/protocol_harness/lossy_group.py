@@ -12,6 +12,7 @@ from statistics import fmean
 
 import msgspec
 from loopback import free_members
+from polling import DEADLINE_S
 from virtual_loop import VirtualLoop
 
 from orderwire import Counters, Impairment, Order, Participant, Sample, Topic, Trace
@@ -92,7 +93,7 @@ async def _converse(
             for member in members:
                 writers.append(member.writer(Topic(member.name, order)))
         for writer in writers:
-            await writer.wait_matched(len(NAMES) - 1, timeout_s=30)
+            await writer.wait_matched(len(NAMES) - 1, timeout_s=DEADLINE_S)
         if loop is not None:
             loop.settling = False
 

@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
+from polling import DEADLINE_S
 
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 NODE = BENCHMARKS / "peers" / "order_node.py"
@@ -48,7 +49,7 @@ def test_a_flood_gives_all_members_everything_in_total_order(tmp_path: Path) -> 
                 assert node.stdout.readline().strip() == heard
         for node in nodes:
             send_line(node, "end")
-        assert [node.wait(30) for node in nodes] == [0] * MEMBERS
+        assert [node.wait(DEADLINE_S) for node in nodes] == [0] * MEMBERS
     finally:
         for node in nodes:
             node.kill()

@@ -6,6 +6,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
+from polling import DEADLINE_S
 
 from orderwire.chaos.edge.proxy import Proxy
 from orderwire.chaos.pubsub.journal import Journal, Journals
@@ -27,11 +28,13 @@ def produce_and_read(servers):
         producer = Producer(common | strict | {"batch.num.messages": 3})
         for name in NAMES:
             producer.produce("t", name, partition=0, on_delivery=lambda e, _: errors.append(e))
-        producer.flush(60)
+        producer.flush(DEADLINE_S)
         with closing(Consumer(common | {"group.id": "g", "enable.auto.commit": False})) as consumer:
-            _, end = consumer.get_watermark_offsets(TopicPartition("t", 0), 60)
+            _, end = consumer.get_watermark_offsets(TopicPartition("t", 0), DEADLINE_S)
             consumer.assign([TopicPartition("t", 0, 0)])
-            return errors, [(e.offset(), e.value().decode()) for e in consumer.consume(end, 60)]
+            return errors, [
+                (e.offset(), e.value().decode()) for e in consumer.consume(end, DEADLINE_S)
+            ]
 
 
 async def through_proxy(servers):

@@ -9,6 +9,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
+from polling import DEADLINE_S
 
 from orderwire.cli.audit import command
 from orderwire.research.generators.discovery_synthetic import DomainSettings, synthetic_domain
@@ -93,7 +94,7 @@ def test_the_local_engine_imports_no_spark(tmp_path: Path) -> None:
         f"command([{source!r}, '--json'], standalone_mode=False);"
         "sys.exit(3 if 'pyspark' in sys.modules else 0)"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, timeout=DEADLINE_S)
     assert done.returncode == 0, done.stderr.decode()
 
 

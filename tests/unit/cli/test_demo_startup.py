@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from polling import DEADLINE_S
 
 from orderwire.cli.demo import display
 from orderwire.cli.demo.command import _create_folder, command
@@ -76,7 +77,7 @@ def test_progress_restarts_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
         steps: asyncio.Queue[object] = asyncio.Queue()
         waiting = asyncio.create_task(child.wait_for("ready", 100, steps.put_nowait))
         for message in ("step", "step", "ready"):
-            await asyncio.wait_for(steps.get(), 30)
+            await asyncio.wait_for(steps.get(), DEADLINE_S)
             monkeypatch.setattr(loop, "time", lambda clock=loop.time: clock() + 60)
             await child.tell({"is": message})
         assert await waiting == {"is": "ready"}
@@ -92,7 +93,7 @@ def test_progress_continues_while_a_step_blocks(monkeypatch: pytest.MonkeyPatch)
     shown = display.Display(0.01)
     shown.step("reading [/b]")
     with shown:
-        assert all(lines.get(timeout=60).endswith("reading [/b]") for _ in range(3))
+        assert all(lines.get(timeout=DEADLINE_S).endswith("reading [/b]") for _ in range(3))
 
 
 def test_runs_in_the_same_second_get_separate_folders() -> None:

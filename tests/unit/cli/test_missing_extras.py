@@ -8,6 +8,7 @@ import sys
 import click
 import pytest
 from click.testing import CliRunner
+from polling import DEADLINE_S
 
 from orderwire.cli.main import COMMANDS, main
 from orderwire.kernel.extras import EXTRAS
@@ -50,7 +51,7 @@ def install(tmp_path, monkeypatch):
 
 def python(*arguments, stdin=""):
     command = [sys.executable, *arguments]
-    return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=120)
+    return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=DEADLINE_S)
 
 
 def paths(command, path=()):
@@ -99,7 +100,7 @@ def test_a_server_runs_with_its_smallest_extra(install, command, extras):
             address = f"--address={listening['address']}"
             done = python("-m", "orderwire", "pub", "t", "1", "--durability=persistent", address)
             assert done.returncode == 0, done.stderr
-        server.communicate(timeout=60)
+        server.communicate(timeout=DEADLINE_S)
     assert server.returncode == 0
 
 

@@ -21,7 +21,7 @@ class Pair:
         self.syncs = [ClockSync(anchored=True), ClockSync()]
         for me, sync in enumerate(self.syncs):
             self.carry(sync.connected(1 - me, *self.read(me)))
-        self.wait(20)
+        self.wait(polls=20)
 
     def read(self, me):
         return (self.now + me * (self.offset_ns + round(self.now * self.drift)),) * 2
@@ -47,7 +47,7 @@ def test_bounds_hold_on_an_asymmetric_path_and_the_time_does_not_run_away(offset
     chance = Random(1)
     pair = Pair(offset_ns, lambda to: chance.randint(1, ms(1 + 9 * to)), drift)
     for _ in range(100):
-        pair.wait(7)
+        pair.wait(polls=7)
         clock = pair.syncs[0].peer_clock(1, *pair.read(0))
         assert abs(clock.offset_ns - (pair.read(1)[0] - pair.now)) <= clock.error_ns < ms(6)
         assert abs(pair.group(0) - pair.group(1)) <= clock.skew_ns + ms(1)
@@ -66,9 +66,9 @@ def test_equal_clocks_are_left_alone():
 
 def test_a_fast_drifting_clock_is_measured_more_often():
     pair = Pair(0, lambda _: ms(1), drift=0.05)
-    pair.wait(50)
+    pair.wait(polls=50)
     for _ in range(20):
-        pair.wait(1)
+        pair.wait(polls=1)
         assert abs(pair.group(0) - pair.group(1)) < ms(15)
 
 

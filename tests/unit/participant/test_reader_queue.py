@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -115,7 +116,7 @@ def test_unread_samples_expire_by_their_own_lifetime_and_do_not_block_drain() ->
         await asyncio.sleep(0)
         assert not drained.done()
         time.ns += 250 * MS
-        await asyncio.wait_for(drained, 20)
+        await asyncio.wait_for(drained, DEADLINE_S)
         assert (reader.pending, reader.counters.expired) == (0, 2)
 
     run_with_one_member(test)
@@ -330,7 +331,7 @@ def test_a_blocking_callback_in_a_thread_leaves_the_loop_free() -> None:
 
         def blocking(sample: Sample) -> None:
             loop.call_soon_threadsafe(started.set)
-            assert may_go_on.wait(30)
+            assert may_go_on.wait(DEADLINE_S)
             seen.append(sample.data[0])
 
         topic = Topic("numbers", order=Fifo())

@@ -10,6 +10,7 @@ from discovered import in_a_loop
 from google.protobuf.descriptor_pb2 import DescriptorProto
 from loopback import free_members
 from msgspec import UNSET, Meta, UnsetType
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, PayloadTypeError, Topic
 
@@ -36,10 +37,10 @@ async def test_an_array_with_700_fields_is_delivered():
         Participant("ben", members=members) as ben,
     ):
         reader, writer = ben.reader(ARRAYS), ana.writer(ARRAYS)
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write(array)
         writer.write(np.ones(1))
-        np.testing.assert_array_equal((await reader.read(60)).data, array, strict=True)
+        np.testing.assert_array_equal((await reader.read(DEADLINE_S)).data, array, strict=True)
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from loopback import free_members
 from msgspec import Struct
+from polling import DEADLINE_S
 from pydantic import BaseModel, Field
 
 from orderwire import Fifo, LocalProtocolError, Participant, PayloadTypeError, Service, Topic
@@ -313,15 +314,15 @@ async def test_topics_and_services_carry_each_type():
             topic, echo = Topic(f"t{number}", Fifo(), type=kind), Service(f"s{number}", kind, kind)
             ben.responder(echo, lambda request: request.data)
             reader, writer = ben.reader(topic), ana.writer(topic)
-            await writer.wait_matched(1, 60)
-            await ana.wait_responders(echo, timeout_s=60)
+            await writer.wait_matched(1, DEADLINE_S)
+            await ana.wait_responders(echo, timeout_s=DEADLINE_S)
             with pytest.raises(PayloadTypeError, match=r"the topic takes .*, got Order"):
                 writer.write(Order(1))
             for value in values:
                 writer.write(value)
-                sample = await reader.read(60)
+                sample = await reader.read(DEADLINE_S)
                 assert (sample.data, sample.schema) == (value, topic.schema)
-                assert (await ana.request(echo, value, timeout_s=60)).data == value
+                assert (await ana.request(echo, value, timeout_s=DEADLINE_S)).data == value
 
 
 @each_type

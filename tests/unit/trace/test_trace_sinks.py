@@ -6,6 +6,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from confluent_kafka import Consumer, Producer
+from polling import DEADLINE_S
 
 from orderwire.trace import (
     BackgroundSink,
@@ -56,7 +57,7 @@ def test_a_full_background_sink_blocks_the_caller_and_loses_nothing() -> None:
             self.gate = threading.Semaphore(0)
 
         def write(self, batch: pa.RecordBatch) -> None:
-            assert self.gate.acquire(timeout=30)
+            assert self.gate.acquire(timeout=DEADLINE_S)
             super().write(batch)
 
     inner = Slow()
@@ -65,7 +66,7 @@ def test_a_full_background_sink_blocks_the_caller_and_loses_nothing() -> None:
     writing.start()
     for _ in range(10):
         inner.gate.release()
-    writing.join(30)
+    writing.join(DEADLINE_S)
     sink.close()
     assert inner.table().num_rows == 97
 
@@ -88,7 +89,7 @@ def test_losses_of_a_background_sink_are_reported() -> None:
 def test_a_topic_holds_one_stream_of_one_batch_a_record_by_process() -> None:
     """The broker is librdkafka's mock cluster: real client, real protocol, real sockets."""
     mock = Producer({"bootstrap.servers": "unused", "test.mock.num.brokers": 1, "log_level": 0})
-    broker = next(iter(mock.list_topics(timeout=10).brokers.values()))
+    broker = next(iter(mock.list_topics(timeout=DEADLINE_S).brokers.values()))
     with TopicSink(f"{broker.host}:{broker.port}", "trace") as sink:
         for process in (0, 1):
             record_run(sink, 45, process=process)
@@ -121,7 +122,7 @@ def test_a_topic_holds_one_stream_of_one_batch_a_record_by_process() -> None:
 @pytest.mark.timeout(60)
 def test_a_batch_too_large_for_a_record_is_cut() -> None:
     mock = Producer({"bootstrap.servers": "unused", "test.mock.num.brokers": 1, "log_level": 0})
-    broker = next(iter(mock.list_topics(timeout=10).brokers.values()))
+    broker = next(iter(mock.list_topics(timeout=DEADLINE_S).brokers.values()))
     clock = list(range(1_000_000, 1_000_000 + 10_000))
     with TopicSink(f"{broker.host}:{broker.port}", "trace") as sink:
         tracer = Tracer("r", 0, sink, SETTINGS, 0, batch_events=1_000)

@@ -4,6 +4,7 @@ import asyncio
 import socket
 
 import pytest
+from polling import DEADLINE_S
 
 from orderwire.aio.cluster import link as link_module
 from orderwire.aio.cluster.frames import VERSION, FrameKind, Hello, hello_frame, plain_frame
@@ -105,7 +106,7 @@ def test_a_backlog_of_frames_is_processed_in_order_between_other_callbacks(monke
         with peer:
             frames = [plain_frame(FrameKind.LANES, b"%2000d" % each) for each in range(count)]
             await loop.sock_sendall(peer, b"".join(frames))
-            await asyncio.wait_for(done.wait(), 30)
+            await asyncio.wait_for(done.wait(), DEADLINE_S)
             link.close("done")
         return events
 

@@ -7,7 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 from loopback import free_members
-from protocol_harness.endpoints import WAIT_S, endpoints, run, until
+from polling import DEADLINE_S
+from protocol_harness.endpoints import endpoints, run, until
 
 from orderwire import Fifo, Participant, Topic
 from orderwire.aio.cluster.link import Link
@@ -31,7 +32,7 @@ ITERATIONS = range(1, 8)
 @pytest.fixture
 def listener():
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        listening.settimeout(WAIT_S)
+        listening.settimeout(DEADLINE_S)
         yield listening
 
 
@@ -118,13 +119,13 @@ async def cancel_after(iterations: int, call, *, every_task: bool = False) -> No
     was_done = task.done()
     for each in asyncio.all_tasks() - others if every_task else [task]:
         each.cancel()
-    await asyncio.wait([task], timeout=WAIT_S)
+    await asyncio.wait([task], timeout=DEADLINE_S)
     assert task.cancelled() != was_done
 
 
 async def assert_closed_by_peer(far: socket.socket) -> None:
     far.setblocking(False)
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(DEADLINE_S):
         while await asyncio.get_running_loop().sock_recv(far, 4_096):
             pass
 

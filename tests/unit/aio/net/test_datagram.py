@@ -8,6 +8,7 @@ import stat
 from typing import Any
 
 import pytest
+from polling import DEADLINE_S
 from protocol_harness.endpoints import run, until
 
 from orderwire.aio.net import datagram
@@ -122,7 +123,7 @@ def test_a_drain_ends_in_time_for_the_timers(monkeypatch: pytest.MonkeyPatch) ->
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             for _ in range(10):
                 sender.sendto(b"x", udp.getsockname())
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE_S):
             while len(got) < 10:
                 await asyncio.sleep(0)
         assert drains == list(range(1, 11))

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Sequence
 
 import pytest
+from polling import DEADLINE_S
 
 from orderwire.aio.net import impairment
 from orderwire.aio.net.impairment import DrawnFates, Impairer, Impairment, Jitter
@@ -84,7 +85,7 @@ def test_delayed_datagrams_are_sent_in_order_of_due_time() -> None:
 
         impairer = Impairer(Scripted([ms(9)], [], [0], [ms(4), ms(6)], [ms(2)]), send, clock)
         impairer.datagrams(A, [b"late", b"lost", b"now", b"twice", b"soon"])
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE_S):
             await done
         impairer.close()
         assert (impairer.lost, impairer.duplicated) == (1, 1)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from random import Random
 
 import pytest
+from polling import DEADLINE_S
 from protocol_harness.endpoints import Log, endpoints, run, until
 
 from orderwire.aio.net.impairment import Impairment
@@ -406,7 +407,7 @@ def test_a_channel_without_a_receiver_blocks_no_other() -> None:
             for index in range(500):
                 unanswered.send(B, bytes(10_000))
                 answered.send(B, b"%d" % index)
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(DEADLINE_S):
                 await answered.drain(empty=True)
             assert len(log.got[A]) == 500
             unanswered.close()
@@ -426,7 +427,7 @@ def test_a_dead_member_blocks_no_writer(monkeypatch: pytest.MonkeyPatch) -> None
                 sender.send(B, bytes(10_000))
             address = two.address
             await two.close()
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(DEADLINE_S):
                 await sender.drain(empty=True)
             assert not sender.full
             assert sender.counters(B).dropped > 0
@@ -694,7 +695,7 @@ def test_connections_of_unknown_peers_are_closed() -> None:
             ):
                 reader, writer = await asyncio.open_connection(*two.address)
                 writer.write(data)
-                async with asyncio.timeout(10):
+                async with asyncio.timeout(DEADLINE_S):
                     # Our hello, and then nothing more: the connection is closed on us.
                     with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
                         await reader.readexactly(1_000)

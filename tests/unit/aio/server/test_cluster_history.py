@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
+from polling import DEADLINE_S
 
 from orderwire.aio.server import cluster_history
 from orderwire.aio.server.cluster_history import SPOOL, ClusterHistory
@@ -25,13 +26,12 @@ from orderwire.verify.replicated.invariants import Event, Missing
 from orderwire.verify.replicated.invariants import Republished as ToldRepublished
 
 ME = BrokerId(2)
-SECONDS_MAX = 20.0
 
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Settle in the time that a loaded machine takes."""
-    monkeypatch.setattr(cluster_history, "_CLOSE_S", SECONDS_MAX)
+    monkeypatch.setattr(cluster_history, "_CLOSE_S", DEADLINE_S)
 
 
 class Kept:
@@ -82,7 +82,7 @@ def published(history: ClusterHistory, kept: Kept) -> None:
         await history.settle()
         history.close()
 
-    asyncio.run(asyncio.wait_for(run(), SECONDS_MAX))
+    asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
 
 
 def test_history_has_the_events_that_the_checker_needs_and_omits_its_own_topic(
@@ -146,7 +146,7 @@ def test_rows_beyond_the_bound_are_counted_and_reported(
             await asyncio.sleep(0.01)
         history.close()
 
-    asyncio.run(asyncio.wait_for(run(), SECONDS_MAX))
+    asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
     *first, missing = kept.events_by_writer()["2/a"]
     assert first == [ToldElected(epoch, ME) for epoch in range(3)]
     assert isinstance(missing, Missing)
@@ -167,7 +167,7 @@ def test_a_failed_append_is_retried_and_then_reported(
             await asyncio.sleep(0.01)
         history.close()
 
-    asyncio.run(asyncio.wait_for(run(), SECONDS_MAX))
+    asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
     told = kept.events_by_writer()["2/a"]
     assert [type(each) for each in told] == [Missing if lost else ToldElected]
 

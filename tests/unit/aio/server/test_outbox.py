@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from polling import DEADLINE_S
 
 from orderwire.aio.server import outbox as module
 from orderwire.aio.server.outbox import FileCut, Outbox
@@ -35,7 +36,7 @@ class Pipe:
     async def receive(self, size: int) -> bytes:
         loop = asyncio.get_running_loop()
         data = bytearray()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE_S):
             while len(data) < size:
                 data += await loop.sock_recv(self.far, min(size - len(data), 65_536))
         return bytes(data)
@@ -98,7 +99,7 @@ def test_file_that_was_cut_breaks_the_connection(tmp_path: Path) -> None:
         file = os.open(path, os.O_RDONLY)
         pipe = Pipe()
         pipe.outbox.send([FileSlice(file, 0, size)])
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE_S):
             while not pipe.errors:
                 await asyncio.sleep(0)
                 try:

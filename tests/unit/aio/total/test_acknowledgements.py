@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from polling import DEADLINE_S
 
 from orderwire.aio.total.acknowledgements import Acknowledgements
 
@@ -44,4 +45,4 @@ def test_an_unresponsive_member_does_not_block_the_others():
         relay.settle()
         return sent.qsize()
 
-    assert asyncio.run(asyncio.wait_for(run(), 60)) == 1
+    assert asyncio.run(asyncio.wait_for(run(), DEADLINE_S)) == 1

@@ -115,5 +115,5 @@ def test_a_follower_contends_when_its_promise_has_ended():
     world.tell(Elect(3))
     world.wait(PROMISE_NS - 1)
     assert world.effects == []
-    world.wait(1)
+    world.wait(ns=1)
     assert world.effects == [Elect(3)]

@@ -29,7 +29,7 @@ def progress(world):
     replica.congested = lambda at: reports.append(at) or []
     replica.wake = lambda _: due.clear() or []
     world.tell()
-    world.wait(1)
+    world.wait(ns=1)
     assert not due
     return reports
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.discovery.domains import with_entrance
 from orderwire.discovery.map_codec import encode_map
@@ -107,10 +107,10 @@ def test_a_malformed_entry_is_counted_and_skipped(data: bytes) -> None:
 
 
 def in_a_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
-    return lambda: asyncio.run(asyncio.wait_for(test(), 60))
+    return lambda: asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
-until = Poller(seconds=300, interval_s=0.002).until
+until = Poller(interval_s=0.002).until
 
 
 async def _probe_reachability() -> None:

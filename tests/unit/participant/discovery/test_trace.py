@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from polling import DEADLINE_S
 from protocol_harness.recorded_domain import RecordedDomain, begin
 
 from orderwire import Participant, Trace
@@ -135,6 +136,10 @@ def test_tracing_modules_are_loaded_before_joining() -> None:
         "    pass\n"
     )
     told = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=100, check=True
+        [sys.executable, "-c", program],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=True,
     )
     assert told.stdout == "True\n"

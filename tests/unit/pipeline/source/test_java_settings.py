@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from certificates import Authority
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kernel.java import find_java
@@ -55,7 +56,7 @@ def test_java_stores_are_accepted(tmp_path, kind):
     )
     with BrokerProcess.start(tmp_path / "data", f"--tls-cert={cert}", f"--tls-key={key}") as broker:
         settings = translate(java | {"bootstrap.servers": broker.address})
-        Producer(settings).list_topics("created", 30)
+        Producer(settings).list_topics("created", DEADLINE_S)
         client = KafkaClient(settings.items())
         assert client.topics() == ["created"]
         client.close()

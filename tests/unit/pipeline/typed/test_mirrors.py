@@ -10,6 +10,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from debezium_harness.expected import differences
 from debezium_harness.feeds import FIXTURE, events, produce, recorded
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 from pyspark.sql.types import StringType, StructField, StructType
 from registry_harness.server import RegistryServer
 
@@ -32,7 +33,7 @@ class Table:
     def __init__(self, broker, folder):
         (self.servers, admin), self.lake = broker, Lake(folder)
         self.topic = f"feed-{uuid.uuid4().hex}"
-        admin.create_topics([NewTopic(self.topic, 3, 1)])[self.topic].result(30)
+        admin.create_topics([NewTopic(self.topic, 3, 1)])[self.topic].result(DEADLINE_S)
 
     def ingest(self, records, rows_max=None, **options):
         produce(self.servers, self.topic, records)
