@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from broker_harness.kafka_raw import RawClient
 from confluent_kafka import Producer
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.error_codes import ErrorCode
@@ -35,8 +35,8 @@ pytestmark = pytest.mark.interop
 LIMITS = {
     "request_bytes_max": 4 << 20,
     "connections_per_address_max": 60,
-    "first_request_ns": 1_000_000_000,
-    "frame_ns": 1_000_000_000,
+    "first_request_ns": NEVER_S * 10**9,
+    "frame_ns": NEVER_S * 10**9,
     "receive_bytes_max": 64 << 20,
 }
 
@@ -138,27 +138,35 @@ def test_long_frame_that_never_comes_takes_no_memory(strict: BrokerProcess) -> N
         client.close()
 
 
-def test_slow_loris_and_idle_connections_are_closed(strict: BrokerProcess) -> None:
-    silent = RawClient(strict.address)
-    slow = RawClient(strict.address)
-    slow.call_api(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
-    frame = slow.frame(ApiKey.METADATA, 1, MetadataRequest([MetadataRequestTopic(name="x" * 200)]))
-    slow.socket.settimeout(0.1)  # expires after each byte
-    closed = False
-    for byte in frame[:150]:
-        try:
-            slow.send(bytes([byte]))
-            closed = slow.socket.recv(1) == b""
-        except TimeoutError:
-            continue
-        except OSError:
-            closed = True
-        if closed:
-            break
-    assert closed, "150 bytes in 15 s were taken for a client that works"
-    assert silent.is_closed()
-    silent.close()
-    slow.close()
+def test_a_connection_without_a_request_is_closed(tmp_path: Path) -> None:
+    with (
+        BrokerProcess.start(tmp_path / "data", "--limit=first_request_ns=100000000") as broker,
+        RawClient(broker.address) as silent,
+    ):
+        assert silent.is_closed()
+    assert "Traceback" not in broker.log.read_text()
+
+
+def test_a_slow_loris_is_closed(tmp_path: Path) -> None:
+    with (
+        BrokerProcess.start(tmp_path / "data", "--limit=frame_ns=1000000000") as broker,
+        RawClient(broker.address) as slow,
+    ):
+        slow.call_api(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
+        request = MetadataRequest([MetadataRequestTopic(name="x" * 4_000)])
+        slow.socket.settimeout(0.1)  # expires after each byte
+        for byte in slow.frame(ApiKey.METADATA, 1, request)[: 10 * DEADLINE_S]:
+            try:
+                slow.send(bytes([byte]))
+                if slow.socket.recv(1) == b"":
+                    break
+            except TimeoutError:
+                continue
+            except OSError:
+                break
+        else:
+            pytest.fail("a client that sends ten bytes per second was not disconnected")
+    assert "Traceback" not in broker.log.read_text()
 
 
 def test_half_open_connection_gets_its_responses_and_is_closed(strict: BrokerProcess) -> None:

@@ -4,6 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
+from polling import DEADLINE_S
 from protocol_harness.discovery_net import DOMAIN, RawPeer, RecordingPeer, in_virtual_time, until
 
 from orderwire.aio.discovery.frames import CONTENT_BYTES_MAX, FrameKind, Hello, frame
@@ -388,8 +389,8 @@ def test_broken_connections_cause_no_duplicate_and_every_loss_is_reported(seed: 
         def ended(place: RecordingPeer) -> set[str]:
             return {source for source, data in place.got if data == b"0end"}
 
-        await until(lambda: all(len(ended(place)) == 2 for place in places))
-        await until(lambda: all(place.transport.open_sockets == 2 for place in places))
+        await until(lambda: all(len(ended(place)) == 2 for place in places), "", DEADLINE_S)
+        await until(lambda: all(p.transport.open_sockets == 2 for p in places), "", DEADLINE_S)
         for receiver in places:
             for sender in places:
                 numbers = [

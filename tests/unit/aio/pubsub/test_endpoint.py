@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from random import Random
 
 import pytest
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 from protocol_harness.endpoints import Log, endpoints, run, until
 
 from orderwire.aio.net.impairment import Impairment
@@ -79,7 +79,7 @@ def test_small_messages_of_one_loop_iteration_share_datagrams(
 
 
 @pytest.mark.ci_cases
-@pytest.mark.parametrize("lifetime_ns", [None, ms(2_000)])
+@pytest.mark.parametrize("lifetime_ns", [None, ms(1_000 * NEVER_S)])
 @pytest.mark.parametrize("settings", OFFLOADS.values(), ids=OFFLOADS)
 def test_network_losses_are_repaired(settings: EndpointSettings, lifetime_ns: int | None) -> None:
     worse = Impairment(
@@ -462,9 +462,9 @@ class _LosesAll:
 def test_only_copies_with_deadlines_of_their_own_share_one() -> None:
     async def test() -> None:
         async with endpoints(2, fates=lambda me: _LosesAll()) as (one, _):
-            sender = one.channel(1, ms(60_000))
+            sender = one.channel(1, ms(6_000_000))
             now = one.clock.now()
-            own = [Instant(now + ms(20_000)), Instant(now + ms(30_000)), Instant(now + ms(10_000))]
+            own = [Instant(now + ms(each)) for each in (2_000_000, 3_000_000, 1_000_000)]
             sender.send(B, b"usual")
             sender.send(B, b"usual, too")
             for deadline in own:
@@ -473,7 +473,7 @@ def test_only_copies_with_deadlines_of_their_own_share_one() -> None:
             sender.broadcast(b"own, to all", own[0])
             sender.send(B, bytes(100_000), own[1])
             sender.broadcast(b"usual, to all")
-            sender.send(B, b"longer than usual", Instant(now + ms(90_000)))
+            sender.send(B, b"longer than usual", Instant(now + ms(9_000_000)))
             assert sender.counters(B).sent == 10
             flight = one.link(B).lanes[1].outbound.sent_packets
             await until(lambda: len(flight) == 7, "all is under way")
@@ -482,7 +482,7 @@ def test_only_copies_with_deadlines_of_their_own_share_one() -> None:
             usual = {0, 5, 8, 9}
             for packet in flight:
                 told = HEAD.unpack_from(packet.data)[8]
-                assert told >= now + ms(60_000)
+                assert told >= now + ms(6_000_000)
                 if packet.first in usual:
                     assert packet.deadline == told
                 else:

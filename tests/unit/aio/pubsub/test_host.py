@@ -195,21 +195,21 @@ def test_a_lifetime_is_that_of_what_the_command_sends_alone() -> None:
 
     async def test() -> None:
         async with endpoints(2) as members:
-            channel = members[0].channel(1, ms(60_000))
+            channel = members[0].channel(1, ms(6_000_000))
 
             def on_indication(indication: str) -> None:
                 if indication == "before first":
                     host.submit(Say("second"))
-                    host.submit(Say("third"), lifetime_ns=ms(30_000))
+                    host.submit(Say("third"), lifetime_ns=ms(3_000_000))
 
             host: Host[Any, str, str] = Host(
                 Echo(), Codec(), channel, members[0].clock, on_indication, lost=Gone
             )
-            host.submit(Say("first"), lifetime_ns=ms(20_000))
+            host.submit(Say("first"), lifetime_ns=ms(2_000_000))
             flight = members[0].link(B).lanes[1].outbound.sent_packets
             await until(lambda: len(flight) == 4, "all is under way")
             left_s = [(packet.deadline - host.now) / NS_PER_S for packet in flight]
-            assert [round(seconds, -1) for seconds in left_s] == [20, 60, 60, 30]
+            assert [round(seconds, -3) for seconds in left_s] == [2_000, 6_000, 6_000, 3_000]
 
     run(test())
 

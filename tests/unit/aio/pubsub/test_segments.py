@@ -73,13 +73,18 @@ def test_only_lost_segments_are_sent_again(lost):
 @pytest.mark.parametrize("seed", range(5))
 def test_each_pdu_arrives_once_despite_loss_duplicates_and_reordering(seed):
     random = Random(seed)
-    network, sender, receiver = pair(
-        lambda *_: [random.randrange(ms(60)) for _ in range(random.choice([0, 1, 1, 1, 1, 2]))]
-    )
+    copies = []
+
+    def fate(*_):
+        copies.append(random.choice([0, 1, 1, 1, 1, 2]))
+        return [random.randrange(ms(60)) for _ in range(copies[-1])]
+
+    network, sender, receiver = pair(fate)
     pdus = [random.randbytes(random.randrange(100, 200)) for _ in range(40)]
     for pdu in pdus:
         sender.send_segments(pdu, random.randrange(2, 8))
     network.run(network.now + ms(5_000))
+    assert set(copies) == {0, 1, 2}
     assert sorted(receiver.got) == sorted(pdus)
     assert (sender.link.flight_cost, receiver.lane.inbound.assemblies) == (0, {})
 
