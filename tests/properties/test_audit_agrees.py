@@ -256,6 +256,9 @@ def test_late_discards_at_a_slice_edge_belong_to_one_slice(seed: int) -> None:
     events = run.run(chance.randint(1, 40))
     for _ in range(chance.randint(0, 3)):
         events = damage(events, chance.choice(FAULTS), chance)
+    assert run.settings.epsilon_ns > 0
+    assert len(events) > 40
+    assert any(event.reason == "late" for event in events)
     source = TableSource(table_from_events(events))
     expected, _ = audit(source)
     for slice_events in range(10, 41, 5):

@@ -15,11 +15,17 @@ pytestmark = pytest.mark.default_cases()
 
 
 SCENARIOS = ["s000-small", "lossy", "skewed", "partition", "churn", "swarm"]
+FAULTS = {
+    "lossy": "sim: copy lost",
+    "partition": "sim: copy cut off by a partition",
+    "churn": "sim: process restarted",
+}
 
 
 def audited(scenario: str, seed: int, algorithm: str) -> Report:
     chosen = msgspec.structs.replace(find_scenario(scenario), algorithm=algorithm)
     run = simulate(chosen, seed)
+    assert scenario not in FAULTS or run.probes[FAULTS[scenario]], "the fault did not occur"
     options = AuditOptions(clocks=True)
     return audit(TableSource(table_from_events(run.events)), options)[0]
 

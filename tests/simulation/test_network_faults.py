@@ -192,6 +192,7 @@ def test_random_loss_and_jitter_do_not_throttle(loss, seed):
     faults = {"loss": loss, "delay_ms": 15, "jitter_ms": 15}
     links = {name: Link(**faults, random=Random(seed)) for name in ("ana", "ben")}
     samples, unsent = simulate(scenario, links)
+    assert bool(links["ben"].losses) == bool(loss)
     assert (len(samples), unsent) == (1_500, 0)
     assert sorted(numbers(samples)) == list(range(1_500))
     assert statistics.median(sample.delay_ms for sample in samples) < 40

@@ -98,6 +98,7 @@ def over_idle_link(seed, size, per_s, fade_ms=0, lifetime_ms=800, **faults):
         fading.cancel()
         await asyncio.wait([fading])
         fading.exception()
+        assert links["ben"].losses or not faults.get("loss")
         return count - len(samples), statistics.median(sample.delay_ms for sample in samples)
 
     return simulate(scenario, links)

@@ -36,6 +36,7 @@ def test_features_keep_their_guarantees_under_faults(mode):
     exercised += ["reassigned"] if mode else []
     exercised += ["committed", "aborted"] if mode in (None, Mode.ACTIVE_STANDBY) else []
     assert all(counts[each] for each in exercised), counts
+    assert any(counts[each] for each in ("crash", "all", "stop")), "no broker restarted"
 
 
 @MODES

@@ -125,6 +125,8 @@ def test_guarantees_hold_under_random_faults(name: str, algorithm: str) -> None:
     probes = sweep(scenario_of(name, algorithm), seeds)
     if name == "swarm":
         assert PROBES[algorithm] - set(probes) == set(), "silent probes"
+    else:
+        assert probes["sim: copy lost"]
 
 
 @pytest.mark.slow(sweeps="test_guarantees_hold_under_random_faults")
@@ -134,6 +136,8 @@ def test_guarantees_hold_over_ten_thousand_seeds(name: str, algorithm: str) -> N
     probes = sweep(scenario_of(name, algorithm), LARGE_SEEDS)
     if name == "swarm":
         assert PROBES[algorithm] - set(probes) == set(), "silent probes"
+    else:
+        assert probes["sim: copy lost"]
 
 
 def test_every_probe_is_demanded_or_excused() -> None:
@@ -161,6 +165,8 @@ class Regression(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     seed: int
     story: str
     """What was wrong, and what was done about it."""
+    probes: frozenset[str]
+    """Paths that the run must still take."""
 
 
 class Regressions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -179,3 +185,4 @@ def test_a_seed_that_failed_once_passes(case: Regression) -> None:
     assert case.story
     run: Run = simulate(scenario_of(case.scenario, case.algorithm), case.seed)
     assert run.verdict is Verdict.VALID, f"{run.judgement.why()}\n{run.replay_line}"
+    assert case.probes <= run.probes.keys(), "this seed no longer reaches its fault"

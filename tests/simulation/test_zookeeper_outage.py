@@ -38,7 +38,10 @@ def test_every_kind_of_request_is_served_throughout_an_outage(mode):
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 100))]
 )
 def test_no_stale_leader_serves_when_zookeeper_returns_for_some_brokers(mode, seed):
-    assert problems(mode, seed, seconds=8) == []
+    outcome = simulate(mode, seed, ["transactions"], 8, kind=Outages)
+    assert outcome.problems == []
+    if seed == 0:  # in the sweep, some outages are too short
+        assert any("probed-0: Deposed" in line for line in outcome.timeline)
 
 
 def lead_without_confirmation(patch):

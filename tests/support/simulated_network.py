@@ -38,6 +38,7 @@ class Link:
     stalled: bool = False
     """As `down`, but arriving datagrams wait in the socket."""
     streamed_bytes: int = 0
+    losses: int = 0
     overflows: int = 0
     free_at: float = 0
     datagrams_free_at: float = 0
@@ -71,7 +72,10 @@ class _Udp:
         loop, link = self.loop, self.loop.links[address[0]]
         if link.down or loop.links[self.address[0]].silent or address not in loop.sockets:
             return
-        if len(data) + 28 > link.mtu or link.random.random() < link.loss:
+        if len(data) + 28 > link.mtu:
+            return
+        if link.random.random() < link.loss:
+            link.losses += 1
             return
         if link.datagrams_free_at - loop.time() > link.queue_ms / 1e3:
             link.overflows += 1

@@ -290,6 +290,7 @@ def test_a_disk_that_fills_up_and_is_cleared_loses_nothing_acknowledged(seed: in
         except StorageError:
             continue
         values.append(value)
+    assert 0 < len(values) < 100, "some appends must fail, and some succeed"
     storage.disk.room_bytes = None
     assert everything(log) == list(enumerate(values))
     assert everything(open_log(storage, segment_bytes=2_000)) == list(enumerate(values))

@@ -14,6 +14,7 @@ from broker_harness.replication_shapes import aimed_run, random_run, run_and_che
 from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.moments import KINDS
 from orderwire.research.sim.replication.run import Faults, ReplicationRun, RunSettings
+from orderwire.verify.replicated.invariants import Acknowledged, Committed, LogStart
 
 pytestmark = pytest.mark.default_cases()
 
@@ -48,12 +49,23 @@ def test_guarantees_hold_under_targeted_faults(mode: Mode, first: int) -> None:
 @pytest.mark.parametrize("seed", [41, 264])
 def test_lanes_copy_a_range_once_if_a_slow_link_repeats_the_request(seed: int) -> None:
     mode = Mode.ACTIVE_ACTIVE_LANES
-    run_and_check(CORES[mode], aimed_run(seed, mode), seed)
+    outcome = run_and_check(CORES[mode], aimed_run(seed, mode), seed)
+    assert {"slow_spans", "partings"} <= {fault for fault, work in outcome.faults if work}
 
 
 def test_a_republished_orphan_is_not_mistaken_for_a_deleted_one() -> None:
-    """The log's start passes its old one before the new one is committed."""
-    run_and_check(CORES[Mode.ACTIVE_ACTIVE], aimed_run(110, Mode.ACTIVE_ACTIVE), 110)
+    """The log start passes its old offset before the new one is committed."""
+    mode, faults = Mode.ACTIVE_ACTIVE, Faults(deletions=4, partings=2, torn_crashes=1)
+    offsets, committed, passed = {}, set(), set()
+    for event in run_and_check(CORES[mode], aimed_run(49, mode, faults=faults), 49).history:
+        match event:
+            case Acknowledged(messages, _, offset):
+                offsets |= dict.fromkeys(messages, offset)
+            case Committed(batches=batches):
+                committed.update(name for batch in batches for name in batch.messages)
+            case LogStart(start):
+                passed |= {name for name, at in offsets.items() if at < start} - committed
+    assert passed & committed, "this seed no longer reaches the case"
 
 
 @pytest.mark.slow(sweeps="test_guarantees_hold_under_targeted_faults")

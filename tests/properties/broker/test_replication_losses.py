@@ -66,7 +66,8 @@ def test_lanes_whose_files_lost_different_parts_continue(seed: int) -> None:
     48, 152: what a start finds noted of S counts from the first view on.
     """
     mode = Mode.ACTIVE_ACTIVE_LANES
-    run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
+    outcome = run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
+    assert any(isinstance(event, Lost) for event in outcome.history)
 
 
 @pytest.mark.slow(sweeps="test_a_total_power_failure_is_reported_and_the_partition_continues")

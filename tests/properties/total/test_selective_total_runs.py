@@ -65,14 +65,18 @@ def test_nulls_do_not_keep_one_another_alive(seed: int) -> None:
     """A missed NULL made a suspicion, that a poll, that NULLs, of which each was missed again."""
     outcome = run(GENERATORS["mixed-crash"](seed), seed, rest_ns=REST_NS)
     assert outcome.violations == ()
+    assert min(outcome.nulls, outcome.lost, outcome.recoveries) > 0
 
 
 @pytest.mark.parametrize("name", HEAVY)
 @pytest.mark.parametrize("algorithm", ["tachikawa-st", "st-csn"])
 def test_lasting_heavy_loss_lets_the_group_become_quiescent(algorithm: str, name: str) -> None:
+    lost = 0
     for seed in range(12):
         outcome = run(HEAVY[name](seed), seed, ALGORITHMS[algorithm].create)
         assert outcome.violations == (), f"{name}, seed {seed}"
+        lost += outcome.lost
+    assert lost > 1_000
 
 
 def test_a_retransmission_before_its_gap_is_seen_does_not_count_as_received() -> None:
@@ -288,11 +292,23 @@ def test_a_blocked_sender_requests_window_space() -> None:
 
 
 def test_the_order_holds_when_up_to_all_members_but_one_leave() -> None:
+    assert sum(any(each.leave for each in leaving(seed).changes) for seed in range(90)) > 30
     for seed in range(90):
         assert run(leaving(seed), seed).violations == (), f"seed {seed}"
 
 
 def test_any_members_but_one_may_crash_and_none_has_skipped_a_message() -> None:
-    """In the last three runs, a member fails that could deliver past a message that it lacks."""
-    for seed in (*range(60), 131, 155, 456):
+    assert sum(any(each.crash for each in decimated(seed).changes) for seed in range(60)) > 20
+    for seed in (*range(60), 456):
         assert run(decimated(seed), seed).violations == (), f"seed {seed}"
+
+
+@pytest.mark.parametrize(
+    ("seed", "rule"), [(131, "_install"), (131, "_confirm"), (155, "_pre_acknowledge")]
+)
+def test_a_failing_member_delivers_nothing_past_a_message_that_it_lacks(
+    seed: int, rule: str
+) -> None:
+    assert run(decimated(seed), seed).violations == ()
+    broken = run(decimated(seed), seed, mutants.not_unanimous_in(rule))
+    assert any(each.startswith("O8") for each in broken.violations)

@@ -58,6 +58,7 @@ def test_new_gaps_do_not_postpone_retransmission_requests(seed: int) -> None:
     """Each new gap set the timer anew: an answer that failed kept all waiting for 800 slots."""
     load = Load(messages=300, gap_slots=4, loss=0.03, seed=seed)
     told, silent = (measure(algorithm(name), load) for name in ("st-csn", "tachikawa-st"))
+    assert told.repeated > 0
     assert told.latency_slots < silent.latency_slots
 
 
@@ -69,6 +70,7 @@ def test_requests_and_repairs_do_not_go_stale_on_a_full_channel(seed: int) -> No
     """Asks and answers waited for the channel, came late, and were sent again: 317 slots."""
     load = Load(messages=300, gap_slots=4, loss=0.1, seed=seed)
     told, silent = (measure(algorithm(name), load) for name in ("st-csn", "tachikawa-st"))
+    assert told.repeated > 0
     assert told.latency_slots < silent.latency_slots
 
 
@@ -133,4 +135,5 @@ def test_channel_numbers_avoid_recoveries_and_their_cost() -> None:
     told, silent = (measure(algorithm(name), load) for name in ("st-csn", "tachikawa-st"))
     assert told.recoveries == 0 < silent.recoveries
     assert told.mending < silent.mending / 3
+    assert told.repeated > 0
     assert told.latency_slots < silent.latency_slots

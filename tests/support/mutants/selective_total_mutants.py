@@ -10,6 +10,18 @@ from orderwire.research.baselines.total.csn_pdu import PutAgain
 from orderwire.research.baselines.total.st_csn import StCsn
 
 
+def not_unanimous_in(method: str) -> type[TachikawaST]:
+    """Return a core that ignores `TotalSettings.unanimous` in one method."""
+
+    def mutant(self, *arguments):
+        settings = self._settings
+        self._settings = msgspec.structs.replace(settings, unanimous=False)
+        getattr(TachikawaST, method)(self, *arguments)
+        self._settings = settings
+
+    return type("NotUnanimous", (TachikawaST,), {method: mutant})
+
+
 class NoPrefix(TachikawaST):
     """A message is stable when its own destinations have it, whatever was before it."""
 

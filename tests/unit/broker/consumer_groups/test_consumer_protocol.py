@@ -388,7 +388,7 @@ def test_no_partition_has_two_owners_under_churn_lost_responses_and_restarts(wor
     world.node.create("u", 7)
     members = [Member(world, "anchor", subscribed_topic_names=["t", "u"])]
     members[0].beat()
-    unsure = set()
+    unsure, restarts = set(), 0
     for step in range(250):
         member, action = chance.choice(members), chance.random()
         topics = chance.sample(["t", "u"], chance.randint(1, 2))
@@ -400,6 +400,7 @@ def test_no_partition_has_two_owners_under_churn_lost_responses_and_restarts(wor
             members.append(Classic(world))
         elif action < 0.1:
             world.restart()
+            restarts += 1
         elif isinstance(member, Classic):
             assert member.beat() == ErrorCode.NONE
         elif action < 0.15 and member is not members[0]:
@@ -416,6 +417,7 @@ def test_no_partition_has_two_owners_under_churn_lost_responses_and_restarts(wor
         assert_exclusive(members)
     for member in [each for each in members if each in unsure]:
         member.beat(full=True)
+    assert restarts
     assert sum(settle(*members)) == 11
     assert world.describe().group_state == "Stable"
 

@@ -100,7 +100,7 @@ def test_the_index_agrees_with_a_model_through_crashes_truncation_and_retention(
     storage = FaultyStorage()
     log = open_log(storage, **SMALL)
     follower = open_log(MemoryStorage(), **SMALL)
-    history = []
+    history, crashes = [], 0
     for _ in range(200):
         step, producer = rng.random(), rng.randrange(4)
         if step < 0.55:
@@ -114,6 +114,7 @@ def test_the_index_agrees_with_a_model_through_crashes_truncation_and_retention(
         elif step < 0.89:
             storage = storage.after_crash(rng)
             log = open_log(storage, **SMALL)
+            crashes += 1
         elif step < 0.92:
             log.close()
             log = open_log(storage, **SMALL)
@@ -138,3 +139,5 @@ def test_the_index_agrees_with_a_model_through_crashes_truncation_and_retention(
             assert hidden(history, found, start, until) == hidden(history, aborted, start, until)
         if data := content(log.read(start, 200)):
             assert log.read_end(start, len(data)) > max(h.last_offset for _, h in walk(data))
+    assert crashes
+    assert log.start_offset > 0
