@@ -135,7 +135,7 @@ def test_random_windows_and_kills_upload_exactly_the_valid_samples(tmp_path, see
             at_kill, second = files_of(ring), camera.second
         restore(ring, at_kill)
         assert (camera.losses, camera.refused) == ([], [])
-    assert sorted(uploaded) == sorted(wanted)
+    assert sorted(uploaded) == sorted(wanted) != []
 
 
 @pytest.mark.extended

@@ -105,7 +105,7 @@ def test_a_loss_that_may_not_have_reached_the_log_is_reported_by_the_next_run(tm
 
 @pytest.mark.default_cases
 @pytest.mark.ci_cases("0", "1")
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [0, 1, 2, *range(4, 13)])
 def test_random_windows_and_kills_account_for_every_sample(tmp_path, seed):
     rng, ring = Random(seed), tmp_path / "ring"
     wanted, uploaded, losses, refused, second = set(), [], [], set(), 0
@@ -128,6 +128,8 @@ def test_random_windows_and_kills_account_for_every_sample(tmp_path, seed):
         refused.update(each for each, _ in camera.refused)
     written = set(frames(1, second)) - refused
     missing = (wanted & written) - set(uploaded)
+    assert uploaded
+    assert missing, "no window reached overwritten samples"
     assert len(uploaded) == len(set(uploaded) & wanted)
     assert {each for each in written if is_within(losses, each)} == missing
     assert sum(each.count or 0 for each in losses) <= len(missing)

@@ -17,10 +17,11 @@ pytestmark = pytest.mark.extended
 
 @pytest.mark.ci_cases
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [1, 77])
 def test_takeovers(servers, bucket, kind, seed):
     with closing(Plant(servers, bucket / f"model-{kind}-{seed}", kind)) as plant:
-        Model(plant, seed).run(3, ["takeover"])
+        (model := Model(plant, seed)).run(3, ["takeover"])
+    assert model.strikes
 
 
 @pytest.fixture

@@ -36,12 +36,14 @@ TRACE_SEEDS = [
 @pytest.mark.ci_cases("26-*")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_each_record_is_stored_or_reported_once(servers, tmp_path, monkeypatch, kind, seed):
+def test_each_record_is_stored_or_reported_once(servers, tmp_path, monkeypatch, caplog, kind, seed):
     if seed % 4 == 1:  # tasks read the records, as for a large batch
         monkeypatch.setattr(shares, "ONE_TASK_ROWS_MAX", 0)
     with closing(Plant(servers, tmp_path, kind)) as plant:
-        model = FleetModel if kind == "fleet" else Model
-        model(plant, seed).run()
+        model = (FleetModel if kind == "fleet" else Model)(plant, seed)
+        model.run()
+    if seed in CI_SEEDS:
+        assert "another ingest has committed" in caplog.text, "no takeover caused a conflict"
 
 
 @pytest.mark.ci_cases
@@ -49,7 +51,8 @@ def test_each_record_is_stored_or_reported_once(servers, tmp_path, monkeypatch, 
 @pytest.mark.parametrize("seed", TRACE_SEEDS)
 def test_each_trace_record_is_stored_or_reported_once(spark, servers, tmp_path, seed):
     with closing(Plant(servers, tmp_path, "trace", spark)) as plant:
-        Model(plant, seed).run()
+        (model := Model(plant, seed)).run()
+    assert model.strikes or seed >= 2
 
 
 def test_the_model_rejects_an_ingest_that_hides_expired_records(servers, tmp_path, monkeypatch):

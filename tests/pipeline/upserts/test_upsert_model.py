@@ -14,7 +14,9 @@ RELEASE = pytest.mark.release
 @pytest.mark.ci_cases("178")
 @pytest.mark.parametrize("seed", [3, 178])
 def test_the_table_equals_a_replay(servers, tmp_path, seed):
-    Model(inline_spark(), servers, tmp_path, seed).run()
+    (model := Model(inline_spark(), servers, tmp_path, seed)).run()
+    assert model.recreated
+    assert model.kills or seed == 3
 
 
 @pytest.mark.parametrize("seed", [7, *(pytest.param(n, marks=RELEASE) for n in range(8, 40))])

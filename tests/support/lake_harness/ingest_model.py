@@ -50,6 +50,8 @@ class Model:
     def __init__(self, plant, seed):
         self.plant, self.rng = plant, Random(seed)
         self.steps, self.skipped, self.expired = [], [], set()
+        self.strikes = 0
+        """How many faults have reached their random point."""
 
     def run(self, count=2, steps=("takeover", "takeover", "kill", "outage", "retention")):
         with expired_leases():
@@ -90,6 +92,7 @@ class Model:
             nonlocal left
             left -= 1
             if left == -1:
+                self.strikes += 1
                 strike(subject)
 
         def observed(subject, *arguments, **options):

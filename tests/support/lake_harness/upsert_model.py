@@ -60,7 +60,7 @@ class Model:
         self.contests, self.version, self.recreated = exact, 0, False
         self.expected, self.last, self.everything, self.logged = {}, {}, [], 0
         self.writers = [self.new_writer(number) for number in range(WRITERS)]
-        self.steps = []
+        self.steps, self.kills = [], 0
         self.create()
 
     def run(self, count=60):
@@ -183,6 +183,7 @@ class Model:
     def kill(self):
         def die(*_):
             if self.rng.random() < 0.4:
+                self.kills += 1
                 raise Killed
 
         self.ingest(self.rng.choice([2, 20]), die)
