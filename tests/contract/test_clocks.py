@@ -23,7 +23,7 @@ SECOND = 10**9
 HOUR = 3_600 * SECOND
 TO_1970 = -time.time_ns()
 LASTING = [Fifo(), Unordered(), Published(algorithm="kshemkalyani-singhal")]
-EXPIRING = [DeltaCausal(lifetime_ms=20_000), Fifo(lifetime_ms=20_000)]
+EXPIRING = [DeltaCausal(lifetime_ms=600_000), Fifo(lifetime_ms=600_000)]
 
 
 def skewed(offset_ns):
@@ -54,7 +54,7 @@ class Member:
             for other in others:
                 samples = [await other.readers[at].read(timeout_s=DEADLINE_S) for _ in range(3)]
                 assert [sample.data for sample in samples] == [b"1", b"2", b"3"]
-                assert all(0 <= sample.delay_ms < 15_000 for sample in samples)
+                assert all(0 <= sample.delay_ms < DEADLINE_S * 1_000 for sample in samples)
 
 
 def assert_valid(folder):

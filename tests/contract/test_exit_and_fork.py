@@ -52,7 +52,7 @@ with ow.sync.Participant("ana", domain=domain, http="127.0.0.1:0") as ana:
             sys.exit(0)
         assert os.wait()[1] == 0
         writer.write(b"still here")
-        assert reader.take(60).data == b"still here"
+        assert reader.take().data == b"still here"
 """)
 
 

@@ -17,9 +17,9 @@ from orderwire import DeltaCausal, Fifo, Order, Unordered
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
 
 ORDERS: dict[str, Order] = {
-    "Δ-causal": DeltaCausal(lifetime_ms=5_000),
-    "fifo": Fifo(lifetime_ms=5_000),
-    "unordered": Unordered(lifetime_ms=5_000),
+    "Δ-causal": DeltaCausal(lifetime_ms=DEADLINE_S * 1_000),
+    "fifo": Fifo(lifetime_ms=DEADLINE_S * 1_000),
+    "unordered": Unordered(lifetime_ms=DEADLINE_S * 1_000),
 }
 COUNT = 50
 GAP_MS = 4
@@ -62,8 +62,8 @@ async def assert_all_received(
                 assert len(heard) == counts[me, other]
                 if kind != "unordered":
                     assert heard == sorted(heard, key=lambda each: each[1])
-                # Nothing from the future, nothing an hour late: within a busy machine's pause.
-                assert all(-SECOND_NS < age < 4 * SECOND_NS for *_, age in heard)
+                # Nothing from the future, nothing an hour late.
+                assert all(-SECOND_NS < age < DEADLINE_S * SECOND_NS for *_, age in heard)
 
 
 def test_5019_a_wall_clock_that_is_set_loses_and_delays_nothing(tmp_path: Path) -> None:

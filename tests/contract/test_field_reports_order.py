@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from loopback import free_members
 from polling import DEADLINE_S
+from virtual_members import run_virtually
 
 from orderwire import (
     DeltaCausal,
@@ -135,7 +136,7 @@ def test_344_a_retransmitted_message_is_delivered_in_order() -> None:
             assert heard[order.label] == [b"<1>", b"<2>", b"<3>"], order.label
             assert counted[order.label].lost == counted[order.label].late == 0
 
-    run(test)
+    run_virtually(test)
 
 
 def test_344_a_late_message_is_counted_and_blocks_nothing() -> None:
@@ -154,7 +155,7 @@ def test_344_a_late_message_is_counted_and_blocks_nothing() -> None:
         right = sum(each == [b"<1>", b"<3>"] for each in heard.values())
         assert right >= len(orders) // 2
 
-    run(test)
+    run_virtually(test)
 
 
 # biyooon-ex/zenohex 216: in bursts neighbours came swapped.
@@ -230,7 +231,7 @@ def test_696_what_is_too_large_is_refused_at_its_sender(order: Order) -> None:
             assert sorted(got) == sent
             assert ana.counters.written == len(sent)
 
-    run(test)
+    run_virtually(test)
 
 
 @pytest.mark.ci_cases
@@ -253,13 +254,14 @@ def test_1734_large_and_small_and_the_end_keep_their_order(order: Order) -> None
             await ana.flush(timeout_s=DEADLINE_S)
             await ben.drain(timeout_s=DEADLINE_S)
             assert ben.counters.unclaimed == 0
+            assert ana.counters.retransmitted > 0
             assert sorted(heard) == list(range(60))
             if order.algorithm != "unordered":
                 assert heard == sorted(heard)
             while reader.matched:
                 await asyncio.sleep(0.001)
 
-    run(test)
+    run_virtually(test)
 
 
 # eProsima/Fast-DDS 373, ros2/rmw 201: is order kept between two publishers?
@@ -291,7 +293,7 @@ def test_373_each_sample_carries_its_sender_and_number(order: Order) -> None:
             identities = {(each.source, each.stamp) for each in samples}
             assert len(identities) == len(samples)
 
-    run(test)
+    run_virtually(test)
 
 
 def test_201_one_page_states_for_each_order_what_is_ordered_with_what() -> None:

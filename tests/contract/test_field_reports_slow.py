@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import pytest
+from discovered import until
 from field import Field, field, percentile
 from loopback import free_members
 from polling import DEADLINE_S
@@ -301,7 +302,7 @@ def test_217_every_drop_is_reported_with_its_count() -> None:
             writers["full"].write(b"<lost>")
             await ana.close(linger_s=0.05)
             closing = asyncio.create_task(ben.close(linger_s=0.05))
-            await asyncio.sleep(0.2)
+            await until(lambda: readers["left"].counters.abandoned)
             release.set()
             await closing
             for reader in readers.values():

@@ -18,7 +18,7 @@ ENDINGS = (
     lambda: signal.raise_signal(signal.SIGTERM),
 )
 from orderwire.participant import participant
-participant.LINGER_S = Participant.close.__kwdefaults__["linger_s"] = 60  # for a slow machine
+participant.LINGER_S = Participant.close.__kwdefaults__["linger_s"] = DEADLINE_S
 
 def blocking(end):
     with Participant("cy", domain=DOMAIN) as cy:
@@ -47,7 +47,7 @@ for run, endings in (
         with contextlib.suppress(SystemExit, ZeroDivisionError, KeyboardInterrupt):
             run(end)
             os._exit(3)
-        assert len(reader.take(30).data) == 6 << 20
+        assert len(reader.take(DEADLINE_S).data) == 6 << 20
 """)
 
 
@@ -90,7 +90,7 @@ def handler(*_):
     if closes:
         resume.set()
     closes.append("began")
-    ana.close(linger_s=60)
+    ana.close(linger_s=DEADLINE_S)
     closes.append("returned")
 
 def interrupt_again():
@@ -163,7 +163,7 @@ def poll():
 CALLS = (
     lambda: write(b"m"),
     lambda: write(b"m", many=True),
-    lambda: ana.request("echo", b"", timeout_s=60),
+    lambda: ana.request("echo", b"", timeout_s=DEADLINE_S),
     writer.flush,
     poll,
 )
@@ -253,6 +253,6 @@ for round in range(8):
     step, number = rng.randint(1, 120), rng.choice([signal.SIGHUP, signal.SIGTERM])
     attempt(lambda: (inject(step, [number]), cy.close()))
     cy.close()
-    assert reader.take(30).data == b"%d" % round
+    assert reader.take(DEADLINE_S).data == b"%d" % round
     assert "orderwire-cy" not in [thread.name for thread in threading.enumerate()]
 """)

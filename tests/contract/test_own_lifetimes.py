@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 from loopback import free_members
 from polling import DEADLINE_S
+from virtual_members import run_virtually
 
 from orderwire import (
     DeltaCausal,
@@ -85,7 +86,7 @@ def test_no_message_is_delivered_after_its_own_deadline_and_the_audit_agrees(
                 await each.drain(timeout_s=DEADLINE_S)
             assert sum(each.counters.late for each in people) > 0
 
-    run(test)
+    run_virtually(test)
     for sample in samples:
         short = int(sample.data) % 2
         assert sample.lifetime_ns == (ms(SHORT_MS) if short else None)
@@ -123,7 +124,7 @@ def test_a_queued_sample_is_not_delivered_after_its_own_deadline() -> None:
                 sample = await reader.read(timeout_s=DEADLINE_S)
                 assert (sample.data, sample.lifetime_ns) == (data, ms(1_999))
 
-    run(test)
+    run_virtually(test)
 
 
 def test_a_lifetime_without_effect_or_out_of_bounds_is_refused_by_the_writer() -> None:
@@ -249,7 +250,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.extended
+@pytest.mark.serial
 def test_a_killed_member_loses_less_than_a_second_of_its_trace(tmp_path: Path) -> None:
     """Events wait for their batch to fill, but not longer than the flush interval."""
     member = subprocess.Popen(

@@ -12,7 +12,8 @@ from weakref import ref
 
 import pytest
 from loopback import free_members
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
+from virtual_members import run_virtually
 
 from orderwire import (
     DeltaCausal,
@@ -106,7 +107,7 @@ async def hold_conversation(
     return heard
 
 
-@pytest.mark.serial
+@pytest.mark.extended
 def test_a_conversation_over_a_bad_network_keeps_its_order_and_the_control_group_does_not() -> None:
     async def test() -> None:
         sink = MemorySink()
@@ -121,6 +122,7 @@ def test_a_conversation_over_a_bad_network_keeps_its_order_and_the_control_group
         copies = sum(each.copies for each in counters)
         accounted = sum(each.delivered + each.late + each.lost + each.refused for each in counters)
         assert accounted == copies
+        assert sum(each.retransmitted for each in counters) > 0
         assert sum(each.delivered for each in counters) > 0.95 * copies
         ordered, control = sorted(
             audit(TableSource(sink.table()))[0].runs, key=lambda each: each.run_id, reverse=True
@@ -130,7 +132,7 @@ def test_a_conversation_over_a_bad_network_keeps_its_order_and_the_control_group
         assert [check for check in ordered.checks if check.violations] == []
         assert sum(check.violations for check in control.checks if not check.promised) > 0
 
-    run(test)
+    run_virtually(test)
 
 
 @pytest.mark.parametrize("order", [ORDERED, Fifo(), CONTROL], ids=lambda order: order.label)
@@ -183,7 +185,7 @@ def test_an_answer_on_another_topic_never_overtakes_the_question() -> None:
             assert answered > 250
             assert overtaking <= carl.counters.lost + carl.counters.late
 
-    run(test)
+    run_virtually(test)
 
 
 def test_readers_come_and_go() -> None:
@@ -236,7 +238,7 @@ def test_closed_readers_and_writers_are_freed() -> None:
             gc.collect()
             assert sum(each() is not None for each in closed) == 0
 
-    run(test)
+    run_virtually(test)
 
 
 @pytest.mark.parametrize(
@@ -268,10 +270,10 @@ def test_a_member_leaves_and_rejoins(order: Order) -> None:
                     await asyncio.sleep(0)
                 assert writer.write(b"nobody is there") is None
 
-    run(test)
+    run_virtually(test)
 
 
-LONG = DeltaCausal(lifetime_ms=60_000)
+LONG = DeltaCausal(lifetime_ms=NEVER_S * 1_000)
 
 
 def test_only_a_restarted_member_has_a_quiet_period() -> None:
@@ -343,7 +345,7 @@ def test_recorded_inputs_can_be_replayed(order: Order, tmp_path: Path) -> None:
                 await person.drain(timeout_s=DEADLINE_S)
             heard.extend(samples[f"ben/{order.label}"])
 
-    run(test)
+    run_virtually(test)
     files = sorted(path.name for path in (tmp_path / "inputs").iterdir())
     assert files == [f"{name}-{order.label}.jsonl" for name in ("ana", "ben", "carl")]
     with (tmp_path / "inputs" / files[1]).open("rb") as lines:

@@ -71,7 +71,9 @@ def test_pub_reaches_readers_of_different_orders(start):
     with Participant("ana") as ana, Participant("ben") as ben:
         readers = ana.reader("t", order=CAUSAL), ben.reader("*", order=Unordered())
         sub = start("sub", "t", "--raw")
-        assert start("pub", "t", b"\xff\n", "--wait-readers=3", "--timeout=60").wait() == 0
+        assert (
+            start("pub", "t", b"\xff\n", "--wait-readers=3", f"--timeout={DEADLINE_S}").wait() == 0
+        )
         assert [reader.take(DEADLINE_S).data for reader in readers] == [b"\xff\n"] * 2
     sub.terminate()
     assert sub.stdout.read() == b"\xff\n\n"
@@ -83,7 +85,7 @@ def test_pub_reaches_readers_of_different_orders(start):
 def test_pub_takes_the_names_of_ros_2_and_mqtt(given, name):
     with Participant("ana") as ana:
         reader = ana.reader(name, order=Fifo())
-        result = CliRunner().invoke(main, ["pub", given, "hi", "--timeout=60"])
+        result = CliRunner().invoke(main, ["pub", given, "hi", f"--timeout={DEADLINE_S}"])
         assert result.exit_code == 0, result.stderr
         assert reader.take(DEADLINE_S).data == b"hi"
 

@@ -164,6 +164,7 @@ def test_a_killed_member_rejoins_safely(order: Order) -> None:
                         await survivor.participant.drain(timeout_s=DEADLINE_S)
                     counters = await second.counters()
                     assert second.written == 150
+                    assert ana.participant.counters.retransmitted > 0
 
                     # The new incarnation counts what was written for it, and nothing else.
                     assert accounted(counters) == ana.to_ben + carl.to_ben > 0

@@ -9,7 +9,7 @@ the audit's verdict is the simulator's.
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
-from functools import cache
+from functools import cache, partial
 from random import Random
 from typing import Any
 
@@ -19,6 +19,7 @@ from loopback import free_members
 from polling import DEADLINE_S
 from protocol_harness.endpoints import run, until
 from virtual_loop import VirtualLoop
+from virtual_members import run_virtually
 
 from orderwire import (
     Counters,
@@ -289,11 +290,11 @@ def test_recorded_inputs_replay_to_the_same_deliveries() -> None:
         assert told == [each[1:] for each in happened[me]]
 
 
-# Real time, real loss.
+# Lost datagrams: in virtual time with a lifetime, and in real time without one.
 
 PATIENT_MS = 1_000
-"""Δ of the second half: what a busy machine does not make late."""
-SLACK_MS = 30_000
+"""Δ of the second half."""
+SLACK_MS = DEADLINE_S * 1_000
 """How late a busy machine may run the timers of all these groups in one process."""
 TIMED = {
     "adelstein-singhal",
@@ -393,7 +394,7 @@ async def converse(
     return counters
 
 
-@pytest.mark.serial
+@pytest.mark.extended
 @pytest.mark.parametrize(("loop", "lifetime_ms"), [("asyncio", PATIENT_MS), ("uvloop", None)])
 def test_verdicts_are_the_simulators_although_a_fifth_of_all_datagrams_is_lost(
     loop: str, lifetime_ms: int | None
@@ -404,7 +405,8 @@ def test_verdicts_are_the_simulators_although_a_fifth_of_all_datagrams_is_lost(
     assert set(ALGORITHMS) - set(names) == (TIMED if lifetime_ms is None else set())
     of = scenario(Case("jang-delta"), 7)
     sink = MemorySink()
-    counters = run(converse(of, orders, sink), loop)
+    work = partial(converse, of, orders, sink)
+    counters = run(work(), loop) if lifetime_ms is None else run_virtually(work)
     report, _ = audit(TableSource(sink.table()))
     runs = {each.run_id.removeprefix("lossy/"): each for each in report.runs}
     assert set(runs) == set(names)

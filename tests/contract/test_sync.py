@@ -329,7 +329,7 @@ from orderwire.sync import Participant
 members, topic = dict(zip(("ana", "ben"), sys.argv[1:])), Topic("t", Fifo())
 with Participant("ana", members=members) as ana, Participant("ben", members=members) as ben:
     writer, reader = ana.writer(topic), ben.reader(topic)
-    writer.wait_matched(timeout_s=60)
+    writer.wait_matched()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     signal.signal(signal.SIGTERM, lambda *_: writer.write(b"from the handler"))
     domain = writer._inner._domain
@@ -341,13 +341,13 @@ with Participant("ana", members=members) as ana, Participant("ben", members=memb
         return submit(*arguments)
 
     for data in (bytes(100_000), bytes(300_000)):  # each needs a new slot, so none is predicted
-        writer.flush(60)
+        writer.flush()
         domain.submit = interrupted
         try:
             writer.write(data)
         except KeyboardInterrupt:
             writer.write(b"after Ctrl-C")
-    print([len(reader.take(60).data) for _ in range(4)], writer.flush(60))
+    print([len(reader.take().data) for _ in range(4)], writer.flush())
 """
     printed = python(script, *free_members("ana", "ben").values())
     assert printed == "[100000, 16, 300000, 12] {}\n"

@@ -151,7 +151,12 @@ def test_sub_adopts_total_order_and_reads_the_log(up):
     command = [sys.executable, "-m", "orderwire", "sub", "t", "--raw"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as sub:
         try:
-            assert run("pub", "t", "hi", "--order=selective-total", "--timeout=60").exit_code == 0
+            assert (
+                run(
+                    "pub", "t", "hi", "--order=selective-total", f"--timeout={DEADLINE_S}"
+                ).exit_code
+                == 0
+            )
             assert sub.stdout.readline() == b"hi\n"
         finally:
             stop(sub)

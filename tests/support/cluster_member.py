@@ -4,7 +4,7 @@ import asyncio
 import sys
 from collections.abc import Callable
 
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.aio.cluster.zookeeper import ClusterTimes, ClusterZookeeper
 from orderwire.aio.zookeeper.client import ClientSettings, SessionKey
@@ -107,7 +107,7 @@ async def _live_until_killed(address: str) -> None:
     cluster.carry_out(topic, 0, Elect(-1))
     await until(lambda: told.views[topic.topic_id, 0].original == 1)
     print(keys[0][0], keys[0][1].hex(), flush=True)
-    await asyncio.sleep(60)
+    await asyncio.sleep(DEADLINE_S)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ import time
 from random import Random
 from typing import Any
 
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 
 from orderwire.aio.discovery.host import DiscoveryHost
 from orderwire.aio.discovery.settings import TransportSettings
@@ -53,7 +53,7 @@ class Member:
         domain: str = DOMAIN,
     ) -> "Member":
         """Listen; the MAP is told with `start`."""
-        settings = settings or DiscoverySettings(fail_ns=60 * NS_PER_S)
+        settings = settings or DiscoverySettings(fail_ns=NEVER_S * NS_PER_S)
         transport = await DiscoveryTransport.open(
             address, domain=domain, settings=limits, credentials=credentials
         )
@@ -105,7 +105,7 @@ class Member:
             (each.map.deltas or (each.map.full,))[-1].decode() for each in entries if each.map
         )
 
-    async def knows(self, *names: str, seconds: float = 100.0) -> float:
+    async def knows(self, *names: str, seconds: float = DEADLINE_S) -> float:
         """Wait until it knows these and no others; return the seconds since its start."""
         expected = sorted(name for name in names if name != self.name)
         async with asyncio.timeout(seconds):
@@ -126,7 +126,7 @@ class Member:
 
 
 async def _main(server: str, address: str, name: str) -> None:
-    settings = DiscoverySettings(fail_ns=3_600 * NS_PER_S)
+    settings = DiscoverySettings(fail_ns=NEVER_S * NS_PER_S)
     member = await Member.open(name, server, address=address, settings=settings)
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from loopback import free_members
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 
 from orderwire import (
     DeltaCausal,
@@ -25,7 +25,7 @@ WAIT_S = DEADLINE_S
 _ORDERS = {
     "unordered": Unordered(),
     "fifo": Fifo(),
-    "causal": DeltaCausal(lifetime_ms=60_000),
+    "causal": DeltaCausal(lifetime_ms=NEVER_S * 1_000),
     "published": Published(algorithm="kshemkalyani-singhal"),
 }
 every_order = pytest.mark.parametrize("kind", [*_ORDERS, "total"])

@@ -6,7 +6,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 from loopback import free_members
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
+from virtual_members import run_virtually
 
 from orderwire import DeltaCausal, Fifo, MessagesDroppedError, Participant, Topic, Unordered
 
@@ -32,7 +33,9 @@ def stop_receiving(participant):
 @pytest.mark.ci_cases("writer-unordered", "participant-fifo", "writer-bounded-jang-*")
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    "order", [Unordered(), Fifo(), DeltaCausal(lifetime_ms=60_000)], ids=lambda order: order.label
+    "order",
+    [Unordered(), Fifo(), DeltaCausal(lifetime_ms=NEVER_S * 1_000)],
+    ids=lambda order: order.label,
 )
 @pytest.mark.parametrize("whole", [False, True], ids=["writer", "participant"])
 def test_samples_for_a_member_that_ended_are_reported_once(order, whole, caplog):
@@ -62,7 +65,7 @@ def test_samples_for_a_member_that_ended_are_reported_once(order, whole, caplog)
                 await flush(DEADLINE_S, strict=True)
             assert (error.value.members, error.value.counts) == (("ben",), {"ben": 2})
 
-    asyncio.run(test())
+    run_virtually(test)
 
 
 def test_a_member_that_closed_its_reader_misses_nothing():

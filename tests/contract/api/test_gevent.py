@@ -18,7 +18,7 @@ async def main():
     async with orderwire.Participant("ana", domain=domain) as ana:
         reader = ana.reader(topic)
         ana.writer(topic).write(b"delivered")
-        print((await reader.read(60)).data.decode())
+        print((await reader.read()).data.decode())
 
 try:
     orderwire.sync.Participant("ben")

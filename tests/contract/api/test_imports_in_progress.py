@@ -22,7 +22,7 @@ sys.modules.update({{name: types.ModuleType(name) for name in {LIBRARIES}}})
 with Participant("cy", domain=DOMAIN) as cy:
     writer, reader = connect(cy, ben, Topic("t", Fifo(), type=Reading))
     writer.write(Reading("2026-01-02"))
-    assert reader.read(60).data == Reading(datetime.date(2026, 1, 2))
+    assert reader.read().data == Reading(datetime.date(2026, 1, 2))
     try:
         writer.write(Reading("2026-01-02", object()))
     except orderwire.OrderwireError as error:

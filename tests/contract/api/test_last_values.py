@@ -7,6 +7,7 @@ import pytest
 from discovered import in_a_loop, until
 from every_order import every_order, group, take
 from polling import DEADLINE_S
+from virtual_members import virtually
 
 from orderwire import DeltaCausal, Fifo, Impairment, Overflow, Topic, TransientLocal, Unordered
 
@@ -51,7 +52,7 @@ async def matched(writing, reading, order, depth=1, **options):
 
 
 @pytest.mark.parametrize("depth", [1, 2])
-@in_a_loop
+@virtually
 async def test_last_values_outlive_their_lifetime_in_the_queue(depth):
     async with group() as (_, ana, _):
         writer, reader = await matched(ana, ana, DeltaCausal(lifetime_ms=50), depth)
@@ -77,7 +78,7 @@ async def test_last_values_survive_a_full_queue(kind, overflow):
 
 
 @pytest.mark.parametrize("order", EXPIRING, ids=lambda order: order.algorithm)
-@in_a_loop
+@virtually
 async def test_last_values_that_were_lost_on_the_network_are_repaired(order):
     async with group(impairment=(link := Outage())) as (_, ana, ben):
         writer, reader = await matched(ana, ben, order)
@@ -89,7 +90,7 @@ async def test_last_values_that_were_lost_on_the_network_are_repaired(order):
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize("order", [Unordered(), *EXPIRING], ids=repr)
-@in_a_loop
+@virtually
 async def test_no_key_goes_back_under_loss_and_reordering(order):
     network = Impairment(loss_ratio=0.3, jitter_mean_ms=40)
     async with group(impairment=network) as (_, ana, ben):
@@ -99,9 +100,10 @@ async def test_no_key_goes_back_under_loss_and_reordering(order):
             last |= write(writer, 2, 7, first)
             await asyncio.sleep(0.001)
         await read_until(reader, last)
+        assert ana.counters.retransmitted > 0
 
 
-@in_a_loop
+@virtually
 async def test_a_repair_does_not_replace_another_writers_newer_value():
     async with group(impairment=(link := Outage())) as (_, ana, ben):
         writer, reader = await matched(ana, ben, EXPIRING[1])

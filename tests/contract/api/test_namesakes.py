@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 from discovered import in_a_loop, until
 from every_order import take
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 from view_cluster import views
 
 from orderwire import DeltaCausal, Fifo, Participant, SelectiveTotal, Topic, Unordered
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
 ORDERS = {
     "unordered": Unordered(),
     "fifo": Fifo(),
-    "causal": DeltaCausal(lifetime_ms=60_000),
+    "causal": DeltaCausal(lifetime_ms=NEVER_S * 1_000),
     "total": SelectiveTotal(group="g"),
 }
 DIRECT = ["unordered", "fifo", "causal"]

@@ -8,7 +8,8 @@ import pytest
 from discovered import domain, in_a_loop, until
 from every_order import every_order, group, learn, take
 from loopback import free_members
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
+from virtual_members import virtually
 
 from orderwire import (
     DeadlineEvent,
@@ -21,7 +22,7 @@ from orderwire import (
     sync,
 )
 
-CAUSAL = DeltaCausal(lifetime_ms=45_000)
+CAUSAL = DeltaCausal(lifetime_ms=NEVER_S * 1_000)
 
 
 @every_order
@@ -61,7 +62,7 @@ async def test_a_following_reader_takes_histories_where_they_are_kept(
     assert "no match" not in caplog.text
 
 
-@in_a_loop
+@virtually
 async def test_a_following_reader_keeps_each_order_s_lifetime_and_queue_limit() -> None:
     async with Participant("ana", members=free_members("ana"), restarted=False) as ana:
         reader = ana.reader("*", queue_samples_max=2)
@@ -132,7 +133,7 @@ async def test_events_for_writers_and_deadlines(kind: str, durability: Any) -> N
         assert await next_writer() == ("ana", "t/b", "matched")
 
 
-@in_a_loop
+@virtually
 async def test_a_busy_topic_does_not_hide_a_silent_one() -> None:
     async with group() as (order, ana, ben):
         events: list[DeadlineEvent] = []

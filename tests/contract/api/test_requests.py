@@ -12,6 +12,7 @@ from every_order import group, learn
 from loopback import free_members
 from polling import DEADLINE_S
 from snippets import ROOT, snippets
+from virtual_members import virtually
 
 from orderwire import (
     ClosedError,
@@ -184,7 +185,7 @@ def test_a_request_that_expired_while_its_own_participant_was_stalled_is_not_sen
     assert ran == [b"first", b"last"]
 
 
-@in_a_loop
+@virtually
 async def test_a_request_that_expired_in_transit_or_in_the_queue_is_not_started() -> None:
     class Delay:
         ns = 0

@@ -85,7 +85,7 @@ def test_a_stopped_writer_is_reported_to_a_member_that_sends_nothing():
         time.sleep(1.5 * FAILURE_TIMEOUT_S)
         assert states.empty()
         ana.send_signal(signal.SIGSTOP)
-        assert states.get(timeout=10 * FAILURE_TIMEOUT_S) == "disconnected"
+        assert states.get(timeout=DEADLINE_S) == "disconnected"
         assert not reader.writers
         assert not ben.connected
         ana.send_signal(signal.SIGCONT)

@@ -10,7 +10,7 @@ import pytest
 from discovered import in_a_loop, until
 from every_order import group
 from loopback import free_members
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 
 from orderwire import NoRespondersError, Participant, Sample, sync
 from orderwire.participant.services import exchange
@@ -75,7 +75,7 @@ async def test_waiting_requests_are_freed_when_they_expire(
         async with stuck(ana, ben, kind) as (responder, ran):
             patient = asyncio.create_task(ana.request("stuck", b"p", timeout_s=None))
             await until(lambda: responder._waiting)
-            hurried = asyncio.create_task(ana.request("stuck", PAYLOAD, timeout_s=3_600))
+            hurried = asyncio.create_task(ana.request("stuck", PAYLOAD, timeout_s=NEVER_S))
             await until(lambda: len(responder._waiting) == 2)
             with pytest.raises(NoRespondersError, match="overloaded"):
                 await ana.request("stuck", timeout_s=DEADLINE_S)

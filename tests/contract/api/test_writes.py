@@ -8,7 +8,7 @@ from certificates import Authority
 from discovered import domain, in_a_loop, until
 from every_order import every_order, group, learn, take
 from loopback import free_members
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 
 from orderwire import (
     DeltaCausal,
@@ -86,7 +86,7 @@ async def test_short_lived_writers_reach_known_readers(kind: str) -> None:
 async def test_a_discovered_participant_can_open_write_and_exit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", DEADLINE_S)
+    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
     topic = Topic("t", Fifo())
     async with Participant("ben") as ben:
         reader = ben.reader(topic)
@@ -97,7 +97,9 @@ async def test_a_discovered_participant_can_open_write_and_exit(
 
 @pytest.mark.ci_cases
 @pytest.mark.parametrize("interest_only", [False, True])
-@pytest.mark.parametrize("order", [Fifo(), DeltaCausal(lifetime_ms=60_000)], ids=["fifo", "causal"])
+@pytest.mark.parametrize(
+    "order", [Fifo(), DeltaCausal(lifetime_ms=NEVER_S * 1_000)], ids=["fifo", "causal"]
+)
 @in_a_loop
 async def test_writing_at_once_after_opening_reaches_running_readers(
     order: Order, interest_only: bool
@@ -169,7 +171,7 @@ def test_messages_name_an_order_with_every_setting_that_must_match(name: str) ->
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("order", "ids"), [(Fifo(), (5, 5)), (DeltaCausal(lifetime_ms=60_000), (5,))]
+    ("order", "ids"), [(Fifo(), (5, 5)), (DeltaCausal(lifetime_ms=NEVER_S * 1_000), (5,))]
 )
 @in_a_loop
 async def test_a_short_lived_writer_connects_to_a_discovered_reader(
@@ -194,7 +196,7 @@ async def test_a_short_lived_writer_connects_to_a_discovered_reader(
 async def test_a_reused_id_does_not_silence_a_causal_writer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", DEADLINE_S)
+    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
     topic = Topic("t", DeltaCausal(lifetime_ms=300))
     async with Participant("ben", wish=1) as ben:
         ben.reader(topic)
@@ -228,7 +230,7 @@ async def test_a_first_write_that_cannot_be_sent_is_reported(
 async def test_a_first_write_with_credentials_and_seeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", DEADLINE_S)
+    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
     ca, seed, topic = Authority(tmp_path, "test"), free_members("ben")["ben"], Topic("t", Fifo())
     async with Participant(
         "ben", seeds=[seed], listen=seed, credentials=ca.credentials("ben")

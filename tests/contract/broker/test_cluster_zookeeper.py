@@ -14,6 +14,7 @@ from random import Random
 import pytest
 from cluster_member import joined, topic_of, until
 from msgspec.structs import replace
+from polling import NEVER_S
 
 from orderwire.aio.cluster.driver import ZookeeperDriver
 from orderwire.aio.cluster.security import ClusterSecurity
@@ -54,7 +55,10 @@ def chroot(server: ManagedZookeeper) -> str:
 
 def test_brokers_find_each_other_and_topics(chroot: str) -> None:
     async def work() -> None:
-        (one, told), (two, told_2) = joined(chroot, 1), joined(chroot, 2)
+        (one, told), (two, told_2) = (
+            joined(chroot, 1),
+            joined(chroot, 2, session_ms=NEVER_S * 1_000),
+        )
         async with one:
             assert list(one.brokers) == [1]
             assert one.is_sure()
@@ -99,7 +103,7 @@ def test_brokers_find_each_other_and_topics(chroot: str) -> None:
                 assert told.topics == {again.topic_id: again}
                 await one.topics.delete(grown)  # Of another id.
                 assert one.topics.get("orders") == again
-            await until(lambda: list(one.brokers) == [1], seconds=2)
+            await until(lambda: list(one.brokers) == [1])
 
     asyncio.run(work())
 
@@ -386,13 +390,21 @@ def test_a_new_session_registers_with_the_last_state_of_the_disk(chroot: str) ->
     asyncio.run(work())
 
 
+async def sleep_until_silent_for(client: ZookeeperClient, silence_ms: int) -> None:
+    while True:
+        left_ns = client.heard_ns + silence_ms * NS_PER_MS - time.monotonic_ns()
+        await asyncio.sleep(max(left_ns / 1e9, 0.001))
+        if left_ns <= 0:
+            return
+
+
 @pytest.mark.extended
 def test_an_unresponsive_zookeeper_puts_the_session_in_doubt_without_a_resignation() -> None:
     """The server is stopped: nothing breaks, nothing answers; then it goes on."""
 
     async def work() -> None:
         async with managed_zookeeper(settings=QUICK) as server:
-            one, told = joined(server.address, 1, session_ms=2_000)
+            one, told = joined(server.address, 1, session_ms=8_000)
             async with one:
                 topic = topic_of("t", 1, (1,))
                 key = (topic.topic_id, 0)
@@ -400,16 +412,18 @@ def test_an_unresponsive_zookeeper_puts_the_session_in_doubt_without_a_resignati
                 await until(lambda: key in told.views)
                 one.carry_out(topic, 0, Elect(-1))
                 await until(lambda: told.views[key].original == ONE)
-                assert one.client.session_ns == 2_000 * NS_PER_MS
+                assert one.client.session_ns == 8_000 * NS_PER_MS
                 await asyncio.sleep(0.5)
                 session = one.client.session_key
                 os.kill(server.pid, signal.SIGSTOP)
                 try:
-                    stopped = time.monotonic()
-                    await until(lambda: told.doubts == [True])
-                    silence_ms = (time.monotonic() - stopped) * 1_000
+                    await sleep_until_silent_for(one.client, 6_000)
+                    silence_ns = time.monotonic_ns() - one.client.heard_ns
+                    assert told.doubts == [] or silence_ns > 6_400 * NS_PER_MS
+                    # The loop runs timers in order, so a stall delays this one too.
+                    await sleep_until_silent_for(one.client, 7_600)
+                    assert told.doubts == [True]
                     assert not one.is_sure()
-                    assert 1_200 < silence_ms < 2_000, silence_ms
                 finally:
                     os.kill(server.pid, signal.SIGCONT)
                 await until(lambda: told.doubts == [True, False], "sure again")
@@ -425,7 +439,7 @@ def test_an_unresponsive_zookeeper_puts_the_session_in_doubt_without_a_resignati
 def test_leadership_survives_a_restart_of_the_server_within_the_session() -> None:
     async def work() -> None:
         async with managed_zookeeper(settings=QUICK) as server:
-            one, told = joined(server.address, 1, session_ms=20_000)
+            one, told = joined(server.address, 1, session_ms=NEVER_S * 1_000)
             async with one:
                 topic = topic_of("t", 1, (1, 2))
                 key = (topic.topic_id, 0)
@@ -486,7 +500,7 @@ def test_hundreds_of_partitions_are_read_and_elected_together(chroot: str) -> No
 @pytest.mark.extended
 def test_a_live_broker_id_is_refused_and_a_broker_waits_after_a_crash(chroot: str) -> None:
     async def work() -> None:
-        one, _ = joined(chroot, 1, session_ms=2_000)
+        one, _ = joined(chroot, 1, session_ms=NEVER_S * 1_000)
         await one.open()
         same, _ = joined(
             chroot, 1, incarnation="second", times=ClusterTimes(predecessor_ns=300 * NS_PER_MS)

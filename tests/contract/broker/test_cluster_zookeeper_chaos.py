@@ -147,12 +147,12 @@ class Checker:
         assert len(sure) <= 1, f"{sure} are sure to be original of {index}"
 
 
-async def trouble(judge: Checker, server: ManagedZookeeper, address: str) -> str:
+async def trouble(judge: Checker, server: ManagedZookeeper, address: str, kind: str) -> str:
     """Do one bad thing."""
     chance = judge.rng
     victim = chance.choice(BROKERS)
     cluster = judge.clusters[victim]
-    match chance.choice(TROUBLES):
+    match kind:
         case "kill" if cluster.scope.usable and cluster.client.session_key is not None:
             member = judge.members[victim]
             member.killed, lost = True, member.lost
@@ -224,15 +224,18 @@ def test_one_leader_whatever_happens_to_sessions(seed: int) -> None:
         async with managed_zookeeper(settings=SETTINGS) as server:
             await contend(judge, server, None)
             done: dict[str, int] = {}
-            stop = time.monotonic() + 30
-            while time.monotonic() < stop and not faults:
-                what = await trouble(judge, server, f"{server.address}/chaos")
+            due = judge.rng.sample(TROUBLES * 2, 2 * len(TROUBLES))
+            while due and not faults:
+                what = await trouble(judge, server, f"{server.address}/chaos", due[0])
+                if what == due[0]:
+                    del due[0]
                 done[what] = done.get(what, 0) + 1
                 await asyncio.sleep(judge.rng.choice([0.05, 0.3, 1.0]))
             usable = partial(all_usable, judge)
             await until(lambda: faults or usable(), "all are back")
             await until(lambda: faults or agreed(judge), "all see the same")
             print(f"seed {seed}: {done}, {len(judge.leaders)} epochs, {len(judge.sets)} sets")
+            assert faults or len(judge.leaders) > PARTITIONS, "no leader changed"
             assert all(cluster.scope.malformed == 0 for cluster in judge.clusters.values())
             await end(judge)
 

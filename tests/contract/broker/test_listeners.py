@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from certificates import Authority
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 from protocol_harness.quiet_links import quiet_links
 
 from orderwire.aio.cluster import link as cluster_link
@@ -44,9 +44,9 @@ def is_closed(caller: socket.socket) -> bool:
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """However slow this machine is: who is shut was turned away, and has not been too slow."""
-    monkeypatch.setattr(listener, "_HANDSHAKE_S", 60.0)
-    monkeypatch.setattr(cluster_link, "HELLO_WAIT_S", 60.0)
-    monkeypatch.setattr(cluster_links, "HELLO_WAIT_S", 60.0)
+    monkeypatch.setattr(listener, "_HANDSHAKE_S", NEVER_S)
+    monkeypatch.setattr(cluster_link, "HELLO_WAIT_S", NEVER_S)
+    monkeypatch.setattr(cluster_links, "HELLO_WAIT_S", NEVER_S)
 
 
 async def shut(all_of_them: list[socket.socket], expected: int) -> None:

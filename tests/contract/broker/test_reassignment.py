@@ -229,7 +229,9 @@ def test_many_new_partitions_start_with_their_preferred_leaders_and_move_togethe
     until(lambda: all(each.leader_id >= 0 for each in partitions()), "leaders are missing")
     assert all((p.leader_id, p.leader_epoch) == (p.replica_nodes[0], 0) for p in partitions())
     zookeeper = f"--zookeeper={cluster.processes.zookeeper}"
-    result = CliRunner().invoke(command, ["decommission", "3", zookeeper, "--timeout-s=120"])
+    result = CliRunner().invoke(
+        command, ["decommission", "3", zookeeper, f"--timeout-s={DEADLINE_S}"]
+    )
     assert result.exit_code == 0, result.output
     assert all(set(each.replica_nodes) == {0, 1, 2} for each in partitions())
     assert CliRunner().invoke(command, ["decommission", "3", zookeeper, "--undo"]).exit_code == 0

@@ -17,6 +17,7 @@ from certificates import Authority
 from discovered import domain, first, in_a_loop, until
 from loopback import free_members
 from polling import DEADLINE_S
+from virtual_members import virtually
 
 from orderwire import DeltaCausal, Participant, Topic
 from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
@@ -269,7 +270,7 @@ async def test_unreachable_advertised_addresses_are_refused() -> None:
                     pass
 
 
-@in_a_loop
+@virtually
 async def test_a_full_domain_refuses_the_surplus_member() -> None:
     async with server(id_space=2) as at, member("ana", at) as ana, member("ben", at):
         with pytest.raises(TimeoutError, match=r"'carl' has not joined.*the domain is full"):
@@ -286,7 +287,7 @@ async def test_contradictory_options_are_refused() -> None:
         Participant("ana", domain=DOMAIN, bootstrap="127.0.0.1:1", seeds=["127.0.0.1:2"])
 
 
-@in_a_loop
+@virtually
 async def test_an_unreachable_bootstrap_address_is_reported() -> None:
     told = r"through 127\.0\.0\.1:1 within 0\.3 s: 127\.0\.0\.1:1: .*Connection refused"
     with pytest.raises(TimeoutError, match=told):

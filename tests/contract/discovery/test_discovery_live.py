@@ -24,7 +24,7 @@ import discovery_member
 import pytest
 from discovery_member import DOMAIN, Member
 from loopback import free_members
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 from protocol_harness.discovery_net import in_virtual_time
 
 from orderwire import Participant, Topic, Unordered
@@ -62,7 +62,7 @@ class Process:
         for line in self.popen.stdout:
             self.lines.append(json.loads(line))
 
-    def until(self, holds: Callable[[dict[str, Any]], bool], seconds: float = 120.0) -> Any:
+    def until(self, holds: Callable[[dict[str, Any]], bool], seconds: float = DEADLINE_S) -> Any:
         """Return the newest line when this holds for it."""
         end = time.monotonic() + seconds
         while True:
@@ -436,7 +436,7 @@ def test_invalid_peers_are_counted_and_do_not_disrupt_discovery() -> None:
             for _, writer in calls:
                 writer.transport.abort()
 
-    run(work)
+    run_in_virtual_time(work)
 
 
 def test_simultaneous_joiners_may_receive_messages_before_they_have_ids() -> None:
@@ -480,7 +480,7 @@ def test_a_domain_of_another_name_is_not_met() -> None:
 
 def test_all_may_leave_at_once_and_none_waits_for_a_departed_member() -> None:
     async def work() -> None:
-        settings = DiscoverySettings(leave_ns=60 * NS_PER_S, ack_ns=60 * NS_PER_S)
+        settings = DiscoverySettings(leave_ns=NEVER_S * NS_PER_S, ack_ns=NEVER_S * NS_PER_S)
         async with domain() as made:
             names = [f"m{number:02}" for number in range(16)]
             for name in names:

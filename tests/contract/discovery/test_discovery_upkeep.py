@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 from loopback import free_members
 from polling import DEADLINE_S
+from virtual_members import run_virtually
 
 from orderwire import DeltaCausal, Participant, Topic
+from orderwire.aio.discovery import host as discovery_host
 from orderwire.aio.discovery.frames import VERSION, FrameKind, Hello, frame
-from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
+from orderwire.aio.discovery.host import DiscoveryHost
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net.addresses import split_address
 from orderwire.discovery.bootstrap import BootstrapServer
@@ -31,7 +33,7 @@ MAIN = "from orderwire.cli.main import main; main()"
 
 async def server(stack: AsyncExitStack) -> "DiscoveryHost[Any, Any]":
     transport = await DiscoveryTransport.open("127.0.0.1:0", domain=DOMAIN)
-    core = BootstrapServer(BootstrapSettings(), monotonic_now(), epoch=1)
+    core = BootstrapServer(BootstrapSettings(), discovery_host.monotonic_now(), epoch=1)
     host: DiscoveryHost[Any, Any] = DiscoveryHost(core, transport, lambda indication: None)
     stack.push_async_callback(host.close)
     return host
@@ -67,7 +69,7 @@ def test_at_most_three_messages_a_second_and_participant_leases_included() -> No
                 assert (counters.malformed, counters.refused) == (0, {}), counters
                 assert set(counters.dropped.values()) == {0}, counters
 
-    asyncio.run(work())
+    run_virtually(work)
 
 
 def test_the_command_reports_invalid_peers() -> None:

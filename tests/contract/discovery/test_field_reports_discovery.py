@@ -20,6 +20,7 @@ from discovered import domain, until
 from discovery_member import DOMAIN, Member
 from loopback import free_members
 from polling import DEADLINE_S
+from virtual_members import run_virtually
 
 from orderwire import Participant, Topic, Unordered
 from orderwire.aio.discovery.host import DiscoveryHost
@@ -153,7 +154,7 @@ def test_a_surplus_participant_learns_the_id_limit_at_once(
             with pytest.raises(TimeoutError, match="all 2 ids are in use"):
                 await opening
 
-    asyncio.run(work())
+    run_virtually(work)
 
 
 async def settled(stack: AsyncExitStack, count: int, at: str, endpoints: int) -> list[Participant]:
@@ -215,7 +216,7 @@ def test_a_new_endpoint_costs_one_record_per_peer_and_no_later_traffic() -> None
             per_row = 60
             assert all(s <= per_row * (count + 1) for m, s in sent.messages if isinstance(m, Sync))
 
-    asyncio.run(work())
+    run_virtually(work)
 
 
 def test_memory_is_bounded_while_one_reads_nothing() -> None:
@@ -348,4 +349,4 @@ def test_id_collisions_without_a_server_are_resolved_before_an_id_is_used(
                 others = {peer.id: peer.name for peer in each.peers()}
                 assert others == {peer.id: peer.name for peer in members if peer is not each}
 
-    asyncio.run(work())
+    run_virtually(work)

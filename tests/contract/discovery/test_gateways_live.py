@@ -16,6 +16,7 @@ from certificates import Authority
 from click.testing import CliRunner
 from discovered import domain, first, in_a_loop, until
 from polling import DEADLINE_S
+from virtual_members import virtually
 
 from orderwire import (
     Backbone,
@@ -48,7 +49,7 @@ def names(at: Participant) -> set[str]:
     return {f"{each.domain}/{each.name}" for each in foreign(at)}
 
 
-@in_a_loop
+@virtually
 async def test_domains_learn_of_each_other_what_they_may_match() -> None:
     async with AsyncExitStack() as stack:
         east, west, bone = [
@@ -157,7 +158,7 @@ class Cycle:
 
 
 @pytest.mark.extended
-@in_a_loop
+@virtually
 async def test_gateways_in_a_cycle_become_quiescent() -> None:
     """eProsima/DDS-Router #548: a cycle of three routers fed itself with discovery, endlessly.
 
@@ -239,7 +240,7 @@ def test_traces_of_such_domains_are_valid(tmp_path: Path) -> None:
             await writer.wait_matched(1, timeout_s=DEADLINE_S)
             await asyncio.sleep(QUIET_S)
 
-    @in_a_loop
+    @virtually
     async def work() -> None:
         await asyncio.gather(gateways(), interest_only())
 

@@ -5,8 +5,9 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
-from discovered import domain, first, in_a_loop, until
+from discovered import domain, first, until
 from polling import DEADLINE_S
+from virtual_members import virtually
 
 from orderwire import Backbone, DeltaCausal, LocalProtocolError, Participant, Topic
 
@@ -26,7 +27,7 @@ def topics(of: Participant, name: str) -> list[str]:
     return [each.topic for each in peer.map.endpoints]
 
 
-@in_a_loop
+@virtually
 async def test_samples_flow_and_only_what_matches_is_known() -> None:
     async with AsyncExitStack() as stack:
         at = await stack.enter_async_context(domain("test"))
@@ -60,7 +61,7 @@ async def test_samples_flow_and_only_what_matches_is_known() -> None:
                     or ana.shared_topics(ana.peers()[0]) == ["chat/a", "news"])  # fmt: skip
 
 
-@in_a_loop
+@virtually
 async def test_a_member_that_leaves_and_rejoins_is_matched_again() -> None:
     async with domain("test") as at, member("ana", at) as ana:
         writer = ana.writer(CHAT)
@@ -77,7 +78,7 @@ async def test_a_member_that_leaves_and_rejoins_is_matched_again() -> None:
 def test_in_a_mixed_domain_the_oldest_member_determines_the_mode(
     first_is: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @in_a_loop
+    @virtually
     async def mixed() -> None:
         async with AsyncExitStack() as stack:
             at = await stack.enter_async_context(domain("test"))

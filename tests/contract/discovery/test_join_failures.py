@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from certificates import Authority
 from discovered import domain, in_a_loop
+from virtual_members import virtually
 
 from orderwire import Credentials, Fifo, Participant, Topic
 from orderwire.aio.discovery import rendezvous, transport
@@ -38,7 +39,7 @@ async def test_another_domain_through_the_rendezvous_server():
         assert "serves another domain" in await refusal(bootstrap=address, **options)
 
 
-@in_a_loop
+@virtually
 async def test_the_address_of_another_server():
     async with domain("plant") as address:
         with pytest.raises(TimeoutError, match="another server listens there"):
@@ -52,7 +53,7 @@ async def test_a_member_that_every_seed_refuses_does_not_start_alone():
         assert "serves another domain" in await refusal(seeds=[seed.listens])
 
 
-@in_a_loop
+@virtually
 async def test_tls_against_plaintext_and_another_ca(tmp_path):
     ours, theirs = Authority(tmp_path, "ours"), Authority(tmp_path, "theirs")
     async with domain("plant") as address:

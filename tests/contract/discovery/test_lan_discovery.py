@@ -4,6 +4,7 @@ import os
 
 import pytest
 from namespaces import network
+from polling import DEADLINE_S
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(180)]
 
@@ -82,7 +83,9 @@ def test_up_serves_another_host(tls, tmp_path):
         assert address in up.stdout.readline()
         sub = run(a, "sub", "t", "--count=1", *security)
         assert (
-            run(b, "pub", "t", "hi", "--wait-readers=1", "--timeout=60", *security, *qos).wait()
+            run(
+                b, "pub", "t", "hi", "--wait-readers=1", f"--timeout={DEADLINE_S}", *security, *qos
+            ).wait()
             == 0
         )
         assert sub.stdout.read().endswith(" ms: hi\n")

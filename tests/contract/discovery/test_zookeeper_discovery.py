@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import shutil
 import socket
+import threading
 from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from random import Random
@@ -13,12 +14,13 @@ import msgspec
 import pytest
 from discovery_member import DOMAIN, Member
 from kazoo.client import KazooClient
-from polling import DEADLINE_S, Poller
+from polling import DEADLINE_S, NEVER_S, Poller
 
 from orderwire.aio.discovery.host import DiscoveryHost
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.discovery.zookeeper import BootstrapTimes, ZookeeperBootstrap
 from orderwire.aio.discovery.zookeeper_entries import Entry, domain_path, spread
+from orderwire.aio.zookeeper import client as zookeeper_client
 from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
 from orderwire.aio.zookeeper.errors import NoZnode, ZookeeperUnavailable
 from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
@@ -422,16 +424,28 @@ def test_an_interrupted_registration_ends_with_one_entry_and_one_id(
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize("is_silent", [False, True], ids=["refuses", "says nothing"])
-def test_a_missing_server_is_reported_and_closing_is_quick(is_silent: bool) -> None:
+def test_a_missing_server_is_reported_and_closing_is_quick(is_silent: bool, monkeypatch) -> None:
+    settings = msgspec.structs.replace(CLIENT, close_ns=NEVER_S * 1_000 * NS_PER_MS)
+    closed, stop = threading.Event(), zookeeper_client._stop
+
+    def stop_afterwards(*arguments: Any) -> None:
+        closed.wait(NEVER_S)
+        stop(*arguments)
+
     async def work() -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent:
             port = silent.getsockname()[1] if is_silent else 9
-            member = await ZookeeperMember.through(f"127.0.0.1:{port},[::1]:9/folder", "m")
+            member = await ZookeeperMember.through(
+                f"127.0.0.1:{port},[::1]:9/folder", "m", client=settings
+            )
             member.start()
             await until(lambda: member.bootstrap.trouble is not None, "it told nothing")
             assert f"127.0.0.1:{port}" in (member.bootstrap.trouble or "")
             assert member.bootstrap.client.session is Session.LOST
-            async with asyncio.timeout(2):
-                await member.crash()
+            monkeypatch.setattr(zookeeper_client, "_stop", stop_afterwards)
+            try:
+                await member.crash()  # it does not wait for kazoo's threads
+            finally:
+                closed.set()
 
     run(work)

@@ -12,7 +12,8 @@ import time
 from contextlib import closing
 
 from confluent_kafka import Consumer, Producer, TopicPartition, admin
-from traffic import KAFKA, LOG, WAIT_S
+from polling import DEADLINE_S
+from traffic import KAFKA, LOG
 
 from orderwire import Credentials, Position
 from orderwire.sync import Participant
@@ -26,9 +27,9 @@ def enrol(address):
     scram = admin.ScramCredentialInfo(admin.ScramMechanism.SCRAM_SHA_256, 4096)
     user = admin.UserScramCredentialUpsertion("robot", scram, b"secret")
     rule = admin.AclBinding("TOPIC", "plain", "LITERAL", "User:robot", "*", "ALL", "ALLOW")
-    client.alter_user_scram_credentials([user])["robot"].result(WAIT_S)
-    client.create_acls([rule])[rule].result(WAIT_S)
-    client.create_topics([admin.NewTopic("plain", 1)])["plain"].result(WAIT_S)
+    client.alter_user_scram_credentials([user])["robot"].result(DEADLINE_S)
+    client.create_acls([rule])[rule].result(DEADLINE_S)
+    client.create_topics([admin.NewTopic("plain", 1)])["plain"].result(DEADLINE_S)
 
 
 def participant(name, address, **options):
@@ -49,7 +50,7 @@ def write(first):
         log.write(b"consumed")
         log.flush()
         with closing(ana.reader(LOG, start=Position("billing"))) as reader:
-            assert reader.take(WAIT_S).data == b"consumed"
+            assert reader.take(DEADLINE_S).data == b"consumed"
             reader.commit()
         while True:
             is_requested = not requests.empty()
@@ -59,7 +60,7 @@ def write(first):
             ana.flush_spool()
             if is_requested:
                 assert not log.flush()
-                assert producer.flush(WAIT_S) == 0
+                assert producer.flush(DEADLINE_S) == 0
                 if address := requests.get().strip():
                     return written, address
                 print(len(written), flush=True)
@@ -71,12 +72,12 @@ def main(first):
     written, address = write(first)
     with participant("ben@app", address) as ben:
         replay = ben.reader(LOG, start=Position("billing"))
-        assert [replay.take(WAIT_S).data for _ in written] == written
+        assert [replay.take(DEADLINE_S).data for _ in written] == written
     with closing(Consumer(KAFKA | {"bootstrap.servers": address, "group.id": "g"})) as consumer:
         consumer.assign([TopicPartition("plain", 0, 0)])
-        assert [consumer.poll(WAIT_S).value() for _ in written] == written
+        assert [consumer.poll(DEADLINE_S).value() for _ in written] == written
     robot = admin.AdminClient(ROBOT | {"bootstrap.servers": address})
-    assert list(robot.list_topics(timeout=WAIT_S).topics) == ["plain"]
+    assert list(robot.list_topics(timeout=DEADLINE_S).topics) == ["plain"]
 
 
 if __name__ == "__main__":

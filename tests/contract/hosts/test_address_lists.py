@@ -7,6 +7,8 @@ from contextlib import asynccontextmanager, closing
 import msgspec
 import pytest
 from msgspec.structs import replace
+from polling import DEADLINE_S
+from virtual_members import run_virtually
 
 from orderwire import Credentials
 from orderwire.aio.net.deployment import PortResponder, Ports, resolve
@@ -52,16 +54,17 @@ def test_any_entry_leads_to_all_hosts(tmp_path, secured):
 
     async def run(silent):
         async with host(own and own.server) as address:
-            found = await resolve(f"{silent},{address}", 60, all_hosts=True, tls=own and own.client)
+            found = await resolve(
+                f"{silent},{address}", DEADLINE_S, all_hosts=True, tls=own and own.client
+            )
             assert (found.hosts, found.zookeeper) == (HOSTS, "a:9104,b:9104,c:9204")
-            assert (await resolve(address, 60)).hosts == ("127.0.0.1:9092",)
+            assert (await resolve(address, DEADLINE_S)).hosts == ("127.0.0.1:9092",)
 
     with socket.socket(type=socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
         asyncio.run(run(f"127.0.0.1:{silent.getsockname()[1]}"))
 
 
-@pytest.mark.serial
 def test_hosts_are_not_taken_from_an_untrusted_server(tmp_path):
     own, foreign = credentials(tmp_path / "own"), credentials(tmp_path / "foreign")
 
@@ -70,4 +73,4 @@ def test_hosts_are_not_taken_from_an_untrusted_server(tmp_path):
             with pytest.raises(TimeoutError, match="its certificate is not trusted"):
                 await resolve(address, 1, all_hosts=True, tls=own.client)
 
-    asyncio.run(run())
+    run_virtually(run)

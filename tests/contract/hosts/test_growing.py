@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from namespaces import network
 from polling import DEADLINE_S
-from process_harness.local_hosts import SCP, power_off, shell
+from process_harness.local_hosts import SCP, SUPPORT, power_off, shell
 from snippets import section, snippets
 
 pytestmark = [pytest.mark.network, pytest.mark.serial, pytest.mark.timeout(900)]
@@ -68,7 +68,7 @@ class Plant:
         self.serve(0, f"{ONE_HOST.format(first=first)} {options}")
         assert self.servers[0].stdout.readline()
         script = Path(__file__).with_name("growing_traffic.py")
-        self.traffic = self.start(-1, f"exec python {script} {first}:9092")
+        self.traffic = self.start(-1, f"PYTHONPATH={SUPPORT} exec python {script} {first}:9092")
         self.await_traffic()
 
     def change(self, name, indexes):

@@ -30,7 +30,9 @@ def test_two_hosts_restart_with_the_data_and_serve_every_command(tmp_path):
         assert "with the --data" in hosts.run("cluster", "status", ADDRESS, status=2)
         hosts.run("cluster", "rebalance", "--data=1", "--dry-run")
         reader = hosts.start("sub", "live", "--count=1", ADDRESS)
-        hosts.run("pub", "live", "old", "--zookeeper=localhost:9104", "--timeout=60", cwd=old)
+        hosts.run(
+            "pub", "live", "old", "--zookeeper=localhost:9104", f"--timeout={DEADLINE_S}", cwd=old
+        )
         assert "old" in reader.communicate(timeout=DEADLINE_S)[0]
         hosts.stop(servers)
 

@@ -212,7 +212,7 @@ producer = Producer({"bootstrap.servers": sys.argv[1], "enable.idempotence": Tru
 errors, count = [], 0
 while not select.select([sys.stdin], [], [], 0.2)[0]:
     producer.produce("log", b"x", on_delivery=lambda error, _: error and errors.append(error))
-    assert producer.flush(120) == 0 and not errors, errors
+    assert producer.flush() == 0 and not errors, errors
     count += 1
 print(count)
 """
@@ -227,7 +227,7 @@ def test_real_hosts_accept_writes_throughout_and_then_refuse_the_old_credentials
         old = shutil.copytree(tmp_path / "0/internal", tmp_path / "stolen")
         writer = machine.python("-c", WRITER, ",".join(HOSTS), stdin=subprocess.PIPE)
         rotating = hosts.start("cluster", "rotate-credentials", "--data=1", "--json")
-        assert json.loads(rotating.communicate(timeout=DEADLINE_S)[0]) == {"rotations": 1}
+        assert json.loads(rotating.communicate()[0]) == {"rotations": 1}
         count = int(writer.communicate("\n", timeout=DEADLINE_S)[0])
         assert hosts.read("log").count("x") == count > 0
         status = "cluster", "status", "--data=2"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from namespaces import INTERFACE, network
 from polling import DEADLINE_S
-from process_harness.local_hosts import SCP, power_off, shell
+from process_harness.local_hosts import SCP, SUPPORT, power_off, shell
 from snippets import section, snippets
 
 pytestmark = [pytest.mark.network, pytest.mark.serial, pytest.mark.timeout(600)]
@@ -80,7 +80,7 @@ def test_no_flushed_sample_is_lost_with_a_host(tmp_path, brokers):
                 servers += guide.serve(hosts[:3], "" if brokers == 3 else f"--replicas {brokers}")
                 script = Path(__file__).with_name("traffic.py")
                 arguments = f"{script} {first.address}:9092 {guide.address}"
-                traffic = guide.start(client, f"exec python {arguments}")
+                traffic = guide.start(client, f"PYTHONPATH={SUPPORT} exec python {arguments}")
 
                 def await_traffic():
                     print(file=traffic.stdin, flush=True)

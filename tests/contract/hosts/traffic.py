@@ -10,13 +10,13 @@ from contextlib import closing
 from pathlib import Path
 
 from confluent_kafka import Consumer, Producer, TopicPartition
+from polling import DEADLINE_S
 
 from orderwire import Credentials, Fifo, Persistent, SelectiveTotal, Topic
 from orderwire.sync import Participant
 
 LOG = Topic("traffic/log", order=Fifo(), durability=Persistent())
 TOTAL = Topic("traffic/total", order=SelectiveTotal())
-WAIT_S = 90
 KAFKA = {
     "security.protocol": "SASL_SSL",
     "ssl.ca.location": "keys/ca.pem",
@@ -40,7 +40,7 @@ def main(first, everyone):
 
     with Participant("ana@app", **options) as ana, Participant("ben@app", **options) as ben:
         ordered, log, total = ben.reader(TOTAL), ana.writer(LOG), ana.writer(TOTAL)
-        total.wait_matched(timeout_s=WAIT_S)
+        total.wait_matched(timeout_s=DEADLINE_S)
         threading.Thread(target=listen, daemon=True).start()
         written = []
         while not ended.wait(0.1):
@@ -50,15 +50,15 @@ def main(first, everyone):
             log.write(data)
             total.write(data)
             assert not log.flush()
-            assert producer.flush(WAIT_S) == 0
-            assert ordered.take(WAIT_S).data == data
+            assert producer.flush(DEADLINE_S) == 0
+            assert ordered.take(DEADLINE_S).data == data
             if is_requested:
                 print(len(written), flush=True)
         replay = ben.reader(LOG, start="earliest")  # its Kafka client is created only now
-        assert [replay.take(WAIT_S).data for _ in written] == written
+        assert [replay.take(DEADLINE_S).data for _ in written] == written
     with closing(Consumer(KAFKA | {"bootstrap.servers": everyone, "group.id": "g"})) as consumer:
         consumer.assign([TopicPartition("plain", 0, 0)])
-        assert [consumer.poll(WAIT_S).value() for _ in written] == written
+        assert [consumer.poll(DEADLINE_S).value() for _ in written] == written
 
 
 if __name__ == "__main__":

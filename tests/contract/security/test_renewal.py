@@ -88,7 +88,7 @@ def handshake(address, context):
         tls = context.wrap_socket(plain)
     with tls:
         certificate = tls.getpeercert(binary_form=True)
-        tls.settimeout(0.2)
+        tls.settimeout(0.2)  # expires
         with suppress(OSError):
             tls.recv(1)  # tickets follow the handshake
         return certificate, tls.session.has_ticket

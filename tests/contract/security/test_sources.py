@@ -3,13 +3,13 @@
 import pytest
 from certificates import Authority
 from discovered import domain, in_a_loop, until
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 
 from orderwire import DeltaCausal, Participant, Topic
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
 
-ORDER = DeltaCausal(lifetime_ms=20_000)
+ORDER = DeltaCausal(lifetime_ms=NEVER_S * 1_000)
 CAUSES, EFFECTS, OTHER = (Topic(name, order=ORDER) for name in ("causes", "effects", "other"))
 
 

@@ -14,7 +14,7 @@ from orderwire._compiled import MODULES
 
 async def deliveries(order, seed):
     rng, members, samples = random.Random(seed), free_members("ana", "ben"), asyncio.Queue()
-    lossy = Impairment(seed=seed, jitter_mean_ms=1, loss_ratio=0.05, duplicate_ratio=0.05)
+    lossy = Impairment(seed=seed, jitter_mean_ms=1, loss_ratio=0.3, duplicate_ratio=0.05)
     async with (
         Participant("ana", members=members, restarted=False, impairment=lossy) as ana,
         Participant("ben", members=members, restarted=False) as ben,
@@ -37,6 +37,7 @@ async def deliveries(order, seed):
             if rng.random() < 0.7:
                 await asyncio.sleep(0.001)
         found = [await samples.get() for _ in range(total)]
+        assert ana.counters.retransmitted > 0
     rows = [(s.number, s.place, s.topic, repr(s.key), zlib.crc32(s.data)) for s in found]
     return sorted(rows) if isinstance(order, Unordered) else rows
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from loopback import free_members
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 from protocol_harness.endpoints import until
 
 from orderwire import (
@@ -37,7 +37,7 @@ from orderwire.verify.verdict import Verdict
 
 pytestmark = pytest.mark.network
 
-CAUSAL = DeltaCausal(lifetime_ms=60_000)
+CAUSAL = DeltaCausal(lifetime_ms=NEVER_S * 1_000)
 TOPIC = Topic("t/a", order=Fifo())
 
 
@@ -91,6 +91,19 @@ async def test_results_samples_and_counters_are_per_message(order, topics):
         assert 0 < ana.counters.control_bytes < 4_000  # a PDU's header alone takes ten bytes
 
 
+class LosesFirstLarge:
+    """Loses the first datagram with many messages to each member."""
+
+    def __init__(self):
+        self.hit = set()
+
+    def fate(self, to, data):
+        if len(data) < 500 or to in self.hit:
+            return (0,)
+        self.hit.add(to)
+        return ()
+
+
 @pytest.mark.parametrize(
     "order", [Unordered(), Fifo(), CAUSAL, Published(algorithm="jang-delta")], ids=repr
 )
@@ -100,7 +113,7 @@ async def test_topics_with_different_readers_share_a_burst(order, monkeypatch):
     monkeypatch.setattr("orderwire.participant.bursts.sending.LONE_AFTER_NS", 60 * 10**9)
     rng, names = random.Random(4), ("ana", "ben", "carl")
     audiences = ["b", "c", "bc", "a", "ac"]
-    async with group(*names, impairment=Impairment(seed=2, loss_ratio=0.1)) as members:
+    async with group(*names, impairment=LosesFirstLarge()) as members:
         ana, expected = members[0], {name: [] for name in names}
         readers = {each.name: [each.reader(f"{each.name[0]}/*", order=order)] for each in members}
         readers["carl"].append(members[2].reader("*/c", order=order))
@@ -120,6 +133,7 @@ async def test_topics_with_different_readers_share_a_burst(order, monkeypatch):
                         (written.number, written.stamp, data, n) for n in range(len(batch))
                     ]
         assert await ana.flush(DEADLINE_S) == {}
+        assert ana.counters.retransmitted > 0
         assert (ana.counters.written, ana.counters.copies) == (1_000, copies)
         assert ana.counters.control_bytes < 3_000  # a PDU's header alone takes ten bytes
         for member in members:
@@ -209,6 +223,7 @@ async def test_answers_follow_questions_and_the_run_audits_and_replays(order, tr
             if rng.random() < 0.1:
                 await asyncio.sleep(0.001)
         samples = [await reader.read() for _ in range(2 * count)]
+        assert ana.counters.retransmitted + ben.counters.retransmitted > 0
     asked = {}
     for each in samples:
         if each.topic == "t/q":
@@ -317,3 +332,4 @@ async def test_messages_that_fill_a_datagram_keep_their_order_among_bursts(order
         for reader in readers:
             samples = [await reader.read() for _ in messages]
             assert [(each.stamp, each.number, each.data) for each in samples] == expected
+        assert members[0].counters.retransmitted > 0

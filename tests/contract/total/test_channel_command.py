@@ -64,6 +64,7 @@ def test_three_processes_deliver_in_total_order(loss: str) -> None:
         last = _read_json_line(channel)
         assert channel.wait(DEADLINE_S) == 0
         assert int(str(last["pdus"])) > count
+        assert ("lost on purpose" in str(last["counters"])) == (loss != "0")
     finally:
         for process in (channel, *members):
             process.kill()

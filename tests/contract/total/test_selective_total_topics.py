@@ -43,6 +43,7 @@ async def fixed(*names: str, loss: float = 0.0, **order: Any) -> AsyncIterator[l
                 for name in names
             ]
             yield [SelectiveTotal(relay=join_address(*relay.address), **order), *people]
+        assert not loss or relay.counters["lost on purpose"] > 0
     finally:
         await relay.close()
 

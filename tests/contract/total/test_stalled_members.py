@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 from discovered import in_a_loop, until
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 from view_cluster import QUICK, join_as_an_older_release, start_relay
 
 from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, TotalGroup
@@ -45,7 +45,7 @@ async def test_a_member_with_a_blocked_event_loop_is_excluded(order):
             async for sample in carl.reader(topic):
                 received.append(int(sample.data))
                 blocked.set()
-                resume.wait(DEADLINE_S)
+                resume.wait(NEVER_S)
 
     async with participant("ana", order) as ana, participant("ben", order) as ben:
         carl = asyncio.ensure_future(asyncio.to_thread(asyncio.run, stall()))

@@ -47,6 +47,7 @@ def test_a_group_that_loses_and_recovers_is_audited_clean(tmp_path: Path) -> Non
         channel = await ChannelRelay.open(("127.0.0.1", 0), settings)
         groups = await _joined(channel, 3, NO_REPEATS, Trace(run=RUN, path=tmp_path))
         await run_until_delivered(groups, told, 200, seed=1)
+        assert channel.counters["lost on purpose"] > 0
         await asyncio.gather(*(group.close() for group in groups))
         await channel.close()
 

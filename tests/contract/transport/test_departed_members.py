@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from loopback import free_members
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 from protocol_harness.endpoints import Log, endpoints, run, until
 
 from orderwire import DeltaCausal, Participant, Topic
@@ -23,7 +23,7 @@ def test_flush_returns_after_a_member_closed_with_messages_in_flight(names):
     async def test():
         members, topic = (
             free_members("ana", "ben"),
-            Topic("t", order=DeltaCausal(lifetime_ms=60_000)),
+            Topic("t", order=DeltaCausal(lifetime_ms=NEVER_S * 1_000)),
         )
         stays, leaves = (Participant(name, members=members, restarted=False) for name in names)
         async with stays, leaves:
@@ -44,7 +44,7 @@ def test_flush_returns_after_a_member_closed_with_messages_in_flight(names):
 def test_messages_outlast_an_outage_that_breaks_the_stream(monkeypatch):
     async def test():
         async with endpoints(2) as (one, two):
-            lasting, reliable = one.channel(1, ms(60_000)), one.channel(2)
+            lasting, reliable = one.channel(1, ms(NEVER_S * 1_000)), one.channel(2)
             await until(lambda: one.is_connected(two.me), "they are connected")
             lasting.send(two.me, b"kept")
             reliable.send(two.me, b"dropped")
@@ -52,7 +52,7 @@ def test_messages_outlast_an_outage_that_breaks_the_stream(monkeypatch):
             one.connections.report_unreachable(two.me)
             one.connections.cut(two.me)
             await reliable.drain(empty=True)
-            log = Log(two.channel(1, ms(60_000)))
+            log = Log(two.channel(1, ms(NEVER_S * 1_000)))
             await lasting.drain(empty=True)
             assert log.got[one.me] == [b"kept"]
 

@@ -18,7 +18,7 @@ from discovered import in_a_loop
 from every_order import take
 from field import start
 from loopback import free_members
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 from protocol_harness.endpoints import until
 
 from orderwire import (
@@ -50,7 +50,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="local links need Linux"),
 ]
 
-CAUSAL = DeltaCausal(lifetime_ms=60_000)
+CAUSAL = DeltaCausal(lifetime_ms=NEVER_S * 1_000)
 TOPIC = Topic("frames", Fifo())
 FRAME = 300_000
 NETWORK = {"settings": EndpointSettings(local=False)}

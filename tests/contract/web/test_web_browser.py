@@ -24,7 +24,7 @@ pytestmark = pytest.mark.extended
 MARKUP = "<img/src=x/onerror=alert(1)>"
 VIEWS = ("topology", "traffic", "brokers", "consumers", "messages?topic=log", "audit")
 VIEWS += ("messages", "brokers?topic=log", "tables?table=marked&range=all")
-expect.set_options(timeout=60_000)
+expect.set_options(timeout=DEADLINE_S * 1_000)
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +75,7 @@ def page(browser):
             problems.append(message.text)
 
     with browser.new_page(timezone_id="Europe/Berlin") as opened:
-        opened.set_default_timeout(60_000)
+        opened.set_default_timeout(DEADLINE_S * 1_000)
         opened.on("console", logged)
         opened.on("pageerror", problems.append)
         opened.on("request", lambda r: r.url.startswith("http://127.0.0.1:") or problems.append(r))

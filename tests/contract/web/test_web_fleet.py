@@ -14,6 +14,7 @@ from broker_harness.persistent_topics import consume
 from click.testing import CliRunner
 from confluent_kafka import Consumer, TopicPartition
 from playwright.sync_api import expect
+from polling import DEADLINE_S
 from web_harness.console import chromium, console, serving
 from web_harness.fleet import Uplink
 
@@ -35,7 +36,7 @@ from orderwire.pipeline import Lake, TopicSource, ingest_fleet
 source, lake = TopicSource(bootstrap=sys.argv[1]), Lake(sys.argv[2])
 ingest_fleet(inline_spark(), source, lake, topics="fleet/**", interval_s=1)
 """
-expect.set_options(timeout=90_000)
+expect.set_options(timeout=DEADLINE_S * 1_000)
 
 
 class Site:

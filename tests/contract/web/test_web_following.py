@@ -31,7 +31,7 @@ pytestmark = pytest.mark.network
 @pytest.fixture(autouse=True)
 def _quick_polls(monkeypatch):
     monkeypatch.setattr(following, "POLL_S", 0.02)
-    monkeypatch.setattr(tap, "CLOSE_S", 30)
+    monkeypatch.setattr(tap, "CLOSE_S", DEADLINE_S)
 
 
 class Browser:

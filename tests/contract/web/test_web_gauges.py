@@ -207,7 +207,7 @@ def test_a_restart_neither_forgets_nor_refreshes_a_silent_device(broker, site, t
 
 
 def test_values_outlast_an_outage_and_a_replaced_log(tmp_path, site, monkeypatch):
-    monkeypatch.setattr("orderwire.web.client.REQUEST_S", 60)
+    monkeypatch.setattr("orderwire.web.client.REQUEST_S", DEADLINE_S)
     with exporting(address := free_address(), f"{site}=(value)") as exporter:
         with BrokerProcess.start(tmp_path / "first", listen=address):
             send(address, site, "1", "2")

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from polling import DEADLINE_S
 
 from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
 from orderwire.aio.zookeeper.errors import MultiRefused, ZnodeFailure
@@ -140,7 +141,7 @@ class Real:
     async def _wait_for_hints(self, counts: list[int]) -> list[list[Hint]]:
         for client in self.clients:
             await client.exists("/")  # A session hears of a change before a later answer.
-        end = time.monotonic() + 5
+        end = time.monotonic() + DEADLINE_S
         while [len(hints) for hints in self.hints] < counts and time.monotonic() < end:
             await asyncio.sleep(0.001)
         found = [sorted(hints) for hints in self.hints]

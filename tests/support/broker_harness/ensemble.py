@@ -6,6 +6,7 @@ import socket
 
 from broker_harness.monitoring import until
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.net.addresses import split_address
@@ -47,7 +48,10 @@ class Ensemble:
     def mode(self, n):
         """`leader`, `follower`, or None if the server is not part of a quorum."""
         address = split_address(self.addresses[n])
-        with contextlib.suppress(OSError), socket.create_connection(address, 5) as connection:
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection(address, DEADLINE_S) as connection,
+        ):
             connection.sendall(b"srvr")
             with connection.makefile() as lines:
                 return next((line[6:].strip() for line in lines if line[:5] == "Mode:"), None)

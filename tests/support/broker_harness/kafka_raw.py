@@ -51,7 +51,7 @@ def produce_errors(response: Any) -> list[int]:
 class RawClient:
     """One connection, blocking, with a time limit on every read."""
 
-    def __init__(self, address: str, seconds: float = 20.0) -> None:
+    def __init__(self, address: str, seconds: float = DEADLINE_S) -> None:
         host, _, port = address.partition(",")[0].rpartition(":")
         self.socket = socket.create_connection((host, int(port)), seconds)
         self._correlation = 0

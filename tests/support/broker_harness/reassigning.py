@@ -35,7 +35,7 @@ class Reassigning:
 
     def call_api(self, key, version, body):
         address = next(one.address for one in self.processes.brokers if one.is_running)
-        with RawClient(address, DEADLINE_S) as client:
+        with RawClient(address) as client:
             return client.call_api(key, version, body)
 
     def metadata(self):

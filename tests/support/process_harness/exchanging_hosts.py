@@ -4,7 +4,7 @@ import asyncio
 import socket
 from contextlib import AsyncExitStack, ExitStack
 
-from polling import DEADLINE_S
+from polling import DEADLINE_S, NEVER_S
 
 from orderwire import Credentials
 from orderwire.aio.launch import host_exchange
@@ -77,7 +77,7 @@ def runner(tmp_path, monkeypatch, tls=True):
     """Return a function that runs `scenario(hosts)`."""
     monkeypatch.setattr(host_exchange, "POLL_S", 0.02)
     monkeypatch.setattr(host_exchange, "STARTING_POLL_S", 0.02)
-    monkeypatch.setattr(host_exchange, "RESPONSE_S", 60)
+    monkeypatch.setattr(host_exchange, "RESPONSE_S", NEVER_S)
 
     async def bounded(scenario):
         hosts = Hosts(tmp_path, tls)

@@ -12,6 +12,7 @@ from polling import DEADLINE_S
 from view_cluster import until
 
 HOSTS = [f"localhost:{port}" for port in (9092, 9192, 9292)]
+SUPPORT = Path(__file__).parents[1]
 ADDRESS = f"--address={','.join(HOSTS)}"
 SCP = 'scp() { local to=${!#}; cp -p "${@:1:$#-1}" "../${to%:}"; }\n'
 """Copies to the neighbouring folder that has the name of the host."""

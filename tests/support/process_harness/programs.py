@@ -4,8 +4,10 @@ import os
 import subprocess
 import sys
 
-HANG_S = int(os.environ.get("ORDERWIRE_TEST_HANG_S", "90"))
-"""After this long, a program prints the stacks of its threads and fails."""
+from polling import DEADLINE_S
+
+HANG_S = int(os.environ.get("ORDERWIRE_TEST_HANG_S", DEADLINE_S - 20))
+"""After this long, a program prints the stacks of its threads and fails, before its test does."""
 
 PRELUDE = f"""
 import faulthandler
@@ -17,6 +19,7 @@ from orderwire import BufferFullError, ClosedError, Fifo, LocalProtocolError, To
 from orderwire.sync import Participant
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+DEADLINE_S = {DEADLINE_S}
 DOMAIN = f"program-{{os.getpid()}}"
 
 def connect(source, destination, topic, **options):
