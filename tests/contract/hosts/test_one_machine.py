@@ -11,7 +11,7 @@ from namespaces import network
 from polling import DEADLINE_S
 from process_harness.local_hosts import ADDRESS, LocalHosts
 
-pytestmark = [pytest.mark.network, pytest.mark.serial]
+pytestmark = [pytest.mark.network, pytest.mark.extended]
 
 READY = "import urllib.request as u; u.urlopen('http://127.0.0.1:800{}/readyz')"
 

@@ -162,7 +162,7 @@ def test_static_members_and_a_peer_with_another_ca(tmp_path):
         assert "not running" in stopped
         problems, output = doctor(*options, *good, "--me=ben")
         assert (problems, "UDP packets of" in output) == ([], True)
-        assert "certificate" in doctor(*options, *bad, "--me=ben", timeout_s=2)[0][0]
+        assert "certificate" in doctor(*options, *bad, "--me=ben", timeout_s=2)[0][0]  # expires
     assert "Connection refused" in doctor(f"--address={members['ana']}")[0][0]
 
 
