@@ -33,7 +33,8 @@ def _names_of(node):
             yield from (n.id for n in getattr(target, "elts", [target]) if hasattr(n, "id"))
 
 
-def _defined_names(path):
+def defined_names(path):
+    """Yield the names that a module's top level defines."""
     for node in ast.parse(path.read_text()).body:
         yield from _names_of(node)
 
@@ -51,18 +52,23 @@ def parameters(value):
     return [[p.name, p.kind.name, p.default is p.empty and "VAR" not in p.kind.name] for p in found]
 
 
+def module_files(source):
+    """Module -> file, for the package in the folder `source`. Private modules are left out."""
+    files = {}
+    for path in sorted((source / "orderwire").rglob("*.py")):
+        name = ".".join(path.relative_to(source).with_suffix("").parts).removesuffix(".__init__")
+        if "._" not in name:
+            files[name] = path
+    return files
+
+
 def python_names():
     """Module -> public name or `Class.member` -> parameters."""
-    root = Path(orderwire.__file__).parent
     modules = {}
-    for path in sorted(root.rglob("*.py")):
-        name = ".".join(path.relative_to(root.parent).with_suffix("").parts)
-        name = name.removesuffix(".__init__")
-        if "._" in name:
-            continue
+    for name, path in module_files(Path(orderwire.__file__).parents[1]).items():
         module = importlib.import_module(name)
         names = modules[name] = {}
-        for public in {*_defined_names(path), *getattr(module, "__all__", ())}:
+        for public in {*defined_names(path), *getattr(module, "__all__", ())}:
             if public.startswith("_"):
                 continue
             value = getattr(module, public)

@@ -61,9 +61,12 @@ class Reading:
     unit: str
 
 
-def check_out(release, folder):
-    """Unpack a release from the git history, and return the folder that holds its package."""
-    command = ["git", "archive", COMMITS[release], "src", "pyproject.toml"]
+def check_out(release, folder, *more):
+    """Unpack a release from the git history, and return the folder that holds its package.
+
+    `more` are further paths of the repository.
+    """
+    command = ["git", "archive", COMMITS[release], "src", "pyproject.toml", *more]
     archive = subprocess.run(command, cwd=FIXTURES.parents[1], capture_output=True)
     assert archive.returncode == 0, f"{COMMITS[release]} is missing; run `git fetch --unshallow`"
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
@@ -318,14 +321,14 @@ def spark_commands():
         child.submit(_stop_spark).result()
 
 
-def run_inline(*arguments):
+def run_inline(*arguments, status=0):
     """Like `run`, for an ingest whose tasks can run in this process instead of on Spark."""
     from orderwire.pipeline.source.kafka_client import CLIENTS
 
     session = contextlib.nullcontext(inline_spark())
     with mock.patch("orderwire.pipeline.session.spark_session", return_value=session):
         try:
-            return run(*arguments)
+            return run(*arguments, status=status)
         finally:
             CLIENTS.sweep(0)
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any
 
+from orderwire._moved import keep_released_names
 from orderwire.kernel import LocalProtocolError, MembershipLostError, PersistenceError
 from orderwire.persistence.durability import RECORD_BYTES_DEFAULT, Persistent
 from orderwire.persistence.enrolled import owner_of
@@ -701,3 +702,6 @@ def raise_failures(streams: Iterable[Stream]) -> None:
         combined = kind(". Also, ".join(map(str, errors)))
         combined.unacknowledged = sum(each.unacknowledged for each in errors)
         raise combined
+
+
+keep_released_names(__name__)
