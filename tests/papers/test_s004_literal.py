@@ -85,12 +85,20 @@ def test_an_acknowledged_message_below_sync_start_is_never_copied() -> None:
 
 @pytest.mark.extended
 @pytest.mark.paper("S004:5.1")
-def test_every_state_was_visited() -> None:
-    quiet = search()
-    assert (quiet.complete, quiet.states) == (True, 48_927)
-    assert quiet.violations.keys() == {V1, V3}
-    race = search(initiators=Initiators.RACE, until=frozenset({V6}))
-    assert race.violations.keys() == {V1, V3, V6}
-    crash = search(crashes=1, rounds_max=1)
-    assert (crash.complete, crash.states) == (True, 237_554)
-    assert crash.violations.keys() == {V1, V2, V3, V4, V5, V7}
+@pytest.mark.parametrize(
+    ("options", "states", "expected"),
+    [
+        pytest.param({}, 48_927, {V1, V3}, id="quiet"),
+        pytest.param(
+            {"initiators": Initiators.RACE, "until": frozenset({V6})}, None, {V1, V3, V6}, id="race"
+        ),
+        pytest.param(
+            {"crashes": 1, "rounds_max": 1}, 237_554, {V1, V2, V3, V4, V5, V7}, id="crash"
+        ),
+    ],
+)
+def test_every_state_was_visited(options, states, expected) -> None:
+    found = search(**options)
+    assert found.violations.keys() == expected
+    if states is not None:
+        assert (found.complete, found.states) == (True, states)

@@ -89,16 +89,18 @@ def drop_old_replicas_before_the_switch(patch):
 
 @pytest.mark.ci_cases
 @pytest.mark.parametrize(
-    ("mutate", "mode", "features", "invariant"),
+    ("mutate", "mode", "features", "invariant", "first"),
     [
-        (read_past_open_transactions, None, ["transactions"], "I11"),
-        (abort_prepared_commits_after_a_restart, Mode.ACTIVE_STANDBY, ["transactions"], "I12"),
-        (let_aborted_values_replace_others, None, ["transactions", "compaction"], "I13"),
-        (catch_up_past_expired_tombstones, Mode.ACTIVE_STANDBY, ["compaction"], "I14"),
-        (drop_old_replicas_before_the_switch, Mode.ACTIVE_STANDBY, ["reassignment"], "I8"),
+        (read_past_open_transactions, None, ["transactions"], "I11", 0),
+        (abort_prepared_commits_after_a_restart, Mode.ACTIVE_STANDBY, ["transactions"], "I12", 9),
+        (let_aborted_values_replace_others, None, ["transactions", "compaction"], "I13", 0),
+        (catch_up_past_expired_tombstones, Mode.ACTIVE_STANDBY, ["compaction"], "I14", 7),
+        (drop_old_replicas_before_the_switch, Mode.ACTIVE_STANDBY, ["reassignment"], "I8", 8),
     ],
 )
-def test_a_mutant_is_caught(monkeypatch, mutate, mode, features, invariant):
+def test_a_mutant_is_caught(monkeypatch, mutate, mode, features, invariant, first):
+    """The search begins with `first`, a seed that is known to expose the mutant."""
     mutate(monkeypatch)
-    problems = (each for seed in range(40) for each in simulate(mode, seed, features).problems)
+    seeds = [*range(first, 40), *range(first)]
+    problems = (each for seed in seeds for each in simulate(mode, seed, features).problems)
     assert any(each.startswith(f"{invariant}:") for each in problems)

@@ -53,8 +53,12 @@ def contend_despite_a_promise(patch):
 
 
 @pytest.mark.ci_cases
-@pytest.mark.parametrize("mutate", [lead_without_confirmation, contend_despite_a_promise])
-def test_a_mutant_is_caught(monkeypatch, mutate):
+@pytest.mark.parametrize(
+    ("mutate", "first"), [(lead_without_confirmation, 1), (contend_despite_a_promise, 0)]
+)
+def test_a_mutant_is_caught(monkeypatch, mutate, first):
+    """The search begins with `first`, a seed that is known to expose the mutant."""
     mutate(monkeypatch)
-    found = (each for seed in range(40) for each in problems(Mode.ACTIVE_STANDBY, seed, 8))
+    seeds = [*range(first, 40), *range(first)]
+    found = (each for seed in seeds for each in problems(Mode.ACTIVE_STANDBY, seed, 8))
     assert any(each.startswith("stale leader") and "acks=1" in each for each in found)
