@@ -9,6 +9,14 @@ the next release; for an earlier one, use the script of the commit that added it
 
 Name `interface`, `keys` and the parts whose formats the release has added or changed. Capture
 `keys` last, because its commands read other parts.
+
+`bridges`, `ring`, `latched` and `voters` store clock readings. Capture them in another boot and in
+the past, so that their tests see the same on every machine:
+
+    uuidgen > ../boot_id
+    cc -shared -fPIC -o ../past_clock.so tests/compat/past_clock.c
+    unshare --mount sh -c 'mount --bind ../boot_id /proc/sys/kernel/random/boot_id &&
+        LD_PRELOAD=$PWD/../past_clock.so uv run python tests/compat/capture.py RELEASE PART'
 """
 
 import asyncio
@@ -24,11 +32,13 @@ from pathlib import Path
 
 import capture_fleet
 import capture_incidents
+import capture_plant
 import capture_recorder
 import released
 from bag_harness import TEXT, text, write_mcap
 from confluent_kafka import Consumer, Producer, TopicPartition, admin
 from loopback import free_members
+from polling import DEADLINE_S
 from public_interface import command_line, json_keys, promised_names, python_names
 from release_harness import outputs as released_outputs
 from released import digest, finish, login, results, run, serving, spawn
@@ -112,7 +122,7 @@ def deployment(folder):
             released.produce(client, codec)
         with contextlib.closing(Consumer(client | {"group.id": "billing"})) as group:
             offsets = [TopicPartition("orders", 0, 7), TopicPartition("orders", 1, 31)]
-            group.committed(offsets, released.TIMEOUT_S)  # waits for the coordinator
+            group.committed(offsets, DEADLINE_S)  # waits for the coordinator
             group.commit(offsets=offsets, asynchronous=False)
         compacted = config | {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0"}
         compacted["delete.retention.ms"] = str(2**42)
@@ -229,13 +239,13 @@ def partitions(folder):
                     durability = Persistent(retention_ms=-1, partitions=count)
                     topic = Topic(f"plant/{name}", Fifo(), durability=durability, **described)
                     writer = ana.writer(topic)
-                    writer.wait_matched(1, released.TIMEOUT_S)
+                    writer.wait_matched(1, DEADLINE_S)
                     for n in numbers:
                         writer.write(encode(n), key=b"k%d" % n, headers={"h": b"\xff"})
                     assert writer.flush() == {}
                     writer.close()
                 reader = ana.reader(topic, start=Position(name))
-                assert [reader.take(30).data for _ in range(8)] == [*map(encode, range(8))]
+                assert [reader.take(DEADLINE_S).data for _ in range(8)] == [*map(encode, range(8))]
                 reader.commit()
                 reader.close()
         return {"record": sorted(json_keys(finish(recorder)))}
@@ -254,11 +264,11 @@ def up(folder):
                 topic = Topic(name, order=order, durability=Persistent(retention_ms=-1))
                 writer = ana.writer(topic)
                 reader = ben.reader(topic, start=Position(name.replace("/", "-")))
-                writer.wait_matched(1, released.TIMEOUT_S)
+                writer.wait_matched(1, DEADLINE_S)
                 for number in range(6):
                     writer.write(b"%d" % number, key=b"k%d" % number, headers={"h": b"\xff"})
                 writer.flush()
-                assert [reader.take(30).data for _ in range(4)] == [b"0", b"1", b"2", b"3"]
+                assert [reader.take(DEADLINE_S).data for _ in range(4)] == [b"0", b"1", b"2", b"3"]
                 reader.commit()
             recorder = spawn(
                 "record",
@@ -271,7 +281,7 @@ def up(folder):
                 "--read=chat",
             )
             writer = ana.writer(Topic("chat", order=released.PLANT["plant/orders"]))
-            writer.wait_matched(1, released.TIMEOUT_S)
+            writer.wait_matched(1, DEADLINE_S)
             writer.write(b"one", key=b"k", headers={"h": b"\xff"})
             writer.write(b"two")
             finish(recorder)
@@ -291,13 +301,13 @@ def inputs(folder):
             for name, order in released.PLANT.items():
                 topic = Topic(name, order=order)
                 reader, writer = ben.reader(topic), ana.writer(topic)
-                await writer.wait_matched(1, released.TIMEOUT_S)
+                await writer.wait_matched(1, DEADLINE_S)
                 for number in range(20):
                     writer.write(b"%d" % number)
                 writer.write(b"keyed", key=b"k")
                 writer.write_many([b"a", b"b"])
                 for _ in range(23):
-                    await reader.read(released.TIMEOUT_S)
+                    await reader.read(DEADLINE_S)
 
     asyncio.run(exchange())
     return {file.name: run("sim", "replay", "--inputs", file)[0] for file in folder.iterdir()}
@@ -352,7 +362,7 @@ if __name__ == "__main__":
     parts = dict.fromkeys(released.DEPLOYMENTS, deployment)
     parts |= {part.__name__: part for part in (interface, keys, files, history, typed, tables)}
     parts |= {part.__name__: part for part in (up, partitions, inputs, certificates)}
-    for module in (capture_recorder, capture_fleet, capture_incidents):
+    for module in (capture_recorder, capture_fleet, capture_incidents, capture_plant):
         parts |= {part.__name__: part for part in module.PARTS}
     for name in sys.argv[2:] or parts:
         with scratch_folder() as scratch:

@@ -15,6 +15,7 @@ from pathlib import Path
 from broker_harness import transactional
 from broker_harness.lost_markers import damage, stored_batches
 from confluent_kafka import Consumer, TopicPartition
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.log import DiskStorage
@@ -25,7 +26,7 @@ def write_transactions(address, topic):
     writer = transactional.producer(address, topic)
     for value in "abc":
         transactional.begin(writer, topic, f"<{topic} {value}>", 1)
-        (writer.abort_transaction if value == "b" else writer.commit_transaction)(30)
+        (writer.abort_transaction if value == "b" else writer.commit_transaction)(DEADLINE_S)
 
 
 def commit(address, group, offsets, times=1):

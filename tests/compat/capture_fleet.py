@@ -10,8 +10,9 @@ from confluent_kafka import Producer
 from lake_harness.recorders import at
 from loopback import free_members
 from namespaces import network
+from polling import DEADLINE_S
 from release_harness import fleet
-from released import TIMEOUT_S, lake_digests, run, spark_commands
+from released import lake_digests, run, spark_commands
 from view_cluster import until
 
 from orderwire.cli.main import main
@@ -50,7 +51,7 @@ def devices(folder):
     with start_broker(folder / "broker") as broker, spark_commands() as run_on_spark:
         producer = Producer({"bootstrap.servers": broker.address})
         producer.produce("devices", record.encode("cp1252"))
-        assert producer.flush(TIMEOUT_S) == 0
+        assert producer.flush(DEADLINE_S) == 0
         run_on_spark("ingest", "--bootstrap", broker.address, *options)
     return {"lake": lake_digests(Lake(folder / "lake"))}
 
@@ -81,7 +82,7 @@ def enrolled(folder):
             fleet.drive_enrolled(broker.address, "r1", [3])
             run("fleet", "revoke", "fleet/r2", *operator)
         with fleet.enrolled_robot(free_members("away")["away"], "r1", [4, 5]) as robot:
-            robot.flush_spool(TIMEOUT_S)
+            robot.flush_spool(DEADLINE_S)
     return {"lake": lake_digests(Lake(folder / "lake"))}
 
 

@@ -3,16 +3,21 @@
 import contextlib
 import json
 import shutil
+import time
+from dataclasses import dataclass
 
 import released
 from bag_harness import write_mcap
+from bridge_harness import ros_types
 from bridge_harness.released_bridges import BROKERS
 from bridge_harness.released_robots import start_broker
 from broker_harness.status import source_when
 from confluent_kafka import Producer
+from cyclonedds import domain, idl, pub, qos, sub, topic
 from lake_harness.gap_commands import window
 from lake_harness.recorders import at
 from namespaces import network
+from polling import DEADLINE_S
 from release_harness import black_box, fleet
 from released import lake_digests, run
 from view_cluster import until
@@ -21,15 +26,19 @@ from orderwire import Schema
 from orderwire.pipeline import Lake
 
 
+@dataclass
+class Int32(idl.IdlStruct, typename="std_msgs::msg::dds_::Int32_"):
+    data: idl.types.int32
+
+
 def ring(folder):
     """A robot's spool with the frames 1 to 8 in its ring, and a log that has none of them.
 
     An alarm's window of the frames 1 to 3 waits in the spool, and a request for 6 and 7 in the log.
     The result has the times of the frames 4 and 5.
 
-    Capture it in a mount namespace with another `boot_id`. Within one boot, a step of the clock
-    moves the frames' times, but not those of the request. Its tests need a later date than that
-    of the capture, so set the capture's clock back.
+    Capture it in another boot and in the past, as `capture.py` describes. Within one boot, a step
+    of the clock moves the frames' times, but not those of the request.
     """
     folder.mkdir()
     with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
@@ -45,6 +54,50 @@ def ring(folder):
         with start_broker(folder / "broker", listen=BROKERS):
             run(*black_box.fetch_command(*requested), "--no-wait")
     return {"unrequested": unrequested}
+
+
+def latched(folder):
+    """A robot's spool whose ring has overwritten all but the latched sample 7 of a segment.
+
+    The ring also has the frames 1 to 3, whose times are the result. The log has the numbers 0 to 5
+    of `text` and `count` in turn, from a node that reads the calibration.
+    """
+    folder.mkdir()
+    with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
+        stack.enter_context(start_broker(folder / "broker", listen=BROKERS))
+        robot = black_box.Robot(stack, host, folder / "spool", options=black_box.LATCHED)
+        stack.callback(domain.Domain(0).__del__)
+        driver, node = domain.DomainParticipant(0), domain.DomainParticipant(0)
+        reliable = qos.Qos(qos.Policy.Reliability.Reliable(DEADLINE_S * 10**9))
+        durable = qos.Qos(qos.Policy.Durability.TransientLocal, base=reliable)
+
+        def endpoint(kind, owner, name, policies=reliable, data_type=ros_types.String):
+            return kind(owner, topic.Topic(owner, f"rt/{name}", data_type), policies)
+
+        def publish(writer, message, event):
+            until(lambda: writer.get_publication_matched_status().current_count)
+            before = robot.bridge.count("in", event)
+            writer.write(message)
+            until(lambda: robot.bridge.count("in", event) > before)
+
+        calibration = endpoint(pub.DataWriter, driver, "calibration", durable)
+        publish(calibration, ros_types.String("7"), "kept")
+        _input = endpoint(sub.DataReader, node, "calibration", durable)
+        camera = endpoint(pub.DataWriter, driver, "camera")
+        publish(camera, ros_types.String("0"), "kept")  # in the segment of the calibration
+        for _ in range(30):  # more than the ring holds
+            publish(camera, ros_types.String("0" * 50_000), "kept")
+        text = endpoint(pub.DataWriter, node, "text")
+        count = endpoint(pub.DataWriter, node, "count", data_type=Int32)
+        for number in range(6):
+            publish(text, ros_types.String(str(number)), "forwarded")
+            publish(count, Int32(number), "forwarded")
+        start_ns = time.time_ns()
+        for number in 1, 2, 3:
+            publish(camera, ros_types.String(str(number)), "kept")
+        frames = start_ns, time.time_ns()
+        assert robot.bridge.stop() == 0
+    return {"frames": frames}
 
 
 def amended(folder):
@@ -92,4 +145,4 @@ def restored(folder):
     return listing
 
 
-PARTS = (ring, amended, restored)
+PARTS = (ring, latched, amended, restored)

@@ -18,9 +18,10 @@ from broker_harness.persistent_topics import answer_requests, consume
 from confluent_kafka import Producer
 from lake_harness.inline_spark import inline_spark
 from namespaces import network
+from polling import DEADLINE_S
 from process_harness.local_hosts import ADDRESS, LocalHosts
 from public_interface import json_keys
-from released import TIMEOUT_S, lake_digests, run, run_inline
+from released import lake_digests, run, run_inline
 from view_cluster import until
 
 from orderwire import DeltaCausal, Fifo, Position, sync
@@ -33,11 +34,11 @@ def _record_through_an_outage(folder, early_copy):
     with sync.Participant("robot", brokers=broker.address, spool=folder / "spool") as robot:
         writers = robots.spool_writers(robot)
         robots.write_rounds(writers, range(5))
-        robot.flush(TIMEOUT_S)
+        robot.flush(DEADLINE_S)
         broker.stop()
         for number in range(5, 20):
             robots.write_rounds(writers, [number])
-            robot.flush_spool(TIMEOUT_S)
+            robot.flush_spool(DEADLINE_S)
             if number == 7:
                 time.sleep(1)
                 shutil.copytree(folder / "spool", early_copy)
@@ -49,7 +50,7 @@ def _upload(spool, data):
     """Upload a spool, and return the records of the log."""
     with start_broker(data) as broker:
         with sync.Participant("robot", brokers=broker.address, spool=spool) as robot:
-            robot.flush(TIMEOUT_S)
+            robot.flush(DEADLINE_S)
         return released.log_content(broker.address)
 
 
@@ -92,7 +93,7 @@ def shared(folder):
         with sync.Participant("ana", brokers=broker.address) as ana:
             reader = ana.reader("fleet/r1/status", order=Fifo(), start=Position("status"))
             for _ in range(4):
-                reader.take(TIMEOUT_S)
+                reader.take(DEADLINE_S)
             reader.commit()
     return {}
 
@@ -158,7 +159,7 @@ def upserts(folder):
         producer.produce("jobs", **released.fields(answer))
         for key, value in [*((key, '{"count": 1}') for key in "abc"), ("b", None)]:
             producer.produce("stock", value, key, 0, timestamp=2_000)
-        assert producer.flush(TIMEOUT_S) == 0
+        assert producer.flush(DEADLINE_S) == 0
         for name in ("stock", "jobs"):
             target = ("--lake", folder / "lake", f"--topic={name}", f"--table={name}")
             printed += run_on_spark("ingest", *source, *target, "--upsert", "--rows-max=3")
@@ -214,7 +215,7 @@ def hosts(folder):
         deployment.run("topic", "create", "log", *options)
         _write_log(deployment, ADDRESS, "123")
         rotation = deployment.start("cluster", "rotate-credentials", "--data=0")
-        assert rotation.wait(10 * TIMEOUT_S) == 0
+        assert rotation.wait(DEADLINE_S) == 0
         return _stop_hosts(deployment, servers, folder)
 
 

@@ -5,6 +5,7 @@ values are copied, and other objects stay here. Use only what the oldest tested 
 """
 
 import logging
+import os
 import pickle
 import queue
 import sys
@@ -17,7 +18,7 @@ from pathlib import Path
 import orderwire
 from orderwire import sync
 
-TIMEOUT_S = 60
+DEADLINE_S = float(os.environ["DEADLINE_S"])
 PLAIN = (type(None), bool, int, float, str, bytes, tuple, list, dict)
 
 
@@ -41,7 +42,7 @@ def join(name, certificate=None, **options):
 def write(writer, messages):
     """Write (key, headers, data) tuples without a pause, so that they form bursts."""
     for key, headers, data in messages:
-        writer.write(data, key=key, headers=headers, timeout_s=TIMEOUT_S)
+        writer.write(data, key=key, headers=headers, timeout_s=DEADLINE_S)
 
 
 def fill(writer, size):
@@ -56,7 +57,7 @@ def fill(writer, size):
 
 def take(get, count, fields):
     """Call `get(timeout)` `count` times, and return these fields of each sample."""
-    samples = [get(TIMEOUT_S) for _ in range(count)]
+    samples = [get(DEADLINE_S) for _ in range(count)]
     rows = [[getattr(sample, field) for field in fields] for sample in samples]
     return [tuple(dict(v) if isinstance(v, Mapping) else v for v in row) for row in rows]
 

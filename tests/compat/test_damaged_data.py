@@ -13,6 +13,7 @@ from broker_harness.lost_markers import visible
 from broker_harness.nodes import Node, fetch_request
 from confluent_kafka import Consumer, TopicPartition
 from msgspec.structs import replace
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.storage.repair import Decisions, repair_directory
@@ -101,8 +102,8 @@ def test_0_4_0_reads_the_extended_files(tmp_path, monkeypatch):
     with BrokerProcess.start(data) as broker:
         assert transactional.read(broker.address, "known", 1) == [[b"<known c>"]]
         with closing(Consumer(transactional.client(broker.address, group_id="station"))) as group:
-            assert group.committed([TopicPartition("known", 0)], 30)[0].offset == 2
+            assert group.committed([TopicPartition("known", 0)], DEADLINE_S)[0].offset == 2
         writer = transactional.producer(broker.address, "known")
         transactional.begin(writer, "known", b"next", 1)
-        writer.commit_transaction(30)
+        writer.commit_transaction(DEADLINE_S)
     assert not (data / "created").exists()  # it was the old broker

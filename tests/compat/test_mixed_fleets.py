@@ -11,6 +11,7 @@ import pytest
 import released
 from bridge_harness.released_bridges import BROKERS
 from namespaces import network
+from polling import DEADLINE_S
 from release_harness import black_box
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
@@ -27,7 +28,7 @@ def environment(source):
 def run_commands(env, *commands):
     """Run them in one process, and return their results. Each must exit with status 0."""
     program = [sys.executable, "-c", RUN_COMMANDS, json.dumps(commands)]
-    return json.loads(subprocess.check_output(program, env=env, timeout=2 * released.TIMEOUT_S))
+    return json.loads(subprocess.check_output(program, env=env, timeout=DEADLINE_S))
 
 
 @pytest.mark.parametrize("older", ["robot", "server"])

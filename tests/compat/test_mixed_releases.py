@@ -23,6 +23,7 @@ from bridge_harness.processes import ROBOT_PYTHON
 from broker_harness.cluster_client import until
 from certificates import Authority
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.zookeeper.server import managed_zookeeper
@@ -33,7 +34,6 @@ OLD_RELEASES = [
     released.RELEASES[-1],
 ]
 """Wire version 4 began with 0.3.0. CI runs the newest release."""
-TIMEOUT_S = 60
 NAMES = ("old", "new")
 CONTENT = ("key", "headers", "data")
 SETUPS = [
@@ -120,6 +120,7 @@ class Processes:
     def _start(self, label, release, *arguments, python=sys.executable):
         log = self._folder / f"{len(self._logs)} {label}.log"
         env = {"PYTHONPATH": str(self._sources[release]), "ORDERWIRE_RUNTIME_DIR": self._folder}
+        env["DEADLINE_S"] = str(DEADLINE_S)
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         process = spawn([python, *arguments], log, env=os.environ | env, **pipes)
         self._stack.callback(reap, process)
@@ -180,18 +181,18 @@ class Member:
     def writer(self, *topic, matched=True, **options):
         writer = self.participant.writer(self.topic(*topic, **options))
         if matched:
-            writer.wait_matched(1, TIMEOUT_S)
+            writer.wait_matched(1, DEADLINE_S)
         return writer
 
     def publish(self, writer, content):
         self.module.write(writer, content)
-        assert writer.flush(TIMEOUT_S) == {}
+        assert writer.flush(DEADLINE_S) == {}
 
     def take(self, reader, count, fields=CONTENT):
         return self.module.take(reader.take, count, fields)
 
     def next_event(self):
-        return self.events.get(timeout=TIMEOUT_S)
+        return self.events.get(timeout=DEADLINE_S)
 
 
 @pytest.fixture(scope="module", params=OLD_RELEASES)
@@ -201,7 +202,7 @@ def processes(request, tmp_path_factory):
         yield started
         for process in started.members.values():
             process.stdin.close()
-            assert process.wait(TIMEOUT_S) == 0
+            assert process.wait(DEADLINE_S) == 0
         started.assert_quiet()
 
 
@@ -245,7 +246,7 @@ def exchange(directions, order):
             taken = sink.take(reader, len(content), (*CONTENT, "source", "dropped_before"))
             assert arrange(taken) == arrange([(*each, source.name, 0) for each in content])
         writer.write_many(batch)
-        assert writer.flush(TIMEOUT_S) == {}
+        assert writer.flush(DEADLINE_S) == {}
         assert arrange(sink.take(reader, 50, ["data"])) == arrange([(each,) for each in batch])
         assert reader.pending == 0
 
@@ -284,7 +285,7 @@ def test_either_member_leaves_cleanly_and_returns(setup, connect, processes):
         assert leaver.take(news, len(BURST)) == BURST
         assert stayer.next_event() == (leaver.name, True)
         leaver.module.write(leaver.writer("farewell"), BURST)
-        assert leaver.participant.flush(TIMEOUT_S) == {}
+        assert leaver.participant.flush(DEADLINE_S) == {}
         if stayer.name == "old" and processes.old_release == "0.3.0":
             # It reports a loss if the goodbye overtakes the reader's closing.
             news.close()
@@ -293,10 +294,10 @@ def test_either_member_leaves_cleanly_and_returns(setup, connect, processes):
         assert stayer.take(reader, len(BURST)) == BURST
         assert stayer.next_event() == (leaver.name, False)
         assert writer.write(b"to no reader") is None
-        assert writer.flush(TIMEOUT_S) == {}  # a crashed member would be reported here
+        assert writer.flush(DEADLINE_S) == {}  # a crashed member would be reported here
         leaver.join()
         news = leaver.reader("news")
-        writer.wait_matched(1, TIMEOUT_S)
+        writer.wait_matched(1, DEADLINE_S)
         stayer.publish(writer, BURST)
         assert leaver.take(news, len(BURST)) == BURST
         assert stayer.next_event() == (leaver.name, True)
@@ -313,7 +314,7 @@ def test_transient_local_history_precedes_live_samples(setup, connect):
         source.publish(writer, [(b"small", {}, b"1"), *kept])
         reader = sink.reader(*topic)
         assert sink.take(reader, 2, (*CONTENT, "replayed")) == [(*each, True) for each in kept]
-        writer.wait_matched(1, TIMEOUT_S)
+        writer.wait_matched(1, DEADLINE_S)
         source.publish(writer, BURST)
         taken = sink.take(reader, len(BURST), (*CONTENT, "replayed"))
         assert taken == [(*each, False) for each in BURST]
@@ -328,14 +329,14 @@ def test_persistent_topics_and_positions(broker, partitions, connect, processes)
         source.publish(writer, SIZES)
         reader = sink.reader(*topic, start=sink.api.Position(source.name))
         assert sink.take(reader, len(SIZES), (*CONTENT, "replayed")) == [(*m, True) for m in SIZES]
-        writer.wait_matched(1, TIMEOUT_S)
+        writer.wait_matched(1, DEADLINE_S)
         source.publish(writer, BURST)
         assert sink.take(reader, 100) == BURST[:100]
-        reader.commit(TIMEOUT_S)
+        reader.commit(DEADLINE_S)
         reader.close()
         resumed = source.reader(*topic, start=source.api.Position(source.name))
         assert source.take(resumed, len(BURST) - 101) == BURST[100:-1]
-        assert resumed.take(TIMEOUT_S).schema.definition == b"any bytes"
+        assert resumed.take(DEADLINE_S).schema.definition == b"any bytes"
 
 
 @pytest.mark.parametrize("broker", NAMES)
@@ -359,7 +360,7 @@ def test_a_spooled_backlog_reaches_a_shared_kafka_topic(broker, connect, process
     for source, _ in directions:
         source.join(brokers=address, spool=str(tmp_path / source.name))
     for source, sink in directions:
-        assert source.participant.flush(TIMEOUT_S) == {}
+        assert source.participant.flush(DEADLINE_S) == {}
         reader = sink.participant.reader(
             f"{source.name}/*", order=sink.api.Fifo(), start="earliest"
         )
@@ -372,13 +373,13 @@ def test_a_spooled_backlog_reaches_a_shared_kafka_topic(broker, connect, process
 def test_requests_replies_and_handler_errors(setup, connect, processes):
     for caller, responder in connect(setup):
         responder.participant.responder(responder.name, responder.module.reverse)
-        caller.participant.wait_responders(responder.name, 1, TIMEOUT_S)
+        caller.participant.wait_responders(responder.name, 1, DEADLINE_S)
         for _, _, data in SIZES[1:]:
-            reply = caller.participant.request(responder.name, data, timeout_s=TIMEOUT_S)
+            reply = caller.participant.request(responder.name, data, timeout_s=DEADLINE_S)
             assert (reply.source, reply.data) == (responder.name, data[::-1])
         processes.assert_quiet()
         with pytest.raises(RuntimeError, match=r"HandlerError: .*nothing to reverse"):
-            caller.participant.request(responder.name, b"", timeout_s=TIMEOUT_S)
+            caller.participant.request(responder.name, b"", timeout_s=DEADLINE_S)
         until(
             lambda: any("ValueError: nothing to reverse" in line for line in processes.logged()),
             "the responder has not logged the handler's traceback",
@@ -395,7 +396,7 @@ def test_a_frozen_reader_blocks_the_writer_and_misses_nothing(setup, connect):
             count = source.module.fill(writer, 100_000)
         finally:
             os.kill(sink.pid, signal.SIGCONT)
-        assert writer.flush(TIMEOUT_S) == {}
+        assert writer.flush(DEADLINE_S) == {}
         taken = sink.take(reader, count, ("key", "dropped_before"))
         assert taken == [(b"%d" % number, 0) for number in range(count)]
 
@@ -421,7 +422,7 @@ def test_a_holding_reader_blocks_an_old_writer_and_misses_nothing(setup, connect
     count = old.module.fill(writer, 20_000)
     taken = new.take(reader, count, ("key", "dropped_before"))
     assert taken == [(b"%d" % number, 0) for number in range(count)]
-    assert writer.flush(TIMEOUT_S) == {}
+    assert writer.flush(DEADLINE_S) == {}
 
 
 @pytest.mark.parametrize("relay", NAMES)
@@ -470,7 +471,7 @@ def test_a_reopened_reader_gets_nothing_that_an_old_writer_sent_to_the_closed_on
     until(lambda: not writer.matched, "the closed reader is still matched")
     assert writer.write(b"skipped") is None
     second = new.reader("map", order)
-    writer.wait_matched(1, TIMEOUT_S)
+    writer.wait_matched(1, DEADLINE_S)
     writer.write(b"first")
     full.close()
     assert new.take(second, 1, ("data", "dropped_before")) == [(b"first", 0)]
@@ -487,7 +488,7 @@ def test_a_persistent_total_order_is_the_same_live_and_replayed(connect, process
         writer.write(data, key=key, headers=headers)
         assert new.take(live, 1) == [(key, headers, data)]
     for writer in writers:
-        writer.flush(TIMEOUT_S)
+        writer.flush(DEADLINE_S)
     for each in old, new:
         assert each.take(each.reader(*topic, start="earliest"), len(content)) == content
         assert each.participant.counters.malformed == 0

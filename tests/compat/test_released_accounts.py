@@ -7,6 +7,7 @@ import released
 from bridge_harness.released_robots import start_broker
 from confluent_kafka import Producer
 from lake_harness.recorders import listed, totals
+from polling import DEADLINE_S
 from release_harness import fleet
 from released import expected, releases_with, unpack
 from web_harness.console import console
@@ -87,7 +88,7 @@ def test_a_table_remembers_how_to_read_its_devices(release, tmp_path):
             '{"id": 3, "heat": "n/a"}',
         ):
             producer.produce("devices", record.encode("cp1252"))
-        assert producer.flush(released.TIMEOUT_S) == 0
+        assert producer.flush(DEADLINE_S) == 0
         target = ("--lake", folder / "lake", "--topic=devices", "--table=devices")
         released.run_inline("ingest", "--bootstrap", broker.address, *target)
     rows = Lake(folder / "lake").read_arrow("devices").sort_by("id")

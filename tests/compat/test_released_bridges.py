@@ -5,10 +5,10 @@ import contextlib
 import pytest
 import released
 from bridge_harness import released_bridges as bridges
-from bridge_harness.processes import WAIT_S
 from bridge_harness.released_robots import publish_dds, start_broker
 from namespaces import network
-from released import TIMEOUT_S, expected
+from polling import DEADLINE_S
+from released import expected
 
 from orderwire import sync
 from orderwire.pipeline import Lake, find_gaps
@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.extended,
     pytest.mark.parametrize("release", released.releases_with("bridges")),
 ]
-AWAIT_SUBSCRIBER = """
+ADEADLINE_SUBSCRIBER = """
 import time
 from cyclonedds.builtin import BuiltinDataReader, BuiltinTopicDcpsSubscription
 from cyclonedds.domain import DomainParticipant
@@ -43,7 +43,7 @@ def host(tmp_path):
 def logged(pattern, count):
     with sync.Participant("ana", brokers=bridges.BROKERS) as ana:
         reader = ana.reader(pattern, start="earliest")
-        return [reader.take(TIMEOUT_S) for _ in range(count)]
+        return [reader.take(DEADLINE_S) for _ in range(count)]
 
 
 def account(lake, pattern):
@@ -61,7 +61,9 @@ def test_a_ros2_bridge_keeps_its_name_spool_topics_and_writers(release, host, tm
     state = released.unpack("bridges", tmp_path, release) / "ros2"
     with contextlib.ExitStack() as stack:
         bridge = bridges.start_ros2(stack, state)
-        assert host.python("-c", AWAIT_SUBSCRIBER).wait(WAIT_S) == 0  # the topic has no writer yet
+        assert (
+            host.python("-c", ADEADLINE_SUBSCRIBER).wait(DEADLINE_S) == 0
+        )  # the topic has no writer yet
         publish_dds(stack, host, bridge, [11, 12])
         assert bridge.metric("dropped_messages_total", reason="restart") == 3
         samples = logged("fleet/r1/text", 7)

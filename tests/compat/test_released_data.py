@@ -14,6 +14,7 @@ from bridge_harness import released_robots as robots
 from confluent_kafka import Producer
 from deltalake import DeltaTable
 from loopback import free_members
+from polling import DEADLINE_S
 from public_interface import json_keys
 from released import (
     digest,
@@ -124,14 +125,14 @@ def test_up_resumes_persistent_topics_at_their_positions(release, tmp_path):
         for name, order in released.PLANT.items():
             topic = Topic(name, order=order, durability=Persistent())
             resumed = ana.reader(topic, start=Position(name.replace("/", "-")))
-            assert [resumed.take(30).data for _ in range(2)] == [b"4", b"5"]
+            assert [resumed.take(DEADLINE_S).data for _ in range(2)] == [b"4", b"5"]
             writer = ana.writer(topic)
             writer.write(b"6", key=b"k6", headers={"h": b"\xff"})
             writer.flush()
-            assert resumed.take(30).data == b"6"
+            assert resumed.take(DEADLINE_S).data == b"6"
             reader = ana.reader(topic, start="earliest")
             for number in range(7):
-                sample = reader.take(30)
+                sample = reader.take(DEADLINE_S)
                 assert (sample.source, sample.headers) == ("ana", {"h": b"\xff"})
                 assert (sample.key, sample.data) == (b"k%d" % number, b"%d" % number)
 
@@ -166,16 +167,16 @@ def test_partitioned_topics_resume_at_their_positions_with_their_schemas(release
             untyped = Topic(f"plant/{name}", Fifo(), durability=durability)
             replayed = ana.reader(untyped, start="earliest")
             for number in range(12):  # before any write, which would store the schema again
-                sample = replayed.take(30)
+                sample = replayed.take(DEADLINE_S)
                 assert int(sample.schema.decode(sample.data)[field]) == number
                 assert (sample.source, sample.headers) == ("ana", {"h": b"\xff"})
                 assert (sample.key, sample.dropped_before) == (b"k%d" % number, 0)
             topic = Topic(untyped.name, Fifo(), durability=durability, **described)
             resumed, writer = ana.reader(topic, start=Position(name)), ana.writer(topic)
-            assert [resumed.take(30).data for _ in range(4)] == [*map(encode, range(8, 12))]
+            assert [resumed.take(DEADLINE_S).data for _ in range(4)] == [*map(encode, range(8, 12))]
             writer.write(encode(12), key=b"k12")
             assert writer.flush() == {}
-            assert resumed.take(30).data == encode(12)
+            assert resumed.take(DEADLINE_S).data == encode(12)
 
 
 @pytest.mark.parametrize(
@@ -245,9 +246,9 @@ def test_certificates_keep_their_permissions_and_their_ca_issues_more(tmp_path):
             Participant("zoe", members=members, credentials=zoe) as new,
         ):
             reader, writer = new.reader(topic), old.writer(topic)
-            await writer.wait_matched(1, 30)
+            await writer.wait_matched(1, DEADLINE_S)
             writer.write(b"21")
-            return await reader.read(30)
+            return await reader.read(DEADLINE_S)
 
     assert operator.attrgetter("source", "data")(asyncio.run(exchange())) == ("ben", b"21")
 
@@ -379,6 +380,15 @@ def test_an_ingested_bag_is_not_ingested_again(release, run_on_spark, tmp_path):
     assert rows["data"].to_pylist() == [str(number) for number in range(13)]
 
 
+@pytest.mark.parametrize("release", ["0.7.0"])
+def test_a_fleets_lake_has_commit_records_of_version_3(release, tmp_path):
+    folder = unpack("fleet", tmp_path, release)
+    for name in "lake", "interrupted":
+        records = [json.loads(each.read_text()) for each in folder.glob(f"{name}/_fleet/records/*")]
+        assert {each["version"] for each in records} == {3}
+    assert any(folder.glob("interrupted/_fleet/staged/*/*.streams"))
+
+
 def has_unfinished_batch(lake):
     position = json.loads((lake / "_fleet/position.json").read_text())
     if position["version"] == 1:
@@ -427,7 +437,7 @@ def test_an_upsert_index_ranks_records_that_arrive_late(release, run_on_spark, t
         producer.produce("jobs", '{"state": "new"}', "1")
         for key, timestamp in (("a", 1_000), ("b", 1_000), ("d", 1_000), ("c", 3_000)):
             producer.produce("stock", '{"count": 2}', key, 1, timestamp=timestamp)
-        assert producer.flush(released.TIMEOUT_S) == 0
+        assert producer.flush(DEADLINE_S) == 0
         for name in ("stock", "jobs"):
             target = ("--lake", folder / "lake", f"--topic={name}", f"--table={name}")
             printed += run_on_spark("ingest", "--bootstrap", broker.address, *target)

@@ -10,8 +10,8 @@ from broker_harness.cluster_client import delivery_error
 from broker_harness.status import source_when
 from confluent_kafka import KafkaError, Producer
 from lake_harness.recorders import totals
+from polling import DEADLINE_S
 from release_harness import fleet
-from released import TIMEOUT_S
 from view_cluster import until
 
 from orderwire.pipeline import Lake, find_gaps
@@ -61,7 +61,7 @@ def test_a_robot_uploads_its_backlog_and_its_table_continues(brokers):
 @pytest.mark.parametrize("kind", ["orderwire_source", "_orderwire_status", "_orderwire_schemas"])
 def test_a_robot_cannot_write_to_the_topics_of_another(kind, brokers):
     producer, topic = producer_of("r1", brokers), f"{kind}.fleet.r2"
-    error = delivery_error(producer, topic, TIMEOUT_S, key="k", value="x", partition=0)
+    error = delivery_error(producer, topic, DEADLINE_S, key="k", value="x", partition=0)
     assert error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
 
 

@@ -9,10 +9,14 @@ from bridge_harness.released_bridges import BROKERS
 from bridge_harness.released_robots import start_broker
 from lake_harness.recorders import listed
 from namespaces import network
+from polling import DEADLINE_S
 from release_harness import black_box, fleet
-from released import digest, expected, releases_with, run, run_inline, unpack
+from released import digest, expected, releases_with, run, run_inline, stored_records, unpack
 
+from orderwire import sync
 from orderwire.aio.storage.restores import file_identity, read_uptime
+from orderwire.persistence.node_graph import decode_graph
+from orderwire.persistence.records import decode_header, series_of
 from orderwire.pipeline import Lake, find_gaps
 from orderwire.pipeline.account.lakes import combined, table_reports
 
@@ -35,6 +39,42 @@ def test_a_ring_uploads_its_pending_window_and_serves_a_stored_request(release, 
         run_inline(*black_box.INGEST, "--lake", lake)
     assert black_box.numbers(lake, "camera") == [1, 2, 3, 4, 5, 6, 7, 9]
     assert [gap for gap in find_gaps(Lake(lake)).gaps if gap.count] == []
+
+
+@pytest.mark.parametrize("release", releases_with("latched"))
+def test_a_window_has_the_latched_sample_of_an_overwritten_segment(release, tmp_path):
+    folder, lake = unpack("latched", tmp_path, release), tmp_path / "lake"
+    assert len([*folder.glob("spool/ring/*-1.db")]) == 1
+    with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
+        stack.enter_context(start_broker(folder / "broker", listen=BROKERS))
+        robot = black_box.Robot(stack, host, folder / "spool", options=black_box.LATCHED)
+        run(*black_box.fetch_command(*expected("latched", release)["frames"]), "--wait")
+        assert robot.bridge.stop() == 0
+        run_inline(*black_box.INGEST, "--lake", lake)
+    assert black_box.numbers(lake, "calibration") == [7]
+    assert black_box.numbers(lake, "camera") == [1, 2, 3]
+    assert black_box.numbers(lake, "text") == black_box.numbers(lake, "count") == [*range(6)]
+
+
+@pytest.mark.parametrize("release", releases_with("latched"))
+def test_a_bridges_records_keep_their_series_and_their_node_graph(release, tmp_path):
+    with start_broker(unpack("latched", tmp_path, release) / "broker") as broker:
+        stored = [dict(each.headers()) for each in stored_records(broker.address, "robots")]
+        with sync.Participant("ana", brokers=broker.address) as ana:
+            reader = ana.reader(f"{black_box.NAME}/**", start="earliest")
+            samples = [reader.take(DEADLINE_S) for _ in stored]
+    assert [(each.topic, int(each.schema.decode(each.data)["data"])) for each in samples] == [
+        (f"{black_box.NAME}/{topic}", number) for number in range(6) for topic in ("text", "count")
+    ]
+    headers = [decode_header(each["orderwire"]) for each in stored]
+    series = [series_of(each.stream, each.causes) for each in headers]
+    assert series[:2] == [None, None]  # a stream's first record lists its causes
+    (identity,) = set(series[2:])
+    assert identity is not None
+    graphs = [decode_graph(each["dds-graph"]) for each in stored if "dds-graph" in each]
+    assert {graph.revision for graph in graphs} == {1}
+    (calibration,) = graphs[-1].nodes[0].inputs
+    assert (calibration.topic, len(calibration.latched)) == (f"{black_box.NAME}/calibration", 1)
 
 
 @pytest.mark.parametrize("release", releases_with("amended"))

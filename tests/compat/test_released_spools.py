@@ -10,7 +10,8 @@ from bridge_harness import released_robots as robots
 from bridge_harness.released_robots import start_broker
 from loopback import free_members
 from namespaces import network
-from released import TIMEOUT_S, expected, releases_with, unpack
+from polling import DEADLINE_S
+from released import expected, releases_with, unpack
 
 from orderwire import DeltaCausal, Fifo, Position, sync
 
@@ -20,7 +21,7 @@ each_spool = pytest.mark.parametrize("release", releases_with("spool"))
 
 
 def take(reader, count):
-    return [reader.take(TIMEOUT_S) for _ in range(count)]
+    return [reader.take(DEADLINE_S) for _ in range(count)]
 
 
 def assert_rounds_are_logged_once(brokers, count):
@@ -34,7 +35,7 @@ def assert_rounds_are_logged_once(brokers, count):
             assert (pose.key, pose.schema.decode(pose.data)) == (b"k%d" % number, {"x": number})
             assert (joint.topic, joint.data) == (f"robot/joints/{number % 2}", b"%d" % number)
             if number >= 10:
-                assert reader.take(TIMEOUT_S).data == robots.image(number)
+                assert reader.take(DEADLINE_S).data == robots.image(number)
         assert reader.counters.lost == 0
     sizes = {topic: len(records) for topic, records in released.log_content(brokers).items()}
     assert sizes.pop("robot.camera") == count - 10
@@ -50,7 +51,7 @@ def test_a_backlog_becomes_the_records_that_its_release_would_log(ending, releas
     assert has_wal == ((release, ending) == (WAL_RELEASE, "killed"))
     with start_broker(folder / "broker") as broker:
         with sync.Participant("robot", brokers=broker.address, spool=folder / "spool") as robot:
-            assert robot.flush(TIMEOUT_S) == {}
+            assert robot.flush(DEADLINE_S) == {}
             assert (robot.spool.samples, robot.spool.lost) == (0, 0)
         assert released.log_content(broker.address) == expected("spool", release)[ending]
 
@@ -66,7 +67,7 @@ def test_a_robot_is_upgraded_during_an_outage(release, tmp_path):
         robots.write_rounds(robots.spool_writers(robot), range(20, 25))
     with start_broker(folder / "broker", listen=options["brokers"]) as broker:
         with sync.Participant("robot", **options) as robot:
-            assert robot.flush(TIMEOUT_S) == {}
+            assert robot.flush(DEADLINE_S) == {}
         assert_rounds_are_logged_once(broker.address, 25)
 
 
@@ -103,5 +104,5 @@ def test_topics_in_a_shared_kafka_topic_keep_their_names_keys_and_positions(tmp_
             assert [(each.key, each.data) for each in samples if each.topic == topic] == written
 
         robots.drive(broker.address, "r1", [6])
-        assert json.loads(resumed.take(TIMEOUT_S).data) == {"number": 6}
-        assert replayed.take(TIMEOUT_S).data == text(6)
+        assert json.loads(resumed.take(DEADLINE_S).data) == {"number": 6}
+        assert replayed.take(DEADLINE_S).data == text(6)

@@ -15,6 +15,7 @@ from broker_harness.monitoring import free_address
 from click.testing import CliRunner
 from confluent_kafka import Consumer, ElectionType, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from polling import DEADLINE_S
 from public_interface import json_keys
 
 from orderwire.aio.child_process import reap, spawn
@@ -51,7 +52,7 @@ def consume_until_error(address, topic, offset=0):
     with contextlib.closing(Consumer(settings | {"fetch.wait.max.ms": 10})) as consumer:
         consumer.assign([TopicPartition(topic, 0, offset)])
         values = {}
-        while not (record := consumer.poll(released.TIMEOUT_S)).error():
+        while not (record := consumer.poll(DEADLINE_S)).error():
             values[record.offset()] = json.loads(record.value())
         return values, record.error().code()
 
@@ -123,8 +124,8 @@ def test_a_broker_among_those_of_0_3_0(tmp_path):
     def elected(topic):
         admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
         with contextlib.suppress(KafkaException):
-            admin.elect_leaders(ElectionType.UNCLEAN, [TopicPartition(topic, 0)]).result(30)
-        return admin.list_topics(topic, 30).topics[topic].partitions[0].leader == 0
+            admin.elect_leaders(ElectionType.UNCLEAN, [TopicPartition(topic, 0)]).result(DEADLINE_S)
+        return admin.list_topics(topic, DEADLINE_S).topics[topic].partitions[0].leader == 0
 
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(managed_zookeeper(tmp_path / "zookeeper"))

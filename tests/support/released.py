@@ -21,6 +21,7 @@ from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition, admi
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Fifo
 from orderwire.aio.launch.broker import BrokerProcess
@@ -37,10 +38,10 @@ COMMITS = {
     "0.4.0": "1935c058",
     "0.5.0": "99adb1c4",
     "0.6.0": "0dbb9951",
+    "0.7.0": "8bac7573",
 }
 RELEASES = tuple(COMMITS)
 DEPLOYMENTS = ("standalone", *(mode.value for mode in Mode))
-TIMEOUT_S = 90
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 CHAOS = ("chaos", "--rounds=1", "--partitions=1", "--fault=kill-original", "--engine=local")
 TRANSACTIONAL = ("standalone", "active-standby")
@@ -132,7 +133,7 @@ def login(address, user):
 
 
 def results(futures):
-    return [future.result(TIMEOUT_S) for future in futures.values()]
+    return [future.result(DEADLINE_S) for future in futures.values()]
 
 
 def produce(client, codec):
@@ -149,7 +150,7 @@ def produce(client, codec):
             timestamp=1_700_000_000_000 + number,
             on_delivery=lambda error, _: errors.append(error),
         )
-    producer.flush(TIMEOUT_S)
+    producer.flush(DEADLINE_S)
     assert errors == [None] * 20
 
 
@@ -157,7 +158,7 @@ def records(client, count, topic="orders"):
     """Read a topic until `count` records and the end of its two partitions have arrived."""
     settings = {"group.id": "billing", "enable.auto.commit": False, "enable.partition.eof": True}
     rows, ended = [], set()
-    deadline = time.monotonic() + TIMEOUT_S
+    deadline = time.monotonic() + DEADLINE_S
     with contextlib.closing(Consumer(client | settings)) as consumer:
         consumer.assign([TopicPartition(topic, partition, 0) for partition in (0, 1)])
         while len(rows) < count or len(ended) < 2:
@@ -177,10 +178,10 @@ def stored_records(address, topic):
     settings = {"bootstrap.servers": address, "group.id": "g", "enable.partition.eof": True}
     settings |= {"enable.auto.commit": False, "fetch.wait.max.ms": 10}
     with contextlib.closing(Consumer(settings)) as consumer:
-        partitions = consumer.list_topics(topic, 30).topics[topic].partitions
+        partitions = consumer.list_topics(topic, DEADLINE_S).topics[topic].partitions
         consumer.assign([TopicPartition(topic, partition, 0) for partition in partitions])
         for _ in partitions:
-            while (record := consumer.poll(30)).error() is None:
+            while (record := consumer.poll(DEADLINE_S)).error() is None:
                 yield record
 
 
@@ -199,7 +200,7 @@ def log_content(address):
     """The records of every topic that is not internal, by partition and offset."""
     client = admin.AdminClient({"bootstrap.servers": address})
     content = {}
-    for topic in client.list_topics(timeout=TIMEOUT_S).topics:
+    for topic in client.list_topics(timeout=DEADLINE_S).topics:
         if not topic.startswith("_"):
             found = sorted(stored_records(address, topic), key=lambda each: each.partition())
             content[topic] = [repr(fields(record)) for record in found]
@@ -208,7 +209,7 @@ def log_content(address):
 
 def offsets(client, group):
     with contextlib.closing(Consumer(client | {"group.id": group})) as consumer:
-        found = consumer.committed([TopicPartition("orders", p) for p in (0, 1)], TIMEOUT_S)
+        found = consumer.committed([TopicPartition("orders", p) for p in (0, 1)], DEADLINE_S)
     return [partition.offset for partition in found]
 
 
@@ -217,17 +218,17 @@ def produce_json(address, topic, *rows):
     producer = Producer({"bootstrap.servers": address, "log_level": 0})
     for key, value in rows:
         producer.produce(topic, value and json.dumps(value), key, 0)
-    assert producer.flush(TIMEOUT_S) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 def transaction(client, name, value):
     """Return the producer of an open transaction that wrote to both partitions of `payments`."""
     producer = Producer(client | {"transactional.id": name, "transaction.timeout.ms": 900_000})
-    producer.init_transactions(TIMEOUT_S)
+    producer.init_transactions(DEADLINE_S)
     producer.begin_transaction()
     for partition in (0, 1):
         producer.produce("payments", value, partition=partition, timestamp=1_700_000_000_000)
-    assert producer.flush(TIMEOUT_S) == 0
+    assert producer.flush(DEADLINE_S) == 0
     return producer
 
 
@@ -235,7 +236,7 @@ def broker_content(address):
     """Everything that clients can see of a fixture's deployment."""
     rows = records(login(address, "reader"), 20 * len(CODECS))
     root = admin.AdminClient(login(address, "root"))
-    metadata = root.list_topics(timeout=TIMEOUT_S)
+    metadata = root.list_topics(timeout=DEADLINE_S)
     everything = admin.AclBindingFilter("ANY", None, "ANY", None, None, "ANY", "ANY")
     (configs,) = results(root.describe_configs([admin.ConfigResource("TOPIC", "orders")]))
     return {
@@ -244,10 +245,10 @@ def broker_content(address):
         "configs": [configs[k].value for k in ("retention.ms", "segment.bytes", "orderwire.mode")],
         "records": rows,
         "offsets": offsets(login(address, "reader"), "billing"),
-        "users": sorted(root.describe_user_scram_credentials().result(TIMEOUT_S)),
+        "users": sorted(root.describe_user_scram_credentials().result(DEADLINE_S)),
         "acls": sorted(
             [rule.principal, rule.restype.name, rule.name, rule.operation.name]
-            for rule in root.describe_acls(everything).result(TIMEOUT_S)
+            for rule in root.describe_acls(everything).result(DEADLINE_S)
         ),
     }
 
@@ -276,11 +277,11 @@ def spawn(*arguments):
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
-def finish(process, stdin="", seconds=3 * TIMEOUT_S):
+def finish(process, stdin=""):
     """Wait for a spawned command and return the JSON documents that it has not yet delivered."""
     with process:
         try:
-            output, _ = process.communicate(stdin, seconds)
+            output, _ = process.communicate(stdin, DEADLINE_S)
         finally:
             process.kill()
     assert process.returncode == 0, process.args
@@ -334,5 +335,5 @@ def run_inline(*arguments, status=0):
 
 
 def get(url):
-    with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:
+    with urllib.request.urlopen(url, timeout=DEADLINE_S) as response:
         return response.read()

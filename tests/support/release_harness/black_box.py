@@ -3,10 +3,11 @@
 import time
 
 from bag_harness import text
-from bridge_harness.processes import WAIT_S, Bridge
+from bridge_harness.processes import Bridge
 from bridge_harness.released_bridges import BROKERS
 from bridge_harness.rtps import RtpsWriter
 from broker_harness.status import source_when
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire.cli.options.times import time_text
@@ -14,14 +15,16 @@ from orderwire.pipeline import Lake
 
 NAME = "fleet/r1"
 INGEST = ("ingest", f"--bootstrap={BROKERS}", "--topic=fleet/**", "--table-per=topic")
+LATCHED = ("--keep=/calibration", "--in=*")
+"""The further options of the robot in the fixture `latched`."""
 _TYPE = "std_msgs::msg::dds_::String_"
 
 
 class Robot:
     """Each message is the text of its sequence number."""
 
-    def __init__(self, stack, host, spool, env=None):
-        options = ("--me=bridge", f"--prefix={NAME}", "--kafka-topic=robots", f"--spool={spool}")
+    def __init__(self, stack, host, spool, env=None, options=()):
+        options += ("--me=bridge", f"--prefix={NAME}", "--kafka-topic=robots", f"--spool={spool}")
         options += ("--durability=persistent", f"--brokers={BROKERS}")
         options += ("--keep=/camera", "--keep-mib=1", "--upload-on=/alarm")
         options += ("--before=500", "--after=0")
@@ -50,7 +53,7 @@ class Robot:
             writer.write(number, payload + bytes(-len(payload) % 4))
             return self.bridge.count("in", event) > before
 
-        until(has_arrived, seconds=WAIT_S)
+        until(has_arrived, seconds=DEADLINE_S)
 
 
 def fetch_command(start_ns, end_ns):

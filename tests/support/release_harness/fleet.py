@@ -8,6 +8,7 @@ from bag_harness import TEXT, text
 from bridge_harness.released_robots import start_broker
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Persistent, Topic, sync
 
@@ -21,7 +22,7 @@ def recorder(brokers, robot, stream, *, serial=0):
     """Return the recorder of `plant/ROBOT/heat`. With a `serial` it continues a stored run."""
     plant = Plant(brokers, None, None)
     plant.site = "plant"
-    plant.logs = {(topic, 0): [] for topic in plant.admin.list_topics(timeout=60).topics}
+    plant.logs = {(topic, 0): [] for topic in plant.admin.list_topics(timeout=DEADLINE_S).topics}
     recorder = Recorder(plant, robot)
     recorder.stream, recorder.serial = stream, serial
     return recorder
@@ -84,7 +85,7 @@ def enrolled_robot(brokers, name, numbers):
 def drive_enrolled(brokers, name, numbers):
     """Upload the robot's backlog and these samples."""
     with enrolled_robot(brokers, name, numbers) as robot:
-        assert robot.flush(released.TIMEOUT_S) == {}
+        assert robot.flush(DEADLINE_S) == {}
 
 
 def ingest_enrolled(brokers, lake="lake"):

@@ -19,13 +19,12 @@ from lake_harness.bridged_rows import fill_pipeline
 from lake_harness.recorders import at
 from loopback import free_members
 from namespaces import network
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from public_interface import json_keys
-from release_harness import black_box
+from release_harness import black_box, plant
 from release_harness.fleet import ADMIN, ingest_account, start_secured_broker, unpack_enrolled
 from released import (
     FIXTURES,
-    TIMEOUT_S,
     expected,
     finish,
     get,
@@ -40,7 +39,7 @@ from web_harness.console import console
 from orderwire import Fifo, Topic, sync
 from orderwire.pipeline import Lake
 
-until = Poller(seconds=TIMEOUT_S, interval_s=0.1).blocking
+until = Poller(interval_s=0.1).blocking
 
 
 def metric_names(address):
@@ -110,7 +109,7 @@ def console_outputs(url, trace):
     for page in ("", "plotly.js", "static/index.html", "api/messages/value?topic=t&start=offset"):
         yield "GET", {page.replace("/", " "): get(url + page)}
     for table in ("live/endpoints", "cluster/positions"):
-        deadline = time.monotonic() + TIMEOUT_S
+        deadline = time.monotonic() + DEADLINE_S
         while not json.loads(get(f"{url}api/{table}"))["rows"]:
             assert time.monotonic() < deadline, f"{table} stays empty"
             time.sleep(0.1)
@@ -136,7 +135,7 @@ def live_outputs(url, address):
     """What `sub`, `doctor` and the console show of a running writer with a schema."""
     with sync.Participant("robot", address=address) as robot:
         writer = robot.writer(Topic("text", Fifo(), schema=TEXT))
-        deadline = time.monotonic() + TIMEOUT_S
+        deadline = time.monotonic() + DEADLINE_S
         while not (page := json.loads(get(f"{url}api/messages/live?topic=text")))["rows"]:
             assert time.monotonic() < deadline, "the console shows no sample"
             writer.write(text(1), key="k", headers={"h": "v"})
@@ -300,6 +299,29 @@ def ring_outputs(files):
         yield "bridge --keep GET metrics", metric_names(robot.bridge.http)
 
 
+def tag_outputs(files):
+    folder = unpack("plant", files, "0.7.0")
+    yield "ingest --file --table", plant.import_file(folder)
+    with start_broker(folder / "broker") as broker:
+        plant.produce(broker.address, "boiler", "1", first=4)
+        yield "ingest --format tags", plant.ingest(broker.address, folder)
+    with console(f"--lake={folder / 'lake'}") as api:
+        view = {"lake": folder / "lake", "table": "plant"}
+        yield "GET api/tables/tags", api.get("tables/tags", **view)
+        view |= {"topic": "boiler", "tag": "pump", "end": plant.START_MS + 10_000}
+        yield "GET api/tables/history", api.get("tables/history", **view)
+        status, _, content = api.request("api/tables/csv", **view)
+        assert status == 200, content
+        yield "GET api/tables/csv", dict.fromkeys(content.decode().splitlines()[0].split(","))
+
+
+def sql_outputs(files):
+    lake, http = unpack("plant", files, "0.7.0") / "lake", free_members("http")["http"]
+    with serving("lake", "serve", "--lake", lake, "--listen=127.0.0.1:0", f"--http={http}") as sql:
+        yield "lake serve GET metrics", metric_names(http)
+    yield "lake serve", sql
+
+
 def causes_outputs(files):
     fill_pipeline(Lake(files / "causes"), 1, 10)
     selection = ("--lake", files / "causes", "--table=alarm", "--where=n = 5")
@@ -307,7 +329,7 @@ def causes_outputs(files):
 
 
 def demo_outputs(files):
-    yield "demo", finish(spawn("demo", "--folder", files / "demo"), seconds=10 * TIMEOUT_S)
+    yield "demo", finish(spawn("demo", "--folder", files / "demo"))
 
 
 OUTPUTS = (
@@ -328,6 +350,8 @@ OUTPUTS = (
     administration_outputs,
     amendment_outputs,
     ring_outputs,
+    tag_outputs,
+    sql_outputs,
     causes_outputs,
     demo_outputs,
 )
