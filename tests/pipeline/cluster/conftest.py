@@ -114,7 +114,7 @@ class Cluster:
     """A master, and workers that see neither Orderwire nor the driver's interpreter and folder."""
 
     def __init__(self, folder, held):
-        self.folder, self._held = folder, held
+        self.folder, self._held, self.driver = folder, held, None
         self.driver_folder = folder / "driver"
         self.driver_folder.mkdir()
         self.home = folder / "spark"
@@ -146,9 +146,13 @@ class Cluster:
         return worker
 
     def start_driver(self, *command):
+        """A driver takes all cores, so this ends the previous one."""
+        if self.driver and self.driver.poll() is None:
+            kill_group(self.driver.pid)
         environment = {k: v for k, v in os.environ.items() if "SPARK" not in k}
         environment |= {"TMPDIR": str(self.driver_folder), "COLUMNS": "200"}
-        return self._spawn(command, "driver", Path(sys.executable).parent, environment)
+        self.driver = self._spawn(command, "driver", Path(sys.executable).parent, environment)
+        return self.driver
 
     def log(self):
         return log_tail(self.folder / "driver.log")

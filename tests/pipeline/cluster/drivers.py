@@ -8,6 +8,7 @@ import sys
 import time
 from contextlib import nullcontext, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 from click.testing import CliRunner
 from pyspark import TaskContext
@@ -82,26 +83,30 @@ def _has_two_batches(table):
     return (table / f"_delta_log/{2:020}.json").exists()
 
 
-def commands(lines, lake, table):
-    """Run commands, then order queries on a table, in one session.
-
-    With --follow, stop when the query has caught up.
-    """
-    results = {}
+def commands():
+    """In one session, answer each file `NAME.request` with a file `NAME.result`, until killed."""
     with session.spark_session() as spark:
         session.spark_session = lambda _: nullcontext(spark)
-        for name, line in json.loads(lines).items():
-            if "--follow" in line:
-                StreamingQuery.awaitTermination = StreamingQuery.processAllAvailable
-            result = CliRunner().invoke(
-                main, [*shlex.split(line), "--json"], catch_exceptions=False
-            )
-            results[name] = result.exit_code, result.stdout, result.stderr
-            print(time.strftime("%X"), name, result.exit_code, result.stderr, flush=True)
-        rows = Lake(lake).read(spark, table)
-        past = replay_order(causal_past(rows, "n = 2"))
-        results["past"] = [row.n for row in past.collect()]
-    Path("results.json").write_text(json.dumps(results))
+        while True:
+            for request in Path().glob("*.request"):
+                name, *arguments = words = shlex.split(request.read_text())
+                result = _past(spark, *arguments) if name == "past" else _command(words)
+                request.write_text(json.dumps(result))
+                request.rename(request.with_suffix(".result"))
+            time.sleep(0.1)
+
+
+def _command(words):
+    """With --follow, stop when the query has caught up."""
+    caught_up = patch.object(StreamingQuery, "awaitTermination", StreamingQuery.processAllAvailable)
+    with caught_up if "--follow" in words else nullcontext():
+        result = CliRunner().invoke(main, [*words, "--json"], catch_exceptions=False)
+    return result.exit_code, result.stdout, result.stderr
+
+
+def _past(spark, lake, table):
+    past = replay_order(causal_past(Lake(lake).read(spark, table), "n = 2"))
+    return [row.n for row in past.collect()]
 
 
 if __name__ == "__main__":

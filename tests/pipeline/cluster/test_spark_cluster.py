@@ -7,6 +7,7 @@ import gzip
 import json
 import sys
 import time
+import uuid
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -45,6 +46,14 @@ DRIVERS = Path(__file__).with_name("drivers.py")
 RECORDS = 300
 BAD = range(7, RECORDS, 25)
 FLEET_RATE = 0.1
+FEW_ROWS = {
+    "spark.sql.codegen.wholeStage": "false",
+    "spark.sql.codegen.factoryMode": "NO_CODEGEN",
+    "spark.sql.ui.explainMode": "simple",
+    "spark.locality.wait": "0",
+    "spark.log.level": "WARN",
+}
+"""Each executor would take longer to compile a query than to run it."""
 
 
 @pytest.fixture(scope="module")
@@ -117,57 +126,47 @@ def test_workers_without_the_libraries_decode_widen_and_upsert(cluster, lake, se
     assert {row["_key"]: row["data"] for row in rows} == {b"a": 2, b"c": 1, b"d": 0.5}
 
 
-def audited(request):
-    """Return the sources that the selected cases audit."""
-    test = test_an_audit_finds_what_one_process_finds
-    return [case.callspec.id for case in request.session.items if case.function is test]
+@pytest.fixture(scope="module")
+def run(cluster, bucket):
+    """Return the status, output and errors of a command, in a session of spark-submit.
+
+    The driver inherits the environment of `bucket`.
+    """
+    jars = extra_class_path(s3a_jars())
+    settings = {f"spark.{role}.extraClassPath": jars for role in ("driver", "executor")} | FEW_ROWS
+    submit = [cluster.home / "bin/spark-submit", "--master", cluster.url]
+    submit += [f"--conf={name}={value}" for name, value in settings.items()]
+    driver = None
+
+    def run(line):
+        nonlocal driver
+        if driver is None or driver is not cluster.driver:
+            driver = cluster.start_driver(*submit, DRIVERS, "commands")
+        (draft := cluster.driver_folder / uuid.uuid4().hex).write_text(line)
+        result = draft.rename(draft.with_suffix(".request")).with_suffix(".result")
+        while not result.exists():
+            assert driver.poll() is None, cluster.log()
+            time.sleep(0.1)
+        return json.loads(result.read_text())
+
+    run("--help")  # the tests share the cost of the session's start
+    return run
 
 
 @pytest.fixture(scope="module")
-def results(request, cluster, bucket, lake, servers, new_topic, orders, trace):
-    """Status, output and errors of commands that run through spark-submit."""
-    topic = new_topic("trace", 1)
-    with TopicSink(servers, topic) as sink:
+def trace_topic(servers, new_topic, trace):
+    with TopicSink(servers, topic := new_topic("trace", 1)) as sink:
         for batch in trace.to_batches(max_chunksize=200):
             sink.write(batch)
-    write_trace(bucket / "cluster.arrow", trace)
-    write_trace(cluster.driver_folder / "private.parquet", trace)
-    chain = new_topic("chain", 1)
-    records = [
-        logged(chain, n + 1, 1, *[(n, 1)][:n]) | {"value": f'{{"n": {n}}}'} for n in range(4)
-    ]
-    produce(servers, chain, records[::-1])
-    for process, rows in {"a": "send,1\nsend,2", "b": "deliver,2\ndeliver,1"}.items():
-        content = gzip.compress(f"event,message\n{rows}".encode())
-        put(bucket / f"log/process={process}/part-0.csv.gz", content, sync=False)
-    readings = tag_rows([(1, "boiler", "bar", 5), (2, "boiler", "bar", 6), (1, "pump", "rpm", 7)])
-    append(lake, "tags", readings.take([1, 2] + [0] * LOOKUP_ROWS_MIN), 0)
-    last_values = "SELECT topic, max_by(number, _time) AS number FROM tags GROUP BY 1 ORDER BY 1"
-    typed = f"ingest --bootstrap {servers} --topic {orders} --table orders --format json"
-    sources = {"lake": lake.root, "file": bucket / "cluster.arrow", "topic": f"{topic}@{servers}"}
-    commands = {
-        "private lake": f"{typed} --lake private",
-        "private trace": "audit private.parquet --engine spark",
-        "trace": f"ingest --bootstrap {servers} --trace-topic {topic} --lake {lake.root}",
-        **{f"audit {name}": f"audit {sources[name]} --engine spark" for name in audited(request)},
-        "audit log": f"audit {bucket}/log --engine spark",
-        "chain": f"ingest --bootstrap {servers} --topic {chain} --table {chain} --lake {lake.root}",
-        "audit table": f"audit {lake.root}/{chain} --column process=_source --column message=n "
-        f"--column event=_topic --event {chain}=deliver --order total --engine spark",
-        "metrics": f"metrics {lake.root}",
-        "sql": f"lake sql --lake {lake.root} '{last_values}'",
-        "count": f"count {orders}@{servers} --stream",
-        "lab": "lab run worst-case --quick --seeds 1",
-        "follow": f"metrics {topic}@{servers} --follow --lake {lake.root}",
-    }
-    jars = extra_class_path(s3a_jars())
-    submit = [cluster.home / "bin/spark-submit", "--master", cluster.url]
-    submit += [f"--conf=spark.{role}.extraClassPath={jars}" for role in ("driver", "executor")]
-    driver = cluster.start_driver(
-        *submit, DRIVERS, "commands", json.dumps(commands), lake.root, chain
-    )
-    assert driver.wait() == 0, cluster.log()
-    return json.loads((cluster.driver_folder / "results.json").read_text())
+    return topic
+
+
+@pytest.fixture(scope="module")
+def trace_lake(run, bucket, servers, trace_topic):
+    """The root of a lake with the trace, and the number of rows in each table."""
+    root = bucket / "trace-lake"
+    done = document(run(f"ingest --bootstrap {servers} --trace-topic {trace_topic} --lake {root}"))
+    return root, done["added"]
 
 
 def document(result, status=0):
@@ -176,46 +175,87 @@ def document(result, status=0):
 
 
 @pytest.mark.ci_cases
+@pytest.mark.parametrize(("name", "status"), [("private lake", 1), ("private trace", 2)])
+def test_files_that_executors_cannot_see_are_named(
+    run, cluster, servers, orders, trace, name, status
+):
+    write_trace(cluster.driver_folder / "private.parquet", trace)
+    typed = f"ingest --bootstrap {servers} --topic {orders} --table orders --format json"
+    lines = {
+        "private lake": f"{typed} --lake private",
+        "private trace": "audit private.parquet --engine spark",
+    }
+    found, _, errors = run(lines[name])
+    assert found == status
+    assert "private" in errors
+    assert "on s3:// or" in errors
+
+
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("source", ["lake", "file", "topic"])
-def test_an_audit_finds_what_one_process_finds(results, trace, source):
+def test_an_audit_finds_what_one_process_finds(
+    run, bucket, servers, trace, trace_topic, trace_lake, source
+):
+    write_trace(file := bucket / f"cluster-{source}.arrow", trace)
+    sources = {"lake": trace_lake[0], "file": file, "topic": f"{trace_topic}@{servers}"}
     (local,) = json.loads(msgspec.json.encode(audit(TableSource(trace))[0]))["runs"]
-    (run,) = document(results[f"audit {source}"], status=1)["runs"]
-    assert (run["events"], run["checks"]) == (trace.num_rows, local["checks"])
+    (found,) = document(run(f"audit {sources[source]} --engine spark"), status=1)["runs"]
+    assert (found["events"], found["checks"]) == (trace.num_rows, local["checks"])
 
 
-def test_order_queries_and_audits_of_other_logs(results):
-    assert results["past"] == [0, 1]
-    assert [c["violations"] for c in document(results["audit log"], 1)["checks"]] == [0, 1, 1]
-    assert document(results["audit table"])["counts"]["deliveries"] == 4
+def test_an_audit_of_another_log(run, bucket):
+    for process, rows in {"a": "send,1\nsend,2", "b": "deliver,2\ndeliver,1"}.items():
+        content = gzip.compress(f"event,message\n{rows}".encode())
+        put(bucket / f"log/process={process}/part-0.csv.gz", content, sync=False)
+    checks = document(run(f"audit {bucket}/log --engine spark"), 1)["checks"]
+    assert [each["violations"] for each in checks] == [0, 1, 1]
 
 
-def test_metrics_count_and_lab(results, trace):
-    added = document(results["trace"])["added"]
-    assert document(results["metrics"])["runs"][0]["written"] == added["dests"] > 0
-    counted = document(results["count"])
+def test_order_queries_and_an_audit_of_a_table(run, lake, servers, new_topic):
+    chain = new_topic("chain", 1)
+    records = [
+        logged(chain, n + 1, 1, *[(n, 1)][:n]) | {"value": f'{{"n": {n}}}'} for n in range(4)
+    ]
+    produce(servers, chain, records[::-1])
+    document(
+        run(f"ingest --bootstrap {servers} --topic {chain} --table {chain} --lake {lake.root}")
+    )
+    line = f"audit {lake.root}/{chain} --column process=_source --column message=n "
+    line += f"--column event=_topic --event {chain}=deliver --order total --engine spark"
+    assert document(run(line))["counts"]["deliveries"] == 4
+    assert run(f"past {lake.root} {chain}") == [0, 1]
+
+
+def test_metrics(run, trace_lake):
+    root, added = trace_lake
+    assert document(run(f"metrics {root}"))["runs"][0]["written"] == added["dests"] > 0
+
+
+def test_count(run, servers, orders):
+    counted = document(run(f"count {orders}@{servers} --stream"))
     assert counted["words"] == sum(each["messages"] for each in counted["windows"]) == RECORDS
-    assert results["lab"][0] == 0, results["lab"]
 
 
-def test_workers_search_a_tag_table(results):
-    assert document(results["sql"])["rows"] == [
+def test_lab(run):
+    status, _, errors = run("lab run worst-case --quick --seeds 1")
+    assert status == 0, errors
+
+
+def test_workers_search_a_tag_table(run, lake):
+    rows = tag_rows([(1, "boiler", "bar", 5), (2, "boiler", "bar", 6), (1, "pump", "rpm", 7)])
+    append(lake, "tags", rows.take([1, 2] + [0] * LOOKUP_ROWS_MIN), 0)
+    query = "SELECT topic, max_by(number, _time) AS number FROM tags GROUP BY 1 ORDER BY 1"
+    assert document(run(f"lake sql --lake {lake.root} '{query}'"))["rows"] == [
         {"topic": "boiler", "number": 6},
         {"topic": "pump", "number": 7},
     ]
 
 
-def test_a_stateful_query_keeps_its_checkpoint_on_s3(results, lake):
-    assert results["follow"][0] == 0, results["follow"]
+def test_a_stateful_query_keeps_its_checkpoint_on_s3(run, lake, servers, trace_topic):
+    status, _, errors = run(f"metrics {trace_topic}@{servers} --follow --lake {lake.root}")
+    assert status == 0, errors
     (checkpoint,) = (lake.root / "_checkpoints").glob("metrics.*")
     assert {"commits", "state", "topic_id"} <= {entry.name for entry in checkpoint.glob("*")}
-
-
-@pytest.mark.ci_cases
-@pytest.mark.parametrize(("name", "status"), [("private lake", 1), ("private trace", 2)])
-def test_files_that_executors_cannot_see_are_named(results, name, status):
-    assert results[name][0] == status
-    assert "private" in results[name][2]
-    assert "on s3:// or" in results[name][2]
 
 
 def test_a_folder_of_bags_on_s3_is_ingested(cluster, bucket, lake, tmp_path):
