@@ -177,6 +177,7 @@ async def test_small_topics_pass_a_large_sample_and_each_topic_keeps_its_order(s
     assert replayed == site.values(b"plant/map") == [b"before", large, b"after", b"restarted"]
 
 
+@pytest.mark.serial
 @asynchronous
 async def test_a_request_that_progresses_outlasts_the_socket_timeout(site):
     async with site.participant(broker_config={"socket.timeout.ms": 1_500}) as robot:

@@ -161,6 +161,7 @@ def test_writers_that_come_and_go_while_the_bridge_is_busy(
     assert total(running, "gaps") == 1
 
 
+@pytest.mark.serial
 @pytest.mark.parametrize("interpreted", ["", pytest.param("1", marks=pytest.mark.release)])
 def test_expired_samples_are_counted(dds, bridge, tmp_path, blockable, interpreted):
     running = bridge("ros2", "--in=*", env=blockable | {"ORDERWIRE_INTERPRETED": interpreted})

@@ -16,8 +16,6 @@ from loopback import free_members
 from polling import DEADLINE_S
 from view_cluster import until
 
-WAIT_S = DEADLINE_S
-
 ROBOT_PYTHON = os.environ.get("ROBOT_PYTHON", sys.executable)
 """The interpreter of the programs that run on a robot. `.ci/arm` sets an emulated one."""
 
