@@ -13,31 +13,58 @@ KNOWN_DIFFERENCES = [("local", "fifo", 12), ("local", "fifo", 26)]
 """The paths, orders and seeds that have their own test."""
 
 
-@pytest.mark.parametrize("seeds", [25, pytest.param(1_000, marks=pytest.mark.release)])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(25),
+        *(
+            pytest.param(range(at, at + 75), marks=pytest.mark.release)
+            for at in range(25, 1_000, 75)
+        ),
+    ],
+    ids=str,
+)
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_predictor_gives_the_bytes_and_the_state_of_its_core(name, seeds):
-    hits, misses = zip(*(compare_cores(name, seed) for seed in range(seeds)), strict=True)
-    assert sum(hits) > 50 * seeds
-    assert sum(misses) > 5 * seeds
+    hits, misses = zip(*(compare_cores(name, seed) for seed in seeds), strict=True)
+    assert sum(hits) > 50 * len(seeds)
+    assert sum(misses) > 5 * len(seeds)
 
 
-@pytest.mark.parametrize("seeds", [2, pytest.param(100, marks=pytest.mark.release)])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(2),
+        *(pytest.param(range(at, at + 14), marks=pytest.mark.release) for at in range(2, 100, 14)),
+    ],
+    ids=str,
+)
 def test_long_tags_are_predicted_too(seeds):
-    runs = [compare_cores("bounded-jang", seed, 1_000, crowded=True) for seed in range(seeds)]
-    assert sum(hits for hits, _ in runs) > 100 * seeds
+    runs = [compare_cores("bounded-jang", seed, 1_000, crowded=True) for seed in seeds]
+    assert sum(hits for hits, _ in runs) > 100 * len(seeds)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=pytest.mark.release)])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(1),
+        *(
+            pytest.param(range(at, min(at + 5, 30)), marks=pytest.mark.release)
+            for at in range(1, 30, 5)
+        ),
+    ],
+    ids=str,
+)
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("path", PATHS)
 def test_participants_observe_the_same_with_and_without_prediction(path, order, seeds):
-    cases = ((path, order, seed) for seed in range(seeds))
+    cases = ((path, order, seed) for seed in seeds)
     runs = [compare_participants(*case) for case in cases if case not in KNOWN_DIFFERENCES]
     by_incarnation = [sum(each) for each in zip(*runs, strict=True)]
     assert len(by_incarnation) == 6  # three founders, a join and two restarts
     assert min(by_incarnation) > 0
-    assert sum(by_incarnation) > 100 * seeds
+    assert sum(by_incarnation) > 100 * len(seeds)
 
 
 @pytest.mark.extended

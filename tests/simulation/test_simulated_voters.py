@@ -38,7 +38,7 @@ def with_random_faults(seed, **options):
 @pytest.mark.extended
 @pytest.mark.ci_cases
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("seeds", [range(20), range(20, 1_000)], ids=["20", "1000"])
+@pytest.mark.parametrize("seeds", [range(at, at + 20) for at in range(0, 1_000, 20)], ids=str)
 def test_guarantees_hold_with_partitions_restarts_and_loss(seeds):
     decisions = deliveries = 0
     for seed in seeds:

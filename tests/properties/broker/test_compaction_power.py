@@ -231,7 +231,12 @@ class Run:
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(12), pytest.param(range(12, 120), marks=pytest.mark.release)], ids=str
+    "seeds",
+    [
+        range(12),
+        *(pytest.param(range(at, at + 12), marks=pytest.mark.release) for at in range(12, 120, 12)),
+    ],
+    ids=str,
 )
 def test_every_key_keeps_its_last_committed_value(seeds):
     seen = Counter()

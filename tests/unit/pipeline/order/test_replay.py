@@ -29,7 +29,11 @@ def fetching(monkeypatch, rows):
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "seeds",
-    [range(10), [156, *range(196, 205)], pytest.param(range(600), marks=pytest.mark.release)],
+    [
+        range(10),
+        [156, *range(196, 205)],
+        *(pytest.param(range(at, at + 10), marks=pytest.mark.release) for at in range(10, 600, 10)),
+    ],
     ids=str,
 )
 def test_any_traffic_is_in_the_order_of_a_merge(seeds, monkeypatch):
@@ -70,7 +74,12 @@ def test_slices_are_even_and_run_few_times(traffic, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(6), pytest.param(range(300), marks=pytest.mark.release)], ids=str
+    "seeds",
+    [
+        range(6),
+        *(pytest.param(range(at, at + 42), marks=pytest.mark.release) for at in range(6, 300, 42)),
+    ],
+    ids=str,
 )
 def test_a_replay_continues_from_its_state_after_every_step(seeds):
     for seed in seeds:

@@ -79,9 +79,16 @@ def compare(monkeypatch):
     return check
 
 
-@pytest.mark.parametrize("seeds", [15, pytest.param(150, marks=pytest.mark.release)])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(15),
+        *(pytest.param(range(at, at + 15), marks=pytest.mark.release) for at in range(15, 150, 15)),
+    ],
+    ids=str,
+)
 def test_random_types_with_valid_and_corrupt_payloads(compare, seeds):
-    for random in map(Random, range(seeds)):
+    for random in map(Random, seeds):
         schema, payloads = random_messages(random, 5)
         assert compare(schema, payloads)
         for fit in list(Fit) * 2:
