@@ -9,6 +9,7 @@ import sys
 import time
 import venv
 from collections import Counter
+from contextlib import nullcontext
 from pathlib import Path
 
 import msgspec
@@ -23,6 +24,7 @@ from pyspark.sql import SparkSession
 
 from orderwire.cli.lab import command
 from orderwire.pipeline.analysis.sweep import SHIPPED, Result, Work, results, run_apart, sweep
+from orderwire.pipeline.spark import session
 from orderwire.research.lab.config import Config, Row, run_spec
 from orderwire.research.lab.experiment import read_experiment
 from orderwire.research.lab.runs import CALIBRATION, ROWS, run
@@ -148,7 +150,9 @@ picture = { x = "loss", x_label = "loss", panels = ["control_bytes"] }
 @pytest.mark.parametrize(
     "how", [signal.SIGKILL, pytest.param(signal.SIGINT, marks=pytest.mark.slow)]
 )
-def test_a_stopped_sweep_resumes_and_leaves_no_process(tmp_path: Path, how: signal.Signals) -> None:
+def test_a_stopped_sweep_resumes_and_leaves_no_process(
+    spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: signal.Signals
+) -> None:
     file = tmp_path / "long.toml"
     file.write_text(LONG)
     line = [sys.executable, "-m", "orderwire", "lab", "run", str(file)]
@@ -167,7 +171,9 @@ def test_a_stopped_sweep_resumes_and_leaves_no_process(tmp_path: Path, how: sign
     _until(lambda: not any(is_running(pid) for pid in started))
     done = len(results(parts))
     assert 2 <= done < 5
-    again = subprocess.run(line, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
+    monkeypatch.setattr(session, "spark_session", lambda _: nullcontext(spark))
+    again = CliRunner().invoke(command, line[4:], catch_exceptions=False)
+    assert again.exit_code == 0, again.output
     assert f"{done} of 5 rows are done already" in again.stderr
     (figure,) = json.loads(again.stdout)["figures"]
     assert (len(figure["rows"]), figure["failed"]) == (5, [])

@@ -1,6 +1,7 @@
 """Topics with schemas into typed tables, through the command and a real Spark session."""
 
 import json
+import os
 import sys
 import time
 from contextlib import nullcontext
@@ -17,6 +18,7 @@ from loopback import free_members
 from polling import DEADLINE_S
 from registry_harness.producers import framed_avro, proto_class, record, serialized
 from registry_harness.server import RegistryServer
+from snippets import ROOT
 
 from orderwire import Fifo, Persistent, Schema, Topic
 from orderwire.aio.child_process import kill_group, log_tail, reap, spawn
@@ -218,7 +220,8 @@ def test_keys_of_two_types_keep_their_rows(spark, servers, lake, write, new_topi
 
 DOOMED_DRIVER = """
 import pathlib, sys, threading
-from orderwire.pipeline import Lake, TopicSource, ingest_table, spark_session
+from lake_harness.inline_spark import inline_spark
+from orderwire.pipeline import Lake, TopicSource, ingest_table
 
 servers, topic, root, doomed, reached = sys.argv[1:]
 commit = Lake._commit
@@ -230,8 +233,7 @@ def waiting(lake, name, table, application, *more):
     return commit(lake, name, table, application, *more)
 
 Lake._commit = waiting
-with spark_session() as spark:
-    ingest_table(spark, TopicSource(bootstrap=servers), Lake(root), topics=topic, table="t")
+ingest_table(inline_spark(), TopicSource(bootstrap=servers), Lake(root), topics=topic, table="t")
 """
 
 
@@ -244,10 +246,11 @@ def test_sigkill_during_widening_and_during_an_upsert(
     write(
         topic, *((b"%d" % n, b'{"n": %d.5}' % n) for n in range(50, 150)), (b"0", None), (b"", b"{")
     )
+    environment = os.environ | {"PYTHONPATH": str(ROOT / "tests/support")}
     for doomed in ("widen", "ingest"):  # the tasks have written, and the commit is next
         reached, log = tmp_path / doomed, tmp_path / "driver.log"
         arguments = map(str, (servers, topic, lake.root, doomed, reached))
-        driver = spawn([sys.executable, "-c", DOOMED_DRIVER, *arguments], log)
+        driver = spawn([sys.executable, "-c", DOOMED_DRIVER, *arguments], log, env=environment)
         try:
             while not reached.exists():
                 assert driver.poll() is None, log_tail(log)
