@@ -244,6 +244,10 @@ class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvaila
         return tracker.advance(self._with_columns(replace(resumed, first=first)), end)
 
     def _tasks_between(self, start: StreamPosition, end: StreamPosition) -> list[InputPartition]:
+        if end.first is not None and start.offsets != end.first:
+            # Spark may repeat the first batch without revealing the checkpoint beforehand. Its
+            # start is then a new `initialOffset`, which may be earlier or later than the original.
+            start = StreamPosition(end.first, {}, {})
         tracker = self._track()
         reading = self.reading
         is_replay = self._planned is None or end != StreamPosition.decode(self._planned)
