@@ -1,4 +1,4 @@
-"""`orderwire ingest --format debezium` with a real Spark session."""
+"""`orderwire ingest --format debezium` in a real Spark session, and with a real Debezium."""
 
 import json
 from contextlib import nullcontext
@@ -7,7 +7,8 @@ import pytest
 from click.testing import CliRunner
 from debezium_harness.capture import capture
 from debezium_harness.expected import BARE_SCHEMAS, BARE_UNITS, NOT_SENT, differences
-from debezium_harness.feeds import TABLES, produce, recorded
+from debezium_harness.feeds import FEEDS, TABLES, produce, recorded
+from lake_harness.inline_spark import inline_spark
 from registry_harness.server import RegistryServer
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -19,9 +20,8 @@ pytestmark = [pytest.mark.spark, pytest.mark.extended]
 
 
 @pytest.fixture
-def mirror(spark, tmp_path, monkeypatch):
+def mirror(tmp_path):
     """Return the rows of a topic's mirror, or the error."""
-    monkeypatch.setattr(session, "spark_session", lambda _: nullcontext(spark))
 
     def run(servers, topic, *options, status=0):
         line = ["ingest", "--address", servers, "--lake", str(tmp_path / "lake"), "--topic", topic]
@@ -42,7 +42,10 @@ def declared(table):
     return [f"--schema={BARE_SCHEMAS[table]}", *units]
 
 
-def test_json_without_schemas_takes_its_types_from_the_declaration(mirror, servers, new_topic):
+def test_json_without_schemas_takes_its_types_from_the_declaration(
+    spark, mirror, servers, new_topic, monkeypatch
+):
+    monkeypatch.setattr(session, "spark_session", lambda _: nullcontext(spark))
     for table in ("types", "docs"):
         produce(servers, topic := new_topic(table, 3), recorded().topics[f"bare.public.{table}"])
         assert (
@@ -52,9 +55,12 @@ def test_json_without_schemas_takes_its_types_from_the_declaration(mirror, serve
 
 
 @pytest.mark.timeout(600)
-def test_postgresql_is_mirrored_through_a_real_debezium(mirror, tmp_path):
+@pytest.mark.usefixtures("spark")  # its JVM parses the declared schemas
+def test_postgresql_is_mirrored_through_a_real_debezium(mirror, tmp_path, monkeypatch):
+    monkeypatch.setattr(session, "spark_session", lambda _: nullcontext(inline_spark()))
     with BrokerProcess.start(tmp_path / "data") as broker, RegistryServer() as registry:
-        real = capture(tmp_path, broker.address, registry)
+        feeds = {name: FEEDS[name] for name in ("json", "bare", "avro")}
+        real = capture(tmp_path, broker.address, registry, feeds)
         (tmp_path / "schemas").mkdir()
         files = []
         for number, text in enumerate(real.schemas, 1):

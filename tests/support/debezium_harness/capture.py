@@ -15,12 +15,11 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from apache_kafka import java
-from broker_harness.cluster_client import until
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, TopicPartition
 from debezium_harness.feeds import FEEDS, TABLES, Capture, Record, Source, save
 from loopback import free_members
 from maven import resolve_jars
-from polling import DEADLINE_S
+from polling import DEADLINE_S, Poller
 from registry_harness.server import RegistryServer, _Handler
 
 from orderwire.aio.child_process import log_tail, reap, spawn
@@ -32,6 +31,7 @@ PLUGINS = (
     "org.slf4j:slf4j-simple:1.7.36",
 )
 HERE = Path(__file__).parent
+until = Poller(interval_s=0.5).blocking
 WORKER = {
     "key.converter": "org.apache.kafka.connect.json.JsonConverter",
     "value.converter": "org.apache.kafka.connect.json.JsonConverter",
@@ -145,7 +145,7 @@ def all_records(consumer):
     return topics
 
 
-def capture(folder, broker, registry):
+def capture(folder, broker, registry, feeds=FEEDS):
     """Run the scripts; return what the connectors wrote and what the tables hold afterwards."""
     registry.RequestHandlerClass, registry.lock = ApicurioHandler, threading.Lock()
     settings = {"bootstrap.servers": broker, "group.id": "capture", "enable.auto.commit": False}
@@ -155,11 +155,11 @@ def capture(folder, broker, registry):
             """Every connector has sent this many records of the table that is changed last."""
             assert worker.poll() is None, log_tail(folder / "connect.log")
             with suppress(KafkaException):  # a topic is being created
-                return sum(end_offsets(consumer, ".done").values()) == count * len(FEEDS)
+                return sum(end_offsets(consumer, ".done").values()) == count * len(feeds)
             return False
 
         psql("-f", HERE / "before.sql")
-        worker = connect(folder, broker, port, registry.url)
+        worker = connect(folder, broker, port, registry.url, feeds)
         try:
             until(lambda: marked(1), f"no snapshot; see {folder}/connect.log")
             psql("-f", HERE / "changes.sql")
