@@ -21,7 +21,6 @@ from orderwire import (
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.relay import ChannelRelay
 
-WAIT_S = DEADLINE_S
 _ORDERS = {
     "unordered": Unordered(),
     "fifo": Fifo(),

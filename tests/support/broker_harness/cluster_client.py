@@ -12,7 +12,6 @@ from polling import DEADLINE_S, Poller
 
 from orderwire.broker.replication.settings import Mode
 
-SECONDS_MAX = DEADLINE_S
 QUIET: dict[str, Any] = {"log_level": 0}
 _OTHERS_UNKNOWN = {
     KafkaError.INVALID_REPLICATION_FACTOR,

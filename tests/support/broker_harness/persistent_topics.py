@@ -13,7 +13,6 @@ from orderwire import Fifo, Participant, Persistent, SelectiveTotal, Topic
 from orderwire.aio.total.relay import ChannelRelay
 from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
 
-WAIT_S = DEADLINE_S
 FIFO = Fifo()
 
 

@@ -7,8 +7,6 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, To
 from confluent_kafka.admin import AdminClient, NewTopic
 from polling import DEADLINE_S
 
-SECONDS = DEADLINE_S
-
 
 def client(address, **settings):
     """Client settings; underscores in the names stand for dots."""

@@ -10,8 +10,6 @@ from polling import DEADLINE_S
 from process_harness.systemd_unit import relocated
 from snippets import ROOT, section, snippets
 
-WAIT_S = DEADLINE_S
-
 
 def commands(heading, folder, server="127.0.0.1"):
     """Save the files under a heading in `folder`, and return its shell blocks."""
