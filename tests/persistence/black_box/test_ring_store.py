@@ -105,7 +105,7 @@ def test_a_loss_that_may_not_have_reached_the_log_is_reported_by_the_next_run(tm
 
 @pytest.mark.default_cases
 @pytest.mark.ci_cases("0", "1")
-@pytest.mark.parametrize("seed", [0, 1, 2, *range(4, 13)])
+@pytest.mark.parametrize("seed", [*range(10), 11, 12])
 def test_random_windows_and_kills_account_for_every_sample(tmp_path, seed):
     rng, ring = Random(seed), tmp_path / "ring"
     wanted, uploaded, losses, refused, second = set(), [], [], set(), 0
