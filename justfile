@@ -11,15 +11,19 @@ default:
 check: static
     {{pytest}} -n 2 tests/test_tidy.py tests/unit tests/papers tests/vectors
 
-# The default tier: needs only Python and Java
+# The cheapest tests: needs only Python and Java
 test:
     {{pytest}}
 
-# Everything that CI runs; installs missing prerequisites
-test-all:
+# The tests that fit CI's budget; installs missing prerequisites
+ci:
     .ci/run
 
-# Version matrices and full installs: run before a release
+# Every test function; resumes where it stopped
+test-all:
+    .ci/run all
+
+# Every case, and the version matrices: run before a release
 test-release:
     .ci/run release
 
@@ -29,16 +33,16 @@ static:
 
 # The big sweeps: 10,000 seeded runs per algorithm and the long audits
 slow:
-    {{pytest}} -m slow --timeout 3600 tests
+    SWEEP=1 {{pytest}} $(grep -rl --include "test_*.py" "^from sweeps " tests)
 
 sim:
-    {{pytest}} -m "not slow" tests/simulation tests/properties
+    {{pytest}} --cases all tests/simulation tests/properties
 
 interop:
-    {{pytest}} -m interop tests
+    {{pytest}} --cases all tests/interop
 
 spark:
-    {{pytest}} -m spark tests
+    {{pytest}} --cases all -m spark tests
 
 # The figures of docs/benchmarks.md; needs root and an idle machine
 bench:

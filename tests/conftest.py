@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import sweeps
 from hypothesis import HealthCheck, settings
 from process_harness import jvms
 
@@ -17,6 +18,10 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy's idle threads spin at each import
 jvms.set_environment()
+# `.ci/run` puts these there if the system lacks them, so a failed test can be repeated without it.
+_tools = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "orderwire-ci")
+_folders = [str(_tools / name / "bin") for name in ("go", "node", "weed")]
+os.environ["PATH"] = os.pathsep.join([*filter(os.path.isdir, _folders), *os.get_exec_path()])
 
 settings.register_profile(
     "ci",
@@ -35,7 +40,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
+    if sweeps.IS_SWEEP:
+        config.option.timeout = 0
     if config.getoption("uvloop"):
         site = Path(__file__).parent / "support/uvloop_site"
         runpy.run_path(str(site / "sitecustomize.py"))

@@ -16,6 +16,11 @@ concurrency:
 
 jobs:
   test:
+    name: test (${{ matrix.part }})
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [static, readme, serial, interpreted, uvloop, parallel, computations]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
@@ -34,7 +39,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run all ${{ matrix.part }}
 
   wheels:
     name: wheels (${{ matrix.architecture }}, ${{ matrix.python }})
