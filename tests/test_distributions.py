@@ -67,7 +67,7 @@ def wheels(tmp_path_factory):
     return partial(built_wheel, tmp_path_factory.getbasetemp())
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("packages")
 @pytest.mark.serial
 @pytest.mark.parametrize("tag", ["manylinux", "none-any"])
 def test_both_wheels_hold_the_same_package_and_the_notice(wheels, tag):
@@ -81,7 +81,7 @@ def test_both_wheels_hold_the_same_package_and_the_notice(wheels, tag):
     assert any(file.endswith(".so") for file in packages[0]) == (tag == "manylinux")
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("packages")
 @pytest.mark.serial
 @pytest.mark.parametrize("source", ["manylinux", "none-any", "git"])
 def test_core_publishes_and_subscribes(tmp_path, wheels, source):
@@ -113,6 +113,7 @@ with ow.sync.Participant("a", {}) as a:
 """
 
 
+@pytest.mark.needs("packages")
 @pytest.mark.serial
 def test_a_missing_extra_is_named_and_suffices(tmp_path, wheels):
     wheel = wheels("orderwire_core", "manylinux")

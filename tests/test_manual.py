@@ -52,9 +52,7 @@ def test_the_tutorial_sends_its_first_messages(tmp_path: Path) -> None:
     run_in_shell([example, run], tmp_path)
 
 
-@pytest.mark.extended
 @pytest.mark.network
-@pytest.mark.timeout(420)
 def test_snippets_print_what_the_pages_show(tmp_path: Path) -> None:
     page = (ROOT / TUTORIAL).read_text(encoding="utf-8")
     page = page.replace(section(TUTORIAL, "Run it permanently"), "")
@@ -66,11 +64,10 @@ def test_snippets_print_what_the_pages_show(tmp_path: Path) -> None:
     run_in_shell([*blocks, stop], tmp_path)
 
 
-@pytest.mark.extended
+@pytest.mark.needs("prometheus", "root")
 @pytest.mark.network
-@pytest.mark.timeout(420)
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
-@pytest.mark.parametrize("with_ingest", [False, pytest.param(True, marks=pytest.mark.release)])
+@pytest.mark.parametrize("with_ingest", [False, True])
 def test_the_tutorials_service(with_ingest: bool, tmp_path: Path) -> None:
     host, work = tmp_path / "host", tmp_path / "runs/tutorial"
     work.mkdir(parents=True)

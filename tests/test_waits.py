@@ -67,7 +67,7 @@ def _deadlines(call: ast.Call) -> list[ast.expr]:
     name = getattr(call.func, "attr", None) or getattr(call.func, "id", "")
     if name in POLLERS:
         keywords = {"seconds"}
-    elif name[:1].isupper() or ast.unparse(call.func).endswith("mark.timeout"):
+    elif name[:1].isupper():
         return []  # a setting, not a wait
     else:
         keywords = {"timeout", "timeout_s"}

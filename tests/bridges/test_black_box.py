@@ -100,7 +100,6 @@ def test_a_trigger_is_passed_on_only_after_its_window_is_on_disk(tmp_path, log, 
     assert values(log, "r1.alarm") == [b"1"]
 
 
-@pytest.mark.extended
 def test_a_storm_is_bounded_and_reported_and_a_plain_participant_uploads_the_rest(tmp_path, log):
     async def run():
         async with recording(free_members("a")["a"], tmp_path, "r2") as (inbound, report, write):
@@ -126,7 +125,6 @@ def test_a_storm_is_bounded_and_reported_and_a_plain_participant_uploads_the_res
     }
 
 
-@pytest.mark.extended
 def test_a_stuck_trigger_ends_its_window_also_on_a_fast_link(tmp_path, log, monkeypatch):
     monkeypatch.setattr(black_box, "STORM_NS", 0)
 
@@ -141,7 +139,6 @@ def test_a_stuck_trigger_ends_its_window_also_on_a_fast_link(tmp_path, log, monk
     assert (events["in", "trigger"], events["in", "trigger_refused"]) == (1, 2)
 
 
-@pytest.mark.extended
 def test_alarms_that_lie_apart_are_no_storm(tmp_path, log, monkeypatch):
     monkeypatch.setattr(black_box, "STORM_NS", 0)
 
@@ -155,8 +152,6 @@ def test_alarms_that_lie_apart_are_no_storm(tmp_path, log, monkeypatch):
     assert asyncio.run(run())["in", "trigger"] == 3
 
 
-@pytest.mark.ci_cases("9")
-@pytest.mark.extended
 @pytest.mark.parametrize("minutes", [0, 9])
 def test_a_window_has_its_kept_trigger_and_the_time_after_it(tmp_path, log, minutes):
     robot, after_ns = f"after{minutes}", minutes * MINUTE_NS
@@ -178,7 +173,6 @@ def test_a_window_has_its_kept_trigger_and_the_time_after_it(tmp_path, log, minu
     assert values(log, f"{robot}.kept.camera") == [b"before"] + [b"after"] * bool(minutes)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("alarm", ["alarm", "kept/alarm"])
 @pytest.mark.parametrize("first_window", ["open", "finished"])
 def test_a_window_has_the_frames_that_waited_before_its_trigger(
@@ -208,7 +202,6 @@ def test_a_window_has_the_frames_that_waited_before_its_trigger(
     assert values(log, f"{robot}.{alarm.replace('/', '.')}") == [b"1"]
 
 
-@pytest.mark.extended
 def test_a_window_has_the_frames_that_waited_beyond_its_end(tmp_path, log, monkeypatch):
     async def run():
         async with recording(log, tmp_path, "beyond", 3 * 10**9) as (inbound, _, write):
@@ -230,7 +223,6 @@ def test_a_window_has_the_frames_that_waited_beyond_its_end(tmp_path, log, monke
     assert values(log, "beyond.kept.camera") == [b"stored", b"first", b"second"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("limit", ["storm", "ring", "queue"])
 def test_a_noisy_trigger_does_not_silence_another(tmp_path, log, monkeypatch, limit):
     if limit == "storm":
@@ -256,7 +248,7 @@ def test_a_noisy_trigger_does_not_silence_another(tmp_path, log, monkeypatch, li
     assert not drops(source_when(log, limit))
 
 
-@pytest.mark.extended
+@pytest.mark.needs("mosquitto")
 def test_a_condition_in_the_configuration_file_selects_and_watches_its_topic(stack, tmp_path, log):
     server, file = Mosquitto(stack, tmp_path), tmp_path / "bridge.toml"
     file.write_text('keep = "camera"\nbefore = 600\nupload-when = ["oven/+.heat > 80"]')
@@ -272,8 +264,7 @@ def test_a_condition_in_the_configuration_file_selects_and_watches_its_topic(sta
     assert values(log, "r7.camera") == [b"frame"]
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(240)
+@pytest.mark.needs("mosquitto")
 def test_fetches_work_in_any_order_and_while_the_robot_is_off(stack, tmp_path, log):
     server = Mosquitto(stack, tmp_path)
     options = ["mqtt", f"--url={server.url}", f"--brokers={log}", "--durability=persistent"]
@@ -318,8 +309,7 @@ def test_fetches_work_in_any_order_and_while_the_robot_is_off(stack, tmp_path, l
     assert bridge.stop() == 1
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(240)
+@pytest.mark.needs("mosquitto")
 def test_a_kill_during_a_slow_upload_neither_loses_nor_repeats_a_frame(stack, tmp_path, log):
     server = Mosquitto(stack, tmp_path)
     options = ["mqtt", f"--url={server.url}", f"--brokers={log}", "--durability=persistent"]

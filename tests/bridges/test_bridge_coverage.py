@@ -210,7 +210,7 @@ def test_a_sparkplug_count_is_a_lower_bound(later, expected):
     assert status.listed("count", "is_lower_bound") == expected
 
 
-@pytest.mark.extended
+@pytest.mark.needs("mosquitto")
 def test_restarts_of_an_mqtt_bridge_with_an_overflow_and_a_shutdown(stack, tmp_path):
     log = stack.enter_context(BrokerProcess.start(tmp_path / "log", tied=True)).address
     server = Mosquitto(stack, tmp_path, queued=50)

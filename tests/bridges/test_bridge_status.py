@@ -44,7 +44,6 @@ def record(log, prefix, durability, messages, *, connects=True):
     return source_when(log, prefix, lambda source: states(source) == ["stopped"])
 
 
-@pytest.mark.extended
 def test_messages_that_are_written_again_after_a_failed_append_are_not_lost(log):
     administer(log, "create_topics", NewTopic("small", 1, config={"max.message.bytes": "5000"}))
     messages = [("a", b"1"), ("camera", bytes(9_000)), ("b", b"2"), ("a", b"3")]
@@ -62,7 +61,7 @@ def test_a_bridge_that_never_connects_covers_nothing(log):
     assert outage.end_ns == run.heartbeat.time_ns
 
 
-@pytest.mark.extended
+@pytest.mark.needs("mosquitto")
 def test_an_mqtt_bridge_reports_sparkplug_gaps_and_a_lost_server(stack, tmp_path, log):
     server, file = Mosquitto(stack, tmp_path), tmp_path / "payload"
     options = "--in=#", "--durability=persistent", "--prefix=plant", "--kafka-topic=plants"

@@ -48,9 +48,6 @@ def group(members):
     return ["--me=cli", *(f"--member={name}={address}" for name, address in members.items())]
 
 
-@pytest.mark.ci_cases("small-queue-record")
-@pytest.mark.extended
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("tool", ["record", "record-fifo", "sub"])
 @pytest.mark.parametrize("kind", ["small-queue", "many", "large"])
 def test_a_tool_saves_all_of_a_flood(stack, members, tmp_path, kind, tool):
@@ -74,9 +71,7 @@ def test_a_tool_saves_all_of_a_flood(stack, members, tmp_path, kind, tool):
         assert Recording(file).table["data"].to_pylist() == payloads
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(900)
-@pytest.mark.ci_cases("300-1048576")
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize(("count", "size"), [(300, 1 << 20), (100_000, 20)])
 def test_the_mqtt_bridge_forwards_all_of_a_flood(stack, members, tmp_path, count, size):
     server = Mosquitto(stack, tmp_path)

@@ -78,8 +78,6 @@ def queued(listener):
     return states
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases("gil", "closing", "c_exit")
 @pytest.mark.parametrize("fault", ["loop", "gil", "closing", "worker", "thread", "c_exit"])
 def test_sigterm_ends_a_bridge_that_hangs(start, fault):
     bridge = begin_fault(start(fault, 2))
@@ -88,14 +86,12 @@ def test_sigterm_ends_a_bridge_that_hangs(start, fault):
     assert "has not stopped 2 s after SIGTERM" in bridge.stderr.read()
 
 
-@pytest.mark.extended
 def test_ctrl_c_ends_a_bridge_whose_standard_error_is_full(start):
     bridge = begin_fault(start("full_stderr", 0.2))
     os.killpg(bridge.pid, signal.SIGINT)
     assert bridge.wait(DEADLINE_S) == -signal.SIGKILL
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("status", [0, -signal.SIGTERM], ids=["one signal", "two signals"])
 def test_a_slow_stop_finishes_unless_a_second_signal_ends_it(start, status):
     bridge = begin_fault(start("slow_close", NEVER_S))
@@ -110,7 +106,6 @@ def test_a_slow_stop_finishes_unless_a_second_signal_ends_it(start, status):
     until(lambda: not is_running(guard.pid))
 
 
-@pytest.mark.extended
 def test_the_watchdog_is_fed_during_an_outage_but_not_during_a_hang(start, manager):
     listener, address = manager
     bridge = start("loop", 0.5, NOTIFY_SOCKET=address, WATCHDOG_USEC="200000")
@@ -168,7 +163,7 @@ def test_only_the_bridge_is_limited_and_its_buffers_take_under_half_of_the_limit
         assert key not in service_settings("up", tmp_path)
 
 
-@pytest.mark.extended
+@pytest.mark.needs("systemd")
 def test_systemd_applies_the_limits_to_the_bridge(tmp_path):
     (tmp_path / TEMPLATE.name).write_text(relocated(TEMPLATE.read_text(), tmp_path))
     env = {"SYSTEMD_UNIT_PATH": f"{tmp_path}:{TEMPLATE.parent}:", "SYSTEMD_LOG_LEVEL": "debug"}

@@ -19,8 +19,6 @@ from orderwire.persistence.bridged import DDS
 from orderwire.recorder.status.run import BridgeRole
 from orderwire.schemas import Schema
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture(scope="module")
 def log(tmp_path_factory):
@@ -84,7 +82,6 @@ class Robot:
             return [each.data.strip() for each in excerpt.latched], list(excerpt.samples)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("name", "durability"), [("own", {}), ("spread", {"kafka_topic": "spread", "partitions": 3})]
 )

@@ -30,7 +30,6 @@ from orderwire.bridges.mqtt.connection import KEEPALIVE_S, Connection, Protocol,
 from orderwire.persistence.names import kafka_name
 from orderwire.sync import Participant
 
-pytestmark = pytest.mark.extended
 BOTH = pytest.mark.parametrize("protocol", ["5", "3.1.1"])
 
 
@@ -106,6 +105,7 @@ def leave_session(server, client_id, topic_filter, qos=1):
     subprocess.run([*map(str, command)], check=True, timeout=DEADLINE_S)
 
 
+@pytest.mark.needs("mosquitto")
 def test_names_and_properties_carry_over_both_ways(stack, server, bridge, ana):
     reader = ana.reader("**", order=Fifo(), own=False)
     running = bridge(server.url, "--in=#", "--in=+/b", "--out=cmd/**").wait_for("connected to")
@@ -136,7 +136,7 @@ def test_names_and_properties_carry_over_both_ways(stack, server, bridge, ana):
     assert "4 forwarded in, 1 forwarded out" in running.log
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("mosquitto")
 @BOTH
 def test_retained_messages_are_last_values(stack, server, bridge, ana, protocol):
     server.publish("in/before", "-r", "-m", "old")
@@ -184,6 +184,7 @@ def without_extensions(stack, server):
     return f"mqtt://127.0.0.1:{proxy.server_address[1]}"
 
 
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("protocol", ["5", "3.1.1", "auto"])
 def test_overlapping_patterns_and_two_bridges_do_not_loop(stack, server, bridge, ana, protocol):
     url = without_extensions(stack, server) if protocol == "auto" else server.url
@@ -216,7 +217,7 @@ def test_overlapping_patterns_and_two_bridges_do_not_loop(stack, server, bridge,
     assert "1 forwarded out" in other.log
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("mosquitto")
 @BOTH
 def test_a_sample_that_the_server_refuses_does_not_block_later_ones(
     stack, tmp_path, bridge, ana, protocol
@@ -231,6 +232,7 @@ def test_a_sample_that_the_server_refuses_does_not_block_later_ones(
     assert "1 forwarded out, 1 dropped out" in running.log
 
 
+@pytest.mark.needs("mosquitto")
 def test_an_oversized_command_is_one_refusal(stack, tmp_path, bridge, ana):
     settings = "allow_anonymous true", "message_size_limit 1000"
     server = Mosquitto(stack, tmp_path, *settings, queued=1_000)
@@ -243,6 +245,7 @@ def test_an_oversized_command_is_one_refusal(stack, tmp_path, bridge, ana):
     assert running.log.count("connected to") == 1
 
 
+@pytest.mark.needs("mosquitto")
 def test_tls_and_password(stack, tmp_path, bridge, ana):
     authority = Authority(tmp_path, "mqtt")
     cert, key = authority.issue("server")
@@ -264,7 +267,7 @@ def test_tls_and_password(stack, tmp_path, bridge, ana):
     assert "certificate verify failed" in untrusted.log
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("mosquitto")
 @BOTH
 def test_nothing_acknowledged_is_lost_when_processes_are_killed(stack, tmp_path, bridge, protocol):
     server = Mosquitto(stack, tmp_path, durable=True)
@@ -302,6 +305,7 @@ def test_nothing_acknowledged_is_lost_when_processes_are_killed(stack, tmp_path,
     assert running.stop() == 0
 
 
+@pytest.mark.needs("mosquitto")
 def test_a_refused_message_that_delays_no_other_waits_for_the_fix(stack, log, server, bridge):
     compacted = NewTopic("keyed", 1, 1, config={"cleanup.policy": "compact"})
     administer(log.address, "create_topics", compacted)
@@ -315,7 +319,7 @@ def test_a_refused_message_that_delays_no_other_waits_for_the_fix(stack, log, se
     assert values(log, "keyed") == ["no key"]
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize(("protocol", "refused"), [("5", 1), ("3.1.1", 50)])
 def test_a_refused_topic_neither_stops_nor_repeats_the_others(
     log, server, bridge, protocol, refused
@@ -334,7 +338,7 @@ def test_a_refused_topic_neither_stops_nor_repeats_the_others(
     assert f" {refused} dropped in (not_logged)" in running.log
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("mosquitto")
 @BOTH
 def test_a_session_survives_changes_of_the_patterns(log, server, bridge, protocol):
     a, b = f"a{protocol[0]}", f"b{protocol[0]}"
@@ -357,7 +361,7 @@ def test_a_session_survives_changes_of_the_patterns(log, server, bridge, protoco
     assert values(log, f"{b}/x") == ["queued"]
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize(("queued", "qos"), [(0, 1), (10, 2)])
 def test_an_unknown_filter_in_the_session_causes_no_duplicates(server, bridge, ana, queued, qos):
     reader = ana.reader("plant/**", order=Fifo())
@@ -378,6 +382,7 @@ def test_an_unknown_filter_in_the_session_causes_no_duplicates(server, bridge, a
     assert running.stop() == 0
 
 
+@pytest.mark.needs("mosquitto")
 def test_an_outage_of_the_log_is_reported_and_a_reconnection_repeats_nothing(log, server, bridge):
     from paho.mqtt import client as paho
 
@@ -402,6 +407,7 @@ def test_an_outage_of_the_log_is_reported_and_a_reconnection_repeats_nothing(log
     assert values(log, "outage") == ["on"] * 11
 
 
+@pytest.mark.needs("mosquitto")
 @asynchronous
 async def test_a_paused_connection_outlasts_the_keep_alive(server, monkeypatch):
     ahead_s = 0
@@ -429,6 +435,7 @@ async def test_a_paused_connection_outlasts_the_keep_alive(server, monkeypatch):
         assert "Keep alive timeout" in str(connection.closed.result())
 
 
+@pytest.mark.needs("mosquitto")
 def test_qos_0_and_a_lost_session_are_reported(stack, tmp_path, bridge):
     server = Mosquitto(stack, tmp_path, "allow_anonymous true", "max_qos 0")
     running = bridge(server.url, "--in=a", "--mqtt-client-id=site1").wait_for("connected to")
@@ -439,6 +446,7 @@ def test_qos_0_and_a_lost_session_are_reported(stack, tmp_path, bridge):
     assert running.stop() == 1
 
 
+@pytest.mark.needs("mosquitto")
 def test_the_log_reaches_a_second_server_with_its_retain_flags(
     stack, tmp_path, log, server, bridge
 ):
@@ -471,6 +479,7 @@ def test_the_log_reaches_a_second_server_with_its_retain_flags(
     assert [late().payload, late().payload] == [b"auto", b"end"]
 
 
+@pytest.mark.needs("mosquitto")
 def test_old_commands_are_not_sent_and_a_stalled_server_is_reported(stack, log, server, bridge):
     ana = stack.enter_context(Participant("ana", brokers=log.address))
     writer = ana.writer(Topic("valve", Fifo(), durability=Persistent()))
@@ -490,6 +499,7 @@ def test_old_commands_are_not_sent_and_a_stalled_server_is_reported(stack, log, 
     assert running.stop() == 0
 
 
+@pytest.mark.needs("mosquitto")
 def test_a_failed_position_does_not_disconnect_the_source(log, server, bridge):
     administer(log.address, "create_topics", NewTopic("replaced", 1, 1))
     produce(log.address, "replaced", [{"value": b"1"}])
@@ -513,6 +523,7 @@ def test_a_failed_position_does_not_disconnect_the_source(log, server, bridge):
     assert running.log.count("connected to") == 1
 
 
+@pytest.mark.needs("mosquitto")
 def test_a_sample_that_expires_on_its_way_to_the_bridge_gives_status_1(server, bridge, ana):
     writer = ana.writer(Topic("a", DeltaCausal(lifetime_ms=50)))
     running = bridge(server.url, "--out=a").wait_for("connected to")
@@ -525,6 +536,7 @@ def test_a_sample_that_expires_on_its_way_to_the_bridge_gives_status_1(server, b
     assert "1 dropped out (missed)" in running.log
 
 
+@pytest.mark.needs("mosquitto")
 def test_records_stay_small_when_many_persistent_topics_interleave(stack, tmp_path, server, bridge):
     from paho.mqtt.publish import multiple
 
@@ -542,6 +554,7 @@ def test_records_stay_small_when_many_persistent_topics_interleave(stack, tmp_pa
     assert len(dict(last.headers())["orderwire"]) < 200
 
 
+@pytest.mark.needs("mosquitto")
 def test_position_sends_what_was_logged_while_the_bridge_was_away(stack, tmp_path, server, bridge):
     broker = stack.enter_context(BrokerProcess.start(tmp_path / "log", tied=True))
     ana = stack.enter_context(Participant("ana", brokers=broker.address))
@@ -569,6 +582,7 @@ def test_position_sends_what_was_logged_while_the_bridge_was_away(stack, tmp_pat
     assert [len(record.value()) for record in consume(broker.address, "big.new")] == [2_000_000, 5]
 
 
+@pytest.mark.needs("mosquitto")
 def test_samples_wait_for_the_server_and_thousands_of_topics_arrive(stack, server, bridge, ana):
     from paho.mqtt.publish import multiple
 
@@ -588,7 +602,7 @@ def test_samples_wait_for_the_server_and_thousands_of_topics_arrive(stack, serve
     assert running.stop() == 0
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("mosquitto")
 @BOTH
 def test_a_shared_subscription_forwards_its_share(stack, server, bridge, ana, protocol):
     reader = ana.reader("plant/**", order=Fifo())
@@ -603,7 +617,7 @@ def test_a_shared_subscription_forwards_its_share(stack, server, bridge, ana, pr
     assert running.stop() == 0
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("mosquitto")
 @BOTH
 def test_a_shared_subscription_does_not_loop(server, bridge, ana, protocol):
     writer = ana.writer(Topic("a", Fifo()))
@@ -642,6 +656,7 @@ async def test_a_server_that_limits_the_filters_per_packet_gets_them_all():
     assert subscribed == filters
 
 
+@pytest.mark.needs("mosquitto")
 def test_sparkplug_gaps_are_counted_and_logged_also_across_a_restart(tmp_path, log, server, bridge):
     def run(*messages):
         options = "--in=spBv1.0/#", "--durability=persistent", "--kafka-topic=sparkplug"
@@ -659,6 +674,7 @@ def test_sparkplug_gaps_are_counted_and_logged_also_across_a_restart(tmp_path, l
     assert [each.get("sparkplug-skipped") for each in headers] == [None, None, b"2", b"5"]
 
 
+@pytest.mark.needs("mosquitto")
 def test_the_commands_of_an_outage_expire_and_state_does_not(stack, server, bridge, ana):
     server.kill()
     command, state = (ana.writer(Topic(name, Fifo())) for name in ("command", "state"))
@@ -673,6 +689,7 @@ def test_the_commands_of_an_outage_expire_and_state_does_not(stack, server, brid
     assert "1 forwarded out, 1 dropped out (stale)" in running.log
 
 
+@pytest.mark.needs("mosquitto")
 def test_the_server_gets_the_rest_of_a_commands_lifetime(stack, server, bridge, ana):
     writer, take = ana.writer(Topic("a", Fifo())), subscribe(stack, server, "a")
     bridge(server.url, "--out=a", "--max-age-ms=600000").wait_for("connected to")
@@ -681,7 +698,7 @@ def test_the_server_gets_the_rest_of_a_commands_lifetime(stack, server, bridge, 
     assert 600 - DEADLINE_S <= take().properties.MessageExpiryInterval <= 600
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("window", [1, 20])
 def test_the_sync_interval_does_not_limit_the_throughput(stack, tmp_path, bridge, window):
     server = Mosquitto(stack, tmp_path, "allow_anonymous true", f"max_inflight_messages {window}")
@@ -692,5 +709,6 @@ def test_the_sync_interval_does_not_limit_the_throughput(stack, tmp_path, bridge
     until(lambda: running.count("in") == count)
 
 
+@pytest.mark.needs("mosquitto")
 def test_a_bridge_that_receives_nothing_warns(server, bridge):
     bridge(server.url, "--in=typo/#").wait_for("no message has matched --in")

@@ -17,7 +17,8 @@ from view_cluster import until
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.account.window import Window
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("mosquitto")
+
 
 GUIDE = (Path(__file__).parents[2] / "docs/guides/plant.md").read_text()
 GUIDE_SETTINGS = re.search(r'(?s)mosquitto/conf.d/orderwire.conf"\n(.*?)```', GUIDE)[1]
@@ -89,7 +90,6 @@ def plant(stack, tmp_path, log):
     return partial(Plant, stack, tmp_path, log)
 
 
-@pytest.mark.ci_cases("acl-False")
 @pytest.mark.parametrize(
     ("fault", "is_trusted"),
     [
@@ -136,7 +136,6 @@ def test_a_stop_that_loses_messages_is_unknown(plant, tmp_path, fault, is_truste
     assert assumed(report) == []
 
 
-@pytest.mark.ci_cases("anonymous")
 @pytest.mark.parametrize("login", ["anonymous", "acl"])
 def test_the_guides_server_keeps_everything_for_a_trusting_bridge(plant, tmp_path, login):
     (tmp_path / "acl").write_text("topic readwrite #\nuser bridge\ntopic read #\n")
@@ -186,7 +185,6 @@ def test_a_trusted_stop_loses_no_qos_0_message_in_flight(plant):
     assert (unknown, set(assumed(report))) == (set(), {"qos_0", "trusted_session"})
 
 
-@pytest.mark.ci_cases("persistence*")
 @pytest.mark.parametrize(
     ("change", "options"),
     [("", []), ("persistence false", [TRUST]), ("upgrade_outgoing_qos false", [TRUST])],
@@ -203,7 +201,6 @@ def test_a_disconnection_needs_trust_a_session_and_qos_1(plant, change, options)
     assert "trusted_session" not in assumed(report)
 
 
-@pytest.mark.ci_cases("5-*")
 @pytest.mark.parametrize(
     ("protocol", "gaps", "assumptions"), [("5", {"server_queue"}, []), ("3.1.1", set(), ["mqtt_3"])]
 )
@@ -222,7 +219,6 @@ def test_an_overflow_of_retained_readings_is_a_gap_or_an_assumption(
     assert assumed(report) == assumptions
 
 
-@pytest.mark.ci_cases("5-0")
 @pytest.mark.parametrize("qos", [0, 1])
 @pytest.mark.parametrize("protocol", ["5", "3.1.1"])
 def test_the_values_that_a_crashed_server_replays_are_marked(plant, protocol, qos):

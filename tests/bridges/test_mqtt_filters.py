@@ -33,7 +33,6 @@ async def test_the_plant_guides_patterns_pass_the_default_acl_of_emqx():
     await eventually(lambda: not server.clients)
 
 
-@pytest.mark.default_cases("*-1")
 @pytest.mark.parametrize("qos", [0, 1])
 @pytest.mark.parametrize("copies", ["each", "one"])
 @pytest.mark.parametrize(

@@ -41,7 +41,6 @@ def traffic(shape):
     return evenly(200) if shape == "even" else [t + n / 1e4 for t in evenly(10) for n in range(20)]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("shape", ["even", "random", "bursts"])
 @pytest.mark.parametrize(
     ("window", "interval_s", "needed"),

@@ -14,7 +14,8 @@ from view_cluster import until
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.mqtt.sessions import Sessions
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("mosquitto")
+
 BOTH = pytest.mark.parametrize("protocol", ["5", "3.1.1"])
 
 
@@ -52,7 +53,6 @@ def plant(stack, tmp_path, log, monkeypatch):
     return partial(Plant, stack, tmp_path, log)
 
 
-@pytest.mark.ci_cases
 @BOTH
 def test_only_changed_retained_values_are_logged_again(plant, protocol):
     site, options = plant(), ("--in=a/#", f"--protocol={protocol}")
@@ -81,7 +81,6 @@ def test_only_changed_retained_values_are_logged_again(plant, protocol):
     assert site.logged() == [(topic, value) for topic in wanted for value in wanted[topic]]
 
 
-@pytest.mark.ci_cases("3.1.1")
 @BOTH
 def test_more_retained_values_than_the_queue_holds_are_all_logged_once(plant, protocol):
     site, options = plant(), ("--in=a/#", f"--protocol={protocol}")
@@ -97,7 +96,6 @@ def test_more_retained_values_than_the_queue_holds_are_all_logged_once(plant, pr
     assert site.logged() == sorted([*values, last[:2]])
 
 
-@pytest.mark.ci_cases("5-false")
 @pytest.mark.parametrize("duplicates", ["false", "true"])
 @BOTH
 def test_crossing_patterns_replace_the_wider_filter_of_an_earlier_release(

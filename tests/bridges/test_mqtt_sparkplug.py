@@ -36,7 +36,6 @@ class Node:
         return self.report.dropped["in", "lost"]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("numbers", "lost"),
     [
@@ -62,7 +61,6 @@ def test_only_missing_numbers_count_as_lost(numbers, lost):
     assert node.lost(REORDER_S) == lost
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("step_ms", [1, 0])
 @pytest.mark.parametrize("case", REORDERINGS)
 def test_reordering_around_a_birth_is_no_loss_and_hides_none(case, step_ms, caplog):
@@ -72,7 +70,6 @@ def test_reordering_around_a_birth_is_no_loss_and_hides_none(case, step_ms, capl
     assert Node().receive(each for each in arriving if each not in sent[-4:-2]) == 2
 
 
-@pytest.mark.extended
 def test_shuffled_sessions_have_exactly_their_losses():
     for seed in range(60):
         rng = random.Random(seed)

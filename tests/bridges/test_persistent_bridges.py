@@ -35,7 +35,7 @@ def readiness(bridge):
             return error.read().decode()
 
 
-@pytest.mark.extended
+@pytest.mark.needs("mosquitto")
 def test_mqtt_messages_outlast_an_outage_a_kill_and_changed_patterns(stack, tmp_path, state_home):
     # The server sends a message only once the bridge has acknowledged the one before.
     server = Mosquitto(stack, tmp_path, "allow_anonymous true", "max_inflight_messages 1")
@@ -113,7 +113,7 @@ def test_a_bridge_warns_if_the_spool_lacks_its_package(monkeypatch, caplog):
     assert "[persistent]" in caplog.text
 
 
-@pytest.mark.extended
+@pytest.mark.needs("mosquitto")
 def test_a_prefix_and_one_kafka_topic_for_many_devices(stack, tmp_path):
     server = Mosquitto(stack, tmp_path)
     log = stack.enter_context(BrokerProcess.start(tmp_path / "log", tied=True)).address

@@ -63,7 +63,6 @@ def problems(bridge):
     return [each for each in bridge.unready() if not each.startswith("not connected")]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("system", [MQTT, ("ros2",), ("dds",)])
 @pytest.mark.parametrize("log", [f"--brokers={LOG}", f"--address={LOG}", None])
 def test_a_bridge_with_a_log_is_not_ready_unless_it_logs_or_declines(prepare, caplog, system, log):
@@ -101,7 +100,7 @@ def test_a_bridge_that_has_dropped_everything_is_not_ready(reason, live):
     assert not report.unready()
 
 
-@pytest.mark.extended
+@pytest.mark.needs("mosquitto")
 def test_a_bridge_that_logs_nothing_still_forwards(stack, tmp_path):
     server = Mosquitto(stack, tmp_path)
     bridge = Bridge(stack, tmp_path, "mqtt", f"--url={server.url}", "--in=a", f"--brokers={LOG}")
@@ -168,7 +167,7 @@ def test_state_in_the_users_directory_stays_in_use(tmp_path, monkeypatch):
     assert after.current.patterns == ("a",)
 
 
-@pytest.mark.extended
+@pytest.mark.needs("mosquitto", "root")
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
 def test_the_manuals_unit_records_through_an_outage_and_a_restart(stack, tmp_path):
     blocks = [each.code for each in snippets(MANUAL.read_text())]

@@ -35,7 +35,6 @@ from orderwire.discovery.settings import BootstrapSettings
 from orderwire.participant.domain import Domain
 from orderwire.participant.store_first import Recorder
 
-pytestmark = pytest.mark.extended
 COUNT, SIZE = 800, 50_000
 """More than the buffers between the bridge and a reader hold."""
 LAYOUTS = {"shared": ["--kafka-topic={}.wave"], "own": [], "no-spool": ["--no-spool"]}
@@ -95,7 +94,7 @@ def take_through(reader, number):
     return samples
 
 
-@pytest.mark.ci_cases("shared")
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_slow_reader_is_skipped_and_learns_what_it_missed(stack, plant, layout):
     def reader(name, **options):
@@ -141,7 +140,7 @@ async def bootstrap_server(address="127.0.0.1:0"):
         await host.close()
 
 
-@pytest.mark.ci_cases("own")
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("layout", LAYOUTS)
 @asynchronous
 async def test_a_lost_membership_interrupts_only_live_delivery(plant, layout):
@@ -177,7 +176,7 @@ async def test_a_lost_membership_interrupts_only_live_delivery(plant, layout):
         assert "2 forwarded out" in plant.bridge.log
 
 
-@pytest.mark.ci_cases("no-spool")
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("layout", ["own", "no-spool"])
 @asynchronous
 async def test_recording_starts_while_the_discovery_server_is_frozen(plant, layout):

@@ -91,7 +91,7 @@ def test_a_missing_partition_is_noticed(tmp_path, release):
     assert [report.topic for report in repair(data) if report.error] == ["known"]
 
 
-@pytest.mark.extended
+@pytest.mark.needs("git")
 @pytest.mark.network
 def test_0_4_0_reads_the_extended_files(tmp_path, monkeypatch):
     data = unpack("0.5.0", tmp_path)

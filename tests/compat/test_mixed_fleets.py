@@ -14,7 +14,6 @@ from namespaces import network
 from polling import DEADLINE_S
 from release_harness import black_box
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 RUN_COMMANDS = """
 import json, sys, released
 print(json.dumps([released.run_inline(*each)[-1] for each in json.loads(sys.argv[1])]))
@@ -31,6 +30,7 @@ def run_commands(env, *commands):
     return json.loads(subprocess.check_output(program, env=env, timeout=DEADLINE_S))
 
 
+@pytest.mark.needs("git", "root")
 @pytest.mark.parametrize("older", ["robot", "server"])
 def test_triggered_and_fetched_windows_become_rows_without_gaps(older, tmp_path):
     envs = dict.fromkeys(["robot", "server"], environment(Path(__file__).parents[2] / "src"))

@@ -28,9 +28,9 @@ from polling import DEADLINE_S
 from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.zookeeper.server import managed_zookeeper
 
-pytestmark = [pytest.mark.extended, pytest.mark.network]
+pytestmark = [pytest.mark.network, pytest.mark.needs("git")]
 OLD_RELEASES = [
-    *(pytest.param(each, marks=pytest.mark.release) for each in released.RELEASES[2:-1]),
+    *released.RELEASES[2:-1],
     released.RELEASES[-1],
 ]
 """Wire version 4 began with 0.3.0. CI runs the newest release."""
@@ -258,7 +258,6 @@ def test_each_process_runs_its_own_release(connect, processes):
     assert version not in released.RELEASES
 
 
-@pytest.mark.ci_cases("*-local", "*-bootstrap old encrypted", "*-static *", "*-zookeeper old")
 @pytest.mark.parametrize("setup", SETUPS + ZOOKEEPER_SETUPS)
 def test_every_order_and_size(setup, connect, processes):
     directions = connect(setup)
@@ -274,7 +273,6 @@ def test_every_order_and_size(setup, connect, processes):
         exchange(directions, ("SelectiveTotal", {"group": words[0], "session_ms": 20_000}))
 
 
-@pytest.mark.ci_cases("*-local", "*-bootstrap new")
 @pytest.mark.parametrize("setup", [each for each in SETUPS if not each.startswith("static new")])
 def test_either_member_leaves_cleanly_and_returns(setup, connect, processes):
     directions = connect(setup)

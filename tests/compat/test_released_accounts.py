@@ -19,7 +19,6 @@ each_account = pytest.mark.parametrize("release", releases_with("account"))
 each_lake = pytest.mark.parametrize("name", fleet.ACCOUNT_LAKES)
 
 
-@pytest.mark.default_cases
 @each_account
 @each_lake
 def test_a_lake_reports_the_gaps_that_its_release_reported(name, release, tmp_path):
@@ -38,7 +37,6 @@ def continued_log(request, tmp_path_factory):
         yield folder, broker.address
 
 
-@pytest.mark.extended
 @each_lake
 def test_an_ingest_continues_the_account(name, continued_log):
     folder, brokers = continued_log
@@ -61,7 +59,6 @@ def test_an_ingest_continues_the_account(name, continued_log):
     assert set(losses("plant/r2")) == {("lost", 5, "queue", 2, 3), ("lost", 2, None, 2, 4)}
 
 
-@pytest.mark.extended
 @each_account
 def test_the_fleet_page_shows_stored_status_records(release, tmp_path):
     with (
@@ -77,7 +74,6 @@ def test_the_fleet_page_shows_stored_status_records(release, tmp_path):
     assert rows[1]["state"] == "stopped"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("release", releases_with("devices"))
 def test_a_table_remembers_how_to_read_its_devices(release, tmp_path):
     folder = unpack("devices", tmp_path, release)

@@ -14,8 +14,8 @@ from orderwire import sync
 from orderwire.pipeline import Lake, find_gaps
 
 pytestmark = [
-    pytest.mark.extended,
     pytest.mark.parametrize("release", released.releases_with("bridges")),
+    pytest.mark.needs("root"),
 ]
 ADEADLINE_SUBSCRIBER = """
 import time
@@ -56,7 +56,6 @@ def account(lake, pattern):
     return Lake(lake).rows("raw_messages"), losses
 
 
-@pytest.mark.ci_cases
 def test_a_ros2_bridge_keeps_its_name_spool_topics_and_writers(release, host, tmp_path):
     state = released.unpack("bridges", tmp_path, release) / "ros2"
     with contextlib.ExitStack() as stack:
@@ -75,7 +74,7 @@ def test_a_ros2_bridge_keeps_its_name_spool_topics_and_writers(release, host, tm
     assert account(tmp_path / "lake", "fleet/**") == (7, [("lost", 2), ("restart", 3)])
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("mosquitto")
 def test_an_mqtt_bridge_keeps_its_name_spool_session_and_sequences(release, host, tmp_path):
     state = released.unpack("bridges", tmp_path, release) / "mqtt"
     wanted = expected("bridges", release)

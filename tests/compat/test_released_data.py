@@ -26,6 +26,7 @@ from released import (
     stored_records,
     unpack,
 )
+from sweeps import swept
 
 from orderwire import (
     Credentials,
@@ -59,12 +60,11 @@ def assert_same(table, wanted):
     assert digest(table, wanted["columns"]) == wanted
 
 
-@pytest.mark.ci_cases("standalone", "active-active-lanes")
 @pytest.mark.parametrize(
     "deployment",
     [
         "standalone",
-        *(pytest.param(d, marks=pytest.mark.extended) for d in released.DEPLOYMENTS[1:]),
+        *released.DEPLOYMENTS[1:],
     ],
 )
 def test_records_offsets_users_and_acls(deployment, tmp_path):
@@ -81,14 +81,12 @@ def test_records_offsets_users_and_acls(deployment, tmp_path):
     assert [record for record in wanted["records"] if record not in records] == []
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases("standalone-0.6.0", "active-standby-0.2.0")
 @pytest.mark.parametrize(
     ("deployment", "release"),
     [
         *(("standalone", release) for release in LATER_RELEASES),
-        pytest.param("active-standby", "0.2.0", marks=pytest.mark.extended),
-        *(pytest.param(d, "0.2.0", marks=pytest.mark.slow) for d in released.DEPLOYMENTS[2:]),
+        ("active-standby", "0.2.0"),
+        *swept((d, "0.2.0") for d in released.DEPLOYMENTS[2:]),
     ],
 )
 def test_compacted_logs_transactions_and_both_group_protocols(deployment, release, tmp_path):
@@ -113,8 +111,6 @@ def test_compacted_logs_transactions_and_both_group_protocols(deployment, releas
                 assert [row[2].split("'")[1] for row in rows] == 2 * values
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @each_release("up")
 def test_up_resumes_persistent_topics_at_their_positions(release, tmp_path):
     data = unpack("up", tmp_path, release) / "data"
@@ -137,8 +133,6 @@ def test_up_resumes_persistent_topics_at_their_positions(release, tmp_path):
                 assert (sample.key, sample.data) == (b"k%d" % number, b"%d" % number)
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @each_release("partitions")
 def test_partitioned_topics_resume_at_their_positions_with_their_schemas(release, tmp_path):
     with (
@@ -253,7 +247,6 @@ def test_certificates_keep_their_permissions_and_their_ca_issues_more(tmp_path):
     assert operator.attrgetter("source", "data")(asyncio.run(exchange())) == ("ben", b"21")
 
 
-@pytest.mark.default_cases
 @each_release("files")
 def test_trace_recording_and_lake(release, tmp_path):
     folder, wanted = unpack("files", tmp_path, release), expected("files", release)
@@ -266,7 +259,6 @@ def test_trace_recording_and_lake(release, tmp_path):
         assert_same(Lake(folder / "lake").read_arrow(name), wanted["lake"][name])
 
 
-@pytest.mark.default_cases
 @each_release("history")
 def test_replication_history(release, tmp_path):
     (report,) = run("audit", unpack("history", tmp_path, release) / "history.parquet")
@@ -282,8 +274,6 @@ def run_on_spark():
         yield function
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.spark
 @each_release("files")
 def test_ingest_continues_from_the_checkpoint(release, run_on_spark, tmp_path):
@@ -300,7 +290,6 @@ def test_ingest_continues_from_the_checkpoint(release, run_on_spark, tmp_path):
         assert_same(lake.read_arrow(name), wanted["lake"][name])
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("fixture", "release"),
     [
@@ -315,7 +304,6 @@ def test_typed_tables_and_dead_letters(fixture, release, tmp_path):
         assert_same(lake.read_arrow(name), wanted)
 
 
-@pytest.mark.extended
 @pytest.mark.spark
 def test_typed_ingest_continues_from_its_commit_record(run_on_spark, tmp_path):
     folder = unpack("typed", tmp_path, "0.2.0")
@@ -335,8 +323,6 @@ def test_typed_ingest_continues_from_its_commit_record(run_on_spark, tmp_path):
     assert dead == [b"not JSON\n", b'{"id": "x"}\n', b"[\n"]
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.spark
 @each_release("tables")
 def test_widened_partitioned_and_upserted_tables_continue(release, run_on_spark, tmp_path):
@@ -365,8 +351,6 @@ def test_widened_partitioned_and_upserted_tables_continue(release, run_on_spark,
         assert lake.read_arrow(f"{name}_dead_letters")["key"].to_pylist() == [b"x"]
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.spark
 @each_release("tables")
 def test_an_ingested_bag_is_not_ingested_again(release, run_on_spark, tmp_path):
@@ -396,8 +380,6 @@ def has_unfinished_batch(lake):
     return any(lake.glob("_fleet/staged/*/*"))
 
 
-@pytest.mark.ci_cases("*-0.6.0", "migrated-*", "fleet-interrupted-0.4.0")
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fixture", "name", "release"),
     [
@@ -425,8 +407,6 @@ def test_a_fleet_ingest_continues_from_its_position(fixture, name, release, tmp_
     assert lake.read_arrow("text_dead_letters")["value"].to_pylist() == [b"undecodable"] * 6
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.spark
 @each_release("upserts")
 def test_an_upsert_index_ranks_records_that_arrive_late(release, run_on_spark, tmp_path):

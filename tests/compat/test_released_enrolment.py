@@ -16,7 +16,7 @@ from view_cluster import until
 
 from orderwire.pipeline import Lake, find_gaps
 
-pytestmark = [pytest.mark.extended, pytest.mark.network]
+pytestmark = pytest.mark.network
 
 
 @pytest.fixture(scope="module", params=released.releases_with("enrolled"))
@@ -39,7 +39,6 @@ def producer_of(name, brokers, **settings):
     return Producer({"bootstrap.servers": brokers, "log_level": 0, **login, **settings})
 
 
-@pytest.mark.ci_cases("0.6.0")
 def test_a_robot_uploads_its_backlog_and_its_table_continues(brokers):
     fleet.drive_enrolled(brokers, "r1", [])
     fleet.ingest_enrolled(brokers)  # before any write, which would store the schema again
@@ -57,7 +56,6 @@ def test_a_robot_uploads_its_backlog_and_its_table_continues(brokers):
     assert all(each.has_status for each in report.coverage)
 
 
-@pytest.mark.ci_cases("0.6.0-*")
 @pytest.mark.parametrize("kind", ["orderwire_source", "_orderwire_status", "_orderwire_schemas"])
 def test_a_robot_cannot_write_to_the_topics_of_another(kind, brokers):
     producer, topic = producer_of("r1", brokers), f"{kind}.fleet.r2"
@@ -65,7 +63,6 @@ def test_a_robot_cannot_write_to_the_topics_of_another(kind, brokers):
     assert error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
 
 
-@pytest.mark.ci_cases("0.6.0")
 def test_a_revoked_robot_stays_revoked(brokers):
     errors = []
     producer = producer_of("r2", brokers, error_cb=lambda error: errors.append(error.code()))
@@ -74,7 +71,7 @@ def test_a_revoked_robot_stays_revoked(brokers):
     assert released.run("fleet", "revoke", "fleet/r2", *operator)[0]["had_login"] is False
 
 
-@pytest.mark.timeout(240)
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("deployment", ["0.5.0"], indirect=True)  # later enrolments grant it
 def test_a_robot_gets_the_right_to_read_its_requests_with_the_first_fetch(brokers, tmp_path):
     options = ["--prefix=fleet/r1", "--kafka-topic=orderwire_source.fleet.r1", "--keep=camera"]

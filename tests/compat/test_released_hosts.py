@@ -8,14 +8,13 @@ from namespaces import network
 from process_harness.local_hosts import ADDRESS, LocalHosts
 from public_interface import json_keys
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = [pytest.mark.network, pytest.mark.needs("root")]
 each_deployment = pytest.mark.parametrize(
     ("name", "release"),
     [(name, release) for name in ("hosts", "grown") for release in released.releases_with(name)],
 )
 
 
-@pytest.mark.ci_cases("grown-*")
 @each_deployment
 def test_the_directories_of_three_hosts(name, release, tmp_path):
     with network(1) as [machine]:
@@ -30,8 +29,7 @@ def test_the_directories_of_three_hosts(name, release, tmp_path):
         hosts.stop(servers)
 
 
-@pytest.mark.ci_cases
-@pytest.mark.timeout(600)
+@pytest.mark.needs("git")
 @each_deployment
 def test_hosts_are_upgraded_one_at_a_time(name, release, tmp_path):
     old = released.check_out(release, tmp_path)

@@ -21,7 +21,7 @@ from orderwire.pipeline import Lake, find_gaps
 from orderwire.pipeline.account.lakes import combined, table_reports
 
 
-@pytest.mark.extended
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("release", releases_with("ring"))
 def test_a_ring_uploads_its_pending_window_and_serves_a_stored_request(release, tmp_path):
     folder, lake = unpack("ring", tmp_path, release), tmp_path / "lake"
@@ -41,6 +41,7 @@ def test_a_ring_uploads_its_pending_window_and_serves_a_stored_request(release, 
     assert [gap for gap in find_gaps(Lake(lake)).gaps if gap.count] == []
 
 
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("release", releases_with("latched"))
 def test_a_window_has_the_latched_sample_of_an_overwritten_segment(release, tmp_path):
     folder, lake = unpack("latched", tmp_path, release), tmp_path / "lake"
@@ -85,7 +86,6 @@ def test_an_amended_lake_has_the_rows_and_gaps_of_its_release(release, tmp_path)
     fleet.assert_same_gaps(lake, wanted["gaps"])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("release", releases_with("amended"))
 def test_an_ingest_keeps_strays_explanations_backfills_and_removals(release, tmp_path):
     folder = unpack("amended", tmp_path, release)
@@ -111,7 +111,6 @@ def test_an_ingest_keeps_strays_explanations_backfills_and_removals(release, tmp
     assert Lake(folder / "fleet").rows("heat") == len(rows)  # the erased row stays out
 
 
-@pytest.mark.extended
 @pytest.mark.network
 @pytest.mark.parametrize("release", releases_with("restored"))
 def test_a_broker_remembers_its_restore_and_its_refused_logins(release, tmp_path, monkeypatch):

@@ -14,12 +14,6 @@ from release_harness import outputs as released_outputs
 from orderwire._compiled import source_of
 from orderwire.cli.main import main
 
-ON_SPARK = (
-    released_outputs.spark_outputs,
-    released_outputs.ingest_outputs,
-    released_outputs.causes_outputs,
-    released_outputs.demo_outputs,
-)
 each_release = pytest.mark.parametrize("release", released.RELEASES)
 SOURCE_ONLY = {"orderwire.broker.compaction.offset_map": ("OffsetMap", "Records", "Records.key")}
 """Their signatures were never visible in the compiled module, only in its Python source."""
@@ -29,7 +23,6 @@ def interpreted(module):
     return SimpleNamespace(**runpy.run_path(source_of(module), run_name=module))
 
 
-@pytest.mark.default_cases
 @each_release
 def test_modules_names_and_parameters(release):
     broken = []
@@ -55,16 +48,8 @@ def test_commands_flags_and_choices(release):
     assert {flag for flag in required if not old.get(flag)} == set()
 
 
-@pytest.mark.default_cases
-@pytest.mark.parametrize(
-    "outputs",
-    [
-        pytest.param(each, marks=[pytest.mark.release, pytest.mark.timeout(1_200)])
-        if each in ON_SPARK
-        else each
-        for each in released_outputs.OUTPUTS
-    ],
-)
+@pytest.mark.needs("mosquitto", "root")
+@pytest.mark.parametrize("outputs", released_outputs.OUTPUTS)
 def test_json_keys_and_http_routes(outputs, tmp_path):
     keys = released_outputs.output_keys(outputs, released.unpack("files", tmp_path))
     old = {
@@ -76,7 +61,6 @@ def test_json_keys_and_http_routes(outputs, tmp_path):
     assert old - set(keys) == set()
 
 
-@pytest.mark.extended
 def test_json_keys_of_chaos():
     (printed,) = released.finish(released.spawn(*released.CHAOS))
     for release in released.releases_with("history"):

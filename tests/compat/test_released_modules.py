@@ -9,6 +9,8 @@ import pytest
 import released
 from public_interface import defined_names, documented_names, module_files
 
+pytestmark = pytest.mark.needs("git")
+
 WITH_ALL_PATHS = released.RELEASES[:3]
 """From 0.4.0 on, a new module is internal unless it is documented or has public names."""
 DELETED = {f"orderwire.aio.total.{name}" for name in ("key_exchange", "path")}

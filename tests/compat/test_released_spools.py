@@ -42,7 +42,6 @@ def assert_rounds_are_logged_once(brokers, count):
     assert sizes == dict.fromkeys(("robot.text", "robot.pose", "joints"), count)
 
 
-@pytest.mark.default_cases("killed-*")
 @each_spool
 @pytest.mark.parametrize("ending", ["closed", "killed"])
 def test_a_backlog_becomes_the_records_that_its_release_would_log(ending, release, tmp_path):
@@ -56,8 +55,6 @@ def test_a_backlog_becomes_the_records_that_its_release_would_log(ending, releas
         assert released.log_content(broker.address) == expected("spool", release)[ending]
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @each_spool
 def test_a_robot_is_upgraded_during_an_outage(release, tmp_path):
     folder = unpack("spool", tmp_path, release) / "killed"
@@ -71,7 +68,7 @@ def test_a_robot_is_upgraded_during_an_outage(release, tmp_path):
         assert_rounds_are_logged_once(broker.address, 25)
 
 
-@pytest.mark.extended
+@pytest.mark.needs("root")
 def test_a_ros2_bridge_uploads_its_backlog_and_counts_what_it_missed(tmp_path):
     spool = unpack("dds_spool", tmp_path, "0.4.0")
     with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
@@ -87,7 +84,6 @@ def test_a_ros2_bridge_uploads_its_backlog_and_counts_what_it_missed(tmp_path):
         assert len(released.log_content(broker.address)["fleet"]) == 7
 
 
-@pytest.mark.extended
 def test_topics_in_a_shared_kafka_topic_keep_their_names_keys_and_positions(tmp_path):
     with (
         start_broker(unpack("shared", tmp_path, "0.4.0")) as broker,

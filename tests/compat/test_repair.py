@@ -83,7 +83,7 @@ def test_the_synced_offset_of_0_4_0_reveals_a_shortened_log(tmp_path):
     assert [(each["from"], each["to"]) for each in found["damaged"]] == [(2, 3), (4, 5)]
 
 
-@pytest.mark.extended
+@pytest.mark.needs("git")
 @pytest.mark.network
 def test_a_broker_among_those_of_0_3_0(tmp_path):
     source = released.check_out("0.3.0", tmp_path)

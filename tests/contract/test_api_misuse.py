@@ -62,7 +62,6 @@ async def test_write_many_takes_an_iterator():
         assert [(await reader.read(DEADLINE_S)).data for _ in "abc"] == [b"a", b"b", b"c"]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("failure", [ValueError, asyncio.CancelledError])
 @pytest.mark.parametrize("async_handler", [False, True])
 @pytest.mark.parametrize("kind", ["plain", "async", "lambda", "plain thread", "lambda thread"])

@@ -201,7 +201,6 @@ assert b"".join(reader.take(0).data for _ in range(6)) == b"001234"
 """)
 
 
-@pytest.mark.extended
 def test_finalizers_at_any_allocation_write_and_log_through_two_participants():
     run_program(f"""{FINALIZER}
 lock, expected, received = threading.RLock(), [], []
@@ -236,7 +235,6 @@ assert sorted(filter(None, received)) == sorted(expected)
 """)
 
 
-@pytest.mark.extended
 def test_queued_writes_wait_for_buffer_space_and_are_limited():
     run_program("""
 writer, reader = connect(ana, ben, "t")
@@ -333,7 +331,6 @@ assert [reader.take().data, reader.take().data] == [b"thread", b"loop"]
 """)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("order", ["Fifo()", "orderwire.DeltaCausal(lifetime_ms=20_000)"])
 def test_a_handler_on_an_asyncio_loop_publishes_the_librarys_records(order):
     run_program(f"""

@@ -62,7 +62,6 @@ def assert_valid(folder):
     assert report.verdict is Verdict.VALID, violations.to_pylist()
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     "offsets",
     [(5 * SECOND, 0, -HOUR), (0, HOUR, 9 * HOUR), (TO_1970, 0, TO_1970), (0, TO_1970, HOUR)],
@@ -109,7 +108,6 @@ def test_both_sides_measure_and_log_the_offset(caplog):
     run(test)
 
 
-@pytest.mark.extended
 def test_both_sides_report_a_bound_that_is_too_wide_for_the_lifetime(caplog):
     members = free_members("ana", "ben")
     topic = Topic("t", order=Fifo(lifetime_ms=0.002))

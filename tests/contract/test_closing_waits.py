@@ -108,7 +108,6 @@ def no_collector():
     gc.enable()
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("many", [False, True])
 def test_a_blocking_write_keeps_no_view_of_its_buffer(no_collector, many):
     members, buffer = free_members("ana", "ben"), bytearray(3 << 20)

@@ -10,9 +10,7 @@ from polling import DEADLINE_S
 EXAMPLES = sorted((Path(__file__).parents[2] / "examples").glob("*.py"))
 
 
-@pytest.mark.default_cases
 @pytest.mark.network
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda path: path.stem)
 def test_example_prints_its_output(example: Path) -> None:
     done = subprocess.run(

@@ -84,8 +84,6 @@ asyncio.run(main())
     assert "ana was not closed, and its last messages may be lost" in done.stderr
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "start",
     [

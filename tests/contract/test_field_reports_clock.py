@@ -14,7 +14,7 @@ from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Fifo, Order, Unordered
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 ORDERS: dict[str, Order] = {
     "Δ-causal": DeltaCausal(lifetime_ms=DEADLINE_S * 1_000),
@@ -81,7 +81,6 @@ def test_5019_a_wall_clock_that_is_set_loses_and_delays_nothing(tmp_path: Path) 
     asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("hours", [-1, 1])
 def test_5019_a_member_that_starts_after_the_clock_was_set_has_no_offset(
     hours: int, tmp_path: Path

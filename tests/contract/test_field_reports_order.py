@@ -29,7 +29,7 @@ from orderwire.kernel import ProcessId
 from orderwire.ordering.catalog import ALGORITHMS
 from orderwire.participant import DATA_BYTES_MAX
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 LIFETIME_MS = 600
 DOCS = Path(__file__).parents[2] / "docs"
@@ -234,7 +234,6 @@ def test_696_what_is_too_large_is_refused_at_its_sender(order: Order) -> None:
     run_virtually(test)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("order", USUAL, ids=label)
 def test_1734_large_and_small_and_the_end_keep_their_order(order: Order) -> None:
     """Large ones take another way than small ones, and the news of the end a third."""
@@ -267,7 +266,6 @@ def test_1734_large_and_small_and_the_end_keep_their_order(order: Order) -> None
 # eProsima/Fast-DDS 373, ros2/rmw 201: is order kept between two publishers?
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("order", USUAL, ids=label)
 def test_373_each_sample_carries_its_sender_and_number(order: Order) -> None:
     async def test() -> None:

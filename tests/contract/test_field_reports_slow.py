@@ -30,7 +30,7 @@ from orderwire import (
 from orderwire.kernel import ProcessId
 from orderwire.participant.drops import COPIES_DROPPED, SAMPLES_DROPPED
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 MS = 1_000_000
 
@@ -171,7 +171,6 @@ def counters_add_up(counted: ReaderCounters, pending: int) -> bool:
     )
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("in_thread", [False, True], ids=["loop", "thread"])
 @pytest.mark.parametrize("overflow", POLICIES, ids=lambda each: each.value)
 def test_372_a_reader_that_keeps_up_is_not_reported_as_slow(
@@ -235,6 +234,7 @@ def decode(data: bytes) -> bytes:
     return data
 
 
+@pytest.mark.serial
 def test_217_every_drop_is_reported_with_its_count() -> None:
     """The counts of all events of a reason add up to its counter, wherever it was dropped."""
 

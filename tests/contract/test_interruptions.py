@@ -6,7 +6,6 @@ from process_harness.programs import run_program
 pytestmark = pytest.mark.network
 
 
-@pytest.mark.extended
 def test_with_lingers_on_every_exception():
     run_program("""
 reader = ben.reader("t", order=Fifo())
@@ -205,8 +204,6 @@ def check():
 """
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("interpreted", ["0", "1"], ids=["compiled", "interpreted"])
 def test_signals_at_seeded_instructions_leave_the_participant_usable(interpreted):
     run_program(
@@ -222,7 +219,6 @@ check()
     )
 
 
-@pytest.mark.extended
 def test_a_storm_of_real_signals_leaves_the_participant_usable():
     run_program(f"""SEED = 2{STRESS}
 sys.setswitchinterval(0.0001)
@@ -240,7 +236,6 @@ check()
 """)
 
 
-@pytest.mark.extended
 def test_signals_at_seeded_points_of_close_leave_no_thread_and_lose_no_write():
     run_program(f"""SEED, OPCODES = 3, False{STRESS}
 reader = ben.reader("last", order=Fifo())

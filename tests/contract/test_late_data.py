@@ -32,7 +32,7 @@ from orderwire import (
 )
 from orderwire.kernel import ProcessId
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.network, pytest.mark.serial]
 
 MS = 1_000_000
 LIFETIME_MS = 300
@@ -174,7 +174,6 @@ async def ana_to_ben(
         yield ana, writer, heard
 
 
-@pytest.mark.default_cases
 @every_order
 def test_late_in_the_senders_queue(order: Order) -> None:
     """The window is full: what cannot be sent in time is dropped where it waits, and counted."""

@@ -37,7 +37,7 @@ from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 ORDER = Published(algorithm="rodrigues-deadline", lifetime_ms=2_000)
 TOPIC = Topic("t", order=ORDER)
@@ -49,7 +49,6 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
-@pytest.mark.extended
 def test_no_message_is_delivered_after_its_own_deadline_and_the_audit_agrees(
     tmp_path: Path,
 ) -> None:
@@ -170,7 +169,6 @@ def replayed(
     return [json.loads(line) for line in out.splitlines()][:-1], writing
 
 
-@pytest.mark.extended
 def test_a_recording_keeps_lifetimes_and_is_replayed_with_them(tmp_path: Path) -> None:
     order = Published(algorithm="rodrigues-deadline", lifetime_ms=20_000)
     file = tmp_path / "talk.arrow"

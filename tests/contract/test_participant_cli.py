@@ -21,7 +21,7 @@ from orderwire.cli.options.joining import Joining, joins_group, tell_drop
 from orderwire.ordering.catalog import ALGORITHMS
 from orderwire.participant.recording import Recording, RecordingError
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 
 MAIN = "from orderwire.cli.main import main; main()"
@@ -55,7 +55,6 @@ def ended(process: "subprocess.Popen[str]", stdin: str | None = None) -> list[An
     return [json.loads(line) for line in out.splitlines()]
 
 
-@pytest.mark.extended
 def test_a_recording_can_be_published_again(tmp_path: Path, start: Start) -> None:
     lifetime = (
         "--lifetime-ms=20000"  # a busy machine may stop a process for longer than Δ usually is
@@ -105,7 +104,6 @@ def test_a_recording_can_be_published_again(tmp_path: Path, start: Start) -> Non
     assert counters["counters"]["delivered"] == 4
 
 
-@pytest.mark.extended
 def test_lines_go_through_a_total_order_group(start: Start) -> None:
     relay = start("channel", "--listen=127.0.0.1:0", "--json")
     assert relay.stdout is not None
@@ -174,7 +172,6 @@ def test_drops_are_reported_on_standard_error(capsys: pytest.CaptureFixture[str]
     assert capsys.readouterr().err == "late: 2 in fifo\nexpired: 1 in fifo, reading chat/*\n"
 
 
-@pytest.mark.extended
 def test_members_of_a_chosen_algorithm_exchange_messages(start: Start) -> None:
     members = [f"--member={n}={a}" for n, a in free_members("ana", "ben").items()]
     chosen = ("--order=kshemkalyani-singhal", "--lifetime-ms=20000", "--json")
@@ -189,8 +186,6 @@ def test_members_of_a_chosen_algorithm_exchange_messages(start: Start) -> None:
     assert [sample["data"] for sample in samples] == ["one", "two"]
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_it_cleanly(number: signal.Signals, start: Start) -> None:
     process = start(

@@ -38,7 +38,7 @@ from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 ORDERED = DeltaCausal(lifetime_ms=2_000, domain="ordered")
 CONTROL = Unordered(domain="control")
@@ -107,7 +107,6 @@ async def hold_conversation(
     return heard
 
 
-@pytest.mark.extended
 def test_a_conversation_over_a_bad_network_keeps_its_order_and_the_control_group_does_not() -> None:
     async def test() -> None:
         sink = MemorySink()

@@ -66,8 +66,6 @@ def without_linux(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert python("-c", "import os; print(hasattr(os, 'fdatasync'))").stdout == "False\n"
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.usefixtures("without_linux")
 @pytest.mark.parametrize("name", ["hello", "order_book"])
 def test_participants_work_without_linux_calls(name: str) -> None:
@@ -75,7 +73,6 @@ def test_participants_work_without_linux_calls(name: str) -> None:
     assert (done.stdout, done.stderr) == ((EXAMPLES / f"{name}.out").read_text(), "")
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("without_linux")
 def test_broker_stores_and_recovers_without_linux_calls(tmp_path: Path) -> None:
     with BrokerProcess.start(tmp_path / "data", "--flush=group", "--loop=asyncio") as broker:

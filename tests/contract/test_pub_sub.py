@@ -29,7 +29,7 @@ from orderwire.participant.discovery.adoption import order_from_key
 from orderwire.participant.recording import Recording
 from orderwire.sync import Participant
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 CAUSAL = DeltaCausal(lifetime_ms=60_000)
 
@@ -47,7 +47,6 @@ def start():
         yield run
 
 
-@pytest.mark.extended
 def test_sub_adopts_earlier_later_and_short_lived_writers(start):
     with Participant("ana") as ana:
         ana.writer(Topic("a/state", Fifo(), durability=TransientLocal())).write(b"old")
@@ -66,7 +65,6 @@ def test_sub_adopts_earlier_later_and_short_lived_writers(start):
     assert (sub.stdout.read(), sub.wait()) == (b"", 0)
 
 
-@pytest.mark.extended
 def test_pub_reaches_readers_of_different_orders(start):
     with Participant("ana") as ana, Participant("ben") as ben:
         readers = ana.reader("t", order=CAUSAL), ben.reader("*", order=Unordered())
@@ -113,7 +111,6 @@ def test_failures_are_reported(arguments, status, message):
     assert (result.exit_code, message in result.stderr) == (status, True), result.stderr
 
 
-@pytest.mark.extended
 def test_record_and_replay_keep_each_order_key_and_header(start, tmp_path):
     file, topics = tmp_path / "out.arrow", (Topic("a", CAUSAL), Topic("b", Unordered()))
     record = start("record", file, "--count=2")
@@ -128,7 +125,6 @@ def test_record_and_replay_keep_each_order_key_and_header(start, tmp_path):
             assert (sample.data, sample.key, sample.headers) == (b"x", b"k", {"h": b"\xff"})
 
 
-@pytest.mark.extended
 def test_sub_and_record_leave_out_excluded_topics(start, tmp_path):
     file, options = tmp_path / "out.arrow", ("--exclude=a/log/#", "--exclude=/a/b", "--count=1")
     record, sub = start("record", file, *options), start("sub", "a/#", "--raw", *options)
@@ -181,7 +177,6 @@ def test_an_unknown_key_is_refused(key):
         order_from_key(key)
 
 
-@pytest.mark.extended
 def test_pub_and_sub_accept_the_kafka_name_of_a_stored_topic(tmp_path):
     with BrokerProcess.start(tmp_path, tied=True) as broker:
 

@@ -17,7 +17,7 @@ from orderwire.participant.discovery import discovering
 from orderwire.participant.recording import Recorder, Recording
 from orderwire.sync import Participant
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 
 @pytest.fixture
@@ -48,7 +48,6 @@ def start(members):
         yield run
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("option", "given", "payloads", "error"),
     [
@@ -102,7 +101,6 @@ def test_a_remote_bootstrap_server_needs_listen(monkeypatch, members):
     assert "give --listen" in result.output
 
 
-@pytest.mark.extended
 def test_record_names_incompatible_writers_and_saves_each_sample_once(ana, start, tmp_path):
     file = str(tmp_path / "out.arrow")
     process = start("record", file, "--read=a/*", "--read=*/x", "--count=3")
@@ -117,7 +115,6 @@ def test_record_names_incompatible_writers_and_saves_each_sample_once(ana, start
     assert Recording(file).table["data"].to_pylist() == [b"1", b"2", b"3"]
 
 
-@pytest.mark.extended
 def test_replay_with_a_topic_that_has_no_reader(ana, start, tmp_path):
     file = tmp_path / "in.arrow"
     with Recorder(file, Fifo()) as recorder:

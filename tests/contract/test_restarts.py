@@ -26,7 +26,7 @@ from orderwire import (
 )
 from orderwire.aio.pubsub.endpoint import EndpointSettings
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 SCRIPT = Path(__file__).parents[1] / "support" / "live_member.py"
 BAD_NETWORK = Impairment(
@@ -122,7 +122,6 @@ def accounted(counters: Any) -> int:
     return sum(get(name) for name in ("delivered", "late", "lost", "refused"))
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("order", [DeltaCausal(lifetime_ms=LIFETIME_MS), Fifo()], ids=["Δ", "fifo"])
 def test_a_killed_member_rejoins_safely(order: Order) -> None:
     """Killed amid traffic and restarted at once, over a bad network."""

@@ -247,8 +247,6 @@ def all_cases(seed: int) -> dict[str, Timelines]:
     return {case.name: happened for case, happened in zip(CASES, outcome, strict=True)}
 
 
-@pytest.mark.ci_cases("*-0")
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def test_same_events_at_the_same_instants(case: Case, seed: int) -> None:
@@ -394,7 +392,6 @@ async def converse(
     return counters
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("loop", "lifetime_ms"), [("asyncio", PATIENT_MS), ("uvloop", None)])
 def test_verdicts_are_the_simulators_although_a_fifth_of_all_datagrams_is_lost(
     loop: str, lifetime_ms: int | None

@@ -87,7 +87,6 @@ def store(tmp_path):
     assert run("topic", "write", "log", "--file=in").exit_code == 0
 
 
-@pytest.mark.extended
 def test_without_java_it_serves_restarts_a_broker_and_leaves_no_orphans(up, tmp_path, monkeypatch):
     monkeypatch.setenv("JAVA_HOME", str(tmp_path))
     process = up()
@@ -107,7 +106,6 @@ def test_without_java_it_serves_restarts_a_broker_and_leaves_no_orphans(up, tmp_
     until(lambda: all(map(has_exited, children)))
 
 
-@pytest.mark.extended
 def test_total_order_and_growth_from_one_broker(up, tmp_path):
     process = up()
     assert "in use by another `orderwire up`" in refusal()
@@ -132,7 +130,6 @@ def test_total_order_and_growth_from_one_broker(up, tmp_path):
     assert run("topic", "read", "log").stdout == "kept"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -145,7 +142,6 @@ def test_a_failed_start_is_explained(options, message, tmp_path, monkeypatch):
     assert message in refusal(f"--data={tmp_path}", *options)
 
 
-@pytest.mark.extended
 def test_sub_adopts_total_order_and_reads_the_log(up):
     up()
     command = [sys.executable, "-m", "orderwire", "sub", "t", "--raw"]
@@ -185,7 +181,6 @@ def test_a_bare_topic_is_read_from_the_address(given, meant):
     assert result.stdout == f"{meant}\n"
 
 
-@pytest.mark.extended
 def test_the_ports_of_the_previous_run_are_reused(up, tmp_path, monkeypatch):
     monkeypatch.setenv("JAVA_HOME", str(tmp_path))
     with socket.socket() as held:
@@ -220,7 +215,6 @@ def test_an_open_log_is_rotated(tmp_path, monkeypatch):
     assert (log.read_text(), (tmp_path / "a.log.1").read_text()) == ("end", "second")
 
 
-@pytest.mark.extended
 def test_the_deployments_address_is_recognised_as_a_bootstrap_server(up):
     up()
     address = os.environ["ORDERWIRE_ADDRESS"]

@@ -15,17 +15,17 @@ from orderwire.broker.replication.settings import Mode
 
 ALONE = "alone"
 IN_A_CLUSTER = {
-    "test_aiokafka": Mode.ACTIVE_STANDBY,
-    "test_cli_topic": Mode.ACTIVE_ACTIVE,
-    "test_confluent_kafka": Mode.ACTIVE_ACTIVE_LANES,
-    "test_go_clients": Mode.ACTIVE_ACTIVE,
-    "test_java_client": Mode.ACTIVE_STANDBY,
-    "test_kafka_python": Mode.ACTIVE_ACTIVE,
-    "test_kafkajs": Mode.ACTIVE_ACTIVE_LANES,
-    "test_kcat": Mode.ACTIVE_STANDBY,
-    "test_topic_settings": Mode.ACTIVE_ACTIVE_LANES,
+    "test_aiokafka",
+    "test_cli_topic",
+    "test_confluent_kafka",
+    "test_go_clients",
+    "test_java_client",
+    "test_kafka_python",
+    "test_kafkajs",
+    "test_kcat",
+    "test_topic_settings",
 }
-"""Modules that also test a cluster, and its mode. The other modes are in the release tier."""
+"""Modules that also test a cluster, in every mode."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -33,11 +33,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "broker" not in metafunc.fixturenames:
         return
     kinds: list[object] = [ALONE]
-    if usual := IN_A_CLUSTER.get(metafunc.module.__name__.rpartition(".")[2]):
-        for mode in Mode:
-            kinds.append(
-                pytest.param(mode.value, marks=[] if mode is usual else pytest.mark.release)
-            )
+    if metafunc.module.__name__.rpartition(".")[2] in IN_A_CLUSTER:
+        kinds += [mode.value for mode in Mode]
     metafunc.parametrize("broker", kinds, indirect=True, scope="session")
 
 

@@ -13,8 +13,6 @@ from polling import DEADLINE_S, Poller
 
 from orderwire.aio.launch.broker import BrokerProcess
 
-pytestmark = pytest.mark.interop
-
 
 def run(work: Any) -> None:
     async def limited() -> None:
@@ -86,8 +84,6 @@ async def until(true: Callable[[], bool], *readers: AIOKafkaConsumer) -> None:
             await reader.getmany(timeout_ms=50)
 
 
-@pytest.mark.ci_cases("seals")
-@pytest.mark.extended
 def test_seals_are_skipped(sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end."""
 
@@ -97,8 +93,6 @@ def test_seals_are_skipped(sealed: BrokerProcess) -> None:
     run(work())
 
 
-@pytest.mark.default_cases("alone-None", "alone-gzip", "alone-snappy", "alone-lz4", "alone-zstd")
-@pytest.mark.ci_cases("alone-*", "*-zstd")
 @pytest.mark.parametrize("codec", [None, "gzip", "snappy", "lz4", "zstd"])
 def test_every_codec_is_read_to_the_end(broker: BrokerProcess, codec: str | None) -> None:
     async def work() -> None:
@@ -109,7 +103,6 @@ def test_every_codec_is_read_to_the_end(broker: BrokerProcess, codec: str | None
     run(work())
 
 
-@pytest.mark.default_cases
 def test_idempotent_producer(broker: BrokerProcess) -> None:
     async def work() -> None:
         values = await write(broker, "aio-idem", 200, enable_idempotence=True)
@@ -118,7 +111,6 @@ def test_idempotent_producer(broker: BrokerProcess) -> None:
     run(work())
 
 
-@pytest.mark.ci_cases
 def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
     async def work() -> None:
         async with administrator(broker) as admin:
@@ -138,7 +130,6 @@ def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
     run(work())
 
 
-@pytest.mark.default_cases
 def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
     async def work() -> None:
         await write(broker, "aio-commit", 50)
@@ -153,7 +144,6 @@ def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
     run(work())
 
 
-@pytest.mark.default_cases
 def test_administration(broker: BrokerProcess) -> None:
     async def work() -> None:
         async with administrator(broker) as admin:

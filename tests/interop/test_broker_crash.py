@@ -26,8 +26,6 @@ from orderwire.broker.wire.generated.join_group import JoinGroupRequest, JoinGro
 from orderwire.broker.wire.generated.offset_fetch import OffsetFetchRequest
 from orderwire.broker.wire.generated.sync_group import SyncGroupRequest, SyncGroupRequestAssignment
 
-pytestmark = pytest.mark.interop
-
 
 class Load:
     """An idempotent producer at full speed, with what it was told for every message."""
@@ -115,7 +113,6 @@ def read_all(address: str, topic: str) -> list[tuple[int, bytes]]:
         reader.close()
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("flush", ["none", "group"])
 def test_acknowledged_messages_survive_kill_9_once_and_in_order(tmp_path: Path, flush: str) -> None:
     """Two kills under load.  The process dies, not the machine: flush=none keeps it all too."""
@@ -145,7 +142,6 @@ def test_acknowledged_messages_survive_kill_9_once_and_in_order(tmp_path: Path, 
     assert all(values[offset] == b"%d" % number for number, offset in told.items())
 
 
-@pytest.mark.extended
 def test_groups_and_offsets_survive_kill_9(tmp_path: Path) -> None:
     """A member keeps its generation and assignment over the restart, and its commits."""
     with BrokerProcess.start(tmp_path / "data", "--rebalance-delay-ms", "0") as broker:
@@ -199,7 +195,6 @@ def join_alone(raw: RawClient, group: str) -> tuple[str, int]:
     return joined.member_id, joined.generation_id
 
 
-@pytest.mark.extended
 def test_torn_tail_is_cut_and_commits_never_point_beyond_the_end(tmp_path: Path) -> None:
     """What a power failure leaves: half a batch, and a commit beyond what is left of the log."""
     with BrokerProcess.start(tmp_path / "data") as broker:

@@ -30,8 +30,6 @@ from orderwire.broker.wire.generated.produce import (
 )
 from orderwire.broker.wire.generated.sasl_handshake import SaslHandshakeRequest
 
-pytestmark = pytest.mark.interop
-
 LIMITS = {
     "request_bytes_max": 4 << 20,
     "connections_per_address_max": 60,

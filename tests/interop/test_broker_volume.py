@@ -17,8 +17,6 @@ from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated.api_versions import ApiVersionsRequest
 from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
-
 MESSAGE_BYTES = 500_000
 MESSAGES = 240
 SLACK_BYTES = 48 << 20
@@ -39,7 +37,6 @@ def fill(address: str, topic: str) -> "hashlib._Hash":
     return digest
 
 
-@pytest.mark.ci_cases("uvloop")
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
 def test_slow_reader_of_100_mb_takes_no_memory(tmp_path: Path, loop: str) -> None:
     """Eight clients ask for everything and read nothing; then one reads slowly, one normally."""

@@ -10,8 +10,6 @@ from click.testing import CliRunner, Result
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 
-pytestmark = pytest.mark.interop
-
 
 def call(broker: BrokerProcess, *order: str) -> Result:
     return CliRunner().invoke(main, ["topic", *order, "--bootstrap", broker.address])
@@ -23,8 +21,6 @@ def answer(broker: BrokerProcess, *order: str) -> Any:
     return json.loads(done.stdout)
 
 
-@pytest.mark.ci_cases("alone-options0-61")
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "messages"), [(["--message-bytes", "100"], 61), (["--compression", "zstd"], 400)]
 )
@@ -43,7 +39,6 @@ def test_file_goes_in_and_comes_out(
     assert call(broker, "read", topic).stdout_bytes == source.read_bytes()
 
 
-@pytest.mark.default_cases
 def test_topics_are_created_described_and_deleted(broker: BrokerProcess) -> None:
     made = answer(broker, "create", "cli-t", "--partitions", "2", "--config", "retention.ms=99")
     assert made == {"topic": "cli-t", "partitions": 2}
@@ -59,7 +54,6 @@ def test_topics_are_created_described_and_deleted(broker: BrokerProcess) -> None
         assert call(broker, *order).exit_code == 1
 
 
-@pytest.mark.default_cases
 def test_a_topic_gets_the_default_replication_factor_unless_it_sets_one(
     broker: BrokerProcess,
 ) -> None:
@@ -73,7 +67,6 @@ def test_a_topic_gets_the_default_replication_factor_unless_it_sets_one(
     assert refused.exit_code == 1
 
 
-@pytest.mark.default_cases
 def test_reading_ends_after_the_requested_number_of_messages(
     broker: BrokerProcess, tmp_path: Path
 ) -> None:

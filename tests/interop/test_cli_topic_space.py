@@ -12,7 +12,6 @@ from view_cluster import until
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
 TIME_MS = 1_700_000_000_000
 
 

@@ -21,8 +21,6 @@ from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster import command
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture(scope="module")
 def zookeeper() -> Iterator[str]:
@@ -183,7 +181,6 @@ def test_a_directory_in_the_wrong_place_is_refused(tmp_path: Path, zookeeper: st
         assert "lost its ZooKeeper session" not in broker.log.read_text()
 
 
-@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("last_in_sync", [False, True])
 def test_a_restored_directory_does_not_truncate_other_replicas(
     tmp_path: Path, zookeeper: str, last_in_sync: bool

@@ -34,8 +34,6 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 from orderwire.kernel import OrderwireError
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
-
 MECHANISM = "SCRAM-SHA-256"
 
 

@@ -32,8 +32,6 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
-pytestmark = pytest.mark.interop
-
 CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 
 
@@ -118,14 +116,11 @@ def wait_until(true: Callable[[], bool], *consumers: Consumer) -> list[Any]:
     return messages
 
 
-@pytest.mark.default_cases
 def test_seals_are_skipped(sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end."""
     assert read_to_end(sealed, TOPIC) == VALUES
 
 
-@pytest.mark.default_cases
-@pytest.mark.ci_cases("alone-*", "*-zstd")
 @pytest.mark.parametrize("codec", list(CODECS))
 def test_every_codec_is_kept_as_written_and_read_to_the_end(
     broker: BrokerProcess, codec: str
@@ -155,7 +150,6 @@ def stored_codecs(broker: BrokerProcess, topic: str) -> set[int]:
     return codecs
 
 
-@pytest.mark.default_cases
 def test_idempotent_producer_keys_headers_and_time(broker: BrokerProcess) -> None:
     producer = Producer({"bootstrap.servers": broker.address, "enable.idempotence": True})
     failures: list[str] = []
@@ -183,7 +177,6 @@ def test_idempotent_producer_keys_headers_and_time(broker: BrokerProcess) -> Non
         assert reader.get_watermark_offsets(place, timeout=DEADLINE_S) == (0, 100)
 
 
-@pytest.mark.default_cases
 def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
     admin = AdminClient({"bootstrap.servers": broker.address})
     admin.create_topics([NewTopic("confluent-group", 4)])["confluent-group"].result(DEADLINE_S)
@@ -204,7 +197,6 @@ def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
         wait_until(lambda: len(first.assignment()) == 4, first)
 
 
-@pytest.mark.default_cases
 def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
     produce(broker, "confluent-commit", [b"%d" % n for n in range(100)])
     with consumer(broker, "confluent-c") as first:
@@ -218,7 +210,6 @@ def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
         assert next_of(second).value() == b"40"
 
 
-@pytest.mark.default_cases
 def test_static_member_returns_without_a_rebalance(broker: BrokerProcess) -> None:
     produce(broker, "confluent-static", [b"x"])
     for _ in range(2):
@@ -231,7 +222,6 @@ wait_for = Poller(interval_s=0.05).blocking
 """Waits for a change to reach the other brokers of a cluster."""
 
 
-@pytest.mark.default_cases
 def test_administration(broker: BrokerProcess) -> None:
     admin = AdminClient({"bootstrap.servers": broker.address})
     topic = "confluent-admin"
@@ -274,7 +264,6 @@ def test_administration(broker: BrokerProcess) -> None:
     wait_for(lambda: topic not in admin.list_topics(timeout=DEADLINE_S).topics)
 
 
-@pytest.mark.default_cases
 def test_groups_are_listed_and_deleted(broker: BrokerProcess) -> None:
     admin = AdminClient({"bootstrap.servers": broker.address})
     produce(broker, "confluent-gone", [b"x"])

@@ -17,13 +17,14 @@ import pytest
 from broker_harness.cluster_client import QUIET, in_sync, make_topic, quick_in, until
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from polling import DEADLINE_S
+from sweeps import swept
 
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.wire.batch import walk
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(240), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 FIELDS = {
     "base offset": 7,
@@ -69,7 +70,7 @@ def everything(
     return found
 
 
-@pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("killed", [False, *swept([True])])
 @quick_in(Mode.ACTIVE_ACTIVE)
 def test_4_a_flipped_bit_is_found_not_served_and_repaired(
     tmp_path: Path, mode: Mode, killed: bool

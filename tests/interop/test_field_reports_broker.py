@@ -53,6 +53,7 @@ from broker_harness.cluster_client import make_topic
 from broker_harness.kafka_raw import RawClient
 from confluent_kafka.admin import AdminClient
 from polling import DEADLINE_S
+from sweeps import swept
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
@@ -70,7 +71,7 @@ from orderwire.verify.replicated.audit import HistoryReport, audit_table
 from orderwire.verify.replicated.history import table_of
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(600), pytest.mark.extended]
+pytestmark = pytest.mark.network
 EVERY_MODE = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)
 
 
@@ -92,20 +93,19 @@ def expect_valid(result: ChaosResult, report: HistoryReport) -> None:
 QUICK = ("pause", "part-pair", "expire", "kill-original")
 
 
-@pytest.mark.ci_cases
 @EVERY_MODE
-def test_a_sample_of_faults_leaves_a_valid_history(tmp_path: Path, mode: Mode) -> None:
-    expect_valid(*audited(tmp_path, ChaosSettings(mode=mode, seed=5, rounds=3, faults=QUICK)))
+@pytest.mark.parametrize(
+    ("seed", "rounds", "faults"),
+    [(5, 3, QUICK), *swept((77, 2, (fault,)) for fault in FAULTS)],
+    ids=lambda each: "+".join(each) if isinstance(each, tuple) else None,
+)
+def test_a_sample_of_faults_leaves_a_valid_history(
+    tmp_path: Path, mode: Mode, seed: int, rounds: int, faults: tuple[str, ...]
+) -> None:
+    settings = ChaosSettings(mode=mode, seed=seed, rounds=rounds, faults=faults)
+    expect_valid(*audited(tmp_path, settings))
 
 
-@EVERY_MODE
-@pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.slow(sweeps="test_a_sample_of_faults_leaves_a_valid_history")
-def test_every_fault_leaves_a_valid_history(tmp_path: Path, fault: str, mode: Mode) -> None:
-    expect_valid(*audited(tmp_path, ChaosSettings(mode=mode, seed=77, rounds=2, faults=(fault,))))
-
-
-@pytest.mark.ci_cases("active-standby-3")
 @pytest.mark.parametrize("rounds", [3, 10])
 @EVERY_MODE
 def test_1_and_2_and_7_leaders_killed_under_load_lose_and_repeat_nothing(
@@ -122,7 +122,6 @@ def test_1_and_2_and_7_leaders_killed_under_load_lose_and_repeat_nothing(
 
 
 @EVERY_MODE
-@pytest.mark.ci_cases
 def test_15_a_leader_that_was_frozen_past_its_session_changes_nothing(
     tmp_path: Path, mode: Mode
 ) -> None:
@@ -152,7 +151,6 @@ def five_in_flight(address: str, sent_ms: int) -> list[PartitionProduceResponse]
         ]
 
 
-@pytest.mark.ci_cases("active-active")
 @EVERY_MODE
 def test_5_a_retried_batch_gets_its_first_offset(tmp_path: Path, mode: Mode) -> None:
     """redpanda #3039, #3038: five requests in flight, every answer lost, all of them sent again.

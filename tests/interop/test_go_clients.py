@@ -12,12 +12,7 @@ from broker_harness.sealed_topic import TOPIC, VALUES
 from isolation import host_network
 from polling import DEADLINE_S
 
-pytestmark = [
-    pytest.mark.interop,
-    pytest.mark.extended,
-    pytest.mark.timeout(900),
-    pytest.mark.parametrize("client", ["sarama", "franz-go"]),
-]
+pytestmark = [pytest.mark.parametrize("client", ["sarama", "franz-go"]), pytest.mark.needs("go")]
 
 RECORDS = {
     "first": ["none h=Δ", "gzip h=Δ"],
@@ -70,7 +65,7 @@ def test_offsets_without_records_are_skipped(program, client, sealed):
     assert [value.encode() for value in found["read"]] == VALUES
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("maven")
 def test_apache_kafka_gives_the_same_results(program, client, kafka):
     assert run(program, client, "records", kafka) == RECORDS
     assert run(program, client, "transactions", kafka) == TRANSACTIONS

@@ -29,7 +29,7 @@ from orderwire.verify.replicated.invariants import (
 )
 from orderwire.verify.replicated.kafka_batches import batches_of
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(280), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 TOPIC = "told"
 MESSAGES = 60
@@ -107,7 +107,6 @@ def wait_until_written(source: str, high: int) -> None:
     assert brokers == {0, 1, 2}
 
 
-@pytest.mark.ci_cases("Mode.ACTIVE_ACTIVE")
 @pytest.mark.parametrize("mode", list(Mode))
 def test_the_topic_gives_the_verdicts_of_the_files(tmp_path: Path, mode: Mode) -> None:
     clients = tmp_path / "clients.parquet"

@@ -13,7 +13,8 @@ from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
+pytestmark = pytest.mark.needs("maven")
+
 
 SOURCE = Path(__file__).parent / "clients" / "JavaClient.java"
 
@@ -41,14 +42,12 @@ def run_client(client: list[str], *options: str) -> list[str]:
     return done.stdout.decode().splitlines()
 
 
-@pytest.mark.ci_cases
 def test_seals_are_skipped(client: list[str], sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end."""
     lines = run_client(client, sealed.address, TOPIC)
     assert [line.encode() for line in lines] == VALUES
 
 
-@pytest.mark.ci_cases("active-standby")
 def test_java_client(client: list[str], broker: BrokerProcess) -> None:
     """Codecs, a group that shares and takes over, commit and resume, administration."""
     lines = run_client(client, broker.address)

@@ -16,9 +16,6 @@ from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 
-pytestmark = pytest.mark.interop
-
-
 # Each client is closed whatever happens: one that stays open calls a broker that is gone for ever,
 # leaves a socket behind each time, and fails other tests.
 
@@ -105,8 +102,6 @@ def test_seals_are_skipped(sealed: BrokerProcess) -> None:
     assert read_to_end(sealed, TOPIC) == VALUES
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases("alone-*", "*-zstd")
 @pytest.mark.parametrize("codec", [None, "gzip", "snappy", "lz4", "zstd"])
 def test_every_codec_is_read_to_the_end(broker: BrokerProcess, codec: str | None) -> None:
     topic = f"python-{codec}"
@@ -114,7 +109,6 @@ def test_every_codec_is_read_to_the_end(broker: BrokerProcess, codec: str | None
     assert read_to_end(broker, topic) == values
 
 
-@pytest.mark.ci_cases
 def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
     with administrator(broker) as admin, consumer(broker, "python-g") as first:
         admin.create_topics({"python-group": {"num_partitions": 4, "replication_factor": 1}})
@@ -130,7 +124,6 @@ def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
         poll_until(lambda: len(first.assignment()) == 4, first)
 
 
-@pytest.mark.default_cases
 def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
     write(broker, "python-commit", 50)
     with consumer(broker, "python-c", max_poll_records=1) as first:
@@ -154,7 +147,6 @@ def extend(got: list[Any], reader: KafkaConsumer) -> list[Any]:
     return got
 
 
-@pytest.mark.default_cases
 def test_administration(broker: BrokerProcess) -> None:
     with administrator(broker) as admin:
         topic = "python-admin"
@@ -186,7 +178,6 @@ def test_administration(broker: BrokerProcess) -> None:
             time.sleep(0.05)
 
 
-@pytest.mark.default_cases
 def test_time_lookup(broker: BrokerProcess) -> None:
     start_ms = time.time_ns() // 1_000_000  # of today: retention removes what is old
     place = TopicPartition("python-time", 0)

@@ -13,7 +13,8 @@ from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
+pytestmark = pytest.mark.needs("node")
+
 
 PACKAGES = ["kafkajs@2.2.4", "kafkajs-snappy@1.1.0", "lz4js@0.2.0"]
 SCRIPT = Path(__file__).parent / "clients" / "kafkajs_client.js"
@@ -55,7 +56,6 @@ def run_client(modules: Path, broker: BrokerProcess, *options: str) -> Any:
     return json.loads(done.stdout)
 
 
-@pytest.mark.ci_cases("seals")
 def test_seals_are_skipped(modules: Path, sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end.
 
@@ -67,7 +67,6 @@ def test_seals_are_skipped(modules: Path, sealed: BrokerProcess) -> None:
     assert told["answers"] < 10
 
 
-@pytest.mark.ci_cases("active-active-lanes")
 def test_kafkajs(modules: Path, broker: BrokerProcess) -> None:
     """Codecs, a group that shares and takes over, commit and resume, administration."""
     assert run_client(modules, broker) == {

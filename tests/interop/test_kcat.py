@@ -13,7 +13,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
+pytestmark = pytest.mark.needs("kcat")
 
 
 @pytest.fixture
@@ -37,7 +37,6 @@ def call(kcat: str, broker: BrokerProcess, *options: str, given: bytes = b"") ->
     return done.stdout
 
 
-@pytest.mark.ci_cases("alone-*", "*-zstd")
 @pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
 def test_every_codec_is_really_used_and_read_to_the_end(
     kcat: str, broker: BrokerProcess, codec: str
@@ -58,7 +57,6 @@ def test_every_codec_is_really_used_and_read_to_the_end(
         assert len(stored) < len(lines) / 4
 
 
-@pytest.mark.ci_cases("seals")
 def test_seals_are_skipped(kcat: str, sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: it hears of the end."""
     read = call(kcat, sealed, "-C", "-t", TOPIC, "-o", "beginning", "-e", "-q")
@@ -70,7 +68,6 @@ def test_metadata_is_listed(kcat: str, broker: BrokerProcess) -> None:
     assert b'topic "kcat-listed" with 1 partitions' in call(kcat, broker, "-L")
 
 
-@pytest.mark.ci_cases("alone")
 def test_group_reads_commits_and_resumes(kcat: str, broker: BrokerProcess) -> None:
     call(kcat, broker, "-P", "-t", "kcat-group", given=b"".join(b"%d\n" % n for n in range(30)))
     group = ["-G", "kcat-g", "-X", "auto.offset.reset=earliest", "-q"]

@@ -35,8 +35,6 @@ from polling import DEADLINE_S
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 
-pytestmark = pytest.mark.interop
-
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 TOPIC = "guarded"
 
@@ -131,7 +129,6 @@ def read(settings: dict[str, Any], group: str, topic: str, wanted: int) -> list[
     return found
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_librdkafka_writes_and_reads_as_an_authenticated_user(
     guarded: Guarded, mechanism: str
@@ -144,7 +141,6 @@ def test_librdkafka_writes_and_reads_as_an_authenticated_user(
         found += read(settings, f"ann-{mechanism}", TOPIC, 1)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 @pytest.mark.parametrize(("user", "password"), [("ann", "bobs=secret"), ("eve", "anns secret")])
 def test_wrong_credentials_get_the_protocols_error_and_nothing_else(
@@ -248,7 +244,6 @@ def test_rules_are_added_found_and_removed(guarded: Guarded) -> None:
     assert failed.value.args[0].code() == KafkaError.CLUSTER_AUTHORIZATION_FAILED
 
 
-@pytest.mark.extended
 def test_users_are_added_changed_and_removed(guarded: Guarded) -> None:
     admin = guarded.admin()
 
@@ -293,7 +288,6 @@ def test_users_are_added_changed_and_removed(guarded: Guarded) -> None:
     assert failed.value.args[0].code() == KafkaError.CLUSTER_AUTHORIZATION_FAILED
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_kafka_python_logs_in(guarded: Guarded, mechanism: str) -> None:
     settings: dict[str, Any] = {
@@ -344,7 +338,6 @@ def test_aiokafka_logs_in(guarded: Guarded, mechanism: str) -> None:
     asyncio.run(both())
 
 
-@pytest.mark.extended
 def test_users_and_rules_survive_a_restart(tmp_path: Path) -> None:
     users = tmp_path / "users"
     users.touch(0o600)

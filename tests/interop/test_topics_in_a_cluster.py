@@ -33,7 +33,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(180), pytest.mark.extended]
+pytestmark = pytest.mark.network
 EVERY_MODE = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)
 MAIN = "from orderwire.cli.main import main; main()"
 FAR = 1_000
@@ -49,7 +49,6 @@ def partitions(cluster: ClusterProcess, topic: str) -> dict[int, list[dict[str, 
     return {one["broker"]: one["partitions"] for one in brokers}
 
 
-@pytest.mark.ci_cases("active-active-lanes")
 @EVERY_MODE
 def test_16_an_offset_beyond_the_end_is_out_of_range_at_every_replica(
     tmp_path: Path, mode: Mode
@@ -104,7 +103,6 @@ def test_16_an_offset_beyond_the_end_is_out_of_range_at_every_replica(
                 assert next(other).offset == 0
 
 
-@pytest.mark.ci_cases("active-active")
 @EVERY_MODE
 def test_deleted_records_do_not_reappear_under_another_leader(tmp_path: Path, mode: Mode) -> None:
     with ClusterProcess.start(tmp_path, mode=mode, session_ms=2_000) as cluster:
@@ -232,7 +230,6 @@ def leader_of(cluster: ClusterProcess) -> int | None:
     return told[0]["original"] if told else None
 
 
-@pytest.mark.ci_cases
 @EVERY_MODE
 def test_a_returning_broker_regains_leadership_without_loss_or_duplicates(
     tmp_path: Path, mode: Mode

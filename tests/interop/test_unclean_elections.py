@@ -19,7 +19,7 @@ from polling import DEADLINE_S
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(180), pytest.mark.extended]
+pytestmark = pytest.mark.network
 EVERY_MODE = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)
 MAIN = "from orderwire.cli.main import main; main()"
 PLACE = TopicPartition("t", 0)
@@ -68,7 +68,6 @@ def lose_whole_isr(cluster: ClusterProcess, folder: Path, **config: str) -> dict
     return every.at
 
 
-@pytest.mark.ci_cases("active-active-lanes")
 @EVERY_MODE
 def test_an_operator_can_elect_a_leader_from_the_remaining_replicas(
     tmp_path: Path, mode: Mode

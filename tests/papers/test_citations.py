@@ -21,7 +21,6 @@ def test_every_check_id_is_defined_once_under_its_printed_name() -> None:
         assert f"| {check} | {title} |" in page
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("prefix", "defined", "undefined"),
     [

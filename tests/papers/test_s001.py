@@ -167,7 +167,6 @@ def test_a_tag_names_what_may_be_undelivered_at_each_destination() -> None:
     assert sets_of(replayed, "n")[0] == ["m", "m3", "m2"]  # m1 is dead at 22.
 
 
-@pytest.mark.default_cases
 @pytest.mark.paper("S001:sec.3")
 @pytest.mark.paper("S001:sec.3.2")
 @pytest.mark.parametrize("max_cb", [1, 2, 3])
@@ -286,7 +285,6 @@ def test_floors_travel_and_a_send_forgets_its_own() -> None:
     assert 0 not in floors["b"] | floors["c"]
 
 
-@pytest.mark.default_cases
 @pytest.mark.paper("S001:sec.3")
 @pytest.mark.parametrize("name", BOUNDED)
 def test_a_larger_bound_means_less_waiting(name: str) -> None:

@@ -189,7 +189,6 @@ def test_a_join_sends_one_request_to_the_server_and_one_message_to_each_member()
     assert (found["Join"], found["JoinAck"]) == (7, 7)
 
 
-@pytest.mark.default_cases
 @pytest.mark.paper("S002:fig.7")
 @pytest.mark.parametrize("both_ways", [0, -1])
 def test_a_whole_boot_has_a_join_and_an_acknowledgement_for_each_pair(both_ways: int) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from sweeps import swept
 
 from orderwire.kernel import ms
 from orderwire.research.baselines.discovery.sdp_settings import MODERN, PAPER, SdpSettings
@@ -33,14 +34,18 @@ def run(name: str, seed: int = 1, **options: Any) -> SdpResult:
 TABLE = [
     # case, seeds, max, mean of Level 2, reception ratio, messages sent
     pytest.param("1-1", 4, 4.3, 4.3, 0.715, 24e3),
-    pytest.param("1-2", 6, 10.4, 10.3, 0.497, 147e3, marks=pytest.mark.slow),
-    pytest.param("1-3", 2, 26.0, 23.8, 0.249, 1.22e6, marks=pytest.mark.slow),
-    pytest.param("1-4", 1, 50.8, 50.0, 0.131, 9.65e6, marks=pytest.mark.slow),
-    pytest.param("2-1", 1, 49.7, 48.7, 0.091, 13.9e6, marks=pytest.mark.slow),
-    pytest.param("2-2", 1, 49.7, 48.1, 0.113, 11.2e6, marks=pytest.mark.slow),
-    pytest.param("2-3", 1, 47.8, 46.9, 0.144, 8.8e6, marks=pytest.mark.slow),
-    pytest.param("2-4", 1, 45.8, 44.8, 0.187, 6.8e6, marks=pytest.mark.slow),
-    pytest.param("2-5", 1, 38.1, 37.2, 0.250, 5.0e6, marks=pytest.mark.slow),
+    *swept(
+        [
+            ("1-2", 6, 10.4, 10.3, 0.497, 147e3),
+            ("1-3", 2, 26.0, 23.8, 0.249, 1.22e6),
+            ("1-4", 1, 50.8, 50.0, 0.131, 9.65e6),
+            ("2-1", 1, 49.7, 48.7, 0.091, 13.9e6),
+            ("2-2", 1, 49.7, 48.1, 0.113, 11.2e6),
+            ("2-3", 1, 47.8, 46.9, 0.144, 8.8e6),
+            ("2-4", 1, 45.8, 44.8, 0.187, 6.8e6),
+            ("2-5", 1, 38.1, 37.2, 0.250, 5.0e6),
+        ]
+    ),
 ]
 LEVEL_1 = {
     "1-2": 1.4,
@@ -87,7 +92,6 @@ def test_150_megabytes_of_queue_would_lose_nothing() -> None:
     assert result.max_s < 0.15
 
 
-@pytest.mark.extended
 @pytest.mark.paper("S002:sec.2")
 def test_latency_is_proportional_to_the_repair_period() -> None:
     """Connext's 3 s HEARTBEATs make its start slow: the same run, three times as long."""
@@ -126,8 +130,6 @@ SENSITIVITY = [
 ]
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("expected_s", "options"), [row[1:] for row in SENSITIVITY], ids=[row[0] for row in SENSITIVITY]
 )
@@ -141,7 +143,6 @@ def test_discovery_time_depends_on_period_data_size_and_queue_length(
 
 
 @pytest.mark.paper("S002:dec.5")
-@pytest.mark.extended
 def test_nacks_of_256_numbers_take_about_half_as_long() -> None:
     """The reference run has 13.0 s; ours hangs on whether the HEARTBEAT behind the data finds room.
 
@@ -155,15 +156,12 @@ def test_nacks_of_256_numbers_take_about_half_as_long() -> None:
 
 
 @pytest.mark.paper("S002:dec.3")
-@pytest.mark.extended
 def test_lock_step_takes_longer_than_expected() -> None:
     """All at the same nanosecond: 16 participants need 12.4 to 13.3 s, where 10.4 are expected."""
     in_step = changed(announcement_jitter_ns=0)
     assert fmean(run("1-2", seed, sdp=in_step).max_s for seed in (1, 2, 3)) > 1.15 * 10.4
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("bits_per_s", [10_000_000, 1_000_000_000, 10_000_000_000])
 def test_bandwidth_hardly_matters(bits_per_s: int) -> None:
     """Each round brings one queue, however fast it is sent: 46.3 to 48.3 s in Case 1-4."""
@@ -175,8 +173,6 @@ MODERN_LAN = LanSettings(bits_per_s=1_000_000_000, service_ns=20_000, receive_bu
 
 
 @pytest.mark.paper("S002:dec.6")
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("repair_s", "service_us", "buffer", "limits_s", "expected_s"),
     [
@@ -202,7 +198,6 @@ def test_a_modern_sdp_needs_a_few_repair_periods(
         assert result.reception_ratio == pytest.approx(0.63, rel=0.1)
 
 
-@pytest.mark.extended
 def test_a_modern_sdp_at_100_mbit_is_done_in_a_second() -> None:
     """Its receivers keep up with the links."""
     lan = msgspec.structs.replace(MODERN_LAN, bits_per_s=100_000_000, switch_queue_bytes=None)
@@ -210,8 +205,6 @@ def test_a_modern_sdp_at_100_mbit_is_done_in_a_second() -> None:
 
 
 @pytest.mark.paper("S002:dec.7")
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("topics", "exponent", "expected_s"),
     [(2_000, 0.0, 2.8), (2_000, 0.8, 10.8), (200, 0.0, 13.8), (1, 0.0, 50.6)],
@@ -229,7 +222,6 @@ def test_bloom_takes_as_long_as_what_matches(
     assert result.max_s == pytest.approx(expected_s, abs=max(1.0, 0.2 * expected_s))
 
 
-@pytest.mark.extended
 def test_jittered_responses_are_few_however_many_start_at_once() -> None:
     """300 that start at once announce themselves four times each, not 300² times."""
     sdp = changed(announcements=1)

@@ -36,7 +36,6 @@ def windows(share: float, loss: float, count: int = 8_000) -> WindowShares:
     )
 
 
-@pytest.mark.default_cases
 @pytest.mark.paper("S003:fig.8")
 @pytest.mark.paper("S003:eq.3")
 @pytest.mark.parametrize(("share", "loss"), FIGURE_8)
@@ -52,7 +51,6 @@ def test_figure_8_by_formula_and_by_experiment(share: float, loss: float) -> Non
     assert found.behind_line == pytest.approx(line, rel=0.1, abs=4e-4)
 
 
-@pytest.mark.extended
 @pytest.mark.paper("S003:fig.9")
 @pytest.mark.paper("S003:eq.5")
 @pytest.mark.parametrize(("loss", "broadcast"), BROADCAST_5.items())
@@ -93,7 +91,6 @@ def test_a_recovery_takes_two_control_pdus_of_each_member_and_one() -> None:
     assert config.measure(1) == found
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("protocol", ["tachikawa-st", "st-go-back"])
 def test_retransmission_covers_the_lost_pdus_or_all_later_ones(protocol: str) -> None:
     config = TotalOrderConfig(algorithm=protocol, loss=0.02, messages=300)
@@ -149,7 +146,6 @@ def test_retransmissions_are_reported_in_each_unit() -> None:
 FIGURES = [name for name in experiments() if name.startswith("s003-")]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("name", FIGURES)
 def test_every_point_of_a_figure_makes_sense(name: str) -> None:
     figure = find_experiment(name)

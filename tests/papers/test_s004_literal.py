@@ -19,7 +19,6 @@ from orderwire.research.sim.replication.paper_active_active import (
 )
 
 
-@pytest.mark.default_cases
 @pytest.mark.paper("S004:5.1")
 @pytest.mark.parametrize("violation", [V1, V3], ids=["V1", "V3"])
 def test_the_published_protocol_violates_invariants_without_a_fault(violation: str) -> None:
@@ -71,7 +70,6 @@ def test_one_crash_violates_the_remaining_invariants(violation: str) -> None:
     assert violation in found.violations
 
 
-@pytest.mark.extended
 @pytest.mark.paper("S004:5.1")
 def test_an_acknowledged_message_below_sync_start_is_never_copied() -> None:
     """A relay is stored after its replica has sent its share of the round."""
@@ -83,7 +81,6 @@ def test_an_acknowledged_message_below_sync_start_is_never_copied() -> None:
     assert steps[-1] == "the original sets syncStart to 3 and unlocks"
 
 
-@pytest.mark.extended
 @pytest.mark.paper("S004:5.1")
 @pytest.mark.parametrize(
     ("options", "states", "expected"),

@@ -21,7 +21,7 @@ def apache_kafka(tmp_path_factory):
 
 
 @pytest.fixture(
-    params=["orderwire_broker", pytest.param("apache_kafka", marks=pytest.mark.extended)]
+    params=["orderwire_broker", pytest.param("apache_kafka", marks=pytest.mark.needs("maven"))]
 )
 def brokers(request):
     return request.getfixturevalue(request.param)

@@ -23,7 +23,6 @@ def log(orderwire_broker, name):
     return orderwire_broker
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("order", [CAUSAL, SelectiveTotal()], ids=["causal", "total"])
 @asynchronous
 async def test_a_sample_that_may_overtake_its_cause_is_refused(log, name, order):

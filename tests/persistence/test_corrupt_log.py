@@ -27,8 +27,6 @@ from orderwire.participant.persistent.fetching import Fetcher
 from orderwire.persistence.names import ALIASES_TOPIC
 from orderwire.persistence.records import HEADER, RecordHeader, encode_header
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
-
 SIZE = 10
 CORRUPT = {
     "first": [0],

@@ -50,12 +50,8 @@ PATTERNS = ("a/b", "a/*", "*/b", "*/*", "**")
 LOG = ("persistent", "position")
 
 
-def marks(durability):
-    return [pytest.mark.extended] * isinstance(durability, Persistent)
-
-
 every_writer = pytest.mark.parametrize(
-    "durability", [pytest.param(each, id=kind, marks=marks(each)) for kind, each in WRITERS.items()]
+    "durability", [pytest.param(each, id=kind) for kind, each in WRITERS.items()]
 )
 
 
@@ -179,21 +175,10 @@ def play(request, name):
     return play
 
 
-@pytest.mark.ci_cases(
-    "stays-unordered-volatile",
-    "*-fifo-*",
-    "stays-causal-*",
-    "closes-unordered-persistent",
-    "stays-expiring-shallow",
-    "closes-expiring-deep",
-    "closes-causal-persistent",
-    "closes-published-shallow",
-)
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("order", "durability"),
     [
-        pytest.param(order, durability, id=f"{name}-{kind}", marks=marks(durability))
+        pytest.param(order, durability, id=f"{name}-{kind}")
         for name, order in ORDERS.items()
         for kind, durability in WRITERS.items()
     ],
@@ -225,7 +210,6 @@ def test_an_outage(play, order, durability, closes):
     play(scenario, order, durability)
 
 
-@pytest.mark.default_cases
 @every_writer
 def test_writes_during_the_reconnection_count_once(play, durability):
     async def scenario(scene):
@@ -242,7 +226,6 @@ def test_writes_during_the_reconnection_count_once(play, durability):
     play(scenario, Fifo(), durability)
 
 
-@pytest.mark.ci_cases
 @every_writer
 @pytest.mark.parametrize(
     ("fault", "then"), [("stalled", "writes"), ("down", "closes"), ("down", "reopens")]
@@ -269,7 +252,6 @@ def test_samples_that_expire_in_a_short_outage(play, durability, fault, then):
     play(scenario, ORDERS["causal"], durability)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("depth", [1, 3])
 @pytest.mark.parametrize("order", [Unordered(), Unordered(lifetime_ms=100)], ids=repr)
 def test_a_history_under_loss_and_reordering(play, order, depth):
@@ -286,7 +268,6 @@ def test_a_history_under_loss_and_reordering(play, order, depth):
     play(scenario, order, TransientLocal(depth=depth), {"ben": ["transient"]})
 
 
-@pytest.mark.extended
 def test_an_absent_log_reader_has_missed_only_the_volatile_samples(play, caplog):
     async def scenario(scene):
         (ben,), drops = scene.sinks, []
@@ -403,7 +384,6 @@ with sync.Participant("ben", members=json.loads(members), brokers=brokers) as be
 """
 
 
-@pytest.mark.extended
 def test_a_process_that_is_stopped_and_then_killed(orderwire_broker, name, caplog):
     members = free_members("ana", "ben")
     command = [sys.executable, "-c", READER, name, json.dumps(members), orderwire_broker]

@@ -8,7 +8,6 @@ from polling import DEADLINE_S
 
 from orderwire import Participant
 
-pytestmark = pytest.mark.interop
 RETENTION_FROM = "orderwire.retention.from"
 IMAGE = bytes(2 << 20)
 
@@ -32,10 +31,9 @@ async def test_retention_counts_from_arrival_by_default(orderwire_broker, name, 
     assert setting(orderwire_broker, name, RETENTION_FROM) == expected
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("spools", "partitions"),
-    [(False, None), (True, None), pytest.param(False, 2, marks=pytest.mark.release)],
+    [(False, None), (True, None), (False, 2)],
 )
 @asynchronous
 async def test_a_deleted_topic_returns_with_its_settings(
@@ -57,7 +55,6 @@ async def test_a_deleted_topic_returns_with_its_settings(
     assert setting(brokers, name, "retention.ms") == "-1"
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_topic_that_another_client_recreates_regains_its_size_limit(
     orderwire_broker, name, tmp_path

@@ -39,7 +39,6 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.persistence.marks import encode_marks
 
-pytestmark = pytest.mark.interop
 REFUSING = [("cleanup.policy", "compact"), ("max.message.bytes", "100000")]
 
 
@@ -67,9 +66,7 @@ async def test_the_log_ends_before_a_sample_that_the_topic_refuses(brokers, name
     assert values(brokers, name) == numbers(700)
 
 
-@pytest.mark.ci_cases("*-cleanup.policy-1", "*-max.message.bytes-2500")
-@pytest.mark.extended
-@pytest.mark.parametrize("bad", [pytest.param(1, marks=pytest.mark.extended), 2_500])
+@pytest.mark.parametrize("bad", [1, 2_500])
 @pytest.mark.parametrize("setting", REFUSING, ids=lambda each: each[0])
 @asynchronous
 async def test_a_refused_batch_leaves_no_hole_and_spares_other_topics(brokers, name, setting, bad):
@@ -139,7 +136,6 @@ async def test_own_false_skips_nothing_of_a_namesake(orderwire_broker, name):
             assert await data(reader, 20) == numbers(20)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_warning_names_a_restarted_writer_that_waits_for_the_log(tmp_path, caplog):
     address, topic = free_members("log")["log"], persistent("t")
@@ -160,7 +156,6 @@ async def test_a_warning_names_a_restarted_writer_that_waits_for_the_log(tmp_pat
                 await writer.flush(DEADLINE_S)
 
 
-@pytest.mark.extended
 def test_a_reader_without_a_position_needs_no_group(tmp_path):
     users, topic = tmp_path / "users", persistent("t")
     users.touch(0o600)
@@ -186,7 +181,6 @@ def test_a_reader_without_a_position_needs_no_group(tmp_path):
             assert reader.take(DEADLINE_S).data == b"guarded"
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_readers_and_positions_follow_an_unclean_election(tmp_path, caplog):
     topic, place = persistent("t"), TopicPartition("t", 0)
@@ -232,7 +226,6 @@ async def test_readers_and_positions_follow_an_unclean_election(tmp_path, caplog
     assert "t[0] has lost its records from offset" in caplog.text
 
 
-@pytest.mark.extended
 @pytest.mark.xfail(
     strict=True,
     raises=TimeoutError,

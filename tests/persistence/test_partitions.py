@@ -43,7 +43,6 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.persistence.records import HEADER, Spread, SpreadHeader, decode_header, encode_header
 from orderwire.recorder.upload import appender
 
-pytestmark = pytest.mark.interop
 SET = AlterConfigOpType.SET
 STORED = json.loads((Path(__file__).parent / "format-3.json").read_text())
 
@@ -74,8 +73,6 @@ def test_invalid_options_are_refused(options):
         Persistent(**options)
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @asynchronous
 async def test_keys_go_where_the_java_client_puts_them(brokers, name):
     expected = {bytes.fromhex(key): each % 7 for key, each in STORED["java_hashes"].items()}
@@ -91,8 +88,6 @@ async def test_keys_go_where_the_java_client_puts_them(brokers, name):
     assert len({each.partition() for each in records if each.key() is None}) == 7
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @asynchronous
 async def test_readers_keep_the_order_while_partitions_are_added(brokers, name, monkeypatch):
     monkeypatch.setattr(appender, "PARTITIONS_S", 0.02)
@@ -118,7 +113,6 @@ async def test_readers_keep_the_order_while_partitions_are_added(brokers, name, 
     assert (sum(counts), all(counts)) == (3_100, True)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_an_existing_topic_and_its_position_continue_with_more_partitions(
     orderwire_broker, name
@@ -194,7 +188,6 @@ async def test_a_compacted_topic_keeps_its_partitions(orderwire_broker, name, ca
     assert sum(len(consume(orderwire_broker, name, number)) for number in range(2)) == 50
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_compacted_topic_replays_last_values_and_tombstones(tmp_path, name):
     config = {"cleanup.policy": "compact", "max.compaction.lag.ms": "1"}
@@ -214,7 +207,6 @@ async def test_a_compacted_topic_replays_last_values_and_tombstones(tmp_path, na
             assert (tombstone.key, tombstone.tombstone, reader.counters.lost) == (b"k0", True, 0)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_refused_batch_fails_one_stream_and_duplicates_nothing(orderwire_broker, name):
     async with Participant("ana", brokers=orderwire_broker) as ana:
@@ -242,7 +234,6 @@ async def test_a_refused_batch_fails_one_stream_and_duplicates_nothing(orderwire
     assert stored(name + "a") == list(range(3_000))
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_gap_does_not_time_out_while_its_partition_refuses_appends(tmp_path, name):
     topic = persistent(name, partitions=2, cause_timeout_ms=100)
@@ -263,7 +254,6 @@ async def test_a_gap_does_not_time_out_while_its_partition_refuses_appends(tmp_p
             assert await data(reader, 1) == [b"3"]
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_lanes_and_partitions_survive_the_loss_of_a_broker(tmp_path, name):
     topic = persistent(name, partitions=3, mode="active-active-lanes", cause_timeout_ms=600_000)

@@ -59,8 +59,6 @@ from orderwire.persistence.records import (
 from orderwire.recorder.failures import AppendDeniedError, LoginRejectedError
 from orderwire.recorder.upload import appender
 
-pytestmark = pytest.mark.interop
-
 
 @asynchronous
 async def test_a_write_without_readers_reaches_late_readers_and_kafka_clients(brokers):
@@ -316,7 +314,6 @@ async def test_causes_before_the_start_are_neither_awaited_nor_lost(brokers, nam
     assert (sample.data, sample.dropped_before) == (b"1.1", 0)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_deleted_topic_is_skipped_and_a_recreated_one_raises(orderwire_broker, name):
     brokers, gone = orderwire_broker, f"{name}.gone"
@@ -371,7 +368,6 @@ threading.Thread(target=work).start()
 """
 
 
-@pytest.mark.extended
 def test_a_reader_outlives_the_main_thread_and_exit_flushes(orderwire_broker, name):
     produce(orderwire_broker, name, [{"value": b"x"}])
     command = [sys.executable, "-c", NEVER_CLOSES, orderwire_broker, name]
@@ -455,7 +451,6 @@ async def test_invalid_arguments(orderwire_broker):
             ana.writer(persistent("t"))
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_broker_outage_fills_the_buffer_while_live_delivery_continues(
     tmp_path, monkeypatch
@@ -488,7 +483,6 @@ async def test_a_broker_outage_fills_the_buffer_while_live_delivery_continues(
             await ana.close(linger_s=0)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_replay_has_the_agreed_order_across_views(orderwire_broker, name, monkeypatch):
     monkeypatch.setattr(appender, "LINGER_S", 3_600)
@@ -519,7 +513,6 @@ async def test_replay_has_the_agreed_order_across_views(orderwire_broker, name, 
             assert [(s.source, s.number) for s in await take(reader, len(expected))] == expected
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_transaction_markers_and_aborted_records_are_skipped(brokers, name):
     producer = Producer({"bootstrap.servers": brokers, "transactional.id": name})
@@ -537,7 +530,7 @@ async def test_transaction_markers_and_aborted_records_are_skipped(brokers, name
         assert reader.counters.lost == 0
 
 
-@pytest.mark.extended
+@pytest.mark.needs("maven")
 @asynchronous
 async def test_compaction_gaps_do_not_block_a_replay(apache_kafka, name):
     config = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
@@ -553,7 +546,6 @@ async def test_compaction_gaps_do_not_block_a_replay(apache_kafka, name):
         assert await data(reader, 3) == [b"0", b"3", b"4"]
 
 
-@pytest.mark.extended
 def test_tls_sasl_and_access_control(tmp_path):
     authority, users, topic = Authority(tmp_path, "ca"), tmp_path / "users", persistent("t")
     cert, key = authority.issue("broker")

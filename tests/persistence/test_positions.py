@@ -37,7 +37,6 @@ from orderwire.participant.persistent import positions
 from orderwire.persistence import marks
 from orderwire.persistence.records import HEADER, Spread, SpreadHeader, encode_header
 
-pytestmark = pytest.mark.interop
 FIRST = 2**62
 """Stream ids are as long as real ones."""
 
@@ -76,8 +75,6 @@ async def read_past_a_waiting_record(brokers, name, writers):
     assert await run_reader(brokers, name, writers) == [each["value"] for each in others]
 
 
-@pytest.mark.default_cases("orderwire_broker-2000")
-@pytest.mark.ci_cases("*-2000")
 @pytest.mark.parametrize("writers", [250, 2_000])
 @asynchronous
 async def test_no_sample_is_repeated_with_many_writers(brokers, name, writers):
@@ -94,8 +91,6 @@ async def test_no_sample_is_repeated_with_many_writers(brokers, name, writers):
     assert await run_reader(brokers, name, 1) == [b"%d.2" % FIRST]
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases("600")
 @pytest.mark.parametrize("writers", [600, 2_000])
 @asynchronous
 async def test_no_sample_is_repeated_with_many_writers_in_partitions(
@@ -184,8 +179,6 @@ def test_the_stored_formats_are_read_and_written_unchanged():
     assert marks.decode_needed("orderwire1 10 7:2 5:3") == ((), {5, 7})
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases("1")
 @pytest.mark.parametrize("partitions", [1, 3])
 @asynchronous
 async def test_live_samples_of_many_writers_are_not_repeated(orderwire_broker, name, partitions):
@@ -209,7 +202,6 @@ async def test_live_samples_of_many_writers_are_not_repeated(orderwire_broker, n
     assert sorted(taken) == sorted(numbers(500))
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_position_that_may_not_write_pages_commits_with_a_warning(tmp_path, caplog):
     options = ["--authorize", "--super-user=User:root"]

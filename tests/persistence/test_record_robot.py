@@ -43,7 +43,6 @@ def record(file, *options, status=0):
     return result.stderr if status else json.loads(result.stdout)["warnings"]
 
 
-@pytest.mark.extended
 def test_the_file_is_a_ros_2_bag_with_the_robots_names_and_durabilities(window, file):
     assert record(file, *window, "--robot=yard/r1") == []
     saved = []
@@ -60,8 +59,6 @@ def test_the_file_is_a_ros_2_bag_with_the_robots_names_and_durabilities(window, 
     ]
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "selection", [["--read=/tf", "--read=camera/#"], ["--read=yard/r1/**", "--exclude=/tf_static"]]
 )
@@ -70,7 +67,6 @@ def test_patterns_may_have_the_prefix_or_not(window, file, selection):
     assert {each.topic for each in open_bag(file).counts} == {"/tf", "/camera/info"}
 
 
-@pytest.mark.extended
 def test_what_rosbag2_cannot_play_is_saved_with_a_warning(window, file):
     changed, plain = record(file, *window, "--robot=yard/r10")
     assert changed.startswith("/tf has several types")
@@ -79,7 +75,6 @@ def test_what_rosbag2_cannot_play_is_saved_with_a_warning(window, file):
     assert saved == [("/tf", TEXT), ("/tf", RENAMED), ("notes", None)]
 
 
-@pytest.mark.extended
 def test_a_wrong_prefix_merges_nothing(window, file):
     assert "matches 'yard/r2/**'" in record(file, *window, "--robot=yard/r2", status=1)
     assert "the robot 'yard/r10'" in record(file, *window, "--robot=yard", "--read=*/tf")[0]

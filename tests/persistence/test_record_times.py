@@ -27,14 +27,9 @@ from orderwire.participant import participant as opening
 from orderwire.persistence.records import HEADER, decode_header
 from orderwire.recorder.spool import watch
 
-pytestmark = pytest.mark.interop
 MS, HOUR = 10**6, 3_600 * 10**9
 DAY = 24 * HOUR
 ERRORS = {"1970": HOUR - time.time_ns(), "behind": -12 * DAY, "hours": 8 * HOUR, "year": 365 * DAY}
-
-
-def further(*cases):
-    return [pytest.param(each, marks=pytest.mark.release) for each in cases]
 
 
 class Host:
@@ -95,8 +90,7 @@ def create_like_kafka(brokers, name, request, **config):
     administer(brokers, "create_topics", NewTopic(name, 1, 1, config=config))
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("error", ["1970", "hours", *further("behind", "year")])
+@pytest.mark.parametrize("error", ["1970", "hours", "behind", "year"])
 @asynchronous
 async def test_records_follow_a_correction_during_a_run(orderwire_broker, name, host, error):
     host.error_ns, topic = ERRORS[error], persistent(name)
@@ -120,10 +114,9 @@ async def test_records_follow_a_correction_during_a_run(orderwire_broker, name, 
         assert await data(ana.reader(topic, start="earliest"), 6) == numbers(6)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("spools", "partitions"),
-    [pytest.param(False, None, marks=pytest.mark.release), (True, None), (False, 3)],
+    [(False, None), (True, None), (False, 3)],
 )
 @asynchronous
 async def test_a_clock_that_stays_ahead_blocks_nothing(
@@ -144,7 +137,7 @@ async def test_a_clock_that_stays_ahead_blocks_nothing(
     assert "ahead of the clock of brokers" in caplog.text
 
 
-@pytest.mark.parametrize("error", ["1970", *further("year")])
+@pytest.mark.parametrize("error", ["1970", "year"])
 @asynchronous
 async def test_a_later_process_corrects_the_spool(orderwire_broker, name, host, offline, error):
     host.error_ns = ERRORS[error]
@@ -156,7 +149,7 @@ async def test_a_later_process_corrects_the_spool(orderwire_broker, name, host, 
     assert_times(consume(orderwire_broker, name), 5, span)
 
 
-@pytest.mark.parametrize("next_error", ["behind", *further("1970")])
+@pytest.mark.parametrize("next_error", ["behind", "1970"])
 @asynchronous
 async def test_a_correction_survives_a_reboot_with_a_wrong_clock(
     orderwire_broker, name, host, offline, next_error
@@ -208,8 +201,7 @@ async def test_a_jump_of_the_group_time_moves_no_record(orderwire_broker, name, 
     assert_times(records[3:], 3, range(after.start - 1_000 * MS, after.stop + 1_000 * MS))
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("spools", [False, *further(True)])
+@pytest.mark.parametrize("spools", [False, True])
 @asynchronous
 async def test_records_follow_a_correction_during_an_outage(name, host, tmp_path, spools):
     host.error_ns, spool = ERRORS["behind"], tmp_path / "spool" if spools else None
@@ -230,7 +222,7 @@ async def test_records_follow_a_correction_during_an_outage(name, host, tmp_path
                 assert_times(consume(broker.address, name)[1:], 5, span)
 
 
-@pytest.mark.parametrize("error", ["behind", *further("1970")])
+@pytest.mark.parametrize("error", ["behind", "1970"])
 @asynchronous
 async def test_a_clock_that_stays_behind_lets_nothing_expire(
     brokers, name, host, error, request, caplog
@@ -259,8 +251,6 @@ async def test_a_backlog_that_will_expire_is_reported(
     assert caplog.text.count("will expire on arrival") == 1
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @asynchronous
 async def test_narrow_timestamp_limits_block_nothing(brokers, name, host):
     config = {f"message.timestamp.{side}.max.ms": "20000" for side in ("before", "after")}

@@ -32,7 +32,7 @@ INT = Schema("std_msgs/msg/Int32", "cdr", "ros2msg", b"int32 data")
 
 
 @pytest.fixture(
-    params=["orderwire_broker", pytest.param("apache_kafka", marks=pytest.mark.release)]
+    params=["orderwire_broker", pytest.param("apache_kafka", marks=pytest.mark.needs("maven"))]
 )
 def brokers(request):
     return request.getfixturevalue(request.param)
@@ -175,7 +175,6 @@ def test_a_killed_bridge_is_reported(brokers, name, record):
     assert (gap["reason"], gap["start"], gap["end"]) == ("killed", iso(12), iso(16))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("is_plain", [True, False])
 def test_expired_records_are_reported(brokers, name, record, file, is_plain):
     if is_plain:
@@ -200,7 +199,6 @@ def test_an_open_or_future_end(brokers, name, record, file):
     assert time.time_ns() >= time_ns(None, None, end)
 
 
-@pytest.mark.extended
 def test_the_status_of_a_running_writer_is_awaited(brokers, name, record):
     with Participant(name, brokers=brokers, members=free_members(name)) as robot:
         writer = robot.writer(Topic(name, Fifo(), durability=Persistent()))
@@ -260,9 +258,7 @@ def test_time_syntax(text, fraction_ns):
     assert time_ns(None, None, text) == 1_709_978_400 * 10**9 + fraction_ns
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 12))]
-)
+@pytest.mark.parametrize("seed", range(12))
 def test_random_logs_with_holes_in_several_partitions(
     brokers, name, record, file, seed, monkeypatch
 ):
@@ -284,7 +280,6 @@ def test_random_logs_with_holes_in_several_partitions(
     assert summary["dropped"] == 3
 
 
-@pytest.mark.extended
 def test_compacted_records_are_reported(tmp_path, file):
     config = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
     with BrokerProcess.start(tmp_path / "log", tied=True) as broker:

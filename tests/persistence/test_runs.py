@@ -2,7 +2,6 @@
 
 import random
 
-import pytest
 from broker_harness.persistent_topics import asynchronous, persistent, produce
 from msgspec.structs import replace
 from polling import DEADLINE_S
@@ -17,8 +16,6 @@ from orderwire.persistence.records import (
     encode_header,
     with_correction,
 )
-
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
 TEXTS = (
     lambda text: with_correction(text, 5),

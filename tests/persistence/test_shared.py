@@ -54,8 +54,6 @@ async def read(reader, number):
     return [(each.topic, each.key, each.data) for each in samples]
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize(("partitions", "spooled"), [(None, False), (3, True)])
 @asynchronous
 async def test_readers_of_the_log_see_the_names(brokers, site, tmp_path, partitions, spooled):
@@ -151,7 +149,6 @@ async def test_a_reply_to_a_live_sample_names_it_as_its_cause(brokers, site):
     assert (cause.sequence, cause.topic) == (2, f"{site}/** in all-{site}")
 
 
-@pytest.mark.extended
 def test_memory_and_metadata_do_not_grow_with_the_topics(brokers, site):
     with sync.Participant("ana", brokers=brokers, members=free_members("ana")) as ana:
         writer = ana.writer(devices(site))

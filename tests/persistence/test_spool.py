@@ -47,7 +47,6 @@ from orderwire.participant import participant as opening
 from orderwire.persistence.records import HEADER, decode_header
 from orderwire.recorder.spool import appender, searches, watch
 
-pytestmark = pytest.mark.interop
 CHILD = """
 import json, sys
 from orderwire import Fifo, Persistent, Topic, sync
@@ -166,10 +165,8 @@ async def test_the_next_process_continues_after_a_kill_and_a_torn_tail(
     assert [each.name for each in spool.iterdir()] == ["cluster"]
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-@pytest.mark.parametrize("partitions", [None, pytest.param(3, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("partitions", [None, 3])
 @asynchronous
 async def test_records_that_were_appended_but_not_acknowledged_are_not_repeated(
     broker, spool, name, partitions
@@ -198,7 +195,6 @@ async def test_records_that_were_appended_but_not_acknowledged_are_not_repeated(
         assert [each.index for each in spreads] == [*range(1, len(spreads) + 1)]
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_an_outage_and_another_cluster_at_the_same_address(tmp_path, spool, unused_address):
     def start(folder):
@@ -340,7 +336,6 @@ async def test_corrupt_and_oversized_samples_are_counted_and_spare_the_others(
         assert failure.value.unacknowledged == ben.spool.lost == reader.counters.lost == 3
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("killed", [False, True])
 @asynchronous
 async def test_a_bad_block_is_counted_and_recording_continues(
@@ -440,7 +435,6 @@ async def test_refused_samples_stay_until_the_topic_accepts_them(broker, spool, 
     assert values(broker.address, name) == numbers(2)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_participant_starts_before_its_deployment_and_joins_later(
     tmp_path, spool, unused_address, monkeypatch
@@ -471,7 +465,6 @@ async def test_a_participant_starts_before_its_deployment_and_joins_later(
                 await each.close()
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_pub_and_an_unclosed_participant_leave_samples_for_the_next_run(
     broker, unused_address, spool, name
@@ -542,7 +535,6 @@ async def test_unusable_spools_are_refused_and_left_unchanged(unused_address, sp
         await upload(unused_address, database)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_unsent_requests_do_not_outlive_their_participant(tmp_path, capfd):
     def states(address):

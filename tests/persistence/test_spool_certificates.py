@@ -27,7 +27,7 @@ from orderwire.participant.discovery import late_join
 from orderwire.recorder.spool import watch
 from orderwire.recorder.upload import appender
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(200)]
+pytestmark = pytest.mark.network
 
 
 @pytest.fixture
@@ -74,7 +74,6 @@ def secured(tmp_path_factory):
         yield broker.address, ca.ca, expired
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("spooled", [True, False])
 @in_a_loop
 async def test_kafka_clients_use_a_renewed_file_without_a_restart(
@@ -112,7 +111,6 @@ async def test_kafka_clients_use_a_renewed_file_without_a_restart(
         assert await data(reader, 2) == [b"before", b"after"]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("expired", ["server", "r1"])
 @in_a_loop
 async def test_a_robot_records_and_joins_after_the_renewal(
@@ -179,7 +177,6 @@ def options_of(ca, name):
     return [f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={ca.ca}"]
 
 
-@pytest.mark.extended
 def test_pub_spools_with_an_expired_certificate(ca, tmp_path):
     (nowhere,) = free_members("server").values()
     command = ["pub", "pos", "sample-17", "--durability=persistent", f"--address={nowhere}"]

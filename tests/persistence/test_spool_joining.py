@@ -14,7 +14,7 @@ from orderwire.aio.net.identity import Identity
 from orderwire.aio.security.authority import Authority
 from orderwire.participant.discovery import late_join
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(200)]
+pytestmark = pytest.mark.network
 
 OWN_ID = 211
 PLAIN = Topic("ana/plain", Fifo())
@@ -76,7 +76,6 @@ def holders_of_id(participant, member):
     return found
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("ids", [256, 16, 512])
 @in_a_loop
 async def test_writers_readers_and_services_continue_under_another_id(
@@ -132,7 +131,6 @@ async def test_writers_readers_and_services_continue_under_another_id(
     assert [each.value() for each in records] == [b"alone", b"joined"]
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_a_sample_that_waits_for_its_deadline_survives_the_change(fleet, tmp_path):
     topic = Topic("ana/timed", Published(algorithm="fixed-delay", lifetime_ms=3_000))

@@ -68,7 +68,6 @@ def test_a_commit_is_durable_when_it_returns(disk, spool, rebooted):
         assert list(spool.glob("*-[1-9].db")), "no segments were merged"
 
 
-@pytest.mark.extended
 def test_a_power_cut_during_a_commit_keeps_the_earlier_samples(disk, spool, rebooted):
     model, images, committed = Model(seed=1), [], set()
     with opened(spool) as store:
@@ -175,7 +174,6 @@ async def test_closing_makes_the_samples_and_the_status_durable(offline, disk, s
     assert [run.heartbeat.state for run in Journal(rebooted).open()] == ["stopped"]
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_power_cut_during_the_first_upload_repeats_no_sample(
     offline, disk, spool, rebooted, orderwire_broker, name, monkeypatch

@@ -36,7 +36,6 @@ def unreadable(path, start):
     return failing
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("killed", [False, True])
 @pytest.mark.parametrize("fault", ["zeros", "noise", "bit", "cut", "unreadable"])
 def test_each_bad_block_costs_only_its_samples(tmp_path, monkeypatch, fault, killed):
@@ -101,8 +100,6 @@ def test_a_torn_commit_is_discarded_without_a_loss(tmp_path):
         assert load(store, model.acknowledged) == committed
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 def test_a_blocked_stream_does_not_hold_the_space_of_others(tmp_path, monkeypatch, seed):
     """The process is also killed before some of its file operations."""
@@ -168,7 +165,6 @@ def test_a_later_format_is_refused_and_left_unchanged(tmp_path, monkeypatch):
     assert files_of(tmp_path) == files
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("file", ["spool.db", "spool.db-wal"])
 def test_bad_blocks_in_a_spool_of_version_1_are_reported_and_do_not_stop_it(tmp_path, file):
     model, spool = Model(seed=1, streams=1), tmp_path / "spool"

@@ -30,7 +30,6 @@ from orderwire.bridges.report import Report
 from orderwire.recorder.spool import scan, sockets, uplink
 from orderwire.recorder.upload.brokers import Brokers
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
 UPLINK = "orderwire.recorder.spool.uplink"
 
 
@@ -76,6 +75,7 @@ def bridge_to_fleet(participant):
     return write
 
 
+@pytest.mark.needs("root")
 @asynchronous
 async def test_a_returning_robot_neither_downloads_the_fleet_nor_repeats_itself(site):
     async with site.participant() as robot:
@@ -149,6 +149,7 @@ def test_a_socket_takes_little_of_a_large_record_before_the_link_is_known_to_be_
             assert sockets.Socket(producer.fileno()).traffic().unsent_bytes < 100_000
 
 
+@pytest.mark.needs("root")
 @asynchronous
 async def test_small_topics_pass_a_large_sample_and_each_topic_keeps_its_order(site):
     large = os.urandom(6_000_000)
@@ -177,6 +178,7 @@ async def test_small_topics_pass_a_large_sample_and_each_topic_keeps_its_order(s
     assert replayed == site.values(b"plant/map") == [b"before", large, b"after", b"restarted"]
 
 
+@pytest.mark.needs("root")
 @pytest.mark.serial
 @asynchronous
 async def test_a_request_that_progresses_outlasts_the_socket_timeout(site):
@@ -190,6 +192,7 @@ async def test_a_request_that_progresses_outlasts_the_socket_timeout(site):
     assert site.values() == [large]
 
 
+@pytest.mark.needs("root")
 @asynchronous
 async def test_a_sample_that_cannot_arrive_is_reported_kept_and_lets_others_pass(site, monkeypatch):
     monkeypatch.setattr(f"{UPLINK}.REQUEST_MAX_S", 3.0)

@@ -135,7 +135,6 @@ def test_the_account_forgets_past_dds_writers_unless_their_numbers_jump(tmp_path
     assert numbers[lossy] == [Span(1, 1), Span(5, 5)]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("reason", "state"), [(STARTUP, "startup"), ("earlier", "lost")])
 def test_record_and_fetch_list_them(orderwire_broker, name, tmp_path, monkeypatch, reason, state):
     topic = f"{name}/camera"

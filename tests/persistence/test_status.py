@@ -45,7 +45,6 @@ from orderwire.pipeline.log.status_follower import StatusFollower
 from orderwire.recorder.spool import watch
 from orderwire.recorder.status import reporter
 
-pytestmark = pytest.mark.interop
 awaited_source = partial(asyncio.to_thread, source_when)
 UNCLOSED = """
 import sys
@@ -86,7 +85,6 @@ async def record(robot, brokers, spool, name, payloads):
             writer.write(payload)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("has_spool", [False, True])
 @asynchronous
 async def test_a_run_reports_its_streams_from_start_to_stop(
@@ -283,7 +281,6 @@ def test_a_follower_does_not_read_past_runs_again_after_compaction(orderwire_bro
     assert list(fold.topics[topic].runs) == [4]
 
 
-@pytest.mark.extended
 def test_acls_reserve_a_status_topic_and_need_no_describe_configs(tmp_path, caplog):
     users = tmp_path / "users"
     users.touch(0o600)

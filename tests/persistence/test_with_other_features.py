@@ -13,7 +13,6 @@ from polling import DEADLINE_S
 from orderwire import Fifo, Participant, Persistent, Topic, TransientLocal
 from orderwire.aio.net.clock import GroupClock
 
-pytestmark = pytest.mark.interop
 YEAR_NS = 365 * 86_400 * 10**9
 
 

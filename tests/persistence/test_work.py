@@ -32,7 +32,6 @@ def at_most(compiled, interpreted):
     assert calls / COUNT < (interpreted if why_interpreted() else compiled)
 
 
-@pytest.mark.interop
 @asynchronous
 async def test_writing_and_replaying_need_few_calls_per_sample(orderwire_broker, name):
     async with Participant("ana", brokers=orderwire_broker) as ana:
@@ -49,7 +48,6 @@ async def test_writing_and_replaying_need_few_calls_per_sample(orderwire_broker,
                 assert (await anext(reader)).data == payload
 
 
-@pytest.mark.interop
 @asynchronous
 async def test_a_sample_without_readers_has_its_metadata_in_the_history(orderwire_broker, name):
     async with Participant("ana", brokers=orderwire_broker) as ana:

@@ -9,7 +9,6 @@ from polling import DEADLINE_S
 from orderwire import Fifo, Persistent, Topic
 from orderwire.sync import Participant
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
 ALONE = {"w": "127.0.0.1:0"}
 
 PROGRAM = f"""
@@ -52,10 +51,7 @@ def run(tmp_path, *arguments):
 @pytest.mark.parametrize(
     ("method", "kind"),
     [("fork", "process"), ("fork", "pool")]
-    + [
-        pytest.param(*case.split(), marks=pytest.mark.extended)
-        for case in ("fork executor", "fork parent", "forkserver pool", "spawn pool")
-    ],
+    + [case.split() for case in ("fork executor", "fork parent", "forkserver pool", "spawn pool")],
 )
 def test_an_unclosed_participant_flushes(orderwire_broker, name, tmp_path, method, kind):
     assert "lost" not in run(tmp_path, method, kind, orderwire_broker, name)

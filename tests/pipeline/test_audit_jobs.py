@@ -69,7 +69,6 @@ def expected(runs: pa.Table) -> tuple[Report, list[dict[str, object]]]:
     return report, violations.to_pylist()
 
 
-@pytest.mark.extended
 def test_tasks_that_read_files_find_what_one_process_finds(
     spark: SparkSession,
     tmp_path: Path,
@@ -87,7 +86,6 @@ def test_tasks_that_read_files_find_what_one_process_finds(
         assert rows(found) == expected[1]
 
 
-@pytest.mark.extended
 def test_a_short_trace_is_one_task_and_is_read_again_each_time(
     spark: SparkSession, tmp_path: Path
 ) -> None:
@@ -101,7 +99,6 @@ def test_a_short_trace_is_one_task_and_is_read_again_each_time(
             assert rows(found) == violations.to_pylist()
 
 
-@pytest.mark.extended
 def test_violations_too_many_to_keep_are_found_again(
     spark: SparkSession,
     tmp_path: Path,
@@ -117,7 +114,6 @@ def test_violations_too_many_to_keep_are_found_again(
         assert rows(found) == expected[1]
 
 
-@pytest.mark.extended
 def test_shuffled_rows_find_what_one_process_finds(
     spark: SparkSession, runs: pa.Table, expected: tuple[Report, list[dict[str, object]]]
 ) -> None:
@@ -127,8 +123,6 @@ def test_shuffled_rows_find_what_one_process_finds(
         assert rows(found) == expected[1]
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(900)
 def test_a_long_run_is_cut_and_pruned(spark: SparkSession, tmp_path: Path) -> None:
     faults = Faults(delayed=0.002, lost=0.002, vanished=0.0002, late=0.002, doubled=0.0002)
     made = SyntheticSettings(events=60_000, interval_ns=1_000_000, faults=faults)
@@ -146,7 +140,6 @@ def test_a_long_run_is_cut_and_pruned(spark: SparkSession, tmp_path: Path) -> No
         assert rows(found) == violations.to_pylist()
 
 
-@pytest.mark.extended
 def test_waiting_and_clocks_are_checked_in_one_piece(spark: SparkSession, tmp_path: Path) -> None:
     table = damaged_runs(4)
     path = tmp_path / "trace.arrow"
@@ -171,7 +164,6 @@ def test_a_lake_is_audited_by_either_engine(spark: SparkSession, tmp_path: Path)
         assert json.loads(told.stdout)["verdict"] == expected.verdict.value
 
 
-@pytest.mark.extended
 def test_an_empty_trace_has_an_unknown_verdict(spark: SparkSession, tmp_path: Path) -> None:
     path = tmp_path / "empty.parquet"
     write_trace(path, arrow_schema().empty_table())
@@ -180,7 +172,6 @@ def test_an_empty_trace_has_an_unknown_verdict(spark: SparkSession, tmp_path: Pa
         assert rows(found) == []
 
 
-@pytest.mark.extended
 def test_missing_beginning_is_unknown_on_spark(spark: SparkSession, tmp_path: Path) -> None:
     valid = synthetic_table(SyntheticSettings(events=400, members=5, run_id="a"))
     swapped = synthetic_group(GroupTraceSettings(messages=50, swapped=5, run_id="b"))
@@ -196,8 +187,10 @@ def test_missing_beginning_is_unknown_on_spark(spark: SparkSession, tmp_path: Pa
 @pytest.mark.parametrize(
     "case",
     [
-        pytest.param("total", marks=pytest.mark.extended),
-        *(pytest.param(it, marks=pytest.mark.release) for it in ("frame", "losses", "conflict")),
+        "total",
+        "frame",
+        "losses",
+        "conflict",
     ],
 )
 def test_a_large_run_is_split(

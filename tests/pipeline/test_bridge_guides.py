@@ -21,7 +21,7 @@ from orderwire.pipeline import Lake
 from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.spark import session
 
-pytestmark = [pytest.mark.extended, pytest.mark.spark]
+pytestmark = pytest.mark.spark
 
 ENTER = Snippet(
     "sh", "", f". .venv/bin/activate; PATH=$PATH:/usr/sbin; ln -s '{ROOT}/examples' .\n", ""
@@ -35,10 +35,9 @@ metric 'bridge_unstored_messages 0'
 """On a busy machine, the fleet guide's pause before the kill would not be enough."""
 
 
+@pytest.mark.needs("mosquitto", "root")
 @pytest.mark.usefixtures("spark")  # the job's getOrCreate() returns the shared session
-@pytest.mark.parametrize(
-    "guide", ["readme", "ros2", pytest.param("mqtt", marks=pytest.mark.release)]
-)
+@pytest.mark.parametrize("guide", ["readme", "ros2", "mqtt"])
 def test_guide_prints_what_it_shows(guide, tmp_path, capsys, monkeypatch):
     program("mosquitto")
     address = free_members("log")["log"]
@@ -77,6 +76,7 @@ def run_in_process(spark, monkeypatch):
     spark.sparkContext.setLogLevel("ERROR")  # `lake sql` turns the log off
 
 
+@pytest.mark.needs("mosquitto")
 def test_the_plant_trial_prints_what_it_shows(tmp_path, monkeypatch, run_in_process):
     def steps():
         yield from (ENTER, *recording)
@@ -93,7 +93,7 @@ def test_the_plant_trial_prints_what_it_shows(tmp_path, monkeypatch, run_in_proc
     run_in_shell(steps(), tmp_path)
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.needs("root")
 def test_the_fleet_trial_prints_what_it_shows(tmp_path, monkeypatch, run_in_process):
     address, folder = free_members("log")["log"], tmp_path / "runs/fleet-trial"
     page = section("docs/guides/fleets.md", "Try it").replace("127.0.0.1:9092", address)

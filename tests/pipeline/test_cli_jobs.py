@@ -31,7 +31,7 @@ from orderwire.research.generators.synthetic import SyntheticSettings, synthetic
 from orderwire.trace.publish import TopicSink
 from orderwire.trace.reader import write_trace
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 TEXT = (
     "  CHAPTER I\r\nAlice was — 한국어 — beginning\r\n  CHAPTER II [/i]\r\nto get very tired\r\n"
@@ -237,7 +237,6 @@ def test_a_usage_error_is_reported_without_a_traceback(
     assert result.stdout == ""
 
 
-@pytest.mark.ci_cases("--skip-gaps-13")
 @pytest.mark.parametrize(("remedy", "rows"), [("--accept-changed-topic", 15), ("--skip-gaps", 13)])
 def test_ingest_names_a_remedy_that_works(orderwire, servers, new_topic, tmp_path, remedy, rows):
     topic, source = new_topic("orders", 1), ("--bootstrap", servers)
@@ -266,7 +265,6 @@ def test_ingest_names_a_remedy_that_works(orderwire, servers, new_topic, tmp_pat
     assert document(orderwire(*ingest))["added"]["raw_messages"] == 0
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("name", ["plant/orders", "plant_levels"])
 def test_ingest_takes_the_name_of_a_persistent_topic(orderwire, servers, tmp_path, name):
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})

@@ -287,7 +287,6 @@ def test_a_limit_that_cannot_be_kept_is_refused(client: MemoryClient) -> None:
         reader.latestOffset(reader.initialOffset(), ReadMaxBytes(5))
 
 
-@pytest.mark.extended
 @given(st.lists(st.integers(0, 30), min_size=1, max_size=4), st.integers(1, 12))
 def test_rows_mean_progress_and_nothing_is_read_twice(sizes: list[int], rows_max: int) -> None:
     """[SPARK-55416] Rows with an unchanged offset filled the driver's memory."""

@@ -21,7 +21,12 @@ from web_harness.report_tables import assert_replicas_match_json, tables_of
 
 from orderwire.demo.script import default_text
 
-pytestmark = [pytest.mark.spark, pytest.mark.network, pytest.mark.timeout(600), pytest.mark.serial]
+pytestmark = [
+    pytest.mark.spark,
+    pytest.mark.network,
+    pytest.mark.serial,
+    pytest.mark.needs("packages"),
+]
 
 MARK = "ORDERWIRE_TEST_RUN"
 FROM_CHECKOUT = [sys.executable, "-m", "orderwire"]
@@ -97,10 +102,9 @@ def assert_the_incident_opens_the_report(cell, page):
     assert re.search('<iframe [^>]*srcdoc="[^"]*lost samples: 12', page)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("program", "content", "members"),
-    [("wheel", "plant", 4), ("git", "plant", 3), ("checkout", "text", 4)],
+    [("checkout", "plant", 4), ("wheel", "plant", 4), ("git", "plant", 3), ("checkout", "text", 4)],
     indirect=["program"],
 )
 def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path, program, content, members):
@@ -204,7 +208,6 @@ def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path, program
         assert (tmp_path / "my run" / "figures" / f"{figure}.png").read_bytes()[:4] == b"\x89PNG"
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("program", ["wheel", "git"], indirect=True)
 def test_the_full_distribution_has_the_experiments(tmp_path, program):
     command = [*program, "lab", "list"]
@@ -213,8 +216,6 @@ def test_the_full_distribution_has_the_experiments(tmp_path, program):
     assert sorted(line.split()[0] for line in listed.splitlines()) == experiments
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("moment", [b"starting ZooKeeper", b"... starting Spark"])
 def test_interrupted_demo_ends_at_once_and_leaves_nothing(tmp_path: Path, moment: bytes) -> None:
     """At the second moment brokers, members, relays and the Spark process are all running."""

@@ -35,7 +35,7 @@ from orderwire.verify.kernels.survey import SURVEYED, survey
 from orderwire.verify.kernels.violations import VIOLATIONS, merge
 from orderwire.verify.report import Report
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 SHARED_OUT = AuditOptions(slice_events=60)
 PAIR_KEY = [(name, "ascending") for name in ("run_id", "process", "boot_ns", "of", "of_boot_ns")]
@@ -118,7 +118,6 @@ def test_shares_that_read_files_find_what_one_process_finds(
         assert pairs(found) == expected[2]
 
 
-@pytest.mark.timeout(900)
 def test_shuffled_shares_find_what_one_process_finds(
     spark: SparkSession,
     runs: pa.Table,

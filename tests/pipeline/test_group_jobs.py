@@ -20,7 +20,7 @@ from orderwire.verify.batch.source import TableSource
 from orderwire.verify.kernels.violations import VIOLATIONS, merge
 from orderwire.verify.report import Report
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 SLICED = AuditOptions(slice_events=60)
 Expected = tuple[Report, list[dict[str, object]]]
@@ -73,7 +73,6 @@ def test_parts_that_read_files_find_what_one_process_finds(
         assert rows(found) == expected[1]
 
 
-@pytest.mark.timeout(900)
 def test_shuffled_parts_find_what_one_process_finds(
     spark: SparkSession, runs: pa.Table, expected: Expected
 ) -> None:

@@ -128,7 +128,6 @@ def test_messages_land_once_as_they_were(
     assert lake.read(spark, "raw_messages").where("offset >= 0").count() == 20
 
 
-@pytest.mark.extended
 def test_a_topic_that_is_compacted_between_runs(spark, lake, tmp_path):
     config = {"cleanup.policy": "compact", "max.compaction.lag.ms": "1", "delete.retention.ms": "0"}
     with BrokerProcess.start(tmp_path / "data", "--cleaner-interval-ms=50") as broker:
@@ -151,7 +150,6 @@ def test_a_topic_that_is_compacted_between_runs(spark, lake, tmp_path):
     assert sorted(lake.read_arrow("raw_messages")["offset"].to_pylist()) == [1, 2, 3, 7]
 
 
-@pytest.mark.extended
 def test_events_sent_twice_land_once(spark: SparkSession, lake: Lake, traces: Traces) -> None:
     traces.write("r", 0, range(5))
     traces.write("r", 0, range(3, 8))  # half of it again, within a micro-batch
@@ -165,7 +163,6 @@ def test_events_sent_twice_land_once(spark: SparkSession, lake: Lake, traces: Tr
     check(lake, traces)
 
 
-@pytest.mark.extended
 def test_unknown_trace_is_refused_by_name(spark: SparkSession, lake: Lake, traces: Traces) -> None:
     traces.write("r", 0, range(2))
     traces.junk(b"not a trace")
@@ -182,7 +179,6 @@ def test_unknown_trace_is_refused_by_name(spark: SparkSession, lake: Lake, trace
     assert ingest(spark, traces.source, lake, trace_topics=[traces.name]) == Ingested(0, 0, 0)
 
 
-@pytest.mark.extended
 def test_files_that_the_driver_cannot_see_are_not_committed(
     spark: SparkSession, lake: Lake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -199,7 +195,6 @@ def test_files_that_the_driver_cannot_see_are_not_committed(
     assert lake.append_batch("dests", rows.where("false"), "job", 1).rows == 0
 
 
-@pytest.mark.extended
 def test_a_restored_checkpoint_and_a_slow_worker_lose_nothing(
     spark: SparkSession, lake: Lake, traces: Traces, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,7 +218,6 @@ def test_a_restored_checkpoint_and_a_slow_worker_lose_nothing(
     assert sorted(lake.read_arrow("raw_messages")["value"].to_pylist()) == [b"a", b"b", b"c"]
 
 
-@pytest.mark.extended
 def test_a_running_query_holds_its_topic(
     spark: SparkSession, lake: Lake, traces: Traces, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -238,7 +232,6 @@ def test_a_running_query_holds_its_topic(
     assert ingest(spark, traces.source, lake, topics=[traces.name]) == Ingested(0, 0, 0)
 
 
-@pytest.mark.extended
 def test_events_and_dests_are_repaired(spark: SparkSession, lake: Lake, traces: Traces) -> None:
     """First a lake without commit records whose `dests` is empty, then each table restored."""
     traces.write("r", 0, range(5))
@@ -252,7 +245,6 @@ def test_events_and_dests_are_repaired(spark: SparkSession, lake: Lake, traces: 
         check(lake, traces)
 
 
-@pytest.mark.extended
 def test_a_replay_after_a_compaction_fills_dests(
     spark: SparkSession, lake: Lake, traces: Traces
 ) -> None:
@@ -264,7 +256,7 @@ def test_a_replay_after_a_compaction_fills_dests(
     check(lake, traces)
 
 
-@pytest.mark.extended
+@pytest.mark.needs("maven")
 @pytest.mark.usefixtures("connector")
 def test_sparks_connector_continues_an_ingest(
     spark: SparkSession, servers: str, lake: Lake, traces: Traces
@@ -298,7 +290,6 @@ def kill(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return counter
 
 
-@pytest.mark.extended
 def test_killed_between_write_and_commit(
     spark: SparkSession, lake: Lake, traces: Traces, kill: list[int]
 ) -> None:
@@ -315,8 +306,6 @@ def test_killed_between_write_and_commit(
     check(lake, traces)
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("rounds", [4, 20])
 def test_rounds_of_kill_and_restart(spark, lake, traces, monkeypatch, rounds):
     """Each round dies just before or just after a commit. Some events are sent twice."""
@@ -363,7 +352,6 @@ with spark_session() as spark:
 """
 
 
-@pytest.mark.extended
 def test_a_process_killed_before_its_commit(
     spark: SparkSession, servers: str, lake: Lake, traces: Traces
 ) -> None:
@@ -382,7 +370,6 @@ def test_a_process_killed_before_its_commit(
     check(lake, traces)
 
 
-@pytest.mark.extended
 def test_a_new_checkpoint_is_not_taken_for_an_old_one(tmp_path: Path) -> None:
     """Its batches count from 0 again: under the old name they would pass for replays."""
     checkpoint = tmp_path / "trace.conference"
@@ -392,7 +379,6 @@ def test_a_new_checkpoint_is_not_taken_for_an_old_one(tmp_path: Path) -> None:
     assert application_of(checkpoint) != first
 
 
-@pytest.mark.extended
 def test_following_ends_when_its_query_stops(
     spark: SparkSession, lake: Lake, traces: Traces
 ) -> None:

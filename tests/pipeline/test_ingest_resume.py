@@ -40,9 +40,6 @@ from orderwire.pipeline.log.topic_probe import NativeProbe
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
 
-pytestmark = pytest.mark.extended
-
-
 RAW = "raw_messages"
 
 
@@ -191,7 +188,6 @@ def test_a_commit_names_its_source_and_offsets(topic: Topic) -> None:
     assert list(recorded["files"].values()) == [6]
 
 
-@pytest.mark.ci_cases("3-ingest", "10-*", "15-ingest_without_records")
 @pytest.mark.parametrize("first", [Topic.ingest, Topic.ingest_without_records])
 @pytest.mark.parametrize("count", [3, 10, 15])
 def test_a_recreated_topic_is_refused_until_accepted(

@@ -21,6 +21,7 @@ from click.testing import CliRunner
 from polling import DEADLINE_S, NEVER_S, Poller
 from process_state import is_running
 from pyspark.sql import SparkSession
+from sweeps import swept
 
 from orderwire.cli.lab import command
 from orderwire.pipeline.analysis.sweep import SHIPPED, Result, Work, results, run_apart, sweep
@@ -29,7 +30,7 @@ from orderwire.research.lab.config import Config, Row, run_spec
 from orderwire.research.lab.experiment import read_experiment
 from orderwire.research.lab.runs import CALIBRATION, ROWS, run
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 TINY = """
 name = "tiny"
@@ -146,10 +147,7 @@ picture = { x = "loss", x_label = "loss", panels = ["control_bytes"] }
 """
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "how", [signal.SIGKILL, pytest.param(signal.SIGINT, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("how", [signal.SIGKILL, *swept([signal.SIGINT])])
 def test_a_stopped_sweep_resumes_and_leaves_no_process(
     spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: signal.Signals
 ) -> None:
@@ -213,7 +211,6 @@ if __name__ == "__main__":
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-@pytest.mark.timeout(900)
 def test_executors_in_other_jvms_without_our_package_find_the_same(tmp_path: Path) -> None:
     python = tmp_path / "bare"
     venv.create(python, symlinks=True)

@@ -103,7 +103,6 @@ def check(live: LiveAudit, traced: TracedRuns) -> None:
     assert not order.promised
 
 
-@pytest.mark.extended
 def test_a_restarted_audit_resumes_and_keeps_little_state(
     spark: SparkSession, traced: TracedRuns, tmp_path: Path
 ) -> None:
@@ -142,7 +141,6 @@ def test_a_restarted_audit_resumes_and_keeps_little_state(
     check(again, traced)
 
 
-@pytest.mark.extended
 def test_a_batch_that_died_before_its_commit_is_done_again(
     spark: SparkSession, traced: TracedRuns, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,7 +172,6 @@ def test_a_batch_that_died_before_its_commit_is_done_again(
     assert found.report().verdict is report.verdict
 
 
-@pytest.mark.extended
 def test_a_live_audit_ends_by_itself_when_the_runs_have_ended(
     spark: SparkSession, traced: TracedRuns, tmp_path: Path
 ) -> None:
@@ -191,7 +188,6 @@ def test_a_live_audit_ends_by_itself_when_the_runs_have_ended(
     assert live.violations().to_pylist() == violations.to_pylist()
 
 
-@pytest.mark.extended
 def test_a_killed_member_does_not_keep_the_audit_from_ending(
     spark: SparkSession, traced: TracedRuns, tmp_path: Path
 ) -> None:
@@ -219,7 +215,6 @@ def test_a_killed_member_does_not_keep_the_audit_from_ending(
     assert told.accounting == expected.runs[0].accounting
 
 
-@pytest.mark.extended
 def test_a_run_without_an_end_is_reported_and_the_query_is_stopped(
     spark: SparkSession, traced: TracedRuns, tmp_path: Path
 ) -> None:
@@ -242,7 +237,6 @@ def test_the_command_reads_a_topic_without_spark(servers: str, traced: TracedRun
     assert "no topic 'no-such-topic'" in missing.stderr
 
 
-@pytest.mark.extended
 def test_checks_that_need_the_whole_trace_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="need a whole trace"):
         LiveAudit(tmp_path, AuditOptions(waiting=True))

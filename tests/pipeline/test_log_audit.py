@@ -43,7 +43,7 @@ from orderwire.trace.log_progress import LogProgress, record_checksum
 from orderwire.verify.logs.survey import TracedEvent
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 CAUSAL = DeltaCausal(lifetime_ms=60_000)
 FAST = {"fetch.wait.max.ms": "10"}
 
@@ -259,9 +259,7 @@ def test_other_orders(broker, tmp_path, name):
     assert failed(audit_log(str(tmp_path), broker)) == ("L5 L6" if name == "total" else "L6")
 
 
-@pytest.mark.parametrize(
-    "client", ["confluent-kafka", pytest.param("kcat", marks=pytest.mark.extended)]
-)
+@pytest.mark.parametrize("client", ["confluent-kafka", "kcat"])
 def test_the_demo_names_its_kafka_client(client, tmp_path, monkeypatch):
     lines = [b"reply\n", b"\xff\x00question"]
 
@@ -282,7 +280,6 @@ def test_the_demo_names_its_kafka_client(client, tmp_path, monkeypatch):
     assert chat.early_replies == 1
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("order", [Fifo(), DeltaCausal(lifetime_ms=250)], ids=["fifo", "causal"])
 def test_concurrent_writers_that_restart_and_replay_are_valid(broker, tmp_path, order):
     prefix, random = f"busy-{order.algorithm}", Random(0)

@@ -31,9 +31,6 @@ from orderwire.research.generators.synthetic import Faults, SyntheticSettings, s
 from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import write_trace
 
-pytestmark = pytest.mark.extended
-
-
 FAULTS = Faults(
     delayed=0.05, lost=0.03, vanished=0.02, late=0.04, doubled=0.02, expired=0.03, overtaken=0.02
 )

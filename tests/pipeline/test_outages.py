@@ -41,7 +41,6 @@ def test_a_stopped_broker_is_an_outage(monkeypatch):
     assert waits(failure_of(NO_BROKER)) == (True, True)
 
 
-@pytest.mark.extended
 def test_a_wrong_password_is_an_outage_only_after_a_success(tmp_path):
     users = tmp_path / "users"
     users.touch(0o600)

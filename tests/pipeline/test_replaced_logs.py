@@ -28,9 +28,6 @@ from orderwire.pipeline.source.readers import OrderwireReader, OrderwireStreamRe
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
 
-pytestmark = pytest.mark.extended
-
-
 SCHEMA = StructType().add("value", "binary")
 NOW_MS = time.time_ns() // 1_000_000
 
@@ -68,7 +65,6 @@ def step(source, start):
     return values(source, source.partitions(start, end)), end
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("new", ["cd", "abe"])
 def test_a_stream_refuses_a_recreated_topic(servers, new_topic, reader, new, caplog):
     write(servers, topic := new_topic("recreated", 1), "ab")

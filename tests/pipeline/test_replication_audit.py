@@ -35,7 +35,7 @@ from orderwire.verify.replicated.invariants import Committed, Elected, Event, ju
 from orderwire.verify.replicated.visibility import ALL_PARTITIONS
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.spark, pytest.mark.timeout(180), pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 
 def random_histories(count: int) -> dict[Key, list[Event]]:
@@ -51,7 +51,6 @@ def random_histories(count: int) -> dict[Key, list[Event]]:
     return found
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("suffix", [".parquet", ".arrow"])
 def test_spark_agrees_with_the_checker(spark: SparkSession, tmp_path: Path, suffix: str) -> None:
     told = random_histories(3)

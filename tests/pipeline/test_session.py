@@ -13,8 +13,6 @@ from pyspark.sql import SparkSession
 from orderwire.kernel.java import JavaMissingError, java_major
 from orderwire.pipeline.spark.session import SessionSettings, check_java, spark_settings
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.mark.parametrize(
     ("told", "major"),

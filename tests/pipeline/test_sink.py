@@ -11,7 +11,7 @@ from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange
 from orderwire.pipeline.source.datasource import OrderwireDataSource
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 
 def write(servers, columns, options):

@@ -11,7 +11,7 @@ from polling import DEADLINE_S
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 Read = Callable[..., DataFrame]
 

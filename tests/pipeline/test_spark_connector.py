@@ -14,6 +14,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 from polling import DEADLINE_S
 from pyspark.sql import DataFrame, SparkSession
+from sweeps import scaled
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -22,9 +23,8 @@ from orderwire.broker.replication.settings import Mode
 pytestmark = [
     pytest.mark.spark,
     pytest.mark.network,
-    pytest.mark.timeout(300),
     pytest.mark.usefixtures("connector"),
-    pytest.mark.extended,
+    pytest.mark.needs("maven"),
 ]
 FORMATS = ("orderwire", "kafka")
 PARTITIONS = 3
@@ -84,7 +84,6 @@ def write(servers: str, topic: str, first: int, end: int, **settings: Any) -> No
     assert not failed, failed[0]
 
 
-@pytest.mark.ci_cases("active-active")
 def test_both_read_the_same_rows(spark: SparkSession, cluster: ClusterProcess) -> None:
     topic = "read"
     make_topic(cluster.bootstrap, topic, PARTITIONS)
@@ -127,7 +126,6 @@ def test_both_skip_seals(
     assert ours == theirs
 
 
-@pytest.mark.ci_cases("active-active-idempotent")
 @pytest.mark.parametrize("idempotent", [True, False], ids=["idempotent", "plain"])
 def test_records_from_the_connector_are_stored_once(
     spark: SparkSession, cluster: ClusterProcess, idempotent: bool
@@ -207,16 +205,14 @@ def stream_through_a_kill(
     assert len(found) == 660
 
 
-@pytest.mark.parametrize("cluster", [Mode.ACTIVE_ACTIVE], indirect=True, ids=["active-active"])
+@pytest.mark.parametrize(
+    "cluster",
+    scaled([Mode.ACTIVE_ACTIVE], sweep=list(Mode)),
+    indirect=True,
+    ids=lambda it: it.value,
+)
+@pytest.mark.parametrize("kind", scaled(["kafka"], sweep=FORMATS))
 def test_a_stream_continues_when_the_leader_is_killed(
-    spark: SparkSession, cluster: ClusterProcess, tmp_path: Path
-) -> None:
-    stream_through_a_kill(spark, cluster, "kafka", tmp_path)
-
-
-@pytest.mark.slow(sweeps="test_a_stream_continues_when_the_leader_is_killed")
-@pytest.mark.parametrize("kind", FORMATS)
-def test_streams_continue_in_every_mode(
     spark: SparkSession, cluster: ClusterProcess, tmp_path: Path, kind: str
 ) -> None:
     stream_through_a_kill(spark, cluster, kind, tmp_path)

@@ -14,7 +14,7 @@ from snippets import ROOT, Snippet, run_in_shell, snippets
 
 from orderwire.aio.launch.broker import BrokerProcess
 
-pytestmark = [pytest.mark.extended, pytest.mark.spark]
+pytestmark = pytest.mark.spark
 
 until = Poller(interval_s=0.5).blocking
 FRAME_BLOCKS = 3

@@ -12,7 +12,7 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.spark.session import _set_environment
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 
 @pytest.mark.skipif("SPARK_HOME" in os.environ, reason="a Spark distribution was chosen")

@@ -14,7 +14,7 @@ from orderwire.kernel import stream
 from orderwire.pipeline.analysis.text import TextOrderError, TextWindow, count_stream, count_topic
 from orderwire.pipeline.analysis.text_count import TextCounts, count_text, total
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 TEXT = (
     "Front matter, «quoted»\r\n\r\n   CHAPTER I\r\n\r\n"

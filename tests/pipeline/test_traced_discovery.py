@@ -27,12 +27,7 @@ from orderwire.verify.report import Report
 from orderwire.verify.streaming.audit import LiveRun
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [
-    pytest.mark.spark,
-    pytest.mark.network,
-    pytest.mark.timeout(300),
-    pytest.mark.extended,
-]
+pytestmark = [pytest.mark.spark, pytest.mark.network]
 
 DOMAIN = "traced"
 QUIET_S = 16.0
@@ -123,7 +118,6 @@ def traces(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     return folder
 
 
-@pytest.mark.ci_cases
 def test_a_kill_and_a_restart_leave_a_valid_trace(spark: SparkSession, traces: Path) -> None:
     assert len(list(traces.glob("ben*.arrow"))) == 2, "each life keeps its trace"
     with audit_source(spark, str(traces)) as found:
@@ -145,7 +139,6 @@ def test_a_kill_and_a_restart_leave_a_valid_trace(spark: SparkSession, traces: P
     assert report == audit(open_source(traces))[0]
 
 
-@pytest.mark.ci_cases
 def test_the_streaming_audit_agrees_with_the_batch_audit(traces: Path) -> None:
     table = read_trace(traces)
     expected, _ = audit(TableSource(table))
@@ -169,7 +162,6 @@ def _of_discovery(event: Event) -> bool:
     return event.run_id.endswith("/discovery")
 
 
-@pytest.mark.ci_cases
 def test_an_expiry_without_a_cause_is_caught(
     spark: SparkSession, traces: Path, tmp_path: Path
 ) -> None:
@@ -207,7 +199,6 @@ def test_an_expiry_without_a_cause_is_caught(
     assert checks["D1"].examples[0]["kind"] == "missing"
 
 
-@pytest.mark.ci_cases
 def test_a_stale_view_at_quiet_is_caught(spark: SparkSession, traces: Path, tmp_path: Path) -> None:
     """What was learnt last of a peer is taken out: its older MAP stays listed."""
 

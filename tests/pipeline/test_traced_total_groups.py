@@ -18,12 +18,7 @@ from orderwire.verify.kernels.violations import VIOLATIONS, merge
 from orderwire.verify.report import TOTAL_ORDER_CHECKS, Report
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [
-    pytest.mark.spark,
-    pytest.mark.network,
-    pytest.mark.timeout(300),
-    pytest.mark.extended,
-]
+pytestmark = [pytest.mark.spark, pytest.mark.network]
 
 
 @pytest.fixture(scope="module")

@@ -14,8 +14,6 @@ from orderwire.pipeline.ingestion.typed.ingest import ingest_table
 from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.storage.lake import Lake
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.mark.spark
 def test_only_committed_records_reach_the_lake(spark, servers, new_topic, tmp_path):

@@ -24,8 +24,6 @@ from orderwire.verify.oracles.fifo import check_fifo_order
 from orderwire.verify.oracles.history import History, rebuild
 from orderwire.verify.verdict import Violation
 
-pytestmark = pytest.mark.extended
-
 
 def rows(table: pa.Table, check: str) -> set[tuple[object, ...]]:
     names = ("kind", "process", "position", "source", "number")

@@ -16,6 +16,7 @@ from protocol_harness.small_scope import (
     long_scope,
     wide_scope,
 )
+from sweeps import scaled
 
 from orderwire.kernel import (
     Effects,
@@ -46,9 +47,6 @@ from orderwire.research.sim.causal.schedule import (
 from orderwire.verify.oracles.delta import needless_waits
 from orderwire.verify.oracles.history import rebuild
 
-pytestmark = pytest.mark.default_cases()
-
-
 BOUNDED = ALGORITHMS["bounded-jang"]
 EXACT = ALGORITHMS["jang-delta"]
 OVERTAKEN = "causal: overtaken by a later message of its sender"
@@ -68,8 +66,7 @@ BOUNDS: dict[str, dict[str, Any]] = {
     "cap and budget": {"tag_bytes_max": 20, "floor_cap": 2},
     "steered": {"tag_bytes_max": 64, "floor_held_target_permille": 50},
 }
-CI_RUNS = 12
-NIGHTLY_RUNS = 1_700
+RUNS = scaled(12, sweep=1_700)
 """Times the modes: 10,000 runs of each bound."""
 
 
@@ -107,19 +104,10 @@ def run_bounded(seed: int, mode: str, bound: str) -> None:
     assert probes.hits[OVERTAKEN] == overtaken, where
 
 
-@pytest.mark.ci_cases("exact clocks-cap 0", "everything-*", "*-cap and budget")
 @pytest.mark.parametrize("bound", BOUNDS)
 @pytest.mark.parametrize("mode", MODES)
 def test_every_guarantee_holds_within_every_bound(mode: str, bound: str) -> None:
-    for seed in range(CI_RUNS):
-        run_bounded(seed, mode, bound)
-
-
-@pytest.mark.slow(sweeps="test_every_guarantee_holds_within_every_bound")
-@pytest.mark.parametrize("bound", BOUNDS)
-@pytest.mark.parametrize("mode", MODES)
-def test_nightly_sweep(mode: str, bound: str) -> None:
-    for seed in range(CI_RUNS, NIGHTLY_RUNS):
+    for seed in range(RUNS):
         run_bounded(seed, mode, bound)
 
 
@@ -146,23 +134,14 @@ def run_ample(seed: int, mode: str, **bounds: Any) -> None:
     assert broken(schedule, ours) == {}, schedule
 
 
-@pytest.mark.ci_cases("exact clocks")
 @pytest.mark.parametrize("mode", [*MODES, "for ever"])
 def test_with_ample_bounds_it_behaves_like_jang_delta(mode: str) -> None:
-    for seed in range(2 * CI_RUNS):
+    for seed in range(2 * RUNS):
         run_ample(seed, mode)
         if mode != "for ever":
             run_ample(seed, mode, tag_bytes_max=4_000, floor_cap=1_000)
 
 
-@pytest.mark.slow(sweeps="test_with_ample_bounds_it_behaves_like_jang_delta")
-@pytest.mark.parametrize("mode", [*MODES, "for ever"])
-def test_nightly_with_ample_bounds(mode: str) -> None:
-    for seed in range(2 * CI_RUNS, NIGHTLY_RUNS):
-        run_ample(seed, mode)
-
-
-@pytest.mark.extended
 @settings(max_examples=80)
 @given(
     chance=st.randoms(use_true_random=False),
@@ -214,7 +193,6 @@ def test_the_bound_holds_under_a_flood_of_small_sets(tag_bytes_max: int) -> None
     assert longest > tag_bytes_max * 3 // 4
 
 
-@pytest.mark.extended
 def test_each_additional_entry_shortens_the_wait_severalfold() -> None:
     """[S001:sec.3] with floors, in the small."""
     schedules = [draw_schedule(Random(seed)) for seed in range(120)]
@@ -234,24 +212,13 @@ def needless_ticks(seeds: range, cap: int) -> float:
     return needless_share(schedules, floor_cap=cap)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("cap", PUBLISHED)
 def test_needless_waiting_is_of_the_published_size(cap: int) -> None:
     """Few schedules and rare waits: within a factor of two."""
-    assert 0.5 < needless_ticks(range(1_000, 1_400), cap) / PUBLISHED[cap] < 2
+    seeds = scaled(range(1_000, 1_400), sweep=range(4_000))
+    assert scaled(0.5, sweep=0.7) < needless_ticks(seeds, cap) / PUBLISHED[cap] < 2
 
 
-@pytest.mark.slow(sweeps="test_needless_waiting_is_of_the_published_size")
-@pytest.mark.parametrize("cap", PUBLISHED)
-def test_needless_waiting_is_of_the_published_size_nightly(cap: int) -> None:
-    """What is left is how schedules are drawn; the literal form waits as long on the same ones.
-
-    Over these 4,000: 0.26 ticks at cap 2, in a few long waits.
-    """
-    assert 0.7 < needless_ticks(range(4_000), cap) / PUBLISHED[cap] < 2
-
-
-@pytest.mark.ci_cases("0")
 @pytest.mark.parametrize("cap", [0, 1, 2])
 def test_it_waits_no_longer_than_its_literal_form(cap: int) -> None:
     """Floors of a source are not merged here, so it may wait less, never more."""
@@ -279,20 +246,12 @@ def check_scope(scope: str, bound: str, step: int) -> int:
     return count
 
 
-@pytest.mark.ci_cases("wide-none")
 @pytest.mark.parametrize("bound", SCOPE_BOUNDS)
 @pytest.mark.parametrize("scope", SCOPES)
 def test_small_scope_sampled(scope: str, bound: str) -> None:
-    assert check_scope(scope, bound, 1_511) > 70
-
-
-@pytest.mark.slow(sweeps="test_small_scope_sampled")
-@pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("bound", SCOPE_BOUNDS)
-@pytest.mark.parametrize("scope", SCOPES)
-def test_small_scope_exhausted(scope: str, bound: str) -> None:
-    counts = {"wide": WIDE_SCOPE_SCHEDULES, "long": LONG_SCOPE_SCHEDULES}
-    assert check_scope(scope, bound, 1) == counts[scope]
+    schedules = {"wide": WIDE_SCOPE_SCHEDULES, "long": LONG_SCOPE_SCHEDULES}[scope]
+    step = scaled(1_511, sweep=1)
+    assert check_scope(scope, bound, step) == len(range(0, schedules, step))
 
 
 class _OmitsFloor(BoundedUndelivered):
@@ -447,7 +406,7 @@ def total_wait(replayed: Replayed) -> int:
 @pytest.mark.parametrize("bounds", [{}, {"floor_cap": 1}, {"tag_bytes_max": 16}])
 def test_loss_notices_shorten_the_wait_and_break_nothing(bounds: dict[str, Any]) -> None:
     without = noticed = came = 0
-    for seed in range(60):
+    for seed in range(scaled(60, sweep=1_400)):
         schedule = draw_schedule(Random(f"notice/{seed}"), skew_max=5)
         replayed, count = with_notices(schedule, Random(seed), **bounds)
         found = failed_checks(schedule, replayed)
@@ -457,16 +416,6 @@ def test_loss_notices_shorten_the_wait_and_break_nothing(bounds: dict[str, Any])
         without += total_wait(replay(schedule, BOUNDED, **bounds))
     assert came > 100
     assert noticed < 0.9 * without
-
-
-@pytest.mark.slow(sweeps="test_loss_notices_shorten_the_wait_and_break_nothing")
-def test_nightly_loss_notices() -> None:
-    for seed in range(60, 4_000):
-        schedule = draw_schedule(Random(f"notice/{seed}"), skew_max=5)
-        bounds = ({}, {"floor_cap": 1}, {"tag_bytes_max": 16})[seed % 3]
-        assert failed_checks(schedule, with_notices(schedule, Random(seed), **bounds)[0]) == {}, (
-            seed
-        )
 
 
 class _BelievesAtOnce(BoundedJang):

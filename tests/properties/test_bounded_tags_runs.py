@@ -17,6 +17,7 @@ from mutants.broken_bounded_twins import BOUNDED_MUTANTS, TwoHopsHoldTooShort
 from mutants.broken_twins import LET_THROUGH_BY_STAMP, Mutant
 from protocol_harness.judging import broken
 from protocol_harness.small_scope import small_scope
+from sweeps import IS_SWEEP, scaled, swept
 
 from orderwire.kernel import Indicate, Instant, ProcessId, Send, destinations, ms, probes, us
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
@@ -30,9 +31,6 @@ from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.oracles.delta import NO_NEEDLESS_WAITING, needless_waits
 from orderwire.verify.oracles.history import rebuild
-
-pytestmark = pytest.mark.extended
-
 
 OVERTAKEN = "causal: overtaken by a later message of its sender"
 EXACT = "yavatkar-mcp"
@@ -55,8 +53,7 @@ MODES: dict[str, dict[str, Any]] = {
     "duplicates": {"duplicates": True},
     "everything": {"skew_max": 15, "granularities": (1, 2, 5), "duplicates": True},
 }
-CI_RUNS = 16
-NIGHTLY_RUNS = 10_000
+RUNS = scaled(16, sweep=2_000)
 WAITING_RUNS = 160
 
 
@@ -76,29 +73,19 @@ def run(case: str, seed: int | Random, how: dict[str, Any]) -> tuple[Schedule, R
     return schedule, replayed
 
 
-@pytest.mark.ci_cases("*-exact clocks", "*-everything")
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("case", CASES)
 def test_every_guarantee_holds(case: str, mode: str) -> None:
-    for seed in range(CI_RUNS):
+    for seed in range(RUNS):
         run(case, seed, MODES[mode])
+    for seed in swept(range(RUNS) if case == EXACT and mode == next(iter(MODES)) else []):
+        run(case, seed, {"lifetime": False})
 
 
-@pytest.mark.parametrize("seeds", [range(CI_RUNS)])
+@pytest.mark.parametrize("seeds", [range(RUNS)])
 def test_full_tags_without_lifetimes_are_plain_causal_order(seeds: range) -> None:
     for seed in seeds:
         run(EXACT, seed, {"lifetime": False})
-
-
-@pytest.mark.slow(sweeps="test_every_guarantee_holds")
-@pytest.mark.timeout(1_200)
-@pytest.mark.parametrize("case", CASES)
-def test_nightly_sweep(case: str) -> None:
-    modes = list(MODES.values())
-    if case == EXACT:
-        modes.append({"lifetime": False})
-    for seed in range(CI_RUNS, NIGHTLY_RUNS):
-        run(case, seed, modes[seed % len(modes)])
 
 
 @settings(max_examples=40)
@@ -166,16 +153,9 @@ def test_with_one_message_named_both_rules_are_one() -> None:
     assert needless_ticks("oldest 1") == pytest.approx(needless_ticks("paper 1"), rel=0.02)
 
 
-@pytest.mark.parametrize("case", [case for case in CASES if case != "two hops"])
+@pytest.mark.parametrize("case", [case for case in CASES if IS_SWEEP or case != "two hops"])
 def test_small_scope_sampled(case: str) -> None:
-    check_scope(case, 1_009)
-
-
-@pytest.mark.slow(sweeps="test_small_scope_sampled")
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("case", CASES)
-def test_small_scope_exhausted(case: str) -> None:
-    check_scope(case, 1)
+    check_scope(case, scaled(1_009, sweep=1))
 
 
 def check_scope(case: str, step: int) -> None:
@@ -243,7 +223,7 @@ def wrong_or_premature(schedule: Schedule, replayed: Replayed) -> list[dict[str,
 @pytest.mark.parametrize("mode", MODES)
 def test_own_deadlines_are_kept_or_a_later_message_could_not_wait(mode: str) -> None:
     in_time = overtaken = 0
-    for seed in range(4 * CI_RUNS):
+    for seed in range(4 * RUNS):
         schedule, replayed = run(OWN, seed, MODES[mode] | {"own_lifetimes": True})
         found = outcomes(schedule, replayed)
         in_time += found[0]
@@ -252,16 +232,8 @@ def test_own_deadlines_are_kept_or_a_later_message_could_not_wait(mode: str) -> 
     assert 0.01 < overtaken / in_time < 0.1
 
 
-@pytest.mark.slow(sweeps="test_own_deadlines_are_kept_or_a_later_message_could_not_wait")
-@pytest.mark.timeout(1_200)
-def test_own_deadlines_nightly() -> None:
-    modes = list(MODES.values())
-    for seed in range(4 * CI_RUNS, NIGHTLY_RUNS):
-        outcomes(*run(OWN, seed, modes[seed % len(modes)] | {"own_lifetimes": True}))
-
-
 def test_one_lifetime_for_all_overtakes_nothing() -> None:
-    for seed in range(CI_RUNS):
+    for seed in range(RUNS):
         schedule, replayed = run(OWN, seed, {})
         assert outcomes(schedule, replayed)[1] == 0
         assert replayed.delivered == run(EXACT, seed, {})[1].delivered

@@ -3,7 +3,6 @@
 from itertools import pairwise
 from random import Random
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from protocol_harness.random_runs import RandomRun
@@ -12,8 +11,6 @@ from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.oracles.chain import causal_chain
-
-pytestmark = pytest.mark.extended
 
 
 @given(seed=st.integers(0, 2**32))

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from mutants.broken_bounded_twins import KnowsNoDeliveries
 from protocol_harness.judging import broken, what_happened
 from protocol_harness.small_scope import SMALL_SCOPE_SCHEDULES, small_scope
+from sweeps import IS_SWEEP, scaled
 
 from orderwire.kernel import ms, us
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
@@ -28,9 +29,6 @@ from orderwire.research.sim.causal.scenario import Workload
 from orderwire.research.sim.causal.schedule import Replayed, Schedule, replay
 from orderwire.research.sim.engine.delays import Exponential
 from orderwire.research.sim.engine.network import NetworkSettings
-
-pytestmark = pytest.mark.default_cases()
-
 
 JANG = ALGORITHMS["jang-delta"]
 NEEDLESS = "no-needless-waiting"
@@ -67,8 +65,7 @@ MODES: dict[str, dict[str, Any]] = {
     "for ever": {"lifetime": False},
     "everything": {"skew_max": 15, "granularities": (1, 2, 5), "duplicates": True},
 }
-CI_RUNS = 25
-NIGHTLY_RUNS = 1_700
+RUNS = scaled(25, sweep=1_700)
 """Per mode: more than 10,000 in all."""
 
 
@@ -110,22 +107,13 @@ def run(name: str, seed: int, mode: str) -> None:
             check(name, schedule, reference, exact=exact, where=where)
 
 
-@pytest.mark.ci_cases("bounded-jang-*", "*-for ever", "*-everything")
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("name", FAMILY)
 def test_every_guarantee_holds(name: str, mode: str) -> None:
-    for seed in range(CI_RUNS):
+    for seed in range(RUNS):
         run(name, seed, mode)
-
-
-@pytest.mark.slow(sweeps="test_every_guarantee_holds")
-@pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("name", FAMILY)
-def test_every_guarantee_holds_nightly(name: str, mode: str) -> None:
-    for seed in range(CI_RUNS, NIGHTLY_RUNS):
-        run(name, seed, mode)
-        schedule_and_reference.cache_clear()
+        if IS_SWEEP:  # the cache would keep every schedule
+            schedule_and_reference.cache_clear()
 
 
 @pytest.mark.parametrize("name", FAMILY)
@@ -144,7 +132,7 @@ def test_guarantees_hold_for_generated_schedules(name: str, chance: Random) -> N
 
 @pytest.mark.parametrize("mode", MODES)
 def test_the_published_log_and_the_one_by_sender_send_the_same(mode: str) -> None:
-    for seed in range(CI_RUNS):
+    for seed in range(RUNS):
         schedule, _ = schedule_and_reference(seed, mode, TRAFFICS)
         by_sender, flat = (
             {
@@ -157,13 +145,12 @@ def test_the_published_log_and_the_one_by_sender_send_the_same(mode: str) -> Non
         assert by_sender == flat, (mode, seed)
 
 
-@pytest.mark.extended
 def test_without_known_deliveries_prakash_is_still_correct_but_larger() -> None:
     """K changes no delivery.  It saves what is published: 17 to 37 % without it."""
     ours = ALGORITHMS["prakash-raynal-singhal"]
     twin = changed(ours, create=KnowsNoDeliveries)
     for mode in MODES:
-        for seed in range(CI_RUNS):
+        for seed in range(RUNS):
             schedule, reference = schedule_and_reference(seed, mode, TRAFFICS)
             assert without_sizes(replay(schedule, twin)) == reference, (mode, seed)
     for lifetime_ns in (ms(250), None):
@@ -180,10 +167,10 @@ def test_without_known_deliveries_prakash_is_still_correct_but_larger() -> None:
 def test_a_barrier_for_all_waits_needlessly_when_not_everything_is_for_all() -> None:
     """Safe under multicast, but it waits for messages addressed to others."""
     waits = 0
-    for seed in range(CI_RUNS):
+    for seed in range(RUNS):
         schedule, _ = schedule_and_reference(seed, "exact clocks", TRAFFICS)
         waits += NEEDLESS in broken(schedule, replay(schedule, ALGORITHMS["baldoni-broadcast"]))
-    assert waits > CI_RUNS // 3
+    assert waits > RUNS // 3
 
 
 def check_scope(name: str, schedules: Iterable[Schedule]) -> int:
@@ -198,11 +185,6 @@ def check_scope(name: str, schedules: Iterable[Schedule]) -> int:
 
 @pytest.mark.parametrize("name", FAMILY)
 def test_small_scope_sampled(name: str) -> None:
-    assert check_scope(name, islice(small_scope(), 0, None, 397)) == 77
-
-
-@pytest.mark.slow(sweeps="test_small_scope_sampled")
-@pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("name", FAMILY)
-def test_small_scope_exhausted(name: str) -> None:
-    assert check_scope(name, small_scope()) == SMALL_SCOPE_SCHEDULES
+    step = scaled(397, sweep=1)
+    checked = check_scope(name, islice(small_scope(), 0, None, step))
+    assert checked == len(range(0, SMALL_SCOPE_SCHEDULES, step))

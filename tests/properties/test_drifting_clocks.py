@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from protocol_harness.judging import broken
+from sweeps import scaled
 
 from orderwire.kernel import Instant
 from orderwire.ordering.catalog import ALGORITHMS
@@ -21,8 +22,7 @@ ALGORITHM_OPTIONS: dict[str, tuple[str, dict[str, Any]]] = {
     "adelstein-singhal": ("adelstein-singhal", {}),
     "fixed-delay": ("fixed-delay", {}),
 }
-CI_RUNS = 40
-NIGHTLY_RUNS = 3_000
+RUNS = scaled(40, sweep=3_000)
 
 
 class Drifting(_Replayer):
@@ -72,16 +72,7 @@ def run(case: str, seed: int) -> None:
     assert found == {}, (case, seed, drifts, schedule)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("case", ALGORITHM_OPTIONS)
 def test_guarantees_hold_when_clocks_drift(case: str) -> None:
-    for seed in range(CI_RUNS):
-        run(case, seed)
-
-
-@pytest.mark.slow(sweeps="test_guarantees_hold_when_clocks_drift")
-@pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("case", ALGORITHM_OPTIONS)
-def test_guarantees_hold_when_clocks_drift_nightly(case: str) -> None:
-    for seed in range(CI_RUNS, NIGHTLY_RUNS):
+    for seed in range(RUNS):
         run(case, seed)

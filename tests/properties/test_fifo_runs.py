@@ -19,7 +19,6 @@ MODES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("mode", MODES)
 def test_order_kept_in_time_delivered_nothing_twice(mode: str) -> None:
     """Without waiting for ever: in time means delivered by the deadline, whatever is lost."""

@@ -20,9 +20,6 @@ from orderwire.verify.oracles.selective_total import Logs
 from orderwire.verify.report import TOTAL_ORDER_CHECKS, Report
 from orderwire.verify.verdict import Verdict
 
-pytestmark = pytest.mark.extended
-
-
 NAMES = ("check", "kind", "process", "position", "source", "number")
 NAMES += ("witness_source", "witness_number", "witness_position")
 

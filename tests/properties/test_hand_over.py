@@ -38,7 +38,6 @@ class Watched(ReplicationRun):
         world._do = do  # type: ignore[method-assign]
 
 
-@pytest.mark.default_cases
 @MODES
 def test_without_faults_a_leader_answers_every_request_before_it_resigns(mode: Mode) -> None:
     resigned = 0

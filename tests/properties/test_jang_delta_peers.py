@@ -45,7 +45,6 @@ def random_pdu(chance: Random, layout: Layout, now: int) -> bytes:
     return control + join_waits(*layout.encode_waits(stamp, waits))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("lifetime", [50, None])
 @pytest.mark.parametrize("seed", range(15))
 def test_any_peer_is_survived(seed: int, lifetime: int | None) -> None:

@@ -25,6 +25,7 @@ from protocol_harness.small_scope import (
     small_scope,
     wide_scope,
 )
+from sweeps import scaled
 
 from orderwire.kernel import probes
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
@@ -39,9 +40,6 @@ from orderwire.verify.oracles.causal import (
 from orderwire.verify.oracles.delta import needless_waits
 from orderwire.verify.oracles.history import History
 
-pytestmark = pytest.mark.default_cases()
-
-
 FAST = ALGORITHMS["jang-delta"]
 LITERAL = ALGORITHMS["jang-delta-reference"]
 OVERTAKEN = "causal: overtaken by a later message of its sender"
@@ -54,8 +52,7 @@ MODES: dict[str, dict[str, Any]] = {
     "for ever": {"lifetime": False},
     "everything": {"skew_max": 15, "granularities": (1, 2, 5), "duplicates": True},
 }
-CI_RUNS = 40
-NIGHTLY_RUNS = 3_000
+RUNS = scaled(40, sweep=3_000)
 
 
 def run_both(seed: int | Random, mode: str, *, send_empty_entries: bool) -> None:
@@ -78,15 +75,8 @@ def run_both(seed: int | Random, mode: str, *, send_empty_entries: bool) -> None
 def test_fast_and_literal_form_agree_and_keep_every_guarantee(
     mode: str, send_empty_entries: bool
 ) -> None:
-    for seed in range(CI_RUNS):
+    for seed in range(RUNS):
         run_both(seed, mode, send_empty_entries=send_empty_entries)
-
-
-@pytest.mark.slow(sweeps="test_fast_and_literal_form_agree_and_keep_every_guarantee")
-@pytest.mark.parametrize("mode", MODES)
-def test_nightly_sweep(mode: str) -> None:
-    for seed in range(CI_RUNS, NIGHTLY_RUNS):
-        run_both(seed, mode, send_empty_entries=bool(seed & 1))
 
 
 @settings(max_examples=60)
@@ -171,7 +161,7 @@ def test_dropping_by_timestamp_breaks_even_s001s_definition_with_a_watermark() -
 
 def test_dropping_by_timestamp_keeps_s001s_definition_without_a_watermark() -> None:
     twin = Mutant("exact", DropsByStampExactly, ORDER, {}).algorithm
-    for seed in range(4 * CI_RUNS):
+    for seed in range(4 * RUNS):
         schedule = draw_schedule(Random(seed), processes_max=5, messages_max=16, skew_max=15)
         assert "delta-causal-order" not in broken(schedule, replay(schedule, twin)), seed
 
@@ -188,7 +178,6 @@ def histories() -> list[tuple[str, History]]:
     ]
 
 
-@pytest.mark.extended
 def test_vector_clocks_agree_with_exact_pasts() -> None:
     """Order and needless waiting: both forms agree, on good and on broken runs."""
     violating = waiting = 0
@@ -239,13 +228,5 @@ SCOPES = {
 @pytest.mark.parametrize("scope", SCOPES)
 def test_small_scope_sampled(scope: str) -> None:
     schedules, count = SCOPES[scope]
-    step = count // 300
+    step = scaled(count // 300, sweep=1)
     assert check_scope(islice(schedules(), 0, None, step)) == -(-count // step)
-
-
-@pytest.mark.slow(sweeps="test_small_scope_sampled")
-@pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("scope", SCOPES)
-def test_small_scope_exhausted(scope: str) -> None:
-    schedules, count = SCOPES[scope]
-    assert check_scope(schedules()) == count

@@ -92,7 +92,6 @@ class Faulty:
         world.run(60 * S)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("model", ["fluid", "segments"])
 @pytest.mark.parametrize("seed", range(25))
 def test_streams_keep_order_and_lose_data_only_with_a_reported_break(model: str, seed: int) -> None:

@@ -24,8 +24,6 @@ from orderwire.verify.streaming import audit as live_module
 from orderwire.verify.streaming.audit import LiveRun
 from orderwire.verify.verdict import Verdict
 
-pytestmark = pytest.mark.extended
-
 
 def portions(events: list[Event], chance: Random, again: float) -> list[list[Event]]:
     """Deal the events out, each process's in order; some portions come twice."""

@@ -24,9 +24,6 @@ from orderwire.verify.streaming import views as live_views
 from orderwire.verify.streaming.audit import LiveRun
 from orderwire.verify.verdict import Verdict
 
-pytestmark = pytest.mark.extended
-
-
 WINDOW = 8
 """Nanoseconds: a drawn group does something every 1.5 ns."""
 LAG = 2
@@ -198,7 +195,6 @@ FAULTY = {
 }
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("fault", FAULTY)
 def test_memory_is_bounded_by_the_window(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     table = synthetic_group(FAULTY[fault])

@@ -2,7 +2,6 @@
 
 from random import Random
 
-import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from protocol_harness.random_runs import FAULTS, RandomRun, damage, restarted
@@ -12,9 +11,6 @@ from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.report import RunReport
-
-pytestmark = pytest.mark.extended
-
 
 NO_NAMES = ("forge", "invent")
 """Faults that make stamps or numbers say another life: what that one lost, nobody can know."""

@@ -13,10 +13,9 @@ from orderwire.kernel import RemoteProtocolError
 from orderwire.research.sim.replication.run import Faults, run_replication
 
 OTHERS = Faults(crashes=2, power_failures=1, partings=2, expiries=1, deletions=1)
-SEEDS = [range(2), pytest.param(range(2, 12), marks=pytest.mark.release)]
+SEEDS = [range(2), range(2, 12)]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
 @pytest.mark.parametrize("fault", ["zookeeper_wipes", "zookeeper_restores"])
 @pytest.mark.parametrize("mode", Mode)

@@ -8,7 +8,6 @@ import pytest
 from order_harness.predicted_group import ORDERS, PATHS, compare_participants
 from order_harness.prediction import ALGORITHMS, compare_cores
 
-pytestmark = pytest.mark.default_cases()
 KNOWN_DIFFERENCES = [("local", "fifo", 12), ("local", "fifo", 26)]
 """The paths, orders and seeds that have their own test."""
 
@@ -17,10 +16,7 @@ KNOWN_DIFFERENCES = [("local", "fifo", 12), ("local", "fifo", 26)]
     "seeds",
     [
         range(25),
-        *(
-            pytest.param(range(at, at + 75), marks=pytest.mark.release)
-            for at in range(25, 1_000, 75)
-        ),
+        *(range(at, at + 75) for at in range(25, 1_000, 75)),
     ],
     ids=str,
 )
@@ -35,7 +31,7 @@ def test_a_predictor_gives_the_bytes_and_the_state_of_its_core(name, seeds):
     "seeds",
     [
         range(2),
-        *(pytest.param(range(at, at + 14), marks=pytest.mark.release) for at in range(2, 100, 14)),
+        *(range(at, at + 14) for at in range(2, 100, 14)),
     ],
     ids=str,
 )
@@ -44,15 +40,11 @@ def test_long_tags_are_predicted_too(seeds):
     assert sum(hits for hits, _ in runs) > 100 * len(seeds)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "seeds",
     [
         range(1),
-        *(
-            pytest.param(range(at, min(at + 5, 30)), marks=pytest.mark.release)
-            for at in range(1, 30, 5)
-        ),
+        *(range(at, min(at + 5, 30)) for at in range(1, 30, 5)),
     ],
     ids=str,
 )
@@ -67,7 +59,6 @@ def test_participants_observe_the_same_with_and_without_prediction(path, order, 
     assert sum(by_incarnation) > 100 * len(seeds)
 
 
-@pytest.mark.extended
 @pytest.mark.xfail(
     strict=True,
     raises=AssertionError,
@@ -79,12 +70,10 @@ def test_prediction_does_not_change_the_number_of_unconfirmed_samples(path, orde
     assert sum(compare_participants(path, order, seed)) > 0
 
 
-@pytest.mark.extended
 def test_traces_have_the_same_events():
     assert sum(compare_participants("network", "causal", 1, traced=True)) > 100
 
 
-@pytest.mark.extended
 def test_the_comparisons_notice_deliberate_bugs():
     done = subprocess.run(
         [sys.executable, "-m", "mutants.prediction_mutants"],

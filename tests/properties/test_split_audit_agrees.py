@@ -24,10 +24,7 @@ from orderwire.verify.split.run import SPLIT_NEEDED, audit_split
 from orderwire.verify.split.tasks import VIOLATIONS_TABLE, UnsplittableError
 from orderwire.verify.split.timelines import EVENTS
 
-pytestmark = pytest.mark.extended
-
-
-SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 100))]
+SEEDS = range(100)
 HOUR_NS = 3_600 * 10**9
 
 
@@ -111,9 +108,7 @@ def test_faulty_groups(seed):
     compare(table, len(table) // chance.randint(3, 9))
 
 
-@pytest.mark.parametrize(
-    ("offset_ns", "drift"), [pytest.param(0, 0, marks=pytest.mark.release), (HOUR_NS, 0.001)]
-)
+@pytest.mark.parametrize(("offset_ns", "drift"), [(0, 0), (HOUR_NS, 0.001)])
 def test_causal_traffic_is_split_whatever_the_clocks(offset_ns, drift):
     faults = Faults(delayed=0.01, lost=0.02, vanished=0.001, doubled=0.001, overtaken=0.01)
     made = SyntheticSettings(events=20_000, members=6, interval_ns=5_000_000, faults=faults)
@@ -126,7 +121,8 @@ def test_causal_traffic_is_split_whatever_the_clocks(offset_ns, drift):
     ("offset_ns", "swapped"),
     [
         (200_000, 150),
-        *(pytest.param(*it, marks=pytest.mark.release) for it in [(0, 150), (HOUR_NS, 0)]),
+        (0, 150),
+        (HOUR_NS, 0),
     ],
 )
 def test_a_group_is_split_in_spite_of_violations(offset_ns, swapped):

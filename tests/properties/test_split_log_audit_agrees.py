@@ -18,10 +18,7 @@ from orderwire.verify.split.log import audit_split_log, sorted_violations
 from orderwire.verify.split.log_rows import Piece, position_rows
 from orderwire.verify.split.tasks import VIOLATIONS_TABLE, UnsplittableError
 
-pytestmark = pytest.mark.extended
-
-
-SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(4, 100))]
+SEEDS = range(100)
 LAYOUT = LogFormat(events={"ack": "ignore"})
 START = datetime(2024, 3, 20)
 SPELLINGS = (
@@ -136,7 +133,7 @@ def test_faulty_logs_in_every_layout(seed, tmp_path, monkeypatch):
     compare(files, rng.choice([90, 200]), orders, allow_duplicates=seed % 2 == 0)
 
 
-@pytest.mark.parametrize("kind", ["csv", pytest.param("parquet", marks=pytest.mark.release)])
+@pytest.mark.parametrize("kind", ["csv", "parquet"])
 def test_one_file_with_skewed_clocks_is_split(kind, tmp_path):
     rows = traffic(Random(5), 8_000, skew=10**6)
     report, largest = compare([write(tmp_path / "log", rows, kind)], 600)

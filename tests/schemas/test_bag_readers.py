@@ -89,7 +89,6 @@ def chunk(compression, data, size):
     return record(6, header + struct.pack("<Q", len(data)) + data)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", WRITERS)
 def test_zeroed_bytes_never_lose_a_message_silently(kind, tmp_path):
     intact = WRITERS[kind](path := tmp_path / "a").read_bytes()
@@ -106,7 +105,6 @@ def test_zeroed_bytes_never_lose_a_message_silently(kind, tmp_path):
     assert reported
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", ["no-crc", "no-index", "unchunked", "ros1"])
 def test_flipped_bits_never_lose_a_message_silently(kind, tmp_path):
     intact, rng = WRITERS[kind](path := tmp_path / "a").read_bytes(), random.Random(3)
@@ -259,7 +257,6 @@ def test_a_write_ahead_log_is_read(tmp_path):
         assert read(path) == read(tmp_path / "killed.db3") == (stamps(MESSAGES), [])
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", ["sqlite", "ros1", "zstd"])
 def test_a_truncated_copy_is_read_as_far_as_possible_and_reported(kind, tmp_path):
     path, rng = tmp_path / "a", random.Random(4)

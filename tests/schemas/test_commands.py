@@ -2,7 +2,6 @@
 
 import json
 
-import pytest
 from bag_harness import TEXT
 from click.testing import CliRunner
 from google.protobuf.type_pb2 import Field
@@ -14,7 +13,6 @@ from orderwire.cli.main import main
 from orderwire.sync import Participant
 
 
-@pytest.mark.extended
 def test_sub_decodes_what_it_can(ana, start):
     process = start("sub", "t", "--count=3", "--json")
     writer = ana.writer(Topic("t", Fifo(), schema=TEXT))
@@ -28,7 +26,6 @@ def test_sub_decodes_what_it_can(ana, start):
     assert errors.count(b"not a valid 'std_msgs/msg/String'") == 1
 
 
-@pytest.mark.extended
 def test_pub_encodes_json_and_stops_at_a_wrong_value(ana, start, tmp_path):
     (file := tmp_path / "field.desc").write_bytes(Schema.from_protobuf(Field).definition)
     reader = ana.reader(Topic("t", Fifo(), type=Field))
@@ -47,7 +44,6 @@ def test_topic_read_prints_binary_messages_as_json_lines(log, name):
     assert CliRunner().invoke(main, [*command, "--raw"]).stdout_bytes == payload
 
 
-@pytest.mark.extended
 def test_the_guide_works_as_written(tmp_path):
     activate = Snippet("sh", "", ". .venv/bin/activate\n", "")
     program, run = snippets(section("docs/guides/python.md", "Schemas"))

@@ -118,7 +118,6 @@ def doubling(levels):
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
-@pytest.mark.timeout(60)
 def test_a_hostile_or_broken_definition_is_refused(schema, message):
     with pytest.raises(SchemaError, match=message):
         schema.decoder()

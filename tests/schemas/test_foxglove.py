@@ -8,7 +8,6 @@ import struct
 import time
 import urllib.request
 
-import pytest
 from bag_harness import TEXT, text
 from click.testing import CliRunner
 from polling import DEADLINE_S
@@ -38,7 +37,6 @@ def wait_forwarded(url, count):
         time.sleep(0.05)
 
 
-@pytest.mark.extended
 def test_a_client_gets_schemas_last_values_and_live_samples(ana, start):
     bridge, urls = serve(start)
     kept = {"order": Fifo(), "durability": TransientLocal()}
@@ -73,7 +71,6 @@ def test_a_client_gets_schemas_last_values_and_live_samples(ana, start):
     assert bridge.wait() == 0
 
 
-@pytest.mark.extended
 def test_a_new_subscriber_gets_more_last_values_than_its_backlog_holds(ana, start):
     _, urls = serve(start)
     payloads = [b'{"n":%d}' % number for number in range(5_000)]
@@ -97,7 +94,6 @@ def test_other_hosts_need_insecure():
     assert (result.exit_code, "--insecure" in result.output) == (2, True)
 
 
-@pytest.mark.extended
 def test_a_port_in_use(start):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         bridge = start("bridge", "foxglove", f"--port={taken.getsockname()[1]}")

@@ -56,7 +56,6 @@ def test_invalid_topics(options, message):
         Topic("t", Fifo(), **options)
 
 
-@pytest.mark.default_cases
 @every_order
 @asynchronous
 async def test_each_sample_has_its_own_writers_schema_from_the_first_write(kind):
@@ -152,7 +151,6 @@ async def test_a_member_that_joins_an_encrypted_domain_later_gets_shared_schemas
             assert [each.schema for each in await take(reader, 4)] == schemas
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_members_of_later_views_get_the_schema():
     members = free_members("ana", "ben", "carl")

@@ -49,7 +49,6 @@ def test_version_1_of_the_stored_format():
     )
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_changing_schema_outlasts_the_records_that_introduced_it(log, name):
     async with Participant("ana", brokers=log) as ana:
@@ -119,7 +118,6 @@ async def test_a_missing_or_forged_schema_is_reported_and_the_sample_delivered(l
     assert f"without their schema {absent.id}" in caplog.text
 
 
-@pytest.mark.extended
 def test_without_access_to_the_schemas_a_dataclass_topic_keeps_working(tmp_path, caplog):
     (users := tmp_path / "users").touch(0o600)
     users.write_text("root=secret-word\nguest=secret-word\n")

@@ -88,7 +88,6 @@ def test_another_encoding_clears_the_profile_but_not_the_identity(after_a_chunk,
         assert [channel.topic for _, channel, _ in reader.iter_messages()] == ["/a", "b"]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_other_writers_files_play_in_time_order_and_up_to_any_cut(layout, tmp_path):
     times = random.Random(1).sample(range(1_000), 40)
@@ -118,7 +117,6 @@ def test_a_corrupt_chunk_is_reported_and_the_others_play(tmp_path):
     assert [f"block at byte {block.offset}" in each for each in bag.damage] == [True]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_random_damage_raises_only_bag_errors(layout, tmp_path):
     path = tmp_path / "a.mcap"
@@ -165,7 +163,6 @@ def test_names_and_files_that_cannot_be_used(tmp_path):
         open_bag(path)
 
 
-@pytest.mark.extended
 def test_a_killed_recording_replays(ana, start, tmp_path):
     recording = start("record", path := tmp_path / "r.mcap")
     writers = [ana.writer(Topic(name, Fifo(), schema=s)) for name, s in (("a", TEXT), ("b", None))]

@@ -6,8 +6,6 @@ from polling import DEADLINE_S
 from orderwire import Fifo, Topic
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("suffix", ["mcap", "arrow"])
 def test_only_that_robot_is_replayed(ana, start, tmp_path, suffix):
     path = tmp_path / f"robot.{suffix}"

@@ -90,7 +90,6 @@ def test_a_topic_or_message_beyond_the_limits_does_not_stop_the_others(tmp_path)
     ]
 
 
-@pytest.mark.extended
 def test_the_command_replays_a_truncated_ros_1_bag_and_fails(ana, start, tmp_path):
     path = write_ros1(tmp_path / "a.bag", [("/a", ROS1_TEXT, n, ros1_text(n)) for n in range(99)])
     path.write_bytes(path.read_bytes()[:7_000])

@@ -11,9 +11,6 @@ from orderwire.verify.batch.source import TableSource
 from orderwire.verify.report import Report
 from orderwire.verify.verdict import Verdict
 
-pytestmark = pytest.mark.default_cases()
-
-
 SCENARIOS = ["s000-small", "lossy", "skewed", "partition", "churn", "swarm"]
 FAULTS = {
     "lossy": "sim: copy lost",
@@ -30,7 +27,6 @@ def audited(scenario: str, seed: int, algorithm: str) -> Report:
     return audit(TableSource(table_from_events(run.events)), options)[0]
 
 
-@pytest.mark.ci_cases("s000-small-1")
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_a_causal_run_keeps_every_guarantee(scenario: str, seed: int) -> None:

@@ -18,8 +18,6 @@ from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.verdict import Verdict
 
-pytestmark = pytest.mark.default_cases()
-
 
 def works_without_a_lifetime(algorithm):
     try:

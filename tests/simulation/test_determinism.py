@@ -25,7 +25,6 @@ for name in ("swarm", "s000-small"):
 """
 
 
-@pytest.mark.extended
 def test_two_hash_seeds_give_the_same_digests() -> None:
     processes = [
         subprocess.Popen(
@@ -42,7 +41,6 @@ def test_two_hash_seeds_give_the_same_digests() -> None:
     assert first == second
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_run_repeats_itself(seed: int) -> None:
     first, second = (simulate(SCENARIOS["swarm"], seed) for _ in range(2))

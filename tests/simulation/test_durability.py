@@ -8,9 +8,6 @@ from msgspec.structs import replace
 from orderwire.persistence.merge import Merge
 from orderwire.research.sim.durability import DurabilityRun, Faults
 
-pytestmark = pytest.mark.default_cases()
-
-
 EVERYTHING = Faults(writer_crashes=True, reader_crashes=True, outage=True, retention=True)
 CASES = {
     "effect before cause": Faults(),
@@ -25,8 +22,6 @@ CASES = {
 }
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("case", CASES)
 def test_no_gap_duplicate_or_order_violation(case):
     seen = Counter()

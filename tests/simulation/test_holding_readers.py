@@ -19,9 +19,6 @@ from orderwire import (
 from orderwire.aio.pubsub import backlog, channel
 from orderwire.participant.writer import write_with_backpressure
 
-pytestmark = pytest.mark.default_cases()
-
-
 TOPIC = Topic("t", Fifo())
 CAUSAL = Published(algorithm="kshemkalyani-singhal")
 HOLD = {"overflow": Overflow.HOLD, "queue_samples_max": 10}

@@ -4,11 +4,10 @@ import asyncio
 
 import pytest
 from cluster_simulator.scenario import Scenario, simulate
+from sweeps import swept
 
 from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.replication.settings import Mode
-
-pytestmark = pytest.mark.extended
 
 
 class HungDisks(Scenario):
@@ -48,11 +47,8 @@ class HungDisks(Scenario):
             await asyncio.sleep(0.25)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("mode", Mode, ids=lambda mode: mode.value)
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 100))]
-)
+@pytest.mark.parametrize("seed", [0, *swept(range(1, 100))])
 def test_hung_disks_among_other_faults(mode, seed):
     # In a short run, every hang may block the loop until the session ends, which suspends nothing.
     for seconds in (12, 24):

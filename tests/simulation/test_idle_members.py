@@ -7,9 +7,6 @@ from simulated_network import Link, simulate
 
 from orderwire import Fifo, Topic
 
-pytestmark = pytest.mark.default_cases()
-
-
 TOPIC = Topic("t", Fifo())
 
 

@@ -23,14 +23,7 @@ from orderwire import (
 from orderwire.aio.pubsub import channel
 from orderwire.participant.writer import write_with_backpressure
 
-pytestmark = pytest.mark.default_cases()
-
-
 CAUSAL = DeltaCausal(lifetime_ms=250)
-
-
-def extended(*values):
-    return pytest.param(*values, marks=pytest.mark.extended)
 
 
 async def connect(topic, source, *sinks):
@@ -72,13 +65,13 @@ def assert_gaps_are_exact(samples):
         (CAUSAL, 60_000, {"megabits": 20, "delay_ms": 20}),
         (CAUSAL, 500_000, {"megabits": 100}),
         (CAUSAL, 1_200, {"megabits": 2, "queue_ms": 2_000}),
-        extended(CAUSAL, 1_000, {"megabits": 20}),
-        extended(CAUSAL, 300, {"megabits": 6}),
-        extended(CAUSAL, 200, {"megabits": 5}),
-        extended(CAUSAL, 3_000, {"megabits": 20}),
-        extended(CAUSAL, 1_200, {"megabits": 5, "loss": 0.02}),
-        extended(Unordered(lifetime_ms=250), 1_200, {"megabits": 10, "queue_ms": 5}),
-        extended(Unordered(lifetime_ms=250), 1_200, {"megabits": 5, "mtu": 0}),
+        (CAUSAL, 1_000, {"megabits": 20}),
+        (CAUSAL, 300, {"megabits": 6}),
+        (CAUSAL, 200, {"megabits": 5}),
+        (CAUSAL, 3_000, {"megabits": 20}),
+        (CAUSAL, 1_200, {"megabits": 5, "loss": 0.02}),
+        (Unordered(lifetime_ms=250), 1_200, {"megabits": 10, "queue_ms": 5}),
+        (Unordered(lifetime_ms=250), 1_200, {"megabits": 5, "mtu": 0}),
     ],
     ids=str,
 )
@@ -178,7 +171,6 @@ def test_the_rate_recovers_when_the_bottleneck_goes():
     simulate(scenario, {"ana": Link(), "ben": link})
 
 
-@pytest.mark.ci_cases("0.1-[1-4]", "0-*")
 @pytest.mark.parametrize(
     ("loss", "seed"), [*((0.1, seed) for seed in range(1, 17)), (0, 12), (0, 13)]
 )
@@ -233,7 +225,7 @@ def small_buffers(monkeypatch):
 @pytest.mark.parametrize("fault", [("stalled", True), ("megabits", 2)], ids=str)
 @pytest.mark.parametrize(
     ("order", "size", "per_s"),
-    [(Fifo(), 100_000, 30), extended(Published(algorithm="kshemkalyani-singhal"), 1_200, 500)],
+    [(Fifo(), 100_000, 30), (Published(algorithm="kshemkalyani-singhal"), 1_200, 500)],
 )
 def test_a_slow_member_delays_no_other(order, size, per_s, fault, caplog):
     link, count = Link(), 2 * per_s
@@ -458,7 +450,7 @@ def test_a_black_hole_is_bypassed_until_it_goes(order, mtu, size, logged, caplog
     assert "member ana" not in caplog.text
 
 
-@pytest.mark.parametrize("size", [9 << 20, extended(64 << 20)])
+@pytest.mark.parametrize("size", [9 << 20, 64 << 20])
 def test_small_messages_overtake_large_ones(size):
     payload = Random(1).randbytes(1 << 20) * (size >> 20)
 
@@ -478,7 +470,6 @@ def test_small_messages_overtake_large_ones(size):
     simulate(scenario, {"ana": Link(), "ben": Link(megabits=100)})
 
 
-@pytest.mark.extended
 def test_a_successor_waits_for_a_large_message_however_long_it_takes():
     async def scenario(ana, ben):
         writer, samples = await connect(Topic("t", Fifo()), ana, ben)

@@ -48,7 +48,6 @@ async def film(writer, periods, cameras=1):
     return waited_s
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", [("stalled", True), ("megabits", 2)], ids=str)
 @pytest.mark.parametrize(("cameras", "own"), [(1, False), (4, False), (1, True)])
 def test_a_viewer_does_not_delay_a_camera(cameras, own, fault):

@@ -9,9 +9,6 @@ from simulated_network import Link, simulate
 
 from orderwire import DeltaCausal, Topic, Unordered
 
-pytestmark = pytest.mark.default_cases()
-
-
 CAUSAL = DeltaCausal(lifetime_ms=250)
 
 
@@ -128,26 +125,17 @@ def compete_with_cubic(size, head_start_s=0, offered=1.2, order=CAUSAL, seconds=
 JITTERY = {"loss": 0.1, "delay_ms": 15, "jitter_ms": 15}
 
 
-@pytest.mark.ci_cases("0-1000-500-{'loss': 0.2, 'delay_ms': 15, 'jitter_ms': 15}")
 @pytest.mark.parametrize(
     ("seed", "size", "per_s", "faults"),
     [
         (0, 1_000, 500, {**JITTERY, "loss": 0.2}),
-        pytest.param(2, 1_000, 1_000, JITTERY, marks=pytest.mark.release),
+        (2, 1_000, 1_000, JITTERY),
         (0, 1_000, 500, {"delay_ms": 15, "jitter_ms": 5, "fade_ms": 20}),
         (1, 1_000, 500, {"delay_ms": 15, "fade_ms": 60}),
         (0, 1_000, 500, {"loss": 0.1, "delay_ms": 2, "jitter_ms": 4}),
-        pytest.param(
-            0,
-            1_000,
-            500,
-            {"loss": 0.05, "delay_ms": 40, "jitter_ms": 25},
-            marks=pytest.mark.release,
-        ),
+        (0, 1_000, 500, {"loss": 0.05, "delay_ms": 40, "jitter_ms": 25}),
         (0, 5_000, 100, JITTERY),
-        pytest.param(
-            0, 1_200, 2_000, {**JITTERY, "loss": 0.05, "jitter_ms": 8}, marks=pytest.mark.extended
-        ),
+        (0, 1_200, 2_000, {**JITTERY, "loss": 0.05, "jitter_ms": 8}),
     ],
     ids=str,
 )
@@ -157,14 +145,13 @@ def test_an_idle_lossy_link_delivers_everything(seed, size, per_s, faults):
     assert delay_ms < 1.5 * (faults["delay_ms"] + faults.get("jitter_ms", 0))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("size", "faults"),
     [
         (1_200, {"megabits": 5}),
         (20_000, {}),
         (100_000, {"delay_ms": 15}),
-        pytest.param(1_200, {"head_start_s": 2}, marks=pytest.mark.release),
+        (1_200, {"head_start_s": 2}),
     ],
     ids=str,
 )
@@ -183,7 +170,6 @@ async def queue_ms(link, writer, size, per_s, seconds):
     return statistics.median(lengths)
 
 
-@pytest.mark.extended
 def test_the_queue_shrinks_again_when_the_tcp_flow_ends():
     link = Link(megabits=5, queue_ms=100)
 
@@ -198,7 +184,6 @@ def test_the_queue_shrinks_again_when_the_tcp_flow_ends():
     simulate(scenario, {"ana": Link(), "ben": link})
 
 
-@pytest.mark.extended
 def test_flows_behind_one_bottleneck_do_not_compete_with_each_other():
     link = Link(megabits=6, queue_ms=500)
 
@@ -209,7 +194,6 @@ def test_flows_behind_one_bottleneck_do_not_compete_with_each_other():
     simulate(scenario, {"ana": Link(), "ben": link, "cem": link, "dan": link})
 
 
-@pytest.mark.extended
 def test_an_overloaded_shallow_queue_is_not_taken_for_random_loss():
     link = Link(megabits=5, queue_ms=5, delay_ms=15)
 

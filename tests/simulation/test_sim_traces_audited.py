@@ -23,7 +23,6 @@ def audited(run: Run, **options: object) -> Report:
     return audit(TableSource(table), replace(ALL_CHECKS, **options))[0]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("algorithm", ["unordered", "fifo", "jang-delta", "rodrigues-deadline"])
 def test_every_copy_of_a_good_run_is_accounted_for(algorithm: str) -> None:
     for seed in range(1, 16):
@@ -33,7 +32,6 @@ def test_every_copy_of_a_good_run_is_accounted_for(algorithm: str) -> None:
         assert report.runs[0].accounting["unaccounted"] == 0, run.replay_line
 
 
-@pytest.mark.extended
 def test_audit_and_checker_count_the_same_violations() -> None:
     """Deliveries that break causal order, of an algorithm that promises none and of a twin."""
     twin = next(twin for twin in MUTANTS if twin.name == "jang-printed-literal+stamp-rule")

@@ -3,6 +3,7 @@
 import pytest
 from cluster_simulator.scenario import simulate
 from msgspec.structs import replace
+from sweeps import swept
 
 from orderwire.broker.compaction.rewriting import Pass
 from orderwire.broker.log.compaction_state import CompactionFile
@@ -10,9 +11,6 @@ from orderwire.broker.log.transactions import TransactionIndex
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.transactions.coordinator import TransactionCoordinator
 from orderwire.broker.transactions.model import State
-
-pytestmark = pytest.mark.extended
-
 
 MODES = pytest.mark.parametrize(
     "mode",
@@ -28,7 +26,6 @@ def check(mode, seed):
     return outcome.counts
 
 
-@pytest.mark.ci_cases("active-active-lanes", "standalone")
 @MODES
 def test_features_keep_their_guarantees_under_faults(mode):
     counts = check(mode, 1)
@@ -37,13 +34,8 @@ def test_features_keep_their_guarantees_under_faults(mode):
     exercised += ["committed", "aborted"] if mode in (None, Mode.ACTIVE_STANDBY) else []
     assert all(counts[each] for each in exercised), counts
     assert any(counts[each] for each in ("crash", "all", "stop")), "no broker restarted"
-
-
-@MODES
-@pytest.mark.slow(sweeps="test_features_keep_their_guarantees_under_faults")
-@pytest.mark.parametrize("seed", range(100))
-def test_many_seeds(mode, seed):
-    check(mode, seed)
+    for seed in swept(range(2, 100)):
+        check(mode, seed)
 
 
 def test_a_seed_repeats_its_run():
@@ -87,7 +79,6 @@ def drop_old_replicas_before_the_switch(patch):
     patch.setattr("orderwire.broker.replica_manager.maintenance.may_finish", lambda *_: True)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("mutate", "mode", "features", "invariant", "first"),
     [

@@ -2,6 +2,7 @@
 
 import pytest
 from mutants import voting_mutants as mutants
+from sweeps import swept
 
 from orderwire.kernel import ms
 from orderwire.research.sim.total.paxos_search import DISAGREEMENT, search
@@ -35,9 +36,6 @@ def with_random_faults(seed, **options):
     return group
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
-@pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("seeds", [range(at, at + 20) for at in range(0, 1_000, 20)], ids=str)
 def test_guarantees_hold_with_partitions_restarts_and_loss(seeds):
     decisions = deliveries = 0
@@ -50,7 +48,6 @@ def test_guarantees_hold_with_partitions_restarts_and_loss(seeds):
     assert deliveries > 300 * len(seeds)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("role", [0, 1, 3], ids=["host", "voter", "client"])
 @pytest.mark.parametrize(("fault", "limit_ms"), [("kill", 1e3), ("freeze", 2e3), ("isolate", 2e3)])
 def test_one_failure_pauses_the_others_briefly(fault, limit_ms, role):
@@ -63,7 +60,6 @@ def test_one_failure_pauses_the_others_briefly(fault, limit_ms, role):
     assert excluded(group) == ({} if fault == "kill" else {victim: 1})
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_each_voter_in_turn_fails_and_regains_its_vote(fault):
     group = started()
@@ -144,24 +140,19 @@ def test_a_minority_with_the_relay_delivers_nothing():
     assert violations(seed) == []
 
 
-@pytest.mark.extended
 def test_a_reused_id_inherits_no_acknowledgements():
     broken = with_random_faults(71, make_core=mutants.InheritsAcknowledgements)
     assert "V2: the deliveries fit no total order" in broken.finish()
     assert with_random_faults(71).finish() == []
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
-@pytest.mark.timeout(1_800)
-@pytest.mark.parametrize(("ballots", "restarts"), [(2, 2), (3, 1)])
+@pytest.mark.parametrize(("ballots", "restarts"), [(2, 2), *swept([(3, 1)])])
 def test_three_voters_agree_in_every_interleaving(ballots, restarts):
     found = search(ballots=ballots, restarts=restarts)
     assert (found.complete, found.violations) == (True, {})
     assert found.states > 20_000
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "mutant", [mutants.KeepsItsVote, mutants.HidesItsValue, mutants.BreaksItsPromise]
 )

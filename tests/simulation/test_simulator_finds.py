@@ -18,9 +18,6 @@ from orderwire.research.sim.engine.delays import Bimodal
 from orderwire.research.sim.engine.network import NetworkSettings
 from orderwire.verify.verdict import Verdict
 
-pytestmark = pytest.mark.default_cases()
-
-
 SEEDS = range(1, 61)
 EXACT = {"expectation": "exact"}
 FOUND_BY_SWARM = (
@@ -82,7 +79,6 @@ def skewed_relays(epsilon_ns: int) -> Scenario:
     )
 
 
-@pytest.mark.extended
 def test_clocks_further_apart_than_epsilon_break_the_order() -> None:
     seeds = range(1, 16)
     within = {simulate(skewed_relays(ms(8)), seed).verdict for seed in seeds}

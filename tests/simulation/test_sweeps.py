@@ -10,15 +10,13 @@ from pathlib import Path
 import msgspec
 import pytest
 from msgspec.structs import replace
+from sweeps import scaled
 
 from orderwire.ordering.catalog import ALGORITHMS
 from orderwire.research.sim.causal.run import Run, simulate
 from orderwire.research.sim.causal.scenario import Scenario
 from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.verify.verdict import Verdict
-
-pytestmark = pytest.mark.default_cases()
-
 
 SMALL_SEEDS = range(1, 81)
 SMALLER_SEEDS = range(1, 31)
@@ -102,38 +100,10 @@ def sweep(scenario: Scenario, seeds: range) -> Counter[str]:
     return probes
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases(
-    "swarm-unordered",
-    "swarm-fifo",
-    "swarm-jang-delta",
-    "swarm-bounded-jang",
-    "swarm-yoshimoto-maxcb",
-    "swarm-yoshimoto-maxcb-oldest",
-    "swarm-yavatkar-mcp",
-    "swarm-adelstein-singhal",
-    "swarm-fixed-delay",
-    "swarm-rodrigues-deadline",
-    "swarm-raynal-schiper-toueg",
-    "swarm-prakash-raynal-singhal",
-    "swarm-kshemkalyani-singhal",
-    "swarm-baldoni-broadcast",
-)
 @pytest.mark.parametrize(("name", "algorithm"), SWEEPS)
 def test_guarantees_hold_under_random_faults(name: str, algorithm: str) -> None:
     seeds = SMALL_SEEDS if algorithm in USED else SMALLER_SEEDS
-    probes = sweep(scenario_of(name, algorithm), seeds)
-    if name == "swarm":
-        assert PROBES[algorithm] - set(probes) == set(), "silent probes"
-    else:
-        assert probes["sim: copy lost"]
-
-
-@pytest.mark.slow(sweeps="test_guarantees_hold_under_random_faults")
-@pytest.mark.timeout(3_600)
-@pytest.mark.parametrize(("name", "algorithm"), SWEEPS)
-def test_guarantees_hold_over_ten_thousand_seeds(name: str, algorithm: str) -> None:
-    probes = sweep(scenario_of(name, algorithm), LARGE_SEEDS)
+    probes = sweep(scenario_of(name, algorithm), scaled(seeds, sweep=LARGE_SEEDS))
     if name == "swarm":
         assert PROBES[algorithm] - set(probes) == set(), "silent probes"
     else:

@@ -3,11 +3,9 @@
 import pytest
 from cluster_simulator.outage import LongOutage, Outages
 from cluster_simulator.scenario import simulate
+from sweeps import swept
 
 from orderwire.broker.replication.settings import Mode
-
-pytestmark = pytest.mark.extended
-
 
 every_mode = pytest.mark.parametrize("mode", Mode, ids=lambda mode: mode.value)
 LEASES = "orderwire.broker.replica_manager.leases.Leases"
@@ -17,14 +15,7 @@ def problems(mode, seed, seconds=15):
     return simulate(mode, seed, ["transactions"], seconds, kind=Outages).problems
 
 
-@pytest.mark.parametrize(
-    "mode",
-    [
-        pytest.param(mode, marks=pytest.mark.extended if index == 0 else pytest.mark.release)
-        for index, mode in enumerate(Mode)
-    ],
-    ids=lambda mode: mode.value,
-)
+@pytest.mark.parametrize("mode", Mode, ids=lambda mode: mode.value)
 def test_every_kind_of_request_is_served_throughout_an_outage(mode):
     seconds = LongOutage.START_S + LongOutage.LENGTH_S + 2
     outcome = simulate(mode, 0, [], seconds, kind=LongOutage)
@@ -32,11 +23,8 @@ def test_every_kind_of_request_is_served_throughout_an_outage(mode):
     assert not [line for line in outcome.timeline if "Deposed" in line]
 
 
-@pytest.mark.ci_cases
 @every_mode
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 100))]
-)
+@pytest.mark.parametrize("seed", [0, *swept(range(1, 100))])
 def test_no_stale_leader_serves_when_zookeeper_returns_for_some_brokers(mode, seed):
     outcome = simulate(mode, seed, ["transactions"], 8, kind=Outages)
     assert outcome.problems == []
@@ -52,7 +40,6 @@ def contend_despite_a_promise(patch):
     patch.setattr(f"{LEASES}.postpones", lambda *_: False)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("mutate", "first"), [(lead_without_confirmation, 1), (contend_despite_a_promise, 0)]
 )

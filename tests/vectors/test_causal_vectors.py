@@ -35,7 +35,6 @@ def load(path: Path) -> dict[str, Any]:
     return raw
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_exact_algorithms_do_what_the_scenario_expects(path: Path) -> None:
     report = check_paths([path])
@@ -220,7 +219,6 @@ def test_a_field_that_would_be_ignored_fails_with_a_reason(
     assert why in failure.why
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_comments_change_nothing(tmp_path: Path, path: Path) -> None:
     raw = load(path)
@@ -374,7 +372,6 @@ def test_command_prints_one_object_and_exits_by_verdict(tmp_path: Path) -> None:
     assert CliRunner().invoke(command, [str(empty)]).exit_code == 1
 
 
-@pytest.mark.extended
 def test_negative_control_unordered_fails_the_exact_expectation() -> None:
     """The comparison itself is not blind: the control group fails scenarios."""
     entry = ALGORITHMS["unordered"]

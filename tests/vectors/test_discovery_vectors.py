@@ -159,7 +159,6 @@ MALFORMED: list[tuple[str, str, Any, str]] = [
 ]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("which", "where", "value", "why"), MALFORMED, ids=lambda each: str(each)[:40]
 )
@@ -362,7 +361,6 @@ def test_the_shares_of_table_4_need_not_be_given() -> None:
         assert check_discovery(raw) == [None] * 15
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("given", "expect", "why"),
     [

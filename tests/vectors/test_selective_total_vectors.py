@@ -60,7 +60,6 @@ def test_a_wrong_formula_result_is_reported() -> None:
     assert any(check_selective_total(raw))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("name", "change", "why"),
     [

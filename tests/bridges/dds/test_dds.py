@@ -16,7 +16,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.schemas.ros2 import Ros2Types
 from orderwire.sync import Participant
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("root")
 
 
 def test_writers_of_any_qos_arrive_once_with_their_schema(dds, bridge, ana):
@@ -160,6 +160,7 @@ def test_keyed_xcdr2_topics_in_a_partition_pass_both_ways(dds, bridge, ana):
     assert "plant::Valve passes as bytes" in running.log
 
 
+@pytest.mark.needs("fastdds")
 def test_fast_dds_in_both_directions_and_after_a_restart(host, bridge, ana, fast_dds):
     reader = ana.reader("in/*", order=Fifo())
     running = bridge("ros2", "--in=in/*", "--out=out/*")
@@ -236,7 +237,6 @@ def test_samples_overwritten_while_the_bridge_is_suspended_are_counted(dds, brid
     assert "samples of 'rt/feed' did not reach the bridge" in running.log
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("keep_all", [False, True])
 def test_under_backpressure_a_camera_costs_other_topics_nothing(
     dds, bridge, ana, tmp_path, keep_all

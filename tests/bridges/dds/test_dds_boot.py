@@ -10,7 +10,8 @@ from view_cluster import until
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges import handover
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("root")
+
 LAST_RUN = (
     '{"version":1,"run":7,"source":"r1","boot":"an earlier one","selection":["**"],'
     '"renamed_from":[],"is_resumable":true}'
@@ -49,9 +50,7 @@ def test_nodes_are_recorded_before_and_after_the_network_appears(host, start, lo
     assert run.heartbeat.continuity.missed_nothing_since_boot
 
 
-@pytest.mark.parametrize(
-    ("before", "after"), [(1, 1), *(pytest.param(0, n, marks=pytest.mark.release) for n in (0, 1))]
-)
+@pytest.mark.parametrize(("before", "after"), [(1, 1), *((0, n) for n in (0, 1))])
 def test_an_older_writer_must_show_its_first_sample(dds, start, log, before, after):
     message = dds.types.String("here")
     older = dds.writer("rt/older")

@@ -13,7 +13,7 @@ from orderwire import Persistent, TransientLocal
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.sync import Participant
 
-pytestmark = [pytest.mark.extended, pytest.mark.serial]
+pytestmark = [pytest.mark.serial, pytest.mark.needs("root")]
 PLAN = "x" * 20_000
 
 
@@ -34,6 +34,7 @@ def next_texts(reader, count):
     return [each.data for each in take(reader, count)]
 
 
+@pytest.mark.needs("fastdds")
 def test_a_dead_subscriber_stops_neither_its_topic_nor_another(host, dds, bridge, ana, fast_dds):
     commands, plans = dds.reader("rt/cmd_vel"), dds.reader("rt/plan")
     running = bridge("ros2", "--out=/cmd_vel", "--out=/plan")
@@ -53,6 +54,7 @@ def test_a_dead_subscriber_stops_neither_its_topic_nor_another(host, dds, bridge
     assert "'rt/cmd_vel'" not in running.log
 
 
+@pytest.mark.needs("fastdds")
 def test_a_stalled_subscriber_of_the_log_stops_no_other_topic_and_misses_nothing(
     stack, tmp_path, host, dds, bridge, fast_dds
 ):
@@ -100,6 +102,7 @@ def test_a_stalled_bridge_drops_old_commands_and_sends_the_newest_state(dds, bri
     assert total(running, r"dropped out \(stale\)") == 20 + 19
 
 
+@pytest.mark.needs("fastdds")
 def test_commands_are_not_retransmitted_after_an_outage_of_dds(host, dds, bridge, ana, fast_dds):
     cyclone = dds.reader("rt/cmd_vel")
     running = bridge("ros2", "--out=*")

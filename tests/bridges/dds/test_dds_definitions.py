@@ -14,7 +14,8 @@ from view_cluster import until
 from orderwire import Fifo, Schema
 from orderwire.aio.launch.broker import BrokerProcess
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("root")
+
 MOTOR = "acme_msgs/msg/Motor"
 OLD, NEW = ("current", "celsius"), ("celsius", "current")
 VALUES = {"current": 2, "celsius": 60}
@@ -103,7 +104,6 @@ def decoded(reader):
     return sample.schema.decode(sample.data)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("has_hash", [True, False], ids=["jazzy", "humble"])
 def test_an_update_swaps_two_fields_while_the_bridge_runs(bridge, ana, motor, tmp_path, has_hash):
     install(tmp_path / "install", OLD)
@@ -138,6 +138,7 @@ def test_an_unknown_version_stays_bytes_until_its_file_is_installed(bridge, ana,
     assert running.stop() == 0
 
 
+@pytest.mark.needs("ros2")
 def test_real_nodes_describe_two_versions_once_they_spin(host, bridge, ana, recording):
     reader = ana.reader("motor", order=Fifo())
     running = bridge(*recording, "--in=/motor")
@@ -157,6 +158,7 @@ def test_real_nodes_describe_two_versions_once_they_spin(host, bridge, ana, reco
     ] * 10
 
 
+@pytest.mark.needs("ros2")
 def test_a_stop_logs_the_samples_that_wait_for_a_node(host, bridge, recording):
     running = bridge(*recording, "--in=/motor")
     node = host.start(*jazzy.python(), "-c", MOTOR_NODE)
@@ -166,6 +168,7 @@ def test_a_stop_logs_the_samples_that_wait_for_a_node(host, bridge, recording):
     assert [dict(each.headers())["dds-type"][:7] for each in records] == [b"RIHS01_"] * 5
 
 
+@pytest.mark.needs("ros2")
 def test_a_real_node_describes_every_kind_of_field(host, bridge, ana, recording):
     reader = ana.reader("types/*", order=Fifo())
     running = bridge(*recording, "--in=/types/*")

@@ -14,7 +14,8 @@ from view_cluster import until
 from orderwire import Fifo
 from orderwire.aio.launch.broker import BrokerProcess
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("root")
+
 LOOPBACK = '<Interfaces><NetworkInterface address="127.0.0.1"/></Interfaces>'
 HUMBLE = f"<General>{LOOPBACK}</General>"
 JAZZY = (
@@ -88,7 +89,8 @@ def unready(running):
             return error.read().decode()
 
 
-@pytest.mark.parametrize("multicast", ["on", pytest.param("off", marks=pytest.mark.release)])
+@pytest.mark.needs("fastdds")
+@pytest.mark.parametrize("multicast", ["on", "off"])
 def test_localhost_only_finds_humble_and_jazzy(host, bridge, ana, fast_dds, multicast):
     host.run(f"ip link set lo multicast {multicast}")
     reader = ana.reader("status", order=Fifo())
@@ -162,7 +164,7 @@ def test_writers_that_come_and_go_while_the_bridge_is_busy(
 
 
 @pytest.mark.serial
-@pytest.mark.parametrize("interpreted", ["", pytest.param("1", marks=pytest.mark.release)])
+@pytest.mark.parametrize("interpreted", ["", "1"])
 def test_expired_samples_are_counted(dds, bridge, tmp_path, blockable, interpreted):
     running = bridge("ros2", "--in=*", env=blockable | {"ORDERWIRE_INTERPRETED": interpreted})
     lifespan = dds.policy.Lifespan(10**9)
@@ -185,6 +187,7 @@ def test_expired_samples_are_counted(dds, bridge, tmp_path, blockable, interpret
     assert running.log.count("dropped in") == 1
 
 
+@pytest.mark.needs("fastdds")
 def test_a_writer_without_a_type_hash_gets_the_definition_that_decodes(host, bridge, ana, fast_dds):
     reader = ana.reader("range", order=Fifo())
     bridge("ros2", "--in=*", env={"ROS_DISTRO": "jazzy"})

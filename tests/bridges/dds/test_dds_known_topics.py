@@ -46,7 +46,7 @@ def test_a_corrupt_file_is_reported_and_ignored(tmp_path, caplog):
     assert caplog.text.count("cannot subscribe ahead") == 4
 
 
-@pytest.mark.extended
+@pytest.mark.needs("root")
 def test_idle_readers_are_kept_up_to_the_limit(stack, host, monkeypatch):
     for module in known_topics, readers:
         monkeypatch.setattr(module, "TOPICS_MAX", 3)

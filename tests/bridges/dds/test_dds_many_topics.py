@@ -18,7 +18,8 @@ from orderwire import Fifo
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.dds.cyclone import Node, Profile
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("root")
+
 MEMORY_BYTES = 2 << 30
 BEYOND_ONE_BUCKET = 40
 """Cyclone's hash tables hold 32 entries with one hash, and grow indefinitely for another."""
@@ -103,7 +104,6 @@ def named_type(name):
     return dataclass(make_idl_struct(name, name, {"data": str}))
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("shape", ["many-types", "one-type", "one-owned-key"])
 def test_more_topics_than_one_hash_bucket_holds(dds, limited, ana, shape):
     reader = ana.reader("*", order=Fifo())
@@ -127,7 +127,6 @@ def test_more_topics_than_one_hash_bucket_holds(dds, limited, ana, shape):
     assert running.stop() == 0
 
 
-@pytest.mark.timeout(600)
 def test_thousands_of_topics_come_and_go_and_leave_nothing_behind(host, limited, log, tmp_path):
     topics, expected = 2_000, []
     running = limited("ros2", "--in=/**", *recording(log), env=customised(tmp_path, SMALL_CACHES))
@@ -161,7 +160,6 @@ def test_thousands_of_topics_come_and_go_and_leave_nothing_behind(host, limited,
     assert sorted(logged) == sorted((f"r1/{name}", cdr(name)[4:]) for name in expected)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("keyed", [False, True])
 def test_deleted_readers_leave_nothing_in_cyclone(stack, host, keyed):
     node = Node(0, "bridge")
@@ -207,6 +205,7 @@ def test_writers_whose_readers_have_left_are_deleted(dds, limited, ana, tmp_path
     running.stop()
 
 
+@pytest.mark.needs("ros2")
 def test_a_real_node_does_not_wait_for_a_deleted_reader(stack, host):
     ros = host.start(*jazzy.python(), "-c", WAITING_NODE)
     node = Node(0, "bridge")

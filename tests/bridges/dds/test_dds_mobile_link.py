@@ -16,7 +16,7 @@ from polling import Poller
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.persistence.records import decode_header
 
-pytestmark = [pytest.mark.extended, pytest.mark.serial]
+pytestmark = pytest.mark.serial
 until = Poller(interval_s=0.5).blocking
 DELAY_MAX_S = 5
 """Without compression, the delay grows by three seconds per second."""
@@ -35,8 +35,7 @@ def host(stack, hosts):
     return stack.enter_context(hosts[0].entered())
 
 
-@pytest.mark.ci_cases
-@pytest.mark.timeout(300)
+@pytest.mark.needs("root")
 @pytest.mark.parametrize(
     ("seconds", "options"), [(6, ["--upload-kbit=900"]), (40, ["--upload-kbit=900"]), (40, [])]
 )

@@ -62,6 +62,7 @@ def test_a_writer_that_was_out_of_reach_has_no_excuse(topic, missed, found_s, re
     assert is_discovery_delay(topic, missed, found_s, received_s) == expected
 
 
+@pytest.mark.needs("root", "ros2")
 @pytest.mark.serial
 def test_a_real_node_publishes_before_discovery(stack, tmp_path, host, dds, bridge):
     log = stack.enter_context(BrokerProcess.start(tmp_path / "log", tied=True)).address

@@ -5,7 +5,8 @@ from bridge_harness.dds import cdr, matched, string_topic, texts
 from polling import DEADLINE_S
 from view_cluster import until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("root")
+
 
 SLOW_WRITES = """
 import pathlib, time
@@ -45,7 +46,6 @@ IS_MATCHED = {
 }
 
 
-@pytest.mark.ci_cases("keep-last")
 @pytest.mark.parametrize("history", ["keep-last", "keep-all"])
 def test_samples_wait_in_the_backlog_while_writing_is_slow(dds, bridge, ana, tmp_path, history):
     (tmp_path / "sitecustomize.py").write_text(SLOW_WRITES)

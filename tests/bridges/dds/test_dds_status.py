@@ -15,7 +15,8 @@ from view_cluster import until
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.persistence.node_graph import GRAPH_HEADER
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("root")
+
 OPTIONS = "ros2", "--in=pose", "--durability=persistent", "--prefix=fleet/r1"
 PAUSES = """
 import pathlib

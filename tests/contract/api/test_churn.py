@@ -62,7 +62,6 @@ async def restart(ana: Participant, bootstrap: str) -> None:
     await until(lambda: not ana.peers() and not ana.connected)
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_objects_do_not_accumulate_with_restarts_and_readers(
     monkeypatch: pytest.MonkeyPatch,

@@ -30,8 +30,6 @@ def stop_receiving(participant):
         domain.channel.detach()
 
 
-@pytest.mark.ci_cases("writer-unordered", "participant-fifo", "writer-bounded-jang-*")
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "order",
     [Unordered(), Fifo(), DeltaCausal(lifetime_ms=NEVER_S * 1_000)],

@@ -9,7 +9,7 @@ from polling import DEADLINE_S
 
 from orderwire import Topic
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 
 @contextmanager

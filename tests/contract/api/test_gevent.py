@@ -6,7 +6,7 @@ import sys
 import pytest
 from polling import DEADLINE_S
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 PROGRAM = """
 from gevent import monkey
@@ -28,7 +28,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("options", ["", pytest.param("thread=False", marks=pytest.mark.release)])
+@pytest.mark.parametrize("options", ["", "thread=False"])
 def test_the_blocking_api_is_refused_with_a_remedy_that_works(options):
     pytest.importorskip("gevent")
     command = [sys.executable, "-c", PROGRAM.format(options=options)]

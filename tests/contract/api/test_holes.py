@@ -12,7 +12,7 @@ from orderwire import EndpointSettings, Topic
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.participant.total.domain import TotalDomain
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 DIRECT = ["unordered", "fifo", "causal", "published"]
 LOST = b"dropped silently"
@@ -114,7 +114,6 @@ async def test_a_hole_between_messages_that_arrive_together_is_marked_at_its_pos
         assert [each.dropped_before for each in await take(reader, 3)] == [0, 1, 0]
 
 
-@pytest.mark.default_cases
 @every_order
 @in_a_loop
 async def test_messages_for_other_members_and_closed_readers_are_no_hole(kind):

@@ -63,7 +63,6 @@ async def test_last_values_outlive_their_lifetime_in_the_queue(depth):
         ]
 
 
-@pytest.mark.default_cases
 @every_order
 @pytest.mark.parametrize("overflow", [Overflow.DROP_OLDEST, Overflow.DROP_NEWEST])
 @in_a_loop
@@ -88,7 +87,6 @@ async def test_last_values_that_were_lost_on_the_network_are_repaired(order):
         assert reader.counters.lost == 6
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("order", [Unordered(), *EXPIRING], ids=repr)
 @virtually
 async def test_no_key_goes_back_under_loss_and_reordering(order):

@@ -10,7 +10,7 @@ from view_cluster import views
 
 from orderwire import DeltaCausal, Fifo, Participant, SelectiveTotal, Topic, Unordered
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 ORDERS = {
     "unordered": Unordered(),
@@ -58,7 +58,6 @@ async def assert_all_arrive(order, scanner, reader):
     assert [(each.data, each.dropped_before) for each in taken] == [(each, 0) for each in written]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", DIRECT)
 @in_a_loop
 async def test_the_start_of_one_writer_does_not_apply_to_a_later_namesake(kind):
@@ -71,7 +70,7 @@ async def test_the_start_of_one_writer_does_not_apply_to_a_later_namesake(kind):
         await assert_all_arrive(order, await start("scanner"), reader)
 
 
-@pytest.mark.parametrize("kind", [*DIRECT, pytest.param("total", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("kind", [*DIRECT, "total"])
 @in_a_loop
 async def test_a_reader_does_not_take_a_namesake_for_its_own_participant(kind):
     async with discovered(kind) as (order, start):

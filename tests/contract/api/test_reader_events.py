@@ -89,7 +89,6 @@ async def test_a_mismatch_is_logged_for_each_topic_although_another_reader_match
     assert sum(each.startswith("no match") for each in caplog.messages) == 4
 
 
-@pytest.mark.default_cases
 @every_order
 @pytest.mark.parametrize("durability", [Volatile(), TransientLocal()], ids=["volatile", "kept"])
 @in_a_loop

@@ -12,7 +12,7 @@ from orderwire import Participant, SelectiveTotal, Topic
 from orderwire.participant.routing import gate
 from orderwire.participant.total.domain import TotalDomain
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 
 @contextmanager
@@ -178,7 +178,6 @@ async def test_an_unordered_reader_does_not_start_with_an_overtaken_sample():
         assert await read_to_end(second) == [b"first"]
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_readers_of_a_zookeeper_group_without_a_direct_connection():
     order = SelectiveTotal(group="g")

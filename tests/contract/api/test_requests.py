@@ -275,7 +275,6 @@ def test_requests_and_plain_handlers_need_no_task(in_thread: bool) -> None:
         assert tasks == []
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("end", ["replies", "disconnection"])
 def test_work_grows_linearly_with_pending_requests(end: str) -> None:
     """The requests overflow the send buffer, and then wait for the handler."""

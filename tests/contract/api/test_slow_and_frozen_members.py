@@ -51,8 +51,6 @@ def writer_and_member(count, size):
             ana.kill()
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize(("count", "size"), [(200_000, 64), (100, 300_000)])
 def test_a_flood_waits_for_a_callback_that_pauses_beyond_the_timeout(count, size):
     numbers, queued, done = [], [], threading.Event()
@@ -75,7 +73,6 @@ def test_a_flood_waits_for_a_callback_that_pauses_beyond_the_timeout(count, size
     assert 1 << 19 <= queued[0] * size <= 2 << 20
 
 
-@pytest.mark.extended
 def test_a_stopped_writer_is_reported_to_a_member_that_sends_nothing():
     states = Queue()
     with writer_and_member(1, 4) as (ana, ben):

@@ -51,7 +51,6 @@ async def test_late_readers_get_the_last_samples_per_key_in_write_order(kind: st
             assert (sample.data, sample.replayed) == (b"live", False)
 
 
-@pytest.mark.ci_cases
 @every_order
 @in_a_loop
 async def test_readers_that_join_during_writes_see_no_gap_or_duplicate(kind: str) -> None:

@@ -63,7 +63,6 @@ async def test_invalid_keys_and_headers_send_nothing() -> None:
         assert reader.pending == 0
 
 
-@pytest.mark.default_cases
 @every_order
 @in_a_loop
 async def test_short_lived_writers_reach_known_readers(kind: str) -> None:
@@ -95,7 +94,6 @@ async def test_a_discovered_participant_can_open_write_and_exit(
         assert (await reader.read(DEADLINE_S)).data == b"once"
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("interest_only", [False, True])
 @pytest.mark.parametrize(
     "order", [Fifo(), DeltaCausal(lifetime_ms=NEVER_S * 1_000)], ids=["fifo", "causal"]
@@ -169,7 +167,6 @@ def test_messages_name_an_order_with_every_setting_that_must_match(name: str) ->
     assert order_name(eval(name, vars(qos)).key) == name
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("order", "ids"), [(Fifo(), (5, 5)), (DeltaCausal(lifetime_ms=NEVER_S * 1_000), (5,))]
 )

@@ -22,8 +22,8 @@ from orderwire.broker.replication.settings import Mode
 pytestmark = [
     pytest.mark.network,
     pytest.mark.serial,
-    pytest.mark.timeout(180),
     pytest.mark.skipif(not shutil.which("strace"), reason="needs strace"),
+    pytest.mark.needs("root", "strace"),
 ]
 BAD = 2
 PLACEMENTS = ([2, 0, 1], [0, 1, 2])
@@ -170,9 +170,9 @@ def running(tmp_path):
 @pytest.mark.parametrize(
     "calls",
     [
-        pytest.param("pwrite64", id="hung-writes", marks=pytest.mark.extended),
-        pytest.param(SYNCS, id="hung-syncs", marks=pytest.mark.release),
-        pytest.param(None, id="full", marks=pytest.mark.release),
+        pytest.param("pwrite64", id="hung-writes"),
+        pytest.param(SYNCS, id="hung-syncs"),
+        pytest.param(None, id="full"),
     ],
 )
 def test_writes_continue_without_a_bad_disk(running, tmp_path, calls, record_property):
@@ -199,7 +199,6 @@ def test_writes_continue_without_a_bad_disk(running, tmp_path, calls, record_pro
     assert check(cluster)[0] == 0
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("calls", ["pwrite64", None], ids=["hung-writes", "full"])
 def test_the_only_producer_leaves_the_lane_of_a_bad_follower(running, tmp_path, calls):
     cluster, traffic = running
@@ -221,7 +220,6 @@ def test_the_only_producer_leaves_the_lane_of_a_bad_follower(running, tmp_path, 
     assert results == [None]
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(("slow", "delay"), [(slice(BAD, None), "300ms"), (slice(None), "5s")])
 def test_slow_disks_cause_no_election(running, slow, delay):
     cluster, traffic = running

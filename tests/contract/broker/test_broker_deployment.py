@@ -22,7 +22,7 @@ from orderwire.aio.zookeeper.errors import ZookeeperRefused
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.coordination.commands import Znode
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 LOGIN = {
     "security.protocol": "SASL_PLAINTEXT",
@@ -144,6 +144,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.needs("root")
 def test_wildcard_listeners_advertise_the_interface_towards_zookeeper(tmp_path: Path) -> None:
     isolated = ["unshare", "--map-root-user", "--net"]
     if not shutil.which("unshare") or subprocess.call([*isolated, "ip", "link"]):

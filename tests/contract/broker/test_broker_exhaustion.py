@@ -48,9 +48,7 @@ from orderwire.broker.wire.records import read_records
 
 pytestmark = [
     pytest.mark.network,
-    pytest.mark.timeout(180),
     pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit and mount namespaces"),
-    pytest.mark.extended,
 ]
 FULL = ErrorCode.KAFKA_STORAGE_ERROR
 VALUE = bytes(range(250)) * 200
@@ -158,15 +156,15 @@ def leader_of(cluster, topic):
     pytest.fail(f"no broker accepts writes to {topic}")
 
 
-@pytest.mark.ci_cases("shorten_retention-True")
+@pytest.mark.needs("root")
 @pytest.mark.parametrize(
     ("free", "keeps_reserve"),
     [
         (Client.shorten_retention, True),
-        pytest.param(Client.delete_topic, True, marks=pytest.mark.extended),
-        pytest.param(Client.delete_records, True, marks=pytest.mark.extended),
-        pytest.param(Client.delete_topic, False, marks=pytest.mark.extended),
-        pytest.param(Client.shorten_retention, False, marks=pytest.mark.extended),
+        (Client.delete_topic, True),
+        (Client.delete_records, True),
+        (Client.delete_topic, False),
+        (Client.shorten_retention, False),
     ],
 )
 def test_a_full_broker_serves_reads_restarts_and_frees_space(tmp_path, free, keeps_reserve):
@@ -190,6 +188,7 @@ def test_a_full_broker_serves_reads_restarts_and_frees_space(tmp_path, free, kee
         assert "disk is full" in broker.log.read_text()
 
 
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("flush", ["group", "none"])
 def test_offset_commits_outlast_the_reserve(tmp_path, flush):
     data = tmp_path / "data"
@@ -212,7 +211,7 @@ def test_offset_commits_outlast_the_reserve(tmp_path, flush):
             assert found.topics[0].partitions[0].metadata == acknowledged[-1]
 
 
-@pytest.mark.ci_cases("active-active", "active-active-lanes")
+@pytest.mark.needs("root")
 @every_mode
 def test_a_cluster_survives_full_disks(tmp_path, mode):
     with ExitStack() as stack:
@@ -274,7 +273,7 @@ def test_a_cluster_survives_full_disks(tmp_path, mode):
         assert not any("Traceback" in broker.log.read_text() for broker in cluster.brokers)
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("root")
 @every_mode
 def test_a_replica_whose_write_fails_goes_offline_and_catches_up(tmp_path, mode):
     def scenario(servers, others):
@@ -317,6 +316,7 @@ def test_a_replica_whose_write_fails_goes_offline_and_catches_up(tmp_path, mode)
         assert len(logs) == 1
 
 
+@pytest.mark.needs("root")
 def test_a_member_saves_its_metadata_on_a_full_disk(tmp_path):
     data = tmp_path / "broker-0"
     with (
@@ -330,6 +330,7 @@ def test_a_member_saves_its_metadata_on_a_full_disk(tmp_path):
         assert '"retention.ms":"1"' in (data / "cluster.json").read_text()
 
 
+@pytest.mark.needs("root")
 def test_a_member_that_starts_on_a_full_disk_never_reports_it_as_good(tmp_path):
     async def registration():
         async with ZookeeperClient(cluster.zookeeper) as client:
@@ -370,8 +371,7 @@ def start_limited(data, monkeypatch, soft, hard, *options):
         return BrokerProcess.start(data, *options, tied=True)
 
 
-@pytest.mark.ci_cases
-@pytest.mark.parametrize("loop", ["uvloop", pytest.param("asyncio", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
 def test_partitions_segments_and_clients_beyond_the_descriptor_limit(tmp_path, monkeypatch, loop):
     options = (tmp_path / "data", monkeypatch, 64, 96, f"--loop={loop}")
     with start_limited(*options) as broker, Client(broker.address) as client, ExitStack() as stack:

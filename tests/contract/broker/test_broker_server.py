@@ -75,7 +75,6 @@ def test_pipelined_produce_is_answered_in_order(tmp_path: Path, flush: Flush) ->
     run(work)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("flush", list(Flush))
 @pytest.mark.parametrize("pipelined_max", [1, 7, 1_000])
 def test_identical_requests_each_get_a_response(
@@ -345,7 +344,6 @@ def test_receive_buffers_are_limited_together(
     run(work)
 
 
-@pytest.mark.extended
 def test_interrupt_ends_the_process_properly(tmp_path: Path) -> None:
     for name in (signal.SIGINT, signal.SIGTERM):
         broker = BrokerProcess.start(tmp_path / "data")
@@ -358,7 +356,6 @@ def test_interrupt_ends_the_process_properly(tmp_path: Path) -> None:
         BrokerProcess.start(tmp_path / "data", "--no-such-option")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "why"),
     [

@@ -10,9 +10,7 @@ from click.testing import CliRunner
 from orderwire.cli.main import main
 
 
-@pytest.mark.extended
 @pytest.mark.network
-@pytest.mark.timeout(600)
 def test_every_invariant_is_examined_and_valid(tmp_path):
     faults = [f"--fault={each}" for each in ("move-kill", "move-cancel", "kill-coordinator")]
     options = ["--mode=active-standby", "--rounds=4", "--seed=1", "--engine=local", "--json"]
@@ -31,13 +29,12 @@ def test_every_invariant_is_examined_and_valid(tmp_path):
 
 @pytest.mark.serial
 @pytest.mark.network
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "mode",
     [
-        pytest.param("active-active", marks=pytest.mark.extended),
-        pytest.param("active-standby", marks=pytest.mark.release),
-        pytest.param("active-active-lanes", marks=pytest.mark.release),
+        "active-active",
+        "active-standby",
+        "active-active-lanes",
     ],
 )
 def test_bad_disks_cost_only_the_records_without_an_intact_copy(tmp_path, mode):
@@ -53,14 +50,13 @@ def test_bad_disks_cost_only_the_records_without_an_intact_copy(tmp_path, mode):
 
 
 @pytest.mark.network
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("mode", "fault", "number", "exercised"),
     [
-        pytest.param("standalone", "corrupt-one", 7, "repairs", marks=pytest.mark.extended),
-        pytest.param("standalone", "corrupt-one", 25, "trims", marks=pytest.mark.release),
-        pytest.param("active-standby", "corrupt-same", 7, "repairs", marks=pytest.mark.release),
-        pytest.param("active-active", "lag-no-space", 1, "rounds_plain", marks=pytest.mark.release),
+        ("standalone", "corrupt-one", 7, "repairs"),
+        ("standalone", "corrupt-one", 25, "trims"),
+        ("active-standby", "corrupt-same", 7, "repairs"),
+        ("active-active", "lag-no-space", 1, "rounds_plain"),
     ],
     ids=["marker", "offsets-snapshot", "replicated-transactions", "lagging-replica"],
 )

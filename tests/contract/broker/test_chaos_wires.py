@@ -4,12 +4,9 @@ import contextlib
 import gc
 import socket
 
-import pytest
 from polling import DEADLINE_S
 
 from orderwire.chaos.wires import Wires
-
-pytestmark = pytest.mark.extended
 
 
 def test_a_connection_accepted_during_close_is_closed() -> None:

@@ -22,7 +22,7 @@ from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.aio.server.server import BrokerServer
 from orderwire.kernel import ProcessId
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 CALLS = 10
 TURNS = 6

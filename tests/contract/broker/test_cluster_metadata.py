@@ -90,7 +90,6 @@ async def test_an_interrupted_deletion_does_not_block_the_name(address: str) -> 
         assert list(cluster.topics) == [again]
 
 
-@pytest.mark.extended
 @in_loop
 async def test_a_topic_larger_than_a_zookeeper_request_is_deleted(address: str) -> None:
     async with ZookeeperClient(address) as client:
@@ -136,7 +135,6 @@ async def test_a_version_1_directory_is_checked_by_its_logs(
         await member(address, tmp_path, node)[0].open()
 
 
-@pytest.mark.extended
 @in_loop
 async def test_a_running_broker_ignores_restored_retention(tmp_path: Path) -> None:
     async with managed_zookeeper() as server:
@@ -194,7 +192,6 @@ async def start_and_stop(address: str, data: Path) -> None:
         pass
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("is_recovered", [False, True])
 @in_loop
 async def test_a_replaced_disk_must_catch_up_when_it_returns(
@@ -228,7 +225,6 @@ async def test_the_last_in_sync_replica_survives_a_start_without_its_disk(
     assert not Kept(storage).is_blank
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("since", ["a stop", "some time", "nothing"])
 @in_loop
 async def test_a_copy_of_a_running_brokers_directory_is_recognised(

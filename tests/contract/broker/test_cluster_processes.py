@@ -34,7 +34,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.network
 MAIN = "from orderwire.cli.main import main; main()"
 MODES = list(Mode)
 
@@ -50,7 +50,6 @@ def run_cli(*order: str) -> str:
     return done.stdout
 
 
-@pytest.mark.ci_cases("active-active")
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.value)
 def test_acked_messages_survive_a_leader_crash_and_the_leader_rejoins(
     tmp_path: Path, mode: Mode
@@ -108,7 +107,6 @@ def test_acked_messages_survive_a_leader_crash_and_the_leader_rejoins(
             assert "Traceback" not in broker.log.read_text()
 
 
-@pytest.mark.extended
 def test_a_cluster_from_the_shell_leaves_nothing_behind(tmp_path: Path) -> None:
     order = [sys.executable, "-c", MAIN, "cluster", "up", "--mode", "active-standby", "--json"]
     with subprocess.Popen(order, stdout=subprocess.PIPE, text=True) as process:
@@ -129,7 +127,6 @@ def test_a_cluster_from_the_shell_leaves_nothing_behind(tmp_path: Path) -> None:
         assert not is_running(broker["pid"])
 
 
-@pytest.mark.extended
 def test_brokers_end_with_the_shell_that_is_killed(tmp_path: Path) -> None:
     order = [sys.executable, "-c", MAIN, "cluster", "up", "--replicas", "1", "--json"]
     order.append(f"--data={tmp_path}")  # who is killed removes nothing
@@ -155,7 +152,6 @@ def cluster_up(*options: str) -> "Iterator[subprocess.Popen[str]]":
             process.kill()
 
 
-@pytest.mark.extended
 def test_a_failed_start_reports_its_cause(tmp_path: Path) -> None:
     """A busy port is a failure, a wrong option a wrong use; what an earlier start wrote is old."""
     data = f"--data={tmp_path}"
@@ -171,7 +167,6 @@ def test_a_failed_start_reports_its_cause(tmp_path: Path) -> None:
     assert "address already in use" not in told[1]
 
 
-@pytest.mark.extended
 def test_waiting_for_zookeeper_is_reported_and_can_be_interrupted(tmp_path: Path) -> None:
     with cluster_up(f"--data={tmp_path}", "--zookeeper=127.0.0.1:1") as process:
         assert process.stderr is not None
@@ -183,7 +178,6 @@ def test_waiting_for_zookeeper_is_reported_and_can_be_interrupted(tmp_path: Path
         assert process.wait(DEADLINE_S) == 0
 
 
-@pytest.mark.extended
 def test_status_reports_when_there_is_nothing_to_show(tmp_path: Path) -> None:
     def refused(*options: str) -> str:
         order = [sys.executable, "-c", MAIN, "cluster", "status", *options]
@@ -204,7 +198,6 @@ def test_status_reports_when_there_is_nothing_to_show(tmp_path: Path) -> None:
         cluster.thaw(0)
 
 
-@pytest.mark.extended
 def test_a_broker_that_was_killed_is_back_at_once_whatever_its_session(tmp_path: Path) -> None:
     """It ends its own old session by the key in its locked directory."""
     hour_ms = 3_600_000  # the old session cannot expire during the test
@@ -227,8 +220,6 @@ def test_a_broker_that_was_killed_is_back_at_once_whatever_its_session(tmp_path:
         assert not key.exists()
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.value)
 def test_a_broker_that_lost_its_disk_is_not_elected_alone(tmp_path: Path, mode: Mode) -> None:
     """All end at once, one comes back first with nothing: what was acknowledged is not gone."""
@@ -312,7 +303,6 @@ def committed(bootstrap: str) -> dict[int, int]:
     return {place.partition: place.offset for place in places}
 
 
-@pytest.mark.extended
 def test_a_group_continues_when_its_coordinator_is_killed(tmp_path: Path) -> None:
     """No committed offset is lost or goes back."""
     with ClusterProcess.start(tmp_path, session_ms=8_000) as cluster:

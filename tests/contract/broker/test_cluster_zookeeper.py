@@ -34,7 +34,7 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.security.guard import Guard, SecuritySettings
 from orderwire.kernel import NS_PER_MS, LocalProtocolError
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 ONE, TWO, THREE = BrokerId(1), BrokerId(2), BrokerId(3)
 QUICK = ZookeeperServerSettings(tick_ms=100, session_ms_min=300, session_ms_max=3_600_000)
@@ -108,7 +108,6 @@ def test_brokers_find_each_other_and_topics(chroot: str) -> None:
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_features_of_this_release_wait_for_a_stopped_broker_of_the_last(chroot: str) -> None:
     async def work() -> None:
         (old, member), address = joined(chroot, 2), ("127.0.0.1", 1)
@@ -130,7 +129,6 @@ def test_features_of_this_release_wait_for_a_stopped_broker_of_the_last(chroot: 
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(chroot: str) -> None:
     def driver(me: BrokerId) -> ZookeeperDriver:
         return ZookeeperDriver(chroot, me, f"new {me}")
@@ -155,7 +153,6 @@ def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(chroot: str) 
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_one_of_two_candidates_becomes_leader_and_controls_the_isr(chroot: str) -> None:
     async def work() -> None:
         (one, told), (two, told_2) = joined(chroot, 1), joined(chroot, 2)
@@ -228,7 +225,6 @@ def test_one_of_two_candidates_becomes_leader_and_controls_the_isr(chroot: str) 
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_deferred_sync_offsets_are_written_once_with_the_latest_value(chroot: str) -> None:
     async def work() -> None:
         one, told = joined(chroot, 1, times=ClusterTimes(lazy_ns=100 * NS_PER_MS))
@@ -252,7 +248,6 @@ def test_deferred_sync_offsets_are_written_once_with_the_latest_value(chroot: st
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_sync_offsets_are_written_in_batches_and_only_for_current_epochs(chroot: str) -> None:
     async def work() -> None:
         one, told = joined(chroot, 1, times=ClusterTimes(lazy_ns=100_000 * NS_PER_MS))
@@ -302,7 +297,6 @@ def test_sync_offsets_are_written_in_batches_and_only_for_current_epochs(chroot:
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_a_round_by_znodes_as_the_paper_does(chroot: str) -> None:
     """lock/<id> → the original sees it and sets syncEnd → members see that → it unlocks."""
 
@@ -342,7 +336,6 @@ def test_a_round_by_znodes_as_the_paper_does(chroot: str) -> None:
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_an_expired_session_allows_an_election_and_its_broker_returns_as_a_follower(
     chroot: str,
 ) -> None:
@@ -373,7 +366,6 @@ def test_an_expired_session_allows_an_election_and_its_broker_returns_as_a_follo
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_a_new_session_registers_with_the_last_state_of_the_disk(chroot: str) -> None:
     async def work() -> None:
         one, _ = joined(chroot, 1)
@@ -398,7 +390,6 @@ async def sleep_until_silent_for(client: ZookeeperClient, silence_ms: int) -> No
             return
 
 
-@pytest.mark.extended
 def test_an_unresponsive_zookeeper_puts_the_session_in_doubt_without_a_resignation() -> None:
     """The server is stopped: nothing breaks, nothing answers; then it goes on."""
 
@@ -435,7 +426,6 @@ def test_an_unresponsive_zookeeper_puts_the_session_in_doubt_without_a_resignati
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_leadership_survives_a_restart_of_the_server_within_the_session() -> None:
     async def work() -> None:
         async with managed_zookeeper(settings=QUICK) as server:
@@ -465,7 +455,6 @@ def test_leadership_survives_a_restart_of_the_server_within_the_session() -> Non
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_hundreds_of_partitions_are_read_and_elected_together(chroot: str) -> None:
     async def work() -> None:
         (one, told), (two, told_2) = joined(chroot, 1), joined(chroot, 2)
@@ -497,7 +486,6 @@ def test_hundreds_of_partitions_are_read_and_elected_together(chroot: str) -> No
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_a_live_broker_id_is_refused_and_a_broker_waits_after_a_crash(chroot: str) -> None:
     async def work() -> None:
         one, _ = joined(chroot, 1, session_ms=NEVER_S * 1_000)
@@ -522,7 +510,6 @@ def test_a_live_broker_id_is_refused_and_a_broker_waits_after_a_crash(chroot: st
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_a_broker_that_was_killed_is_back_at_once_by_its_last_session_key(chroot: str) -> None:
     async def work() -> None:
         (two, told), topic = joined(chroot, 2), topic_of("t", 1, (1, 2))
@@ -548,7 +535,6 @@ def test_a_broker_that_was_killed_is_back_at_once_by_its_last_session_key(chroot
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_malformed_znodes_are_counted_reported_and_skipped(chroot: str) -> None:
     async def work() -> None:
         one, told = joined(chroot, 1)
@@ -581,7 +567,6 @@ def test_malformed_znodes_are_counted_reported_and_skipped(chroot: str) -> None:
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_producer_ids_are_allocated_once_and_small_values_are_stored(chroot: str) -> None:
     async def work() -> None:
         (one, _), (two, _) = joined(chroot, 1), joined(chroot, 2)
@@ -614,7 +599,6 @@ def test_producer_ids_are_allocated_once_and_small_values_are_stored(chroot: str
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_security_setup_survives_a_lost_response(chroot, monkeypatch):
     async def work():
         broker, _ = joined(chroot, 1)
@@ -634,7 +618,6 @@ def test_security_setup_survives_a_lost_response(chroot, monkeypatch):
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_moves_that_brokers_could_not_finish_are_refused(chroot):
     async def work():
         broker, _ = joined(chroot, 1)

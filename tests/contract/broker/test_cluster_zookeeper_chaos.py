@@ -26,7 +26,7 @@ from orderwire.aio.zookeeper.server import (
 from orderwire.broker.replication.effects import ChangeIsr, Elect
 from orderwire.broker.replication.view import BrokerId, PartitionView
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(280)]
+pytestmark = pytest.mark.network
 
 BROKERS = (1, 2, 3)
 PARTITIONS = 12
@@ -212,8 +212,6 @@ async def end(judge: Checker) -> None:
 SETTINGS = ZookeeperServerSettings(tick_ms=100, session_ms_min=300)
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", [1, 2])
 def test_one_leader_whatever_happens_to_sessions(seed: int) -> None:
     faults: list[object] = []
@@ -243,7 +241,6 @@ def test_one_leader_whatever_happens_to_sessions(seed: int) -> None:
     assert not faults, faults[0]
 
 
-@pytest.mark.extended
 def test_trusting_an_unconfirmed_session_for_too_long_is_detected() -> None:
     faults: list[dict[str, object]] = []
 

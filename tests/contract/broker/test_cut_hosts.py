@@ -8,11 +8,11 @@ from broker_harness import transactional
 from namespaces import network
 from polling import DEADLINE_S
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(600), pytest.mark.extended]
+pytestmark = pytest.mark.network
 PRODUCERS = 6
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("pair", [(0, 1), (0, 2), (1, 2)], ids=str)
 def test_every_producer_commits_during_the_cut(tmp_path, pair):
     with network(4) as (*hosts, client), client.entered(), ThreadPoolExecutor(PRODUCERS) as pool:

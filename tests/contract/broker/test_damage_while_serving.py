@@ -67,7 +67,6 @@ def is_fully_replicated(servers: list[BrokerServer]) -> bool:
     return True
 
 
-@pytest.mark.ci_cases("active-standby-original")
 @pytest.mark.paper("S004:R8")
 @pytest.mark.parametrize("at_original", [True, False], ids=["original", "member"])
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
@@ -182,7 +181,6 @@ def test_a_standalone_broker_reports_a_missing_partition_directory(tmp_path, cap
     run(work)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 def test_a_scrub_finds_a_flipped_bit_that_no_client_fetches(tmp_path: Path, mode: Mode) -> None:
     async def work() -> None:

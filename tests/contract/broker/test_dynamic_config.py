@@ -45,7 +45,6 @@ def wait_for_setting(address, name, value):
             assert time.monotonic() < deadline
 
 
-@pytest.mark.extended
 def test_cluster_defaults_apply_to_existing_topics_and_survive_restarts(tmp_path):
     with ClusterProcess.start(tmp_path) as cluster:
         admin = AdminClient({"bootstrap.servers": cluster.address, "log_level": 0})
@@ -89,7 +88,6 @@ def test_cluster_defaults_apply_to_existing_topics_and_survive_restarts(tmp_path
         assert not any("kazoo" in name for name in names)  # its debug log contains passwords
 
 
-@pytest.mark.extended
 def test_standalone_settings_and_users_survive_a_crash(tmp_path):
     data = tmp_path / "data"
     with BrokerProcess.start(data) as broker:

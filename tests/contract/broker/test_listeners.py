@@ -18,7 +18,7 @@ from orderwire.aio.cluster.links import STRANGERS_MAX
 from orderwire.aio.server import listener
 from orderwire.aio.server.server import BrokerLimits, BrokerServer
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 
 @contextlib.contextmanager

@@ -24,7 +24,7 @@ from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.batch import walk
 from orderwire.cli import log, topic
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 VALUES = [b"%03d" % number * 80 for number in range(12)]
 
 
@@ -170,7 +170,6 @@ def append_and_fetch(data: Path) -> list[Any]:
     return results
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("loss", ["partition", "files", "topic of 0.4.0"])
 def test_a_missing_partition_stays_offline_until_it_is_recreated(tmp_path: Path, loss: str) -> None:
     folder = write_three(tmp_path)
@@ -194,6 +193,7 @@ def test_a_partition_whose_creation_was_interrupted_starts_empty(tmp_path: Path)
     assert append_and_fetch(tmp_path) == [(0, 0), (0, [b"next"])]
 
 
+@pytest.mark.needs("root")
 @pytest.mark.skipif(os.geteuid() != 0, reason="changing a file's owner needs root")
 def test_a_repair_keeps_the_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     flip(min(write_three(tmp_path).glob("*.log")), 100)

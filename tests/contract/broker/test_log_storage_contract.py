@@ -78,7 +78,6 @@ def outcome(log: PartitionLog) -> list[object]:
     return [*names, log.epochs.entries, log.newest_record(), everything(log, 2_000)]
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", range(12))
 def test_a_log_ends_the_same_on_each(seed: int, tmp_path: Path) -> None:
     outcomes: list[list[object]] = []

@@ -26,7 +26,7 @@ from orderwire.broker.wire.generated.produce import (
     TopicProduceData,
 )
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 PARTITIONS = 100
 FRAMES_MAX = {"active-standby": 6, "active-active": 10, "active-active-lanes": 10}
@@ -96,7 +96,6 @@ def postpone_repeats(server: BrokerServer) -> None:
     assert response.error_code == ErrorCode.NONE
 
 
-@pytest.mark.ci_cases("active-active")
 @pytest.mark.parametrize("mode", FRAMES_MAX)
 def test_idle_partitions_do_nothing_and_a_message_costs_its_own_partition(
     tmp_path: Path, counts: Counter[str], mode: str

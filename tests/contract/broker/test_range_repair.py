@@ -44,15 +44,7 @@ from orderwire.kernel import NS_PER_MS
 
 pytestmark = pytest.mark.network
 EACH_MODE = pytest.mark.parametrize("mode", list(Mode), ids=[mode.value for mode in Mode])
-ONE_MODE = pytest.mark.parametrize(
-    "mode",
-    [
-        pytest.param(
-            mode, id=mode.value, marks=[pytest.mark.release] * (mode is not Mode.ACTIVE_STANDBY)
-        )
-        for mode in Mode
-    ],
-)
+ONE_MODE = pytest.mark.parametrize("mode", Mode, ids=lambda mode: mode.value)
 VALUES = [b"%03d" % number * 80 for number in range(12)]
 END = len(VALUES)
 
@@ -165,8 +157,6 @@ async def filled(data: Path, mode: Mode, count: int = 3) -> AsyncIterator[Broker
         await brokers.stop(*brokers.servers)
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @EACH_MODE
 def test_replicas_that_are_corrupt_in_different_places_repair_each_other(
     tmp_path: Path, mode: Mode
@@ -184,10 +174,8 @@ def test_replicas_that_are_corrupt_in_different_places_repair_each_other(
     assert not list(tmp_path.glob("*/topics/*/0/aside-*"))
 
 
-@pytest.mark.ci_cases("True-active-standby")
-@pytest.mark.extended
 @EACH_MODE
-@pytest.mark.parametrize("killed", [True, pytest.param(False, marks=pytest.mark.release)])
+@pytest.mark.parametrize("killed", [True, False])
 def test_shortened_and_missing_segments_come_from_the_one_replica_that_has_them(
     tmp_path: Path, mode: Mode, killed: bool
 ) -> None:
@@ -206,7 +194,6 @@ def test_shortened_and_missing_segments_come_from_the_one_replica_that_has_them(
     run(work)
 
 
-@pytest.mark.ci_cases("1-active-standby")
 @EACH_MODE
 @pytest.mark.parametrize("count", [1, 3])
 def test_records_that_no_replica_has_are_reported_and_their_offsets_not_reused(
@@ -265,7 +252,7 @@ def test_an_unclean_election_counts_a_quarantined_log(tmp_path: Path, mode: Mode
     run(work)
 
 
-@pytest.mark.parametrize("name", ["lane-cuts", pytest.param("replica", marks=pytest.mark.release)])
+@pytest.mark.parametrize("name", ["lane-cuts", "replica"])
 def test_a_corrupt_state_file_of_the_last_replica_costs_no_record(
     tmp_path: Path, name: str
 ) -> None:
@@ -302,7 +289,7 @@ async def read_committed(server: BrokerServer, offset: int, end: int) -> list[in
 
 @pytest.mark.parametrize(
     "killed",
-    [(0,), *(pytest.param(each, marks=pytest.mark.release) for each in [(0, 1, 2), (1, 2)])],
+    [(0,), (0, 1, 2), (1, 2)],
     ids=str,
 )
 def test_one_brokers_repair_restores_the_markers_of_all_replicas(

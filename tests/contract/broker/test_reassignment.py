@@ -20,7 +20,7 @@ from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster import command
 
-pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.network
 every_mode = pytest.mark.parametrize("mode", [mode.value for mode in Mode])
 
 
@@ -70,7 +70,6 @@ def traffic(cluster, topic, **settings) -> Iterator[Acked]:
     writer.assert_all_in(found)
 
 
-@pytest.mark.ci_cases("active-active-lanes")
 @every_mode
 def test_replicas_move_and_change_in_number_under_traffic(cluster, mode):
     topic = create(cluster, f"move-{mode}", [0, 1], mode)
@@ -81,7 +80,6 @@ def test_replicas_move_and_change_in_number_under_traffic(cluster, mode):
                 until(lambda t=target: cluster.partition(topic).leader_id == t[0], "no new leader")
 
 
-@pytest.mark.ci_cases("active-active")
 @every_mode
 def test_a_move_keeps_what_only_the_old_replicas_had_acknowledged(cluster, mode):
     topic = create(cluster, f"acks-{mode}", [0, 1], mode)
@@ -90,7 +88,6 @@ def test_a_move_keeps_what_only_the_old_replicas_had_acknowledged(cluster, mode)
             cluster.move(topic, target)
 
 
-@pytest.mark.ci_cases
 @every_mode
 def test_a_dead_broker_is_replaced_and_deletes_its_log_when_it_returns(cluster, mode):
     topic = create(cluster, f"dead-{mode}", [0, 1, 2], mode)
@@ -105,7 +102,6 @@ def test_a_dead_broker_is_replaced_and_deletes_its_log_when_it_returns(cluster, 
         until(lambda: cluster.holders(topic) == {1, 2, 3}, "the old log is still there")
 
 
-@pytest.mark.ci_cases("active-active")
 @every_mode
 def test_a_move_in_progress_is_replaced_and_cancelled(cluster, mode):
     topic = create(cluster, f"cancel-{mode}", [0, 1], mode)
@@ -147,7 +143,6 @@ def test_invalid_targets_are_refused_and_change_nothing(cluster):
     assert list(cluster.partition(topic).replica_nodes) == [0, 1]
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_catching_up_is_throttled_in_every_mode_and_producers_are_not(cluster, role):
     throttled = {f"{role}.replication.throttled.replicas": "*"}
@@ -183,6 +178,7 @@ def test_committed_offsets_move_with_the_internal_topic(cluster):
         assert second.committed([place], DEADLINE_S)[0].offset == 7
 
 
+@pytest.mark.needs("maven")
 def test_kafkas_tool_generates_throttles_lists_cancels_and_verifies(cluster, tmp_path):
     topic = create(cluster, "tool", [0, 1])
     cluster.fill(topic, 3_000_000)

@@ -93,7 +93,6 @@ def site(tmp_path, monkeypatch):
     return Site(tmp_path, monkeypatch)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("counted_from", ["timestamp", "arrival"])
 @pytest.mark.parametrize("is_old_release", [False, True], ids=["current", "0.5.0"])
 def test_an_old_backup_gets_a_full_retention_time(site, counted_from, is_old_release):
@@ -108,7 +107,6 @@ def test_an_old_backup_gets_a_full_retention_time(site, counted_from, is_old_rel
     assert not site.warnings
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("how", ["tar", "tar twice", "pax", "copy", "snapshot", "corrupt"])
 def test_a_restore_protects_a_short_retention_for_an_hour_of_running(site, how):
     site.write(retention_ms="60000")

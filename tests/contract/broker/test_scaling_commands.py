@@ -16,7 +16,7 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.cli.cluster import command
 
-pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.network
 
 
 def test_a_cluster_grows_loses_a_broker_and_shrinks(tmp_path):

@@ -22,7 +22,7 @@ from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
 from orderwire.cli import log
 from orderwire.kernel import NS_PER_MS
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 
 @asynccontextmanager
@@ -63,7 +63,7 @@ def hold_requests(server, peer, monkeypatch, *, is_connected):
 
 @pytest.mark.parametrize(
     "is_connected",
-    [True, pytest.param(False, marks=pytest.mark.release)],
+    [True, False],
     ids=["unresponsive", "closed"],
 )
 def test_transactions_continue_while_their_two_brokers_are_cut(tmp_path, monkeypatch, is_connected):

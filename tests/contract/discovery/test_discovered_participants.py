@@ -32,7 +32,7 @@ from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.settings import BootstrapSettings
 from orderwire.kernel import LocalProtocolError
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.network
 
 DOMAIN = "test"
 CHAT = Topic("chat/a", DeltaCausal(lifetime_ms=2_000))
@@ -132,7 +132,6 @@ async def test_members_find_each_other_through_seeds() -> None:
     await meet(parts)
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_members_find_each_other_through_zookeeper() -> None:
     async with managed_zookeeper() as zookeeper:
@@ -149,7 +148,6 @@ def wildcard_member(name: str, bootstrap: str, advertise: str, **more: Any) -> P
     return member(name, bootstrap, **options)
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_members_find_each_other_through_an_ensemble_with_tls_and_a_user() -> None:
     with tempfile.TemporaryDirectory() as folder:
@@ -316,7 +314,6 @@ def shell(*order: str) -> "subprocess.Popen[str]":
     )
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_a_killed_member_is_not_written_to_and_its_replacement_is() -> None:
     async with server() as at, member("ana", at) as ana:
@@ -347,7 +344,6 @@ async def test_a_killed_member_is_not_written_to_and_its_replacement_is() -> Non
         await until(lambda: ana.members == ("ana",))
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_the_command_lists_participants_and_topics() -> None:
     async with server() as at, member("ana", at) as ana:

@@ -38,7 +38,7 @@ from orderwire.discovery.messages import RequestId
 from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
 from orderwire.kernel import NS_PER_S, Instant
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.network
 
 MAIN = "from orderwire.cli.main import main; main()"
 
@@ -119,7 +119,6 @@ def knows(names: list[str]) -> Callable[[dict[str, Any]], bool]:
     return lambda line: line.get("known") == sorted(names)
 
 
-@pytest.mark.extended
 def test_sixteen_processes_that_start_at_once_and_one_that_is_killed_and_restarted(
     start: Start,
 ) -> None:
@@ -150,7 +149,6 @@ def test_sixteen_processes_that_start_at_once_and_one_that_is_killed_and_restart
     assert (bootstrap.lines[-1]["requests"], bootstrap.lines[-1]["refused"]) == (17, {})
 
 
-@pytest.mark.extended
 def test_bootstrap_keeps_its_epoch_and_learns_the_members(start: Start, tmp_path: Path) -> None:
     state = str(tmp_path / "state.json")
     options = ("--listen", next(iter(free_members("server").values())), "--state", state)
@@ -169,7 +167,6 @@ def test_bootstrap_keeps_its_epoch_and_learns_the_members(start: Start, tmp_path
     assert json.loads(Path(state).read_text())["epoch"] >= second.lines[0]["epoch"]
 
 
-@pytest.mark.extended
 def test_bootstrap_usage_errors(start: Start, tmp_path: Path) -> None:
     bad = tmp_path / "bad.json"
     bad.write_text("{}")
@@ -189,7 +186,6 @@ def test_bootstrap_usage_errors(start: Start, tmp_path: Path) -> None:
         assert why in done.stderr
 
 
-@pytest.mark.extended
 def test_a_server_that_is_killed_and_started_again_gives_no_id_that_is_held(
     start: Start, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -221,7 +217,6 @@ def test_a_server_that_is_killed_and_started_again_gives_no_id_that_is_held(
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_a_server_that_kept_its_leases_admits_members_at_once(start: Start, tmp_path: Path) -> None:
     options = ("--state", str(tmp_path / "state"), "--lease", "600")
     running, server = start_bootstrap(start, *options, "--listen", "127.0.0.1:0")

@@ -11,7 +11,7 @@ from polling import DEADLINE_S
 from orderwire.kernel import NS_PER_S
 from orderwire.participant.discovery.domain_settings import LIVE_SETTINGS
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(400), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 SCRIPT = Path(__file__).parents[3] / "benchmarks" / "discovery_restart.py"
 FAILURE_TIMEOUT_S = LIVE_SETTINGS.fail_ns / NS_PER_S

@@ -22,7 +22,7 @@ from orderwire.aio.net.addresses import split_address
 from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.settings import BootstrapSettings
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(200), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 DOMAIN = "upkeep"
 MEMBERS = 8

@@ -20,6 +20,7 @@ from discovered import domain, until
 from discovery_member import DOMAIN, Member
 from loopback import free_members
 from polling import DEADLINE_S
+from sweeps import scaled, swept
 from virtual_members import run_virtually
 
 from orderwire import Participant, Topic, Unordered
@@ -30,7 +31,7 @@ from orderwire.discovery import entrance, messages
 from orderwire.discovery.messages import Full, IdReply, RequestId, Sync, SyncReply, Update
 from orderwire.kernel import NS_PER_S, Instant
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(300), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 MAIN = "from orderwire.cli.main import main; main()"
 ORDER = Unordered()
@@ -304,26 +305,14 @@ def check_idle(count: int, seconds: float) -> None:
     assert bytes_a_s <= MESSAGES_MAX * ROW_BYTES * (count + 1)
 
 
-def test_idle_participants_cost_little() -> None:
+@pytest.mark.parametrize("count", [8, *swept([16, 32])])
+def test_idle_participants_cost_little(count: int) -> None:
     """eProsima/Fast-DDS #3163, #5519: CPU and memory rise although nothing is sent.
 
     https://github.com/eProsima/Fast-DDS/issues/3163
     https://github.com/eProsima/Fast-DDS/issues/5519
     """
-    check_idle(8, 5.0)
-
-
-@pytest.mark.slow(sweeps="test_idle_participants_cost_little")
-@pytest.mark.parametrize("count", [8, 16, 32])
-def test_idle_cost_of_a_participant_for_a_minute(count: int) -> None:
-    """eProsima/Fast-DDS #3163, #5519: a ceiling for 8, 16 and 32, the data sockets' part included.
-
-    Messages do not grow with the number; what they say, a row for each, does.
-
-    https://github.com/eProsima/Fast-DDS/issues/3163
-    https://github.com/eProsima/Fast-DDS/issues/5519
-    """
-    check_idle(count, 60.0)
+    check_idle(count, scaled(5.0, sweep=60.0))
 
 
 def test_id_collisions_without_a_server_are_resolved_before_an_id_is_used(

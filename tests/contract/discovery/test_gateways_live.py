@@ -30,7 +30,7 @@ from orderwire import (
 from orderwire.cli.main import main
 from orderwire.participant.discovery.discovering import Discovering
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.network
 
 CHAT = Topic("chat/a", DeltaCausal(lifetime_ms=2_000))
 NEWS = Topic("news", CHAT.order)
@@ -157,7 +157,6 @@ class Cycle:
         return sent
 
 
-@pytest.mark.extended
 @virtually
 async def test_gateways_in_a_cycle_become_quiescent() -> None:
     """eProsima/DDS-Router #548: a cycle of three routers fed itself with discovery, endlessly.
@@ -202,7 +201,6 @@ async def test_gateways_in_a_cycle_become_quiescent() -> None:
         assert complete()
 
 
-@pytest.mark.extended
 def test_traces_of_such_domains_are_valid(tmp_path: Path) -> None:
     """Foreign entries are versions of a gateway's MAP, and summaries are those of a member's."""
 
@@ -285,7 +283,6 @@ async def line(process: "subprocess.Popen[str]", holds: Callable[[Any], bool]) -
             return told
 
 
-@pytest.mark.extended
 def test_gateways_are_killed_and_others_take_over(start: Start) -> None:
     async def work() -> None:
         async with AsyncExitStack() as stack:

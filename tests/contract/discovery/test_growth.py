@@ -59,8 +59,6 @@ async def work(count, name, pattern):
     return counts
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("shape", SHAPES)
 @in_a_loop
 async def test_ten_times_the_endpoints_take_ten_times_the_work(shape):
@@ -93,7 +91,6 @@ async def pending_requests(count, ana, ben):
     await asyncio.gather(*(ana.request("echo", timeout_s=DEADLINE_S) for _ in range(count)))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("use", [topics_of_one_reader, keys_of_a_history, pending_requests])
 @in_a_loop
 async def test_other_work_grows_linearly(use):
@@ -132,7 +129,6 @@ def test_ten_times_the_members_take_ten_times_the_work():
     assert counts[1] < 12 * counts[0]
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_ten_thousand_topics_each_deliver_after_matching():
     members, topics = free_members("ana", "ben"), [Topic(f"t/{n}", Fifo()) for n in range(10_000)]

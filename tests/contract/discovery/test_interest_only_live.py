@@ -11,7 +11,7 @@ from virtual_members import virtually
 
 from orderwire import Backbone, DeltaCausal, LocalProtocolError, Participant, Topic
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.network
 
 CHAT = Topic("chat/a", DeltaCausal(lifetime_ms=2_000))
 NEWS = Topic("news", CHAT.order)

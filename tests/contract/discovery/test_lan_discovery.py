@@ -6,7 +6,8 @@ import pytest
 from namespaces import network
 from polling import DEADLINE_S
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.needs("root")
+
 
 MEMBER = """
 import ast, sys, time
@@ -54,7 +55,6 @@ def test_local_discovery_stays_in_its_network_namespace():
         assert (members(one, 2), members(apart, 1)) == (["a1", "a2"], ["b"])
 
 
-@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("tls", [False, True])
 def test_up_serves_another_host(tls, tmp_path):
     def run(host, *arguments):

@@ -77,7 +77,6 @@ async def test_the_id_of_a_killed_process_is_free_at_once() -> None:
         assert (ana.id, ana.members) == (int(entry.name), ("ana",))
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_a_stopped_process_does_not_block_others_and_is_found_when_it_resumes() -> None:
     with child_member() as child:
@@ -88,7 +87,6 @@ async def test_a_stopped_process_does_not_block_others_and_is_found_when_it_resu
             await until(lambda: "child" in ben.members)
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_more_successive_writers_than_ids() -> None:
     async with Participant("ben") as ben:
@@ -127,6 +125,7 @@ async def test_a_deployment_restores_its_deleted_file():
     assert local_deployment("default") is None
 
 
+@pytest.mark.needs("root")
 @pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="needs a bind mount")
 def test_one_directory_may_be_mounted_at_different_paths(tmp_path):
     mount = f'mount --bind "${DIRECTORY_VARIABLE}" "$0" && {DIRECTORY_VARIABLE}="$0" exec "$@"'

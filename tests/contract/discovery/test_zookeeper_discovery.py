@@ -30,7 +30,7 @@ from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.settings import ID_SPACE_MAX, DiscoverySettings, Mechanisms
 from orderwire.kernel import NS_PER_MS
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 QUICK = ZookeeperServerSettings(tick_ms=100, session_ms_min=200)
 TIMES = BootstrapTimes(refresh_ns=500 * NS_PER_MS)
@@ -124,7 +124,6 @@ def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(limited())
 
 
-@pytest.mark.extended
 def test_eight_that_start_at_once_know_each_other_with_all_repair_off(ensemble: str) -> None:
     """[FDP/1 P1] Each is told all that came before it, and that is enough."""
 
@@ -158,7 +157,6 @@ def test_eight_that_start_at_once_know_each_other_with_all_repair_off(ensemble: 
     run(work)
 
 
-@pytest.mark.extended
 def test_the_domain_continues_when_zookeeper_is_killed_and_newcomers_wait(tmp_path: Path) -> None:
     async def work() -> None:
         async with managed_zookeeper(tmp_path / "data", QUICK) as server:
@@ -225,7 +223,6 @@ async def expire(member: ZookeeperMember) -> None:
     await until(lambda: member.bootstrap.client.sessions_lost > lost, "the session did not end")
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("id_space", [ID_SPACE_MAX, 16], ids=["never used twice", "drawn"])
 def test_a_member_that_loses_its_session_keeps_its_id_and_registers_again(
     ensemble: str, id_space: int
@@ -374,7 +371,6 @@ def test_a_member_that_joined_unnoticed_is_found_at_the_next_poll(ensemble: str)
     run(work)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("id_space", [ID_SPACE_MAX, 16], ids=["never used twice", "drawn"])
 @pytest.mark.parametrize("trouble", ["answer lost", "session ends"])
 def test_an_interrupted_registration_ends_with_one_entry_and_one_id(
@@ -422,7 +418,6 @@ def test_an_interrupted_registration_ends_with_one_entry_and_one_id(
     run(work)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("is_silent", [False, True], ids=["refuses", "says nothing"])
 def test_a_missing_server_is_reported_and_closing_is_quick(is_silent: bool, monkeypatch) -> None:
     settings = msgspec.structs.replace(CLIENT, close_ns=NEVER_S * 1_000 * NS_PER_MS)

@@ -13,7 +13,7 @@ from polling import DEADLINE_S
 from process_harness.local_hosts import ADDRESS, LocalHosts
 from snippets import section, snippets
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(900), pytest.mark.extended]
+pytestmark = [pytest.mark.network, pytest.mark.needs("root")]
 
 [BACK_UP] = snippets(section("docs/operating/recovery.md", "Back up"))
 [RESTORE] = snippets(section("docs/operating/recovery.md", "Restore"))
@@ -68,9 +68,9 @@ class Site(LocalHosts):
 @pytest.mark.parametrize(
     "kind",
     [
-        pytest.param("standalone", marks=pytest.mark.extended),
-        pytest.param("replicas", marks=pytest.mark.release),
-        pytest.param("hosts", marks=pytest.mark.release),
+        "standalone",
+        "replicas",
+        "hosts",
     ],
 )
 def test_a_restore_brings_back_a_deleted_topic(tmp_path, kind):
@@ -82,7 +82,6 @@ def test_a_restore_brings_back_a_deleted_topic(tmp_path, kind):
         site.check_restored()
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("kind", ["replicas", "hosts"])
 def test_restoring_only_the_brokers_is_refused_and_the_remedy_works(tmp_path, kind):
     with network(1) as [machine]:

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.network
 UP = "up", "--hosts=10.77.1.1,10.77.1.2,10.77.1.3", "--insecure", "--no-web"
 
 
-@pytest.mark.extended
+@pytest.mark.needs("root")
 def test_a_host_waits_for_its_address_and_can_be_stopped_meanwhile(tmp_path):
     with network(1) as [machine]:
         hosts = LocalHosts(machine, tmp_path)

@@ -100,7 +100,6 @@ def test_all_addresses_change_and_their_order_too(run):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_an_empty_host_takes_the_brokers_of_one_that_left_which_then_exits(tmp_path, monkeypatch):
     async def scenario(hosts):
         await hosts.found()
@@ -115,7 +114,6 @@ def test_an_empty_host_takes_the_brokers_of_one_that_left_which_then_exits(tmp_p
     runner(tmp_path, monkeypatch)(scenario)  # with TLS, the others withhold their records from it
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("layout", "message"),
     [
@@ -150,7 +148,6 @@ def test_only_the_host_with_the_data_founds_the_deployment(run, caplog):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_a_single_hosts_data_joins_no_other_data(run):
     async def scenario(hosts):
         for disk in "pq":

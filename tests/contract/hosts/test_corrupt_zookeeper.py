@@ -16,7 +16,7 @@ from orderwire.aio.zookeeper.server import (
     managed_zookeeper,
 )
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 LOG = "log.100000001"
 
 
@@ -48,7 +48,7 @@ def failure(data, **settings):
     return str(raised.value)
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.needs("root")
 def test_a_host_follows_the_advice_and_then_stands_in_for_another(folder):
     flip_a_transaction(folder / "0/ensemble/version-2")
     with network(1) as [machine]:
@@ -66,7 +66,7 @@ def test_a_host_follows_the_advice_and_then_stands_in_for_another(folder):
         hosts.stop([first, second])
 
 
-@pytest.mark.ci_cases("length")
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("kind", DAMAGE)
 def test_every_unreadable_file_gets_the_advice(kind, folder):
     data, (damage, reason) = folder / "0/ensemble", DAMAGE[kind]

@@ -12,7 +12,7 @@ from polling import DEADLINE_S
 from process_harness.local_hosts import SCP, SUPPORT, power_off, shell
 from snippets import section, snippets
 
-pytestmark = [pytest.mark.network, pytest.mark.serial, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.network, pytest.mark.serial]
 
 CREDENTIALS = """
 umask 077
@@ -125,7 +125,7 @@ class Plant:
                 power_off(server)
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("root")
 @pytest.mark.parametrize(
     ("size", "options", "order"),
     [(3, "", [2, 1, 0]), (5, "--replicas 2", [0, 1, 2])],

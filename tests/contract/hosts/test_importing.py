@@ -19,7 +19,7 @@ from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.pipeline.storage.lake import Lake
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(900), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 LOGIN = "--sasl=SCRAM-SHA-256", "--authorize", "--super-user=User:root"
 
@@ -31,7 +31,7 @@ def unpack(kind, release, data):
     source.rename(data / "broker-0" if kind == "standalone" else data)
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("root")
 @pytest.mark.parametrize(
     ("kind", "release"),
     [
@@ -54,6 +54,7 @@ def test_the_new_hosts_serve_all_that_the_first_one_had(tmp_path, kind, release)
         hosts.stop(servers)
 
 
+@pytest.mark.needs("root")
 def test_the_power_fails_at_each_step(tmp_path):
     (released.unpack("up", tmp_path, "0.4.0") / "data").rename(tmp_path / "0")
     with network(1) as [machine]:
@@ -73,7 +74,6 @@ def test_the_power_fails_at_each_step(tmp_path):
         hosts.stop(servers[1:])
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(("kind", "count"), [("standalone", 1), ("active-standby", 3)])
 def test_the_import_is_repeated_after_any_write(tmp_path, kind, count):
     first, *empty = (HostRecord(version=2, hosts=(*HOSTS,), host=each, disk=each) for each in HOSTS)
@@ -117,6 +117,7 @@ def test_the_import_is_repeated_after_any_write(tmp_path, kind, count):
             assert run(failing)[1] == wanted
 
 
+@pytest.mark.needs("root")
 def test_an_ingest_continues_its_table(tmp_path):
     (tmp_path / "ingest.toml").write_text(
         'topic = ["plant/#"]\ntable = "plant"\nschema = "n long"\nlake = "lake"\ntrigger = "1s"\n'

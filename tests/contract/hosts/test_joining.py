@@ -29,7 +29,6 @@ def run(tmp_path, monkeypatch):
     return runner(tmp_path, monkeypatch)
 
 
-@pytest.mark.extended
 def test_the_first_start_needs_all_hosts_and_later_ones_a_majority(run, caplog):
     async def scenario(hosts):
         early = [await hosts.start(0, "a"), await hosts.start(1, "b")]
@@ -47,8 +46,6 @@ def test_the_first_start_needs_all_hosts_and_later_ones_a_majority(run, caplog):
     run(scenario)
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("index", [0, 2])
 def test_an_empty_disk_does_not_vote_and_the_old_one_cannot_return(run, index):
     async def scenario(hosts):
@@ -65,7 +62,6 @@ def test_an_empty_disk_does_not_vote_and_the_old_one_cannot_return(run, index):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_two_empty_disks_neither_found_a_deployment_nor_displace_the_old_ones(run, caplog):
     async def scenario(hosts):
         await hosts.found()
@@ -81,7 +77,6 @@ def test_two_empty_disks_neither_found_a_deployment_nor_displace_the_old_ones(ru
     run(scenario)
 
 
-@pytest.mark.extended
 def test_a_host_with_a_mistake_exits_and_the_others_continue(run):
     async def scenario(hosts):
         await hosts.found("xyz")
@@ -116,7 +111,6 @@ def test_a_host_without_tls_is_advised_to_use_it(run, caplog):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_only_a_hosts_certificate_obtains_the_secrets(run):
     async def scenario(hosts):
         async def secrets(credentials):

@@ -11,7 +11,7 @@ from orderwire.aio.zookeeper.client import Session
 from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
 from orderwire.aio.zookeeper.server import managed_zookeeper
 
-pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.serial]
+pytestmark = [pytest.mark.network, pytest.mark.serial]
 
 
 def test_a_member_that_keeps_sending_requests_moves_to_another_server(monkeypatch):

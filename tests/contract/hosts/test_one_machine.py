@@ -11,12 +11,12 @@ from namespaces import network
 from polling import DEADLINE_S
 from process_harness.local_hosts import ADDRESS, LocalHosts
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 READY = "import urllib.request as u; u.urlopen('http://127.0.0.1:800{}/readyz')"
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.needs("git", "root")
 def test_two_hosts_restart_with_the_data_and_serve_every_command(tmp_path):
     old = released.check_out("0.3.0", tmp_path)
     with network(1) as [machine]:

@@ -128,7 +128,6 @@ def test_the_hosts_restart_one_at_a_time_also_after_two_requests_at_once(run):
     run(scenario)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("disk", ["a", "empty"])
 @pytest.mark.parametrize("restarts", [1, 5, 7])
 def test_a_rotation_continues_after_a_host_is_restarted_or_replaced(run, disk, restarts):
@@ -218,8 +217,7 @@ print(count)
 """
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(900)
+@pytest.mark.needs("root")
 def test_real_hosts_accept_writes_throughout_and_then_refuse_the_old_credentials(tmp_path):
     with network(1) as [machine]:
         hosts = LocalHosts(machine, tmp_path)

@@ -13,7 +13,7 @@ from polling import DEADLINE_S
 from process_harness.local_hosts import SCP, SUPPORT, power_off, shell
 from snippets import section, snippets
 
-pytestmark = [pytest.mark.network, pytest.mark.serial, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.network, pytest.mark.serial]
 
 ETH_P_ALL = 3
 
@@ -63,9 +63,10 @@ def captured(tap):
     return frames
 
 
+@pytest.mark.needs("root")
 @pytest.mark.parametrize(
     "brokers",
-    [pytest.param(3, marks=pytest.mark.extended), pytest.param(6, marks=pytest.mark.release)],
+    [3, 6],
 )
 def test_no_flushed_sample_is_lost_with_a_host(tmp_path, brokers):
     with network(4) as hosts:

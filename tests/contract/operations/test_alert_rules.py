@@ -7,7 +7,8 @@ import pytest
 from bridge_harness.processes import program
 from snippets import ROOT
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("prometheus")
+
 
 DAY_S = 86_400
 STOPPED = 'orderwire_fleet_source_state{source="r1",state="stopped"}'

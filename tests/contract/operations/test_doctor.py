@@ -43,7 +43,6 @@ def doctor(*options, timeout_s=30):
     return faults(result.stdout, result.exit_code), result.stdout
 
 
-@pytest.mark.extended
 def test_without_arguments_it_needs_only_the_core_and_contacts_nothing(tmp_path):
     for package in (click, msgspec, orderwire):
         (tmp_path / package.__name__).symlink_to(Path(package.__file__).parent)
@@ -100,7 +99,6 @@ def tls(cert, key, ca):
     return f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={ca}"
 
 
-@pytest.mark.extended
 def test_each_fault_of_a_certificate(tmp_path, monkeypatch):
     ours, theirs = Authority(tmp_path, "ours"), Authority(tmp_path, "theirs")
     (cert, key), (_, other_key) = ours.issue("ana"), ours.issue("ben")
@@ -150,7 +148,6 @@ def test_qos_mismatches_and_versions_in_a_running_domain(monkeypatch):
     assert "runs Orderwire 0.0.7" in output
 
 
-@pytest.mark.extended
 def test_static_members_and_a_peer_with_another_ca(tmp_path):
     ours, theirs = Authority(tmp_path, "ours"), Authority(tmp_path, "theirs")
     members = free_members("ana", "ben")
@@ -166,7 +163,7 @@ def test_static_members_and_a_peer_with_another_ca(tmp_path):
     assert "Connection refused" in doctor(f"--address={members['ana']}")[0][0]
 
 
-@pytest.mark.extended
+@pytest.mark.needs("root")
 def test_firewalls_and_a_small_mtu(tmp_path):
     with network(2) as (server, robot), server.entered(), ExitStack() as stack:
         address, ana = f"{server.address}:9092", f"ana at {server.address}:7500"

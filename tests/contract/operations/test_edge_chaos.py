@@ -19,7 +19,7 @@ from orderwire.chaos.edge.plan import (
 from orderwire.chaos.pubsub.network import obstacle
 from orderwire.cli.main import main
 
-pytestmark = [pytest.mark.serial, pytest.mark.network, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.serial, pytest.mark.network, pytest.mark.needs("mosquitto")]
 
 SILENT = [f"--fault={kind}" for kind in SILENT_FAULTS]
 COVERAGE = [f"--fault={kind}" for kind in COVERAGE_FAULTS]
@@ -39,7 +39,7 @@ def valid_round(folder, *options):
     return report
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("git")
 @pytest.mark.parametrize(
     ("options", "faults", "positive", "exact"),
     [

@@ -18,7 +18,7 @@ from view_cluster import until
 
 from orderwire.cli.main import main
 
-pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.network, pytest.mark.needs("root")]
 MESSAGE_BYTES = 100_000
 
 
@@ -119,7 +119,6 @@ class Deployment:
         self.topic("write", topic, f"--message-bytes={MESSAGE_BYTES}", data=data)
 
 
-@pytest.mark.ci_cases("replicas-bytes")
 @pytest.mark.parametrize("resource", ["bytes", "inodes"])
 @pytest.mark.parametrize("kind", ["standalone", "replicas", "hosts"])
 def test_up_warns_starts_on_a_full_disk_and_frees_space(tmp_path, kind, resource):
@@ -157,7 +156,6 @@ def test_up_warns_starts_on_a_full_disk_and_frees_space(tmp_path, kind, resource
         assert "Traceback" not in up.output.read_text()
 
 
-@pytest.mark.ci_cases("standalone-none")
 @pytest.mark.parametrize(
     ("kind", "left"), [("standalone", "none"), ("standalone", "broker"), ("replicas", "broker")]
 )

@@ -53,7 +53,6 @@ def commit(client, group, offsets):
         consumer.commit(offsets=offsets, asynchronous=False)
 
 
-@pytest.mark.extended
 def test_a_broker_reports_traffic_errors_latency_and_lag(tmp_path):
     with BrokerProcess.start(tmp_path / "data", HTTP, "--rack=r1") as broker:
         assert get(broker.http, "/healthz") == get(broker.http, "/readyz") == (200, "ok\n")
@@ -91,7 +90,6 @@ def test_a_broker_reports_traffic_errors_latency_and_lag(tmp_path):
         assert 0 < metric("disk_free_bytes") < metric("disk_size_bytes")
 
 
-@pytest.mark.extended
 def test_a_broker_reports_transactions_and_compaction(tmp_path):
     with BrokerProcess.start(tmp_path / "data", HTTP, "--cleaner-interval-ms=50") as broker:
         client = {"bootstrap.servers": broker.address}
@@ -115,7 +113,6 @@ def test_a_broker_reports_transactions_and_compaction(tmp_path):
         assert metric("compaction_failures_total") == metric("quota_throttles_total") == 0
 
 
-@pytest.mark.extended
 def test_a_broker_reports_a_blocked_event_loop(tmp_path):
     with BrokerProcess.start(tmp_path / "data", HTTP) as broker:
 
@@ -143,7 +140,6 @@ def test_a_broker_with_a_full_disk_is_healthy_but_not_ready(tmp_path):
         assert (metric("ready"), metric("disk_low"), metric("disk_full")) == (0, 1, 1)
 
 
-@pytest.mark.extended
 def test_a_thousand_partitions_are_scraped_quickly(tmp_path):
     with BrokerProcess.start(tmp_path / "data", HTTP, "--flush=none") as broker:
         client = {"bootstrap.servers": broker.address}
@@ -191,7 +187,6 @@ def test_a_taken_or_malformed_address_is_reported():
                 assert command != "channel" or message in result.output
 
 
-@pytest.mark.extended
 def test_a_bootstrap_server_is_not_ready_while_it_recovers_leases(tmp_path):
     options = ("bootstrap", f"--listen={free_address()}", f"--state={tmp_path}/state", HTTP)
     first = released.spawn(*options)
@@ -204,7 +199,6 @@ def test_a_bootstrap_server_is_not_ready_while_it_recovers_leases(tmp_path):
         assert documented(Scrape(server["http"]))("bootstrap_ids") == 0
 
 
-@pytest.mark.extended
 def test_a_frozen_zookeeper_is_unhealthy_and_its_relay_is_not_ready():
     with released.serving("zookeeper", "--port=0", HTTP) as (zookeeper, *_):
         options = ("--listen=127.0.0.1:0", f"--zookeeper={zookeeper['listen']}", HTTP)
@@ -221,7 +215,6 @@ def test_a_frozen_zookeeper_is_unhealthy_and_its_relay_is_not_ready():
                 os.kill(zookeeper["pid"], signal.SIGCONT)
 
 
-@pytest.mark.extended
 def test_up_merges_the_metrics_of_its_services_and_keeps_its_own_settings(tmp_path, monkeypatch):
     (tmp_path / "up.toml").write_text('data = "plant"\nlisten = "127.0.0.1:0"\n')
     monkeypatch.setenv("ORDERWIRE_UP_CONFIG", str(tmp_path / "up.toml"))
@@ -240,7 +233,6 @@ def check(*options):
     return CliRunner().invoke(main, ["cluster", "status", "--check", *options])
 
 
-@pytest.mark.extended
 def test_a_cluster_reports_dead_followers_offline_partitions_and_a_lost_zookeeper(tmp_path):
     with ClusterProcess.start(tmp_path, HTTP, mode=Mode.ACTIVE_ACTIVE_LANES) as cluster:
         client, zookeeper = (
@@ -292,7 +284,7 @@ def test_a_cluster_reports_dead_followers_offline_partitions_and_a_lost_zookeepe
         assert get(survivors[0].http, "/healthz")[0] == 200
 
 
-@pytest.mark.extended
+@pytest.mark.needs("prometheus")
 def test_the_example_alert_rules_are_valid_and_use_documented_metrics():
     files = sorted(ROOT.glob("examples/prometheus/*.yml"))
     subprocess.run([program("promtool"), "check", "rules", *files], check=True)

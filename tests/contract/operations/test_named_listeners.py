@@ -13,15 +13,12 @@ from polling import DEADLINE_S
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 
-pytestmark = pytest.mark.interop
-
 
 def brokers_of(client):
     found = admin.AdminClient(client).list_topics(timeout=DEADLINE_S).brokers
     return {number: f"{broker.host}:{broker.port}" for number, broker in found.items()}
 
 
-@pytest.mark.extended
 def test_each_listener_has_its_own_address_and_security(tmp_path):
     authority = Authority(tmp_path, "plant")
     cert, key = authority.issue("broker")
@@ -76,7 +73,6 @@ def test_insecure_allows_plain_logins_without_tls(tmp_path):
             }
 
 
-@pytest.mark.extended
 def test_a_cluster_refers_clients_to_their_listener_and_spreads_replicas_over_racks(tmp_path):
     outside = {number: free_address() for number in range(3)}
     racks = ["a", "a", "b"]

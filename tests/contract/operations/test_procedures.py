@@ -26,7 +26,6 @@ from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 
-pytestmark = [pytest.mark.extended, pytest.mark.interop]
 TOPICS = [mode.value for mode in Mode]
 PARTITIONS = [(topic, index) for topic in TOPICS for index in range(3)]
 BROKERS = (1, 2, 3)
@@ -297,7 +296,7 @@ def test_back_up_and_restore_a_standalone_broker(tmp_path):
     assert read.stdout.strip() == "kept"
 
 
-@pytest.mark.ci_cases(released.RELEASES[-1])
+@pytest.mark.needs("git")
 @pytest.mark.parametrize("release", released.RELEASES)
 def test_rolling_upgrade_under_traffic(tmp_path, release):
     source = released.check_out(release, tmp_path)

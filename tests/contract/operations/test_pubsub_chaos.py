@@ -8,10 +8,8 @@ from click.testing import CliRunner
 from orderwire.cli.main import main
 
 
-@pytest.mark.extended
 @pytest.mark.serial
 @pytest.mark.network
-@pytest.mark.timeout(600)
 def test_plain_and_encrypted_rounds_are_valid(tmp_path):
     options = ["--workload=pubsub", "--rounds=4", "--seed=48208", "--json", f"--data={tmp_path}"]
     done = CliRunner().invoke(main, ["chaos", *options])

@@ -17,7 +17,7 @@ from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.disk_usage import Level
 from orderwire.broker.log.space import DiskSpace, Headroom
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 TOTAL, MINIMUM = 100 << 30, 1 << 30
 
 

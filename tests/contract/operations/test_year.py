@@ -7,23 +7,23 @@ import sys
 from contextlib import suppress
 
 import pytest
+from sweeps import swept
 from year_harness.clock import simulated_environment
 
 from orderwire.aio.child_process import log_tail, reap, spawn
 
 pytestmark = [
-    pytest.mark.extended,
     pytest.mark.network,
     pytest.mark.skipif(sys.platform != "linux", reason="the clock is simulated with LD_PRELOAD"),
 ]
 
 
-@pytest.mark.ci_cases("monthly")
+@pytest.mark.needs("compiler")
 @pytest.mark.parametrize(
     ("work_every", "stop_every"),
     [
-        pytest.param(30, 120, id="monthly", marks=pytest.mark.timeout(1_200)),
-        pytest.param(5, 1, id="nightly", marks=pytest.mark.timeout(3_600)),
+        pytest.param(30, 120, id="monthly"),
+        *swept([pytest.param(5, 1, id="nightly")]),
     ],
 )
 def test_every_sample_of_a_year_is_read_once_or_accounted_for(tmp_path, work_every, stop_every):

@@ -37,7 +37,7 @@ from orderwire.aio.security.records import Sealer, new_key
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
 from orderwire.recorder.upload.brokers import Brokers
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 SECRET = b"the launch code."
 TOPIC = Topic("private/plans", order=Fifo())
@@ -247,7 +247,6 @@ def test_blocking_participants_discover_each_other_and_encrypt(ca, capture):
     assert not leaks(capture)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("name", ["ana", "zoe"])  # the lower name connects to the higher
 @pytest.mark.parametrize("fault", ["name", "plain", "foreign", "expired"])
 @in_a_loop
@@ -414,7 +413,6 @@ async def test_a_false_name_is_ignored_in_a_total_order_group(ca, caplog):
         await until(lambda: caplog.text.count("no certificate for that name") == 2)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("own", ["other", "none", "only"])
 @in_a_loop
 async def test_wait_matched_names_mismatched_credentials(own, ca, tmp_path, monkeypatch):

@@ -25,7 +25,7 @@ from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.log.status_follower import StatusFollower
 from orderwire.web.fleet.roster import Roster
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.network
 
 until = Poller(interval_s=0.1).blocking
 ADMIN = {
@@ -95,7 +95,6 @@ def forge(operator, fleet):
     operator.append(operator.enrol(f"{fleet}/r1"), log, records)
 
 
-@pytest.mark.extended
 def test_ingest_makes_dead_letters_of_false_names(operator, tmp_path):
     forge(operator, "a")
     lake, source = Lake(tmp_path), TopicSource(bootstrap=operator.address, client=ADMIN)
@@ -113,7 +112,6 @@ def test_ingest_makes_dead_letters_of_false_names(operator, tmp_path):
     assert "a/r2" not in {gap.source for gap in gaps}
 
 
-@pytest.mark.extended
 def test_a_fleets_ingest_continues_without_a_robot_whose_alias_is_removed(
     operator, tmp_path, monkeypatch
 ):
@@ -177,7 +175,6 @@ def test_a_status_cannot_speak_for_another_source(operator):
     assert sorted(name for name in rows if name[0] == "c") == ["c/r1", "c/r1 (unverified)"]
 
 
-@pytest.mark.extended
 def test_an_application_uploads_its_spool_after_it_is_enrolled_again(operator, tmp_path):
     def participant(login):
         access = {"brokers": operator.address, "broker_config": login}
@@ -199,7 +196,6 @@ def test_an_application_uploads_its_spool_after_it_is_enrolled_again(operator, t
     assert fleet_page(operator)[0]["d/r1"]["written"] == 1
 
 
-@pytest.mark.extended
 def test_a_revoked_user_loses_the_console(operator, tmp_path):
     (config := tmp_path / "web.properties").write_text(
         "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
@@ -214,7 +210,6 @@ def test_a_revoked_user_loses_the_console(operator, tmp_path):
         assert admin.request("api/audit/sources")[0] == 200
 
 
-@pytest.mark.extended
 def test_retention_bounds_what_a_robot_can_write(operator, monkeypatch):
     monkeypatch.setattr("orderwire.fleet.access._INTERNAL_BYTES_MAX", 1 << 20)
     operator.enrol("g/r1")

@@ -30,7 +30,7 @@ from orderwire.aio.zookeeper.errors import ZookeeperRefused
 from orderwire.aio.zookeeper.server import ManagedZookeeper, ZookeeperServerSettings, ZookeeperTls
 from orderwire.cli.main import main
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 TOPIC = Topic("plans", order=Fifo())
 SECOND = 1 / 86_400
@@ -118,7 +118,6 @@ async def test_a_revoked_member_is_cut_off_until_it_is_renewed(ca, caplog, revok
         await exchange(eve, other, Topic("later", order=Fifo()))
 
 
-@pytest.mark.extended
 @pytest.mark.serial
 @in_a_loop
 async def test_a_connection_ends_with_its_certificate_and_returns_with_the_renewed_one(ca, caplog):
@@ -184,7 +183,6 @@ async def test_replication_ends_revoked_connections(ca, caplog, tmp_path):
         await until(lambda: not any(server.host.links.reached for server in servers))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("server", ["broker", "web"])
 def test_a_server_reports_an_expired_certificate_and_loads_its_renewal(ca, server, capfd):
     cert, key = ca.issue("server", days=-0.5)
@@ -233,7 +231,6 @@ async def test_a_zookeeper_client_reports_its_expiring_certificate(ca, caplog):
     await client.close()
 
 
-@pytest.mark.extended
 def test_zookeeper_serves_a_renewed_certificate(ca):
     (cert, key), client = ca.issue("server"), member(ca, "client").client
     tls = ZookeeperTls(cert=cert, key=key, ca=ca.ca)
@@ -246,7 +243,6 @@ def test_zookeeper_serves_a_renewed_certificate(ca):
         server.stop()
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_zookeeper_keeps_clients_apart_and_ends_a_revoked_one(ca):
     def client(name, **access):
@@ -326,7 +322,6 @@ def test_revoking_a_name_covers_its_earlier_and_moved_certificates(ca, tmp_path)
         Credentials.load(cert=kept[0], key=kept[1], ca=ca.ca)
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_total_order_continues_when_replaced_certificates_expire(ca, caplog):
     held = {name: member(ca, name, days=6 * SECOND) for name in ("relay", "ana", "ben")}

@@ -28,7 +28,7 @@ from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.server import ManagedZookeeper, ZookeeperServerSettings, ZookeeperTls
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 CURRENT, PAST, FUTURE = (-24, 2_400), (-24, -1), (1, 2_400)
 """Validity periods, in hours from now."""
@@ -208,7 +208,6 @@ def assert_reported(files, caplog, changed, message):
     assert [each.message for each in caplog.records if each.levelno >= logging.ERROR] == [problem]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", BAD)
 def test_a_bad_file_does_not_replace_a_working_one(tmp_path, caplog, fault):
     files = TlsFiles(**install(tmp_path, ANA))
@@ -223,7 +222,6 @@ def test_a_bad_file_does_not_replace_a_working_one(tmp_path, caplog, fault):
     assert files.problems() == []
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", [each for each in BAD if each not in VALID_AT_STARTUP])
 def test_a_bad_file_is_an_error_at_startup(tmp_path, fault):
     paths, (changed, message) = install(tmp_path, ANA, crl=lists_for(fault)), BAD[fault]
@@ -233,7 +231,6 @@ def test_a_bad_file_is_an_error_at_startup(tmp_path, fault):
     assert any(str(tmp_path / name) in str(error.value) for name in changed)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", [each for each in BAD if BAD[each][1] in OUTSIDE_PERIOD])
 def test_files_outside_their_period_are_loaded_and_used_once_renewed(tmp_path, fault):
     paths = install(tmp_path, ANA, crl=lists_for(fault))
@@ -318,7 +315,6 @@ def test_only_a_valid_list_applies_while_the_key_is_unusable(tmp_path, key):
         assert serials == {each.certificate.serial_number for each in expected}
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("with_lists", [False, True])
 @pytest.mark.parametrize("new_ca", ["root", "intermediate", "trusted intermediate", "same key"])
 def test_members_stay_connected_through_a_change_of_the_ca(tmp_path, caplog, new_ca, with_lists):
@@ -375,7 +371,6 @@ async def test_participants_connect_after_a_bad_list_and_report_it(tmp_path, mon
     assert "ca.crl was not signed by" in text
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", BAD_FOR_CLIENTS)
 @in_a_loop
 async def test_a_zookeeper_client_connects_with_its_earlier_files(tmp_path, caplog, fault):
@@ -414,7 +409,6 @@ def test_a_zookeeper_client_without_a_certificate_checks_its_ca_and_the_host_nam
     assert_reported(client.files, caplog, ["ca.pem"], "expired on")
 
 
-@pytest.mark.extended
 def test_zookeeper_loads_only_accepted_ca_files(tmp_path):
     paths = install(tmp_path, ANA, ca=ROOT.pem, crl=None)
     ben, cem = (TlsFiles(**install(tmp_path / str(n), each)) for n, each in enumerate((BEN, CEM)))

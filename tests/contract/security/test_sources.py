@@ -7,7 +7,7 @@ from polling import DEADLINE_S, NEVER_S
 
 from orderwire import DeltaCausal, Participant, Topic
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 ORDER = DeltaCausal(lifetime_ms=NEVER_S * 1_000)
 CAUSES, EFFECTS, OTHER = (Topic(name, order=ORDER) for name in ("causes", "effects", "other"))

@@ -28,7 +28,7 @@ from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.web.client import Brokers
 from orderwire.web.fleet.watch import Fleet
 
-pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.network
 
 OWN, OTHER = "orderwire_source.fleet.r1", "orderwire_source.fleet.r2"
 until = Poller(interval_s=0.1).blocking
@@ -244,6 +244,7 @@ def enrol_and_revoke(site):
     assert (page["fleet/r2"]["written"], page["fleet/r2"]["lost"]) == (300, 0)
 
 
+@pytest.mark.needs("root")
 def test_a_stolen_robot_reaches_only_its_own_records_until_it_is_revoked(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with network(1) as [host], host.entered(), ExitStack() as stack:

@@ -11,12 +11,13 @@ from namespaces import INTERFACE, network
 from polling import DEADLINE_S
 from snippets import section, snippets
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 ETH_P_ALL = 3
 SCP = 'scp() { local to=${!#}; cp "${@:1:$#-1}" "../${to%:}"; }\n'
 
 
+@pytest.mark.needs("root")
 def test_the_guide_works_and_its_traffic_is_encrypted(tmp_path):
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     page = section("docs/guides/networks.md", "Two hosts with encryption")

@@ -19,7 +19,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.net.addresses import split_address
 from orderwire.cli.main import main
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.network
 
 RULE = admin.AclBinding(
     admin.ResourceType.TOPIC,
@@ -93,7 +93,6 @@ def log_of(folder):
     return "".join(path.read_text() for path in folder.glob("*.log"))
 
 
-@pytest.mark.extended
 def test_an_acl_is_refused_without_authorize_and_stored_ones_are_reported(tmp_path):
     with broker(tmp_path, "--authorize", "--super-user=User:admin", eve="old") as running:
         administer(running.address, "create_acls", [RULE])
@@ -115,7 +114,6 @@ def test_deleting_a_user_closes_only_its_connections(tmp_path):
         assert [error_of(each, 18, 0) for each in (other, complete, half_way)] == [0, None, None]
 
 
-@pytest.mark.extended
 def test_the_users_file_does_not_restore_a_revoked_password(tmp_path):
     with broker(tmp_path, eve="old", ben="word") as running:
         delete(running.address, "eve")
@@ -133,7 +131,6 @@ def test_a_stored_revocation_holds_until_the_file_has_a_new_password(tmp_path):
         assert logs_in(running.address, "ben", "new")
 
 
-@pytest.mark.extended
 def test_up_warns_of_several_administrators_and_keeps_its_data_private(tmp_path):
     data, users = tmp_path / "data", users_file(tmp_path, admin="word", eve="old")
     options = f"--data={data}", users, "--listen=127.0.0.1:0", "--no-web", "--end-with-input"

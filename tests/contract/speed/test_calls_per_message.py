@@ -66,7 +66,6 @@ CASES = {  # topic options, topics, payload, write options, callback, calls at m
 }
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("case", CASES)
 def test_asyncio(case):
     qos, count, data, options, callback, calls_max = CASES[case]
@@ -96,7 +95,6 @@ def test_asyncio(case):
     asyncio.run(test())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("callback", [False, True])
 def test_blocking(callback):
     topic, members = Topic("t", order=CAUSAL), free_members("ana", "ben")

@@ -57,7 +57,6 @@ def test_samples_that_wait_for_the_log_cost_no_garbage_collection():
     assert python("-c", code) == "False\n"
 
 
-@pytest.mark.extended
 @pytest.mark.network
 @pytest.mark.usefixtures("built")
 def test_seeded_runs_deliver_the_same():
@@ -68,7 +67,6 @@ def test_seeded_runs_deliver_the_same():
     assert min(map(len, fast["runs"])) > 400
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("built")
 def test_an_edited_source_is_not_shadowed(checkout):
     assert python("-c", STATUS, path=checkout / "src") == "None\n"
@@ -77,7 +75,6 @@ def test_an_edited_source_is_not_shadowed(checkout):
     assert python("-c", STATUS, path=checkout / "src").startswith("edited\nthe sources changed")
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("built")
 def test_a_wheel_runs_compiled_when_installed_and_interpreted_as_a_zip(checkout):
     python("-m", "hatchling", "build", "-t", "wheel", cwd=checkout)
@@ -88,8 +85,6 @@ def test_a_wheel_runs_compiled_when_installed_and_interpreted_as_a_zip(checkout)
     assert python("-c", without_cython + STATUS, path=wheel).startswith("no extensions")
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("broken", [{"CC": "no-such-compiler"}, {"CFLAGS": "-nostdinc"}], ids=str)
 def test_an_sdist_builds_without_a_compiler_or_headers(checkout, broken):
     python("-m", "hatchling", "build", "-t", "sdist", cwd=checkout)

@@ -199,7 +199,6 @@ async def test_a_failed_deferred_send_is_raised_and_counted(monkeypatch):
         assert [(await reader.read()).data for _ in range(2)] == [b"first", b"last"]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("order", [CAUSAL, Published(algorithm="jang-delta")], ids=["Δ", "plain"])
 @pytest.mark.parametrize("traced", [False, True])
 @on_loop

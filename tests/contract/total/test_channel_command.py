@@ -21,7 +21,7 @@ from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.cli.channel import command
 from orderwire.kernel.extras import EXTRAS
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 MEMBER = Path(__file__).parents[2] / "support" / "total_member.py"
 CHANNEL = [sys.executable, "-m", "orderwire", "channel", "--listen", "127.0.0.1:0", "--json"]
@@ -34,7 +34,6 @@ def _read_json_line(process: "subprocess.Popen[str]") -> dict[str, object]:
     return line
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("loss", ["0", "0.02"])
 def test_three_processes_deliver_in_total_order(loss: str) -> None:
     count = 200
@@ -92,7 +91,6 @@ def _wait_for_relays(zookeeper: str, count: int) -> list[str]:
     return asyncio.run(poll_relays())
 
 
-@pytest.mark.extended
 def test_a_dead_relay_stays_registered_until_its_session_expires() -> None:
     relays: list[Process] = []
     with managed_zookeeper(settings=QUICK) as server:

@@ -9,7 +9,7 @@ from view_cluster import join_as_an_older_release, views
 
 from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, TotalGroup
 
-pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 
 @in_a_loop

@@ -18,7 +18,7 @@ from orderwire import (
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.relay import ChannelRelay
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 ORDERS = Topic("book/orders", ORDER)
 
@@ -41,7 +41,6 @@ def small_limits(monkeypatch):
     monkeypatch.setattr("orderwire.participant.total.group.FULL_CHECK_S", 0.05)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("durability", [Volatile(), TransientLocal()], ids=["volatile", "durable"])
 @in_a_loop
 async def test_a_stuck_viewer_holds_only_its_topic_and_is_named(durability, caplog):

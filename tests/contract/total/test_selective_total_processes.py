@@ -17,7 +17,7 @@ from orderwire.verify.batch.source import open_source
 from orderwire.verify.oracles.selective_total import Logs
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(180), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 MEMBER = Path(__file__).parents[2] / "support" / "total_topic_member.py"
 READS = {"ana": "book/**", "ben": "book/left/*", "carl": "book/*/right"}

@@ -26,7 +26,7 @@ from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
 from orderwire.participant.total.domain import TotalDomain
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 NAMES = ("ana", "ben", "carl")
 
@@ -140,7 +140,6 @@ async def test_membership_changes_are_ordered_and_only_view_members_match() -> N
             ana.reader("t", order=Fifo()).events()
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_a_full_reader_blocks_the_writers_and_misses_nothing() -> None:
     async with fixed("ana", "ben") as (order, ana, ben):
@@ -219,7 +218,6 @@ async def test_datagrams_stay_on_this_machine_by_default() -> None:
             await reader.read(DEADLINE_S)
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_an_excluded_member_rejoins_with_new_writers_and_readers() -> None:
     order = SelectiveTotal(group="g", least=3)
@@ -259,7 +257,6 @@ async def test_an_excluded_member_rejoins_with_new_writers_and_readers() -> None
         watching.cancel()
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_participants_of_another_domain_get_nothing() -> None:
     order = SelectiveTotal(group="g")
@@ -347,7 +344,6 @@ async def test_a_member_that_got_the_backlog_gets_the_next_samples_before_it_is_
         assert [data for *_, data in await take(remote, 2)] == [b"while joining", b"after joining"]
 
 
-@pytest.mark.extended
 @in_a_loop
 async def test_a_later_member_gets_only_the_durable_part_of_the_backlog(monkeypatch):
     """It would miss the volatile samples between the backlog and its greeting."""

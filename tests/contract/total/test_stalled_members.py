@@ -14,7 +14,7 @@ from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, T
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.kernel import ms
 
-pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 
 @pytest.fixture(scope="module")
@@ -112,7 +112,6 @@ async def test_a_member_that_cannot_receive_expels_no_other(order):
         await asyncio.gather(*(each.close(wait_s=1) for each in groups))
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("resumes", [True, False])
 @in_a_loop
 async def test_a_member_that_a_majority_needs_is_awaited_for_longer(

@@ -20,7 +20,7 @@ from orderwire.kernel import Destinations
 from orderwire.ordering.total.settings import Delivery
 from orderwire.participant.total.settings import HEARTBEAT_MAX_NS
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 
 def _check(told: DeliveryLog) -> None:
@@ -29,7 +29,6 @@ def _check(told: DeliveryLog) -> None:
     assert logs.is_acyclic()
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("delivery", list(Delivery))
 @pytest.mark.parametrize("multicast", [False, True])
 def test_three_members_deliver_in_total_order(delivery: Delivery, multicast: bool) -> None:
@@ -44,8 +43,6 @@ def test_three_members_deliver_in_total_order(delivery: Delivery, multicast: boo
     run()
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("repeats", [False, True])
 def test_losses_are_repaired_in_order(repeats: bool) -> None:
     @in_a_loop

@@ -9,7 +9,7 @@ from view_cluster import views
 
 from orderwire import Installed, TotalGroup
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 STATE, UPDATE = b"s", b"u"
 

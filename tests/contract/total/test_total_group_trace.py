@@ -21,7 +21,7 @@ from orderwire.verify.batch.source import TableSource, open_source
 from orderwire.verify.report import TOTAL_ORDER_CHECKS
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 RUN = "group"
 NO_REPEATS = TotalGroupSettings(repeats=False)

@@ -10,7 +10,7 @@ from view_cluster import QUICK, busy, rest, until, view_cluster
 
 from orderwire.aio.zookeeper.server import managed_zookeeper
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(180), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from polling import DEADLINE_S
 from orderwire import TotalGroup, TotalGroupSettings
 from orderwire.aio.total.relay import ChannelRelay
 
-pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 SIZE, COUNT = 40_000, 50
 
@@ -22,6 +22,7 @@ def traffic(host, direction):
     return link["stats64"][direction]["bytes"]
 
 
+@pytest.mark.needs("root")
 def test_a_narrow_link_carries_a_message_once_and_only_to_its_destinations():
     payloads = [bytes([number]) * SIZE for number in range(COUNT)]
     received, done = [], threading.Event()

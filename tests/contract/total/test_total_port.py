@@ -26,7 +26,7 @@ from orderwire.aio.total.port import ChannelPort, PortSettings, monotonic_now
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
 from orderwire.kernel import ms
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.network
 
 
 @asynccontextmanager

@@ -12,7 +12,7 @@ from service_harness.voter_groups import ORDER, VOTERS, names_in_view, node_of, 
 from orderwire import LocalProtocolError, MembershipLostError, SelectiveTotal, Topic
 from orderwire.participant.routing.order_keys import order_from_key
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 TOPIC = Topic("book/orders", ORDER)
 
@@ -36,7 +36,6 @@ async def all_agree(writing, readers, topic=TOPIC):
     assert others == [first] * len(others)
 
 
-@pytest.mark.ci_cases("listed", "local")
 @pytest.mark.parametrize("found", ["listed", "local", "bootstrap", "interest"])
 @in_a_loop
 async def test_voters_and_a_client_agree_with_any_discovery(found):

@@ -24,8 +24,7 @@ pytestmark = pytest.mark.network
 LIMIT = 64 << 20
 
 
-@pytest.mark.ci_cases("*-1048576", "order2-*", "total-*")
-@pytest.mark.parametrize("size", [1 << 20, pytest.param(LIMIT, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("size", [1 << 20, LIMIT])
 @pytest.mark.parametrize("order", [Unordered(), Fifo(), DeltaCausal(lifetime_ms=60_000), "total"])
 @in_a_loop
 async def test_a_large_message_arrives_whole(order, size):

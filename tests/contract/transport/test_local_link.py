@@ -105,7 +105,6 @@ async def write(writer, data):
     writer.write(data)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     "order",
     [Unordered(), Fifo(), CAUSAL, Published(algorithm="kshemkalyani-singhal")],
@@ -156,6 +155,7 @@ async def test_one_member_can_refuse_local_links(how, monkeypatch):
             assert (local(ana, ben), slots(ana)) == (None, {})
 
 
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("stranger", ["user", "namespace", "uninvited"])
 @in_a_loop
 async def test_only_the_invited_member_of_the_same_user_is_paired(stranger):
@@ -478,8 +478,6 @@ async def test_idle_slots_are_freed_on_both_sides(monkeypatch):
         await until(lambda: not shared_mappings())
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("size", [100, FRAME, 20_000_000])
 @in_a_loop
 async def test_a_holding_reader_stops_the_writer_and_misses_nothing(size):
@@ -506,8 +504,6 @@ async def test_a_holding_reader_stops_the_writer_and_misses_nothing(size):
         assert (await writer.flush(DEADLINE_S), ana.counters.retransmitted) == ({}, 0)
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("killed", ["writer", "reader"])
 @in_a_loop
 async def test_a_killed_member_leaves_nothing_behind(killed):

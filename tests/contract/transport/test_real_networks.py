@@ -24,7 +24,7 @@ from orderwire import (
 )
 from orderwire.sync import Participant
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = [pytest.mark.network, pytest.mark.needs("root")]
 
 TOTAL = SelectiveTotal(session_ms=20_000)
 LIVE = (Unordered(), Fifo(), DeltaCausal(lifetime_ms=30_000))

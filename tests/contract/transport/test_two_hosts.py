@@ -13,7 +13,7 @@ from protocol_harness.endpoints import run, until
 from orderwire import DeltaCausal, Fifo, Participant, Topic
 from orderwire.aio.net.datagram import DatagramSocket, open_socket
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = [pytest.mark.network, pytest.mark.needs("root")]
 
 FIFO = Topic("t", Fifo())
 

@@ -20,7 +20,8 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.sync import Participant
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("chromium")
+
 MARKUP = "<img/src=x/onerror=alert(1)>"
 VIEWS = ("topology", "traffic", "brokers", "consumers", "messages?topic=log", "audit")
 VIEWS += ("messages", "brokers?topic=log", "tables?table=marked&range=all")

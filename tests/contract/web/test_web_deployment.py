@@ -7,7 +7,6 @@ import zipfile
 from pathlib import Path
 
 import psutil
-import pytest
 from broker_harness.monitoring import Scrape
 from certificates import Authority
 from confluent_kafka.admin import (
@@ -26,8 +25,6 @@ from web_harness.console import Api, serving
 from orderwire import Fifo, Persistent, SelectiveTotal, Topic
 from orderwire.sync import Participant
 from orderwire.web.app import STATIC
-
-pytestmark = pytest.mark.extended
 
 
 def test_a_cluster_with_total_order_and_a_failed_broker(tmp_path):

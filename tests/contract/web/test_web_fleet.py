@@ -22,7 +22,7 @@ from orderwire.cli.main import main
 from orderwire.persistence.ingest_groups import GROUP_PREFIX, Heartbeat
 from orderwire.pipeline import Lake, find_gaps
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("mosquitto")
 
 
 ROOT = Path(__file__).parents[3]
@@ -113,6 +113,7 @@ def test_the_server_exports_each_documented_metric_until_its_subject_is_retired(
     until(lambda: {name: site.metric(name) for name in wanted} == wanted)
 
 
+@pytest.mark.needs("chromium")
 def test_an_outage_a_restart_and_a_killed_ingest_in_the_browser(stack, tmp_path):
     def cell(heading, name, column):
         card = page.locator("section", has=page.get_by_role("heading", name=heading, exact=True))

@@ -30,7 +30,7 @@ from orderwire.web.client import Brokers
 from orderwire.web.gauges import watch
 from orderwire.web.gauges.selection import Selection
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 HOUR_S = 3_600
 HOSTILE = 'a"}\\n{b=é温'
 
@@ -234,6 +234,7 @@ def test_up_refuses_a_wrong_gauge_before_it_starts_anything(tmp_path, options, m
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.needs("prometheus")
 def test_prometheus_fires_the_manuals_rules(tmp_path, monkeypatch):
     monkeypatch.delenv("JAVA_HOME", raising=False)  # without Java, `up` runs one broker
     (programs := tmp_path / "bin").mkdir()

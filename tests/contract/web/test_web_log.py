@@ -61,7 +61,6 @@ def numbers(page):
     return [json.loads(row["value"]["text"])["n"] for row in page["rows"]]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "stored"),
     [(ORDERS.name, "plant.orders"), (VALVES.name, "plant.line--5f1"), (LEDGER.name, "ledger")],
@@ -86,7 +85,6 @@ def test_settings_and_sizes(system):
     )
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("filters", "wanted", "search_s"),
     [
@@ -169,7 +167,6 @@ def test_causes_and_effects_cross_topics(system):
     assert "plain Kafka record" in system.api.get("messages/causality", topic="wide", at=0)["error"]
 
 
-@pytest.mark.extended
 def test_a_bridges_series_has_the_diagram_of_its_full_causes(tmp_path):
     def diagram_of(headers, folder):
         records = [
@@ -207,7 +204,6 @@ def test_a_stream_is_traced_across_its_partitions(system):
         assert (names[0], names[-1]) == ("spread/b#1", "spread/b#2")
 
 
-@pytest.mark.extended
 def test_a_distant_effect_is_found_without_reading_the_whole_log(system):
     def append(topic, stream, sequence, time_ms, *causes):
         stamp = (BEGAN_MS + time_ms) * 10**6

@@ -72,7 +72,6 @@ def test_unsafe_or_invalid_options_are_refused(tmp_path, options, message):
     assert (result.exit_code, message in result.stderr) == (2, True), result.output
 
 
-@pytest.mark.extended
 def test_foreign_hosts_sites_and_writes_are_refused(api):
     for host, status in {
         "localhost:1": 200,
@@ -90,7 +89,6 @@ def test_foreign_hosts_sites_and_writes_are_refused(api):
     assert "invalid request" in api.get("audit", source=__file__)["error"]
 
 
-@pytest.mark.extended
 def test_tls_login_and_throttling(tmp_path):
     cert, key = (ca := Authority(tmp_path, "web")).issue("web")
     (users := tmp_path / "users").touch(0o600)
@@ -106,7 +104,6 @@ def test_tls_login_and_throttling(tmp_path):
         assert 429 in [status("ana:wrong") for _ in range(2 * FAILURES_MAX + 1)]
 
 
-@pytest.mark.extended
 def test_tables_are_filtered_sorted_and_paged(api):
     rows = api.rows("cluster/partitions", topic="t", sort="-end")
     assert [(r["partition"], r["end"], r["state"]) for r in rows] == [
@@ -166,7 +163,6 @@ def test_offsets_are_requested_in_a_pipeline_and_refused_groups_are_left_out():
     assert found == {str(each): {("t", 0): each} for each in range(0, 120, 2)}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_consumer_lag(api, broker, protocol):
     settings = {"group.id": protocol, "group.protocol": protocol, "enable.auto.commit": False}

@@ -64,7 +64,6 @@ def topic_read(system, *arguments):
     return CliRunner().invoke(main, ["topic", "read", *arguments, f"--bootstrap={system.broker}"])
 
 
-@pytest.mark.extended
 def test_logged_samples_count_once_with_or_without_a_live_reader(system):
     rows = [row for row in system.api.rows("live/endpoints") if row["kind"] == "writer"]
     totals = {row["topic"]: row["samples"] for row in rows}
@@ -85,7 +84,6 @@ def test_pages_hold_each_message_of_a_name_once(system):
     assert page(system, "plant/heat")["unknown_topic"]
 
 
-@pytest.mark.extended
 def test_topic_read_finds_a_name(system):
     lines = topic_read(system, "fleet/r1/pose").stdout.splitlines()
     assert [json.loads(line)["position"]["x"] for line in lines] == [n / 2 for n in range(60)]

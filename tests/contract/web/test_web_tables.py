@@ -36,7 +36,7 @@ from orderwire.web.server import serving
 from orderwire.web.tables import lakes, routes
 from orderwire.web.tables.view import View
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 START, HOUR = 1_740_000_000_000, 3_600_000
 HOSTILE = "x'\"\\') OR 1=1; -- é.%"
 

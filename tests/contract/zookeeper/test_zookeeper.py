@@ -32,7 +32,7 @@ from orderwire.aio.zookeeper.server import (
 )
 from orderwire.kernel import NS_PER_MS, LocalProtocolError
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.network
 
 MAIN = "from orderwire.cli.main import main; main()"
 
@@ -57,7 +57,6 @@ class Command:
         return self.popen.returncode, errors
 
 
-@pytest.mark.extended
 def test_command_keeps_its_data_and_leaves_no_process_however_it_ends(tmp_path: Path) -> None:
     data = tmp_path / "zoo keeper ü"
     first = Command("--port", "0", "--data", str(data))
@@ -98,7 +97,6 @@ def test_command_keeps_its_data_and_leaves_no_process_however_it_ends(tmp_path: 
     assert (data / "version-2").is_dir()
 
 
-@pytest.mark.extended
 def test_temporary_data_go_with_a_process_that_is_killed() -> None:
     command = Command("--port", "0")
     data = Path(command.startup_info["data"])
@@ -111,7 +109,6 @@ def test_temporary_data_go_with_a_process_that_is_killed() -> None:
     until(lambda: not data.exists(), f"{data} is still there")
 
 
-@pytest.mark.extended
 def test_command_reports_an_unexpected_server_exit() -> None:
     command = Command("--port", "0")
     os.kill(command.startup_info["pid"], signal.SIGKILL)
@@ -121,7 +118,6 @@ def test_command_reports_an_unexpected_server_exit() -> None:
     assert not Path(command.startup_info["data"]).exists()
 
 
-@pytest.mark.extended
 def test_client_operations_against_one_server_process(tmp_path: Path) -> None:
     settings = ZookeeperServerSettings(tick_ms=100, session_ms_min=200)
     told: list[Session] = []
@@ -199,7 +195,6 @@ def test_an_ensemble_with_tls_requires_a_client_certificate(tmp_path: Path) -> N
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_znodes_are_private_to_the_user_that_created_them() -> None:
     async def work() -> None:
         async with managed_zookeeper() as server:
@@ -215,7 +210,6 @@ def test_znodes_are_private_to_the_user_that_created_them() -> None:
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_the_connection_limit_of_an_ensemble_is_reported() -> None:
     """ZooKeeper's own limit is 60 of one address; it closes what comes above it without a word."""
 
@@ -234,7 +228,6 @@ def test_the_connection_limit_of_an_ensemble_is_reported() -> None:
     asyncio.run(work())
 
 
-@pytest.mark.extended
 def test_contradictory_access_options_are_refused(tmp_path: Path) -> None:
     cert, key = Authority(tmp_path, "ca").issue("c")
     for given, why in (
@@ -248,7 +241,6 @@ def test_contradictory_access_options_are_refused(tmp_path: Path) -> None:
             ZookeeperAccess(**given)  # type: ignore[arg-type]
 
 
-@pytest.mark.extended
 def test_command_sets_the_heap_and_keeps_its_data_private(tmp_path: Path) -> None:
     server = Command("--port=0", f"--data={tmp_path}", "--heap-mib=48")
     try:
@@ -258,7 +250,6 @@ def test_command_sets_the_heap_and_keeps_its_data_private(tmp_path: Path) -> Non
         server.end(signal.SIGTERM)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ["zookeeper.cfg", "logging.properties", "zookeeper.log.1"])
 def test_server_does_not_overwrite_files_of_the_user(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_text("mine")

@@ -75,7 +75,6 @@ def rule(name: object) -> Binding:
     )
 
 
-@pytest.mark.extended
 def test_version_1_grows_to_the_limit_in_small_writes_and_shrinks_back(zookeeper: str) -> None:
     random = Random(1)
     rules = [rule(random.randbytes(128).hex()) for _ in range(BINDINGS_MAX)]

@@ -26,7 +26,6 @@ def zookeeper() -> Iterator[str]:
         yield server.address
 
 
-@pytest.mark.extended
 def test_oversized_requests_are_refused_without_losing_the_connection(zookeeper: str) -> None:
     largest = 1_048_575 - 20 - len("/big")  # Header, two lengths and a version.
     states: list[Session] = []

@@ -10,8 +10,6 @@ from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperCli
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.kernel import NS_PER_MS
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.mark.network
 def test_a_session_is_abandoned_only_when_the_server_refuses_it(tmp_path):

@@ -32,7 +32,7 @@ from orderwire.broker.coordination.commands import (
 from orderwire.kernel import NS_PER_S
 from orderwire.research.sim.replication.zookeeper_tree import Hint, ZookeeperTree
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(240), pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 SESSIONS = 2
 _ROOTS = count()

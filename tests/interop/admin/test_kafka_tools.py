@@ -17,7 +17,8 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.needs("maven")
+
 
 CLASSES = {
     "topics": "org.apache.kafka.tools.TopicCommand",
@@ -172,7 +173,6 @@ def test_every_topic_setting_of_kafka_is_known_with_its_default(kafka):
     assert ours == kafka[1]
 
 
-@pytest.mark.ci_cases("cluster")
 @pytest.mark.parametrize(
     "start", [BrokerProcess.start, ClusterProcess.start], ids=["alone", "cluster"]
 )

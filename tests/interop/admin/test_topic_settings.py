@@ -66,7 +66,6 @@ def stored(raw, topic, count):
             return data
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("acks", ["1", "all"])
 def test_log_append_time_reaches_producer_and_consumer(broker, admin, acks):
     topic = create(admin, message_timestamp_type="LogAppendTime")
@@ -96,7 +95,6 @@ def test_log_append_time_reaches_producer_and_consumer(broker, admin, acks):
         assert start_ms - 5000 < timestamp < time.time() * 1000 + 5000
 
 
-@pytest.mark.default_cases("alone-0", "alone--1")
 @pytest.mark.parametrize("acks", [0, -1])
 def test_pipelined_batches_are_converted_in_order(broker, admin, acks):
     topic = create(admin, compression_type="zstd", message_timestamp_type="LogAppendTime")
@@ -118,7 +116,6 @@ def test_pipelined_batches_are_converted_in_order(broker, admin, acks):
     assert flags == {Compression.ZSTD | LOG_APPEND_TIME}
 
 
-@pytest.mark.default_cases
 def test_transactional_batches_are_converted(broker, admin):
     topic = create(admin, compression_type="gzip", orderwire_mode="active-standby")
     producer = Producer({"bootstrap.servers": broker.address, "transactional.id": topic})
@@ -132,7 +129,6 @@ def test_transactional_batches_are_converted(broker, admin):
     assert next(walk(data))[1].attributes == Compression.GZIP | TRANSACTIONAL
 
 
-@pytest.mark.default_cases
 def test_alter_configs_of_aiokafka_replaces_all_settings(broker, admin):
     topic = create(admin, segment_ms="1000000", orderwire_hole_timeout_ms="5")
 
@@ -158,7 +154,6 @@ def test_alter_configs_of_aiokafka_replaces_all_settings(broker, admin):
     assert own == {"retention.ms": "7000000", "orderwire.hole.timeout.ms": "5"}
 
 
-@pytest.mark.default_cases
 def test_authorized_operations_need_no_authorizer(admin):
     described = admin.describe_cluster(include_authorized_operations=True).result(DEADLINE_S)
     assert AclOperation.ALTER_CONFIGS in described.authorized_operations
@@ -172,7 +167,6 @@ def set_quota(raw, client_id, key, value):
     assert response.entries[0].error_code == 0
 
 
-@pytest.mark.default_cases("alone-producer_byte_rate", "alone-consumer_byte_rate")
 @pytest.mark.parametrize("key", ["producer_byte_rate", "consumer_byte_rate"])
 def test_exceeding_a_quota_mutes_the_connection(broker, admin, key):
     topic = create(admin)
@@ -200,7 +194,6 @@ def test_exceeding_a_quota_mutes_the_connection(broker, admin, key):
         assert raw.response(api, 9).throttle_time_ms == 0
 
 
-@pytest.mark.default_cases
 def test_a_real_producer_is_held_to_its_rate(broker, admin):
     topic = create(admin)
     with leader(broker, topic) as raw:

@@ -19,8 +19,6 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.log import DiskStorage
 from orderwire.broker.replication.settings import Mode
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
-
 QUICK = ["--cleaner-interval-ms=100", "--cleaner-keys=20"]
 COMPACT = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
 
@@ -85,6 +83,7 @@ def survivors(address, delete_retention_ms):
     return remaining()
 
 
+@pytest.mark.needs("maven")
 def test_the_same_records_survive_as_on_kafka(tmp_path):
     with BrokerProcess.start(tmp_path / "orderwire", *QUICK) as broker:
         ours = [survivors(broker.address, ms) for ms in (3_600_000, 0)]

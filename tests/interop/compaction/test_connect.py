@@ -14,8 +14,6 @@ from polling import DEADLINE_S
 from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.launch.broker import BrokerProcess
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
-
 WORKER = """
 bootstrap.servers={broker}
 listeners=http://{rest}
@@ -66,6 +64,7 @@ def configured(rest, name, config):
     return True
 
 
+@pytest.mark.needs("maven")
 def test_connect_copies_a_file_and_resumes_from_compacted_offsets(tmp_path):
     source, sink = tmp_path / "source.txt", tmp_path / "sink.txt"
     source.touch()

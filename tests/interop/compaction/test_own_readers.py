@@ -17,8 +17,6 @@ from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange
 from orderwire.pipeline.log.topic_probe import NativeProbe
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
-
 COMPACT = {"cleanup.policy": "compact", "max.compaction.lag.ms": "1", "delete.retention.ms": "0"}
 
 

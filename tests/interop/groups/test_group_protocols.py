@@ -26,7 +26,6 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated.delete_topics import DeleteTopicsRequest
 
-pytestmark = pytest.mark.interop
 OPTIONS = ("--group-consumer-heartbeat-interval-ms=100", "--rebalance-delay-ms=0")
 OFFSETS = "__consumer_offsets"
 KAFKA = ("group.consumer.heartbeat.interval.ms=100", "group.consumer.min.heartbeat.interval.ms=100")
@@ -56,8 +55,8 @@ def kafka(tmp_path_factory):
     scope="module",
     params=[
         "standalone",
-        pytest.param("cluster", marks=pytest.mark.extended),
-        pytest.param("kafka", marks=pytest.mark.release),
+        "cluster",
+        pytest.param("kafka", marks=pytest.mark.needs("maven")),
     ],
 )
 def address(request):
@@ -129,7 +128,6 @@ class Group(ExitStack):
         return self.admin.describe_consumer_groups([self.name])[self.name].result(DEADLINE_S)
 
 
-@pytest.mark.extended
 def test_members_share_partitions_and_take_over_at_the_committed_offsets(address):
     with Group(address, "share") as group:
         first, _ = group.join(), group.join()
@@ -182,7 +180,6 @@ def test_a_static_member_restarts_without_disturbing_the_others(address):
         assert "instance" in group.errors[0].str()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
 def test_a_group_changes_protocol_while_it_runs(address, strategy):
     with Group(address, f"migrate-{strategy}") as group:
@@ -222,7 +219,6 @@ def test_a_transaction_commits_offsets_only_for_a_current_member(address, protoc
         writer.abort_transaction()
 
 
-@pytest.mark.extended
 def test_members_keep_their_partitions_when_the_coordinator_is_killed(cluster):
     with Group(cluster.address, "failover") as group:
         first, _ = group.join(), group.join()
@@ -243,7 +239,6 @@ def test_members_keep_their_partitions_when_the_coordinator_is_killed(cluster):
         cluster.restart(index)
 
 
-@pytest.mark.extended
 def test_offsets_end_with_a_topic_that_is_deleted_while_the_coordinator_is_down(cluster):
     address, name = cluster.address, "recreated"
     admin, place = AdminClient(client(address)), TopicPartition(create(address, name, 1), 0, 100)
@@ -261,8 +256,7 @@ def test_offsets_end_with_a_topic_that_is_deleted_while_the_coordinator_is_down(
         assert consumer.committed([TopicPartition(name, 0)], DEADLINE_S)[0].offset < 0
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(400)
+@pytest.mark.needs("maven")
 def test_kafkas_tools(standalone):
     def rows(*arguments):
         output = tool("consumer.group.ConsumerGroupCommand", standalone, *arguments)
@@ -298,7 +292,7 @@ def test_kafkas_tools(standalone):
     ]
 
 
-@pytest.mark.extended
+@pytest.mark.needs("maven")
 def test_kafkas_formatter_reads_the_offsets_topic(standalone):
     with Group(standalone, "lag") as group:
         member = group.join()

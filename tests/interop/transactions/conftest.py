@@ -32,8 +32,8 @@ def kafka(tmp_path_factory):
     scope="module",
     params=[
         "standalone",
-        pytest.param("cluster", marks=pytest.mark.extended),
-        pytest.param("kafka", marks=pytest.mark.release),
+        "cluster",
+        pytest.param("kafka", marks=pytest.mark.needs("maven")),
     ],
 )
 def address(request):

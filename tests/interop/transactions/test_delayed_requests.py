@@ -16,8 +16,6 @@ from broker_harness.transactional import create, read
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.apis import ApiKey
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
-
 
 class Proxy(socketserver.ThreadingTCPServer):
     """Keeps the next request with the API key `hold` and drops its connection."""
@@ -47,6 +45,7 @@ class Proxy(socketserver.ThreadingTCPServer):
             upstream.exactly(4)
 
 
+@pytest.mark.needs("maven")
 def test_a_delayed_request_does_not_change_a_later_transaction(tmp_path):
     with ExitStack() as stack:
         proxy = stack.enter_context(Proxy(("127.0.0.1", 0), None))

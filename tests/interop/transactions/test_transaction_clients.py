@@ -19,8 +19,6 @@ from polling import DEADLINE_S
 
 from orderwire.cli.main import main
 
-pytestmark = pytest.mark.interop
-
 
 def latest(address, topic, isolation):
     admin = AdminClient(client(address))
@@ -41,7 +39,6 @@ def eventually_reads(address, topic, values):
     until(lambda: read(address, topic) == [values] * 3, f"{topic} does not hold {values}")
 
 
-@pytest.mark.extended
 def test_readers_see_committed_transactions_only(address):
     topic = create(address, "isolation")
     first, second = producer(address, "first"), producer(address, "second")
@@ -75,7 +72,6 @@ def test_a_successor_fences_its_predecessor(address):
     eventually_reads(address, topic, [b"new"])
 
 
-@pytest.mark.extended
 def test_a_transaction_that_times_out_is_aborted(address):
     topic = create(address, "timeout")
     with pytest.raises(KafkaException) as refused:
@@ -134,8 +130,7 @@ def test_aiokafka(address):
     asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
 
 
-@pytest.mark.ci_cases("cluster")
-@pytest.mark.extended
+@pytest.mark.needs("maven")
 def test_java(address):
     source = Path(__file__).parents[1] / "clients" / "JavaTransactions.java"
     command = [*java("kafka-clients"), source, address, create(address, "java-transactions", 1)]

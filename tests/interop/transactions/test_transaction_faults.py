@@ -26,8 +26,6 @@ from orderwire.broker.wire.generated.describe_transactions import DescribeTransa
 from orderwire.broker.wire.generated.list_transactions import ListTransactionsRequest
 from orderwire.cli.main import main
 
-pytestmark = [pytest.mark.interop, pytest.mark.extended]
-
 
 def send_request(address, key, version, body):
     with closing(RawClient(address)) as raw:
@@ -60,7 +58,6 @@ def rejoin(cluster, index):
             )
 
 
-@pytest.mark.ci_cases("active-active")
 @pytest.mark.parametrize("mode", ["active-active", "active-active-lanes"])
 def test_active_active_topics_refuse_transactions(cluster, mode):
     topic = create(cluster.address, mode, 1, **{"orderwire.mode": mode})
@@ -80,6 +77,7 @@ def test_active_active_topics_refuse_transactions(cluster, mode):
     assert read(cluster.address, topic, 1, "read_uncommitted") == [[]]
 
 
+@pytest.mark.needs("maven")
 def test_streams_counts_words_exactly_once_across_a_broker_kill(cluster, tmp_path):
     address, rng, expected = cluster.address, Random(1), Counter()
     create(address, "lines")
@@ -141,6 +139,7 @@ def test_a_new_coordinator_completes_a_prepared_commit(cluster):
     until(lambda: read(address, "prepared") == [[b"committed"]] * 3, "a marker is missing")
 
 
+@pytest.mark.needs("maven")
 def test_recovery_keeps_transactions_and_the_tool_aborts_a_hanging_one(tmp_path):
     data, backup = tmp_path / "data", tmp_path / "backup"
     with BrokerProcess.start(data) as broker:

@@ -38,7 +38,6 @@ async def write_slowly(bridge, payloads):
         await asyncio.sleep(0.02)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("reason", ["trigger", "flush", "stop", "size"])
 @asynchronous
 async def test_stored_messages_wait_for_one_zstd_batch(

@@ -18,8 +18,6 @@ from orderwire.recorder.spool import appender, watch
 from orderwire.recorder.status import reporter
 from orderwire.recorder.status.run import BridgeRole
 
-pytestmark = pytest.mark.extended
-
 SPEED = 80
 INTERVALS = {
     reporter: ("INTERVAL_S", "IDLE_S"),
@@ -44,6 +42,7 @@ async def after_heartbeats(run, count):
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.needs("root")
 def test_an_idle_bridge_sends_little_and_notices_a_dead_link(tmp_path, monkeypatch):
     for module, names in INTERVALS.items():
         for name in names:

@@ -31,7 +31,6 @@ from orderwire.persistence.status.records import (
 )
 from orderwire.persistence.status.topics import status_topic
 
-pytestmark = pytest.mark.extended
 DAY = 86_400
 both_layouts = pytest.mark.parametrize("shared", [True, False], ids=["shared", "own"])
 
@@ -122,7 +121,6 @@ def reads(monkeypatch):
     return records
 
 
-@pytest.mark.ci_cases
 @both_layouts
 def test_each_writers_last_sample_is_found_without_reading_the_days_between(robot, reads):
     start = -3 * DAY
@@ -140,7 +138,6 @@ def test_each_writers_last_sample_is_found_without_reading_the_days_between(robo
     assert robot.record(0, 150, f"--exclude={robot.name}/tf_static") == [0, 100]
 
 
-@pytest.mark.ci_cases
 @both_layouts
 def test_samples_in_the_middle_of_a_stream_count_and_those_of_an_earlier_run_do_not(robot):
     robot.upload(robot.stream("tf_static", [-3_000], {-3_000: "gone"}))
@@ -169,7 +166,6 @@ def test_a_stream_with_thousands_of_latched_writers_is_read_completely(robot):
     assert not robot.was_warned("latched")
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("is_pending", [False, True])
 def test_a_rings_latched_sample_is_found_by_its_offset_or_is_pending(robot, reads, is_pending):
     robot.end_run(-5_000, -4_001)
@@ -195,7 +191,6 @@ def test_a_latched_sample_that_was_uploaded_late_is_found(robot):
     assert robot.record(0, 1) == [-400, 0]
 
 
-@pytest.mark.ci_cases
 @both_layouts
 def test_retained_messages_outlast_a_run_until_they_are_cleared(robot):
     robot.kind = "mqtt"
@@ -219,7 +214,6 @@ def test_a_search_that_ends_early_is_reported(robot):
     assert not robot.was_warned("latched")
 
 
-@pytest.mark.ci_cases
 @both_layouts
 def test_windows_that_arrive_late_and_in_any_order_keep_their_times(robot, reads):
     robot.upload(robot.stream("tf", range(-4_000, 600, 2)))

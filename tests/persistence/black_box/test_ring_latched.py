@@ -37,7 +37,6 @@ def earlier_values(camera, **options):
     return sorted(uploaded)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("options", [{"is_trigger": True}, {"topics": ("camera",)}])
 def test_the_last_sample_of_each_writer_outlasts_the_ring_and_is_uploaded_once(tmp_path, options):
     with Camera(tmp_path) as camera:
@@ -108,7 +107,6 @@ def test_a_failed_copy_is_reported_and_recording_continues(tmp_path, monkeypatch
         assert [each.topic for each in camera.losses] == ["calibration"]
 
 
-@pytest.mark.ci_cases("0")
 @pytest.mark.parametrize("seed", range(6))
 def test_random_windows_and_kills_upload_exactly_the_valid_samples(tmp_path, seed):
     rng, ring = Random(seed), tmp_path / "ring"
@@ -138,7 +136,6 @@ def test_random_windows_and_kills_upload_exactly_the_valid_samples(tmp_path, see
     assert sorted(uploaded) == sorted(wanted) != []
 
 
-@pytest.mark.extended
 def test_a_power_cut_while_a_sample_is_copied_keeps_it(tmp_path):
     ring, images = tmp_path / "disk" / "ring", []
     with volatile_disk(tmp_path / "disk") as disk, Camera(ring) as camera:

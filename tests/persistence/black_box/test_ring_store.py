@@ -103,8 +103,6 @@ def test_a_loss_that_may_not_have_reached_the_log_is_reported_by_the_next_run(tm
         assert camera.losses == []
 
 
-@pytest.mark.default_cases
-@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", [*range(10), 11, 12])
 def test_random_windows_and_kills_account_for_every_sample(tmp_path, seed):
     rng, ring = Random(seed), tmp_path / "ring"
@@ -156,7 +154,6 @@ def test_a_power_cut_at_any_moment_after_a_trigger_keeps_its_window(tmp_path):
         assert (first, second, camera.losses) == (19, 20, [])
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("damage", ["flip", "zero", "cut", "delete"])
 def test_damage_to_any_file_costs_only_its_samples_and_is_counted(tmp_path, damage):
     with Camera(tmp_path) as camera:
@@ -250,7 +247,6 @@ def test_a_window_across_a_reboot_does_not_date_the_earlier_boot_in_the_future(
         assert camera.upload() == frames(5, 9) + frames(21, 30)
 
 
-@pytest.mark.extended
 def test_the_ledger_does_not_grow_and_admits_what_it_has_forgotten(tmp_path, monkeypatch):
     monkeypatch.setattr(windows, "PAST_INTERVALS_MAX", 8)
     sizes = []

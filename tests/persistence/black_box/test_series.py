@@ -57,7 +57,6 @@ def test_a_healthy_upload_lists_only_other_patterns():
             assert series_of(header.stream, header.causes)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_sample_follows_exactly_the_earlier_writes(seed):
     bridge = SimulatedBridge(Random(seed))
@@ -69,7 +68,6 @@ def test_each_sample_follows_exactly_the_earlier_writes(seed):
         later.remove(sample)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_reader_that_ignores_series_replays_in_the_order_of_the_writes(seed, monkeypatch):
     """That is a reader of release 0.6.0. `replay_order` does the same with any tables.
@@ -85,7 +83,6 @@ def test_a_reader_that_ignores_series_replays_in_the_order_of_the_writes(seed, m
     assert replay(bridge.log, random, reads=lambda topic: topic in topics.values()) == expected
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", SEEDS)
 def test_records_that_wait_for_a_lost_cause_keep_their_order(seed):
     bridge = SimulatedBridge(random := Random(seed), fault_ratio=seed % 3 / 20)

@@ -121,7 +121,6 @@ class Link:
         return self.now - began
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("is_background", [False, True])
 @pytest.mark.parametrize(
     ("sizes", "wire_ratio"),
@@ -138,7 +137,6 @@ def test_a_backlog_and_other_clients_together_send_at_the_cap(
         assert link.uplink.progress_at > link.now - 1
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("is_capped", [False, True])
 @pytest.mark.parametrize("window_size", [1_000, FRAME])
 @pytest.mark.parametrize(("size", "count"), [(100, 1), (1_000_000, 1), (10_000, 1_000)])
@@ -209,7 +207,6 @@ def test_small_records_that_a_stalled_producer_has_queued_keep_to_the_cap(monkey
     assert RATE < link.rate(0.2) < 1.11 * RATE
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux paces a connection")
 @asynchronous
 async def test_neither_a_large_record_nor_small_ones_exceed_the_cap(tmp_path):

@@ -32,7 +32,6 @@ from orderwire import (
 )
 from orderwire.aio.total.relay import ChannelRelay
 
-pytestmark = pytest.mark.interop
 each_callback = pytest.mark.parametrize("kind", ["plain", "async", "thread"])
 
 
@@ -118,7 +117,6 @@ async def test_a_stopped_reader_does_not_block_its_group():
         assert stops.errors[1][0] is orderwire.ReaderStoppedError
 
 
-@pytest.mark.default_cases
 @each_callback
 @pytest.mark.parametrize("follows", [False, True])
 @asynchronous
@@ -138,7 +136,6 @@ async def test_on_error_reports_a_lost_membership_after_the_last_sample(kind, fo
             witness.read_nowait()
 
 
-@pytest.mark.default_cases("0-thread")
 @each_callback
 @pytest.mark.parametrize("bad", [b"0", b"cancel"])
 @asynchronous
@@ -170,7 +167,6 @@ def test_blocking_reads_raise_until_the_sample_is_skipped(orderwire_broker, name
         assert ana.reader(name, start=Position(name)).take(DEADLINE_S).data == b"2"
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("effect", [(1, 3), (2, 1, (1, 2))], ids=["gap", "cause"])
 @asynchronous
 async def test_a_replay_stops_at_a_hole(orderwire_broker, name, effect):
@@ -197,7 +193,6 @@ async def test_a_replay_stops_at_a_hole(orderwire_broker, name, effect):
         assert await data(ana.reader(topic, start=sample.token), 1) == [b"3.1"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("has_commit", [False, True])
 @asynchronous
 async def test_deleted_records_are_reported(orderwire_broker, name, has_commit, caplog):
@@ -238,7 +233,6 @@ with sync.Participant("worker", brokers=sys.argv[1]) as worker:
 """
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_two_users_of_a_position_get_a_warning(orderwire_broker, name, caplog):
     produce(orderwire_broker, name, [{"value": each} for each in numbers(3)])

@@ -25,7 +25,6 @@ from polling import DEADLINE_S
 from orderwire import LocalProtocolError, Participant, PersistenceError, Position
 from orderwire.persistence.tokens import decode_token
 
-pytestmark = pytest.mark.interop
 FIXTURE = json.loads(Path(__file__).with_name("token-1.json").read_text())
 
 
@@ -41,7 +40,6 @@ def payloads(samples):
     return [each.data for each in samples]
 
 
-@pytest.mark.ci_cases("latest-None")
 @pytest.mark.parametrize(
     ("start", "partitions"), [("latest", None), ("earliest", 3), ("time", 3), ("position", None)]
 )
@@ -66,7 +64,6 @@ async def test_tokens_of_live_samples(orderwire_broker, name, start, partitions)
     assert await replay(orderwire_broker, f"{name}/*", tokens[-1]) == []
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_token_stays_small_and_near_its_sample(orderwire_broker, name):
     records = [logged(name, 2**62 + each, 1) for each in range(8_000)]
@@ -96,7 +93,6 @@ async def test_a_token_includes_the_position_from_which_its_reader_began(orderwi
     assert payloads(await replay(orderwire_broker, topic, first.token)) == [b"1.1"]
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_token_fails_exactly_when_a_later_sample_is_gone(orderwire_broker, name):
     brokers, topic = orderwire_broker, persistent(name)

@@ -103,7 +103,6 @@ class Replay:
         return Replay(self.log, token=token), Replay(self.log, position=position)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("has_hole", [False, True])
 def test_readers_tokens_and_positions_follow_the_agreed_order(partitions, has_hole):

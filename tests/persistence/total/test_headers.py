@@ -11,7 +11,7 @@ from service_harness.voter_groups import people
 
 from orderwire import Persistent, Topic, TransientLocal
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(200)]
+pytestmark = pytest.mark.network
 each_durability = pytest.mark.parametrize(
     "durability", [TransientLocal(depth=1_000), Persistent()], ids=["transient", "persistent"]
 )
@@ -33,7 +33,6 @@ def from_the_start(durability):
     return {"start": "earliest"} if isinstance(durability, Persistent) else {}
 
 
-@pytest.mark.default_cases
 @each_durability
 @asynchronous
 async def test_a_writer_without_the_bodies_keeps_the_order(orderwire_broker, name, durability):
@@ -65,8 +64,6 @@ async def test_a_writer_without_the_bodies_keeps_the_order(orderwire_broker, nam
         assert await data(late, 27) == [each.data for each in agreed]
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @each_durability
 @asynchronous
 async def test_a_reader_that_opens_during_writes_misses_nothing(orderwire_broker, name, durability):
@@ -83,7 +80,6 @@ async def test_a_reader_that_opens_during_writes_misses_nothing(orderwire_broker
             assert await data(reader, 100) == list(map(payload, range(100)))
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_an_unread_persistent_sample_has_a_second_holder(orderwire_broker, name):
     async with people(brokers=orderwire_broker) as group:

@@ -25,7 +25,7 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.participant.persistent import agreed
 from orderwire.persistence.past import Past
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(200)]
+pytestmark = pytest.mark.network
 
 
 def keep_out(participant):
@@ -60,8 +60,6 @@ async def test_a_replica_catches_up_and_rejoins_after_any_outage(orderwire_broke
         losing.cancel()
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("spool", [False, True])
 @asynchronous
 async def test_a_write_in_doubt_is_reported_and_a_new_writer_works(
@@ -85,7 +83,6 @@ async def test_a_write_in_doubt_is_reported_and_a_new_writer_works(
         assert await values(orderwire_broker, name) == [b"next"]
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_only_the_volatile_endpoints_are_lost(orderwire_broker, name):
     async with service(orderwire_broker, name) as group:
@@ -101,8 +98,6 @@ async def test_only_the_volatile_endpoints_are_lost(orderwire_broker, name):
                 await wait
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("spool", [False, True])
 @asynchronous
 async def test_repeated_exclusions_leave_nothing_behind(orderwire_broker, name, spool, tmp_path):
@@ -138,7 +133,6 @@ async def test_a_voter_keeps_joining_without_readers():
         await until(lambda: domain_of(b)._group not in (None, former))
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_the_order_continues_when_all_members_rejoin(orderwire_broker, name):
     async with service(orderwire_broker, name) as group:
@@ -158,7 +152,6 @@ async def test_the_order_continues_when_all_members_rejoin(orderwire_broker, nam
         assert sorted(await values(orderwire_broker, name)) == numbers(2)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_new_group_with_a_slow_clock_follows_the_log(orderwire_broker, name):
     topics = [persistent(f"{name}/{each}", SOLE_VOTER) for each in "xy"]
@@ -174,7 +167,6 @@ async def test_a_new_group_with_a_slow_clock_follows_the_log(orderwire_broker, n
             assert await data(replay, run + 1) == numbers(run + 1)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_replica_learns_that_a_new_group_has_missed_its_samples(
     orderwire_broker, name, monkeypatch

@@ -30,7 +30,7 @@ from orderwire.persistence.routing import Router
 from orderwire.persistence.samples import Envelope
 from orderwire.pipeline.analysis.audit.logs import audit_log
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(200)]
+pytestmark = pytest.mark.network
 DURABLE = "orderwire.participant.total.durable"
 
 
@@ -44,7 +44,6 @@ async def deliver_unlogged(group, logged=5, total=20):
         assert await data(reader, total) == numbers(total)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("partitions", [None, 3])
 @asynchronous
 async def test_survivors_append_once_what_a_dead_writer_has_not(brokers, name, partitions):
@@ -58,8 +57,6 @@ async def test_survivors_append_once_what_a_dead_writer_has_not(brokers, name, p
         await until(lambda: not domain_of(group.a).log.held.streams)
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("partitions", [None, 3])
 @asynchronous
 async def test_a_request_that_arrives_after_the_takeover_is_refused(
@@ -84,7 +81,6 @@ async def test_a_request_that_arrives_after_the_takeover_is_refused(
         assert sorted(await values(orderwire_broker, name, partitions or 1)) == sorted(numbers(21))
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_the_next_holder_continues_when_the_first_dies_too(
     orderwire_broker, name, monkeypatch
@@ -111,8 +107,6 @@ async def test_the_next_holder_continues_when_the_first_dies_too(
         assert await values(orderwire_broker, name) == numbers(20)
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("spool", [False, True])
 @asynchronous
 async def test_an_excluded_writer_repeats_nothing(orderwire_broker, name, spool, tmp_path):
@@ -130,7 +124,6 @@ async def test_an_excluded_writer_repeats_nothing(orderwire_broker, name, spool,
         assert await values(orderwire_broker, name) == numbers(21)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_writer_that_wakes_up_checks_its_membership_before_it_appends(
     orderwire_broker, name
@@ -146,7 +139,6 @@ async def test_a_writer_that_wakes_up_checks_its_membership_before_it_appends(
         await group.writer.flush(DEADLINE_S)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_spool_skips_what_the_survivors_have_appended(orderwire_broker, name, tmp_path):
     async with service(orderwire_broker, name, client={"spool": tmp_path}) as group:
@@ -159,7 +151,6 @@ async def test_a_spool_skips_what_the_survivors_have_appended(orderwire_broker, 
         assert await values(orderwire_broker, name) == numbers(20)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_closing_member_of_a_fixed_group_appends_first(orderwire_broker, name):
     relay = await ChannelRelay.open(("127.0.0.1", 0))
@@ -178,7 +169,6 @@ async def test_a_closing_member_of_a_fixed_group_appends_first(orderwire_broker,
     assert await values(orderwire_broker, name) == [b"delivered"]
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_replay_fails_where_no_holder_had_space(
     orderwire_broker, name, monkeypatch, caplog
@@ -197,7 +187,6 @@ async def test_a_replay_fails_where_no_holder_had_space(
             await late.read(DEADLINE_S)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_holder_that_may_not_append_logs_an_error(tmp_path, caplog):
     users, topic = tmp_path / "users", persistent("t", SOLE_VOTER)
@@ -229,7 +218,6 @@ async def test_a_holder_that_may_not_append_logs_an_error(tmp_path, caplog):
             assert "authorization failed" in caplog.text
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_the_log_audit_accepts_takeovers_and_rejoins(orderwire_broker, name, tmp_path):
     async with service(orderwire_broker, name, trace=Trace(run="test", path=tmp_path)) as group:

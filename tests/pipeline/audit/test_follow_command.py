@@ -18,9 +18,6 @@ from orderwire.pipeline.log import kafka_client
 from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.trace.reader import record_bytes
 
-pytestmark = pytest.mark.extended
-
-
 STOPPED = Event()
 STOPPED.set()
 

@@ -12,10 +12,9 @@ from orderwire.pipeline.ingestion.failures import outage_of
 from orderwire.pipeline.spark.failures import FAILURES
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("seaweedfs")
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", [1, 77])
 def test_takeovers(servers, bucket, kind, seed):
@@ -47,7 +46,6 @@ def test_following_waits_for_the_store(servers, bucket, closed_port, monkeypatch
     assert [bool(each.outage) for each in reports] == [False, True, True, False]
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("is_outage", [True, False])
 def test_each_client_distinguishes_an_outage_from_a_refusal(
     bucket, closed_port, monkeypatch, is_outage

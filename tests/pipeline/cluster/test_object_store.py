@@ -26,13 +26,10 @@ from orderwire.trace.locations import files_under, put
 from orderwire.trace.reader import read_trace
 from orderwire.trace.schema import sort_trace
 
-pytestmark = pytest.mark.extended
-
-
 RAW = "raw_messages"
 
 
-@pytest.fixture(params=["s3", "file"])
+@pytest.fixture(params=[pytest.param("s3", marks=pytest.mark.needs("seaweedfs")), "file"])
 def url(request, tmp_path):
     if request.param == "file":
         return tmp_path.as_uri()
@@ -95,6 +92,7 @@ def test_optimize_and_vacuum_keep_the_rows_and_a_pending_batch(url):
     assert (status["rows"], status["files"], status["offsets"]) == (4, 2, {"orders": {"0": 4}})
 
 
+@pytest.mark.needs("seaweedfs")
 def test_files_of_spark_are_replaced_by_a_conditional_write(bucket):
     table = Cities(lake := Lake(bucket / "by spark é+#"), ["São Paulo", "a%20b*"])
     optimize_as_spark(lake, "t")
@@ -107,6 +105,7 @@ def test_files_of_spark_are_replaced_by_a_conditional_write(bucket):
     table.check()
 
 
+@pytest.mark.needs("seaweedfs")
 @pytest.mark.spark
 def test_a_query_downloads_only_its_files_and_columns(spark, bucket, seaweedfs, monkeypatch):
     lake, rng = Lake(bucket / "pruned"), random.Random(1)
@@ -125,13 +124,14 @@ def test_a_query_downloads_only_its_files_and_columns(spark, bucket, seaweedfs, 
         assert size / 20 < sum(sent) < size / 8
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("seaweedfs")
 @pytest.mark.spark
 @pytest.mark.parametrize("check", queries.CHECKS)
 def test_queries(spark, bucket, check):
     check(spark, Lake(bucket / check.__name__))
 
 
+@pytest.mark.needs("seaweedfs")
 def test_a_writer_whose_lease_expired_changes_nothing(bucket):
     lake = Lake(bucket / "fenced")
     with pytest.raises(LakeError, match="was not committed"):
@@ -140,6 +140,7 @@ def test_a_writer_whose_lease_expired_changes_nothing(bucket):
     assert next(IngestLog(lake, "orders", trace=False).commits()).partitions[0].end == 6
 
 
+@pytest.mark.needs("seaweedfs")
 def test_a_lease_excludes_others_until_it_expires(bucket, monkeypatch):
     lake = Lake(bucket / "locked")
     with (
@@ -154,6 +155,7 @@ def test_a_lease_excludes_others_until_it_expires(bucket, monkeypatch):
         assert len(files_under(lake.root)) == 1
 
 
+@pytest.mark.needs("seaweedfs")
 def test_wrong_credentials_are_reported(bucket, monkeypatch):
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     result = CliRunner().invoke(main, ["lake", "status", "--lake", f"{bucket}/lake"])

@@ -41,7 +41,7 @@ from orderwire.trace.reader import write_trace
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
 
-pytestmark = [pytest.mark.spark, pytest.mark.timeout(900), pytest.mark.extended]
+pytestmark = pytest.mark.spark
 DRIVERS = Path(__file__).with_name("drivers.py")
 RECORDS = 300
 BAD = range(7, RECORDS, 25)
@@ -77,6 +77,7 @@ def orders(servers, new_topic):
     return topic
 
 
+@pytest.mark.needs("root", "seaweedfs")
 def test_killing_a_worker_and_the_driver_leaves_every_record_once(
     cluster, bucket, lake, servers, orders
 ):
@@ -104,6 +105,7 @@ def test_killing_a_worker_and_the_driver_leaves_every_record_once(
     assert (sorted(good + bad), bad) == ([*range(RECORDS)], [*BAD])
 
 
+@pytest.mark.needs("root", "seaweedfs")
 def test_workers_without_the_libraries_decode_widen_and_upsert(cluster, lake, servers, new_topic):
     topic, ros = new_topic("encoded", 1), Schema.from_ros2("std_msgs/msg/Float64")
     proto = 'syntax = "proto3"; message M { int64 data = 1; }'
@@ -174,7 +176,7 @@ def document(result, status=0):
     return json.loads(result[1])
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("maven", "root", "seaweedfs")
 @pytest.mark.parametrize(("name", "status"), [("private lake", 1), ("private trace", 2)])
 def test_files_that_executors_cannot_see_are_named(
     run, cluster, servers, orders, trace, name, status
@@ -191,7 +193,7 @@ def test_files_that_executors_cannot_see_are_named(
     assert "on s3:// or" in errors
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("maven", "root", "seaweedfs")
 @pytest.mark.parametrize("source", ["lake", "file", "topic"])
 def test_an_audit_finds_what_one_process_finds(
     run, bucket, servers, trace, trace_topic, trace_lake, source
@@ -203,6 +205,7 @@ def test_an_audit_finds_what_one_process_finds(
     assert (found["events"], found["checks"]) == (trace.num_rows, local["checks"])
 
 
+@pytest.mark.needs("maven", "root", "seaweedfs")
 def test_an_audit_of_another_log(run, bucket):
     for process, rows in {"a": "send,1\nsend,2", "b": "deliver,2\ndeliver,1"}.items():
         content = gzip.compress(f"event,message\n{rows}".encode())
@@ -211,6 +214,7 @@ def test_an_audit_of_another_log(run, bucket):
     assert [each["violations"] for each in checks] == [0, 1, 1]
 
 
+@pytest.mark.needs("maven", "root", "seaweedfs")
 def test_order_queries_and_an_audit_of_a_table(run, lake, servers, new_topic):
     chain = new_topic("chain", 1)
     records = [
@@ -226,21 +230,25 @@ def test_order_queries_and_an_audit_of_a_table(run, lake, servers, new_topic):
     assert run(f"past {lake.root} {chain}") == [0, 1]
 
 
+@pytest.mark.needs("maven", "root", "seaweedfs")
 def test_metrics(run, trace_lake):
     root, added = trace_lake
     assert document(run(f"metrics {root}"))["runs"][0]["written"] == added["dests"] > 0
 
 
+@pytest.mark.needs("maven", "root", "seaweedfs")
 def test_count(run, servers, orders):
     counted = document(run(f"count {orders}@{servers} --stream"))
     assert counted["words"] == sum(each["messages"] for each in counted["windows"]) == RECORDS
 
 
+@pytest.mark.needs("maven", "root", "seaweedfs")
 def test_lab(run):
     status, _, errors = run("lab run worst-case --quick --seeds 1")
     assert status == 0, errors
 
 
+@pytest.mark.needs("maven", "root", "seaweedfs")
 def test_workers_search_a_tag_table(run, lake):
     rows = tag_rows([(1, "boiler", "bar", 5), (2, "boiler", "bar", 6), (1, "pump", "rpm", 7)])
     append(lake, "tags", rows.take([1, 2] + [0] * LOOKUP_ROWS_MIN), 0)
@@ -251,6 +259,7 @@ def test_workers_search_a_tag_table(run, lake):
     ]
 
 
+@pytest.mark.needs("maven", "root", "seaweedfs")
 def test_a_stateful_query_keeps_its_checkpoint_on_s3(run, lake, servers, trace_topic):
     status, _, errors = run(f"metrics {trace_topic}@{servers} --follow --lake {lake.root}")
     assert status == 0, errors
@@ -258,6 +267,7 @@ def test_a_stateful_query_keeps_its_checkpoint_on_s3(run, lake, servers, trace_t
     assert {"commits", "state", "topic_id"} <= {entry.name for entry in checkpoint.glob("*")}
 
 
+@pytest.mark.needs("root", "seaweedfs")
 def test_a_folder_of_bags_on_s3_is_ingested(cluster, bucket, lake, tmp_path):
     bag = write_mcap(tmp_path / "a.mcap", [("/chatter", TEXT, n, text(n)) for n in range(50)])
     put(bucket / "bags/day/a.mcap", bag.read_bytes(), sync=False)
@@ -294,6 +304,7 @@ def test_each_message_of_the_fleet_is_one_row_with_the_published_values(fleet, f
     assert checker.gap_kinds(fleet.lake) == checker.HEALTHY_GAPS
 
 
+@pytest.mark.needs("root")
 def test_the_fleet_has_the_same_rows_if_workers_are_killed(cluster, fleet, fleet_tables, tmp_path):
     lake = tmp_path / "lake"
     settings = map(json.dumps, (fleet.login, fleet.ingest_options()))

@@ -13,7 +13,7 @@ from orderwire.pipeline import Lake
 from orderwire.pipeline.spark import session
 from orderwire.pipeline.storage import scans
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("seaweedfs")
 
 
 @pytest.mark.spark

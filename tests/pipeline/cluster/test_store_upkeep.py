@@ -17,7 +17,7 @@ from orderwire.pipeline.erasure.search import files_with
 from orderwire.pipeline.maintenance.upkeep import Upkeep
 from orderwire.trace.locations import files_under
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("seaweedfs")
 
 
 def test_a_table_is_maintained_and_a_device_erased(bucket, monkeypatch, caplog):

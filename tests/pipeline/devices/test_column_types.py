@@ -19,7 +19,6 @@ from orderwire.pipeline.decoding import remembered
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.ingestion.typed.landing import Landing
 
-pytestmark = pytest.mark.extended
 DOUBLE, STRING = types.DoubleType(), types.StringType()
 
 
@@ -106,7 +105,6 @@ def test_bare_numbers_get_their_column_back_from_a_list_of_devices(table):
     assert table.column("value") == [None, 41.5, None, 7]
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("payload", "advice", "fields", "options", "stored"),
     [
@@ -193,7 +191,6 @@ ADDED = {
 }
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("moment", ["between runs", "between batches", "decoded", "checked"])
 def test_columns_that_another_program_adds_count_as_declared(table, moment, monkeypatch):
     record = json.dumps({name: given for name, (_, given, _) in ADDED.items()})

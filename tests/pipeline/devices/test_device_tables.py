@@ -9,9 +9,6 @@ from pyspark.sql import types
 
 from orderwire.cli.main import main
 
-pytestmark = pytest.mark.extended
-
-
 DOUBLE = types.DoubleType()
 
 

@@ -9,6 +9,7 @@ import pytest
 from lake_harness.robots import Robots
 from polling import DEADLINE_S
 from robot_harness import jazzy
+from sweeps import swept
 
 from orderwire import Schema
 from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_VERIFIED
@@ -21,7 +22,8 @@ from orderwire.pipeline.decoding.rows import RowMaker
 from orderwire.schemas import SchemaError
 from orderwire.schemas.ros2 import Ros2Types
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(1_200)]  # the first use installs rclpy
+pytestmark = pytest.mark.needs("ros2")
+
 RANDOM_MESSAGES = 6
 HARD = (
     "sensor_msgs/msg/JointState",
@@ -67,7 +69,6 @@ def test_every_type_decodes_without_a_hash(installed):
     assert not refused
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("files", ["*.[msa]*", "*.idl"], ids=["msg", "idl"])
 def test_every_definition_has_its_hash_and_gives_rows(installed, files):
     share, corpus = installed
@@ -89,7 +90,7 @@ def test_every_definition_has_its_hash_and_gives_rows(installed, files):
         assert comparable(rows.to_pylist()) == comparable([value for _, value in samples]), name
 
 
-@pytest.mark.parametrize("names", [HARD, pytest.param(None, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("names", [HARD, *swept([None])])
 def test_tables_hold_the_published_values(installed, servers, tmp_path, names):
     share, corpus = installed
     robots, types = Robots(servers, tmp_path), Ros2Types(share)

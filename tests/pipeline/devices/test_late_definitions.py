@@ -10,9 +10,6 @@ from orderwire import Fifo, Persistent, Schema, Topic
 from orderwire.pipeline import OptionError
 from orderwire.sync import Participant
 
-pytestmark = pytest.mark.extended
-
-
 NAME = "acme/msg/Battery"
 UNDEFINED = Schema(NAME, "cdr")
 CDR = b"\0\1\0\0"
@@ -48,7 +45,6 @@ def test_a_definition_is_supplied_after_logging(table, tmp_path, option):
     assert (table.column("_type_name"), table.reasons()) == ([NAME], [])
 
 
-@pytest.mark.ci_cases
 @pytest.mark.spark
 @pytest.mark.parametrize(("per", "name"), [("topic", "battery"), ("type", "acme.msg.Battery")])
 def test_the_command_retries_the_dead_letters_of_a_fleet(table, spark, tmp_path, per, name):

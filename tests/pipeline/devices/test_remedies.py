@@ -10,7 +10,6 @@ from registry_harness.producers import avro_bytes, record
 
 from orderwire.pipeline.errors import OptionError
 
-pytestmark = pytest.mark.extended
 DOUBLE = types.DoubleType()
 
 
@@ -22,7 +21,6 @@ CSV = {"schema": struct(a=DOUBLE, b=DOUBLE), "payload_format": "csv"}
 AT = datetime(2026, 3, 2, 8, tzinfo=UTC)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("payload", "options", "advice", "remedy", "stored"),
     [

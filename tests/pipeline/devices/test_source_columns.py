@@ -17,9 +17,6 @@ from registry_harness.tables import Table
 from orderwire.persistence.records import HEADER, RecordHeader, encode_header
 from orderwire.pipeline import OptionError, TopicSource, ingest_table
 
-pytestmark = pytest.mark.extended
-
-
 S = 10**9
 NOW = 1_760_000_000 * S
 DAY = 86_400 * S
@@ -160,7 +157,6 @@ def transformed(spark, table, transform, payload):
     ingest_table(spark, source, table.lake, topics=table.topic, table="t", transform=transform)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.spark
 @pytest.mark.parametrize(
     ("field", "transform"),
@@ -189,9 +185,9 @@ def test_a_transform_passes_the_time_on(spark, table):
     ("archive", "name"),
     [
         ("0.4.0/tables", "upserted"),
-        pytest.param("0.4.0/tables", "widened", marks=pytest.mark.release),
-        pytest.param("0.3.0/tables", "partitioned", marks=pytest.mark.release),
-        pytest.param("0.2.0/typed", "sales", marks=pytest.mark.release),
+        ("0.4.0/tables", "widened"),
+        ("0.3.0/tables", "partitioned"),
+        ("0.2.0/typed", "sales"),
     ],
 )
 def test_a_released_table_gains_the_time_for_new_rows(table, tmp_path, archive, name):

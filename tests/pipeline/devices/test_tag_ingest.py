@@ -16,8 +16,6 @@ from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
 from orderwire.pipeline.decoding.formats.tags.format import Tags
 from orderwire.sync import Participant
 
-pytestmark = pytest.mark.extended
-
 
 class Site:
     """Topics below a prefix of their own, in one Kafka topic or in one each."""

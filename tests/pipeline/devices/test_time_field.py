@@ -5,8 +5,6 @@ from datetime import UTC, date, datetime
 import pytest
 from pyspark.sql import types
 
-pytestmark = pytest.mark.extended
-
 NOON = datetime(2024, 7, 1, 12, tzinfo=UTC)
 TASMOTA, SHELLY = '{"Time":"2024-07-01T14:00:00"}', '{"params":{"ts":1719835200.00}}'
 

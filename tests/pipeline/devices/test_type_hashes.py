@@ -17,7 +17,6 @@ from orderwire.persistence.records import TYPE_HASH_HEADER, TYPE_VERIFIED
 from orderwire.pipeline import Lake, ingest_files
 from orderwire.schemas.ros2 import Ros2Types
 
-pytestmark = pytest.mark.extended
 CDR = b"\0\1\0\0"
 UNDEFINED = Schema(NAME, "cdr")
 FIRST, SWAPPED = "float32 heat, float32 amps", "float32 amps, float32 heat"

@@ -9,7 +9,6 @@ from pyspark.sql.types import IntegerType, StructType
 
 from orderwire.pipeline import ingest_table
 
-pytestmark = pytest.mark.extended
 VALUES = {
     "bool": True,
     "int8": -128,
@@ -57,7 +56,6 @@ def test_a_retyped_field_gets_a_column_beside_the_old_one(robots, is_one_batch, 
     assert "x__float_array" in caplog.text
 
 
-@pytest.mark.ci_cases("False")
 @pytest.mark.parametrize("is_one_batch", [False, True])
 def test_every_pair_of_types_keeps_both_values(robots, is_one_batch):
     pairs = {f"f{number}": pair for number, pair in enumerate(product(VALUES, repeat=2))}
@@ -86,7 +84,7 @@ def test_tasks_that_see_the_versions_in_another_order_agree(robots, monkeypatch)
     assert sum(name.startswith("x") for name in robots.lake.schema("state").names) == 2
 
 
-@pytest.mark.parametrize("kind", ["float32", pytest.param("uint64", marks=pytest.mark.release)])
+@pytest.mark.parametrize("kind", ["float32", "uint64"])
 def test_another_robots_stamp_type_does_not_change_the_time(robots, kind):
     usual = version("Part stamp", "int32 sec, uint32 nanosec")
     stamp = {"stamp": {"sec": 1_700_000_000, "nanosec": 500_000_000}}

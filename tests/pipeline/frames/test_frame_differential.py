@@ -17,8 +17,6 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.decoding.formats.tags.format import Tags
 
-pytestmark = pytest.mark.extended
-
 FIELDS = struct(
     n=pa.float64(),
     id=pa.int64(),
@@ -71,7 +69,6 @@ def assert_same(rows, stored, letters, names):
     assert ours == theirs
 
 
-@pytest.mark.ci_cases("0")
 @pytest.mark.parametrize("seed", range(8))
 def test_random_json_in_own_and_shared_topics(servers, site, publish, load, tmp_path, seed):
     random = Random(seed)
@@ -94,7 +91,6 @@ def test_random_json_in_own_and_shared_topics(servers, site, publish, load, tmp_
         assert_same(frame.read(), *table, names)
 
 
-@pytest.mark.ci_cases("0")
 @pytest.mark.parametrize("seed", range(8))
 def test_a_row_does_not_depend_on_the_other_records_of_its_task(servers, topic, load, seed):
     """The columns come from a small sample, so the later records have other fields and types."""

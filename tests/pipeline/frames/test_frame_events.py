@@ -15,8 +15,6 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.errors import BrokerUnavailableError, DataLossError, PipelineError
 from orderwire.pipeline.log import kafka_client
 
-pytestmark = pytest.mark.extended
-
 N = struct(n=pa.int64())
 until = Poller(interval_s=0.05).blocking
 
@@ -80,7 +78,6 @@ def test_a_view_has_the_records_that_the_log_has_now(site, log, load, caplog, ta
     assert numbers(views[0]()) == numbers(lenient()) == [8, 10]
 
 
-@pytest.mark.ci_cases("3", "30")
 @pytest.mark.parametrize("count", [3, 10, 30])
 def test_a_recreated_topic_delivers_all_its_records_if_loss_is_allowed(site, log, load, count):
     def stream():

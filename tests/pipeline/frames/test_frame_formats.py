@@ -23,8 +23,6 @@ from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
 from orderwire.pipeline.errors import SchemaLookupError
 
-pytestmark = pytest.mark.extended
-
 TIME = pa.timestamp("us", "UTC")
 
 

@@ -21,7 +21,7 @@ from orderwire import DeltaCausal, Persistent, Topic
 from orderwire.pipeline import TopicSource, align, causal_past, replay_order
 from orderwire.sync import Participant
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 until = Poller(interval_s=0.05).blocking
 WRITER = Path(__file__).with_name("table_writer.py")
@@ -65,8 +65,6 @@ def kill_processes(_, servers, topic, folder):
     return 60
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.ci_cases("interrupt_in_this_jvm")
 @pytest.mark.parametrize("interrupt", [interrupt_in_this_jvm, kill_processes])
 def test_a_catalog_table_gets_each_record_once(delta, servers, topic, tmp_path, interrupt):
     produce(servers, topic, *(b'{"n": %d}' % n for n in range(9)), b"{")

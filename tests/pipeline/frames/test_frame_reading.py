@@ -124,7 +124,6 @@ def test_a_stored_checkpoint_with_columns_opens(servers, topic, load):
         stream.trigger()
 
 
-@pytest.mark.extended
 def test_a_stream_reads_the_topics_that_appear_later(site, publish, load):
     stream = load(f"{site}/#", CELSIUS, exclude=f"{site}/+/secret")
     assert len(stream.trigger()) == 0
@@ -138,7 +137,6 @@ def test_a_stream_reads_the_topics_that_appear_later(site, publish, load):
     assert (column(rows, "celsius"), column(rows, "_topic_name")) == ([2], [f"{site}/line/heat"])
 
 
-@pytest.mark.extended
 def test_names_select_records_of_a_shared_kafka_topic(site, publish, load):
     for number, name in enumerate(("a/heat", "a/flow", "b b/heat", "c,d")):
         publish(f"{site}/{name}", b'{"celsius": %d}' % number, within=site)
@@ -163,7 +161,6 @@ def test_topics_with_few_records_share_a_task(servers, new_topic, load):
     assert column(load(",".join(topics), CELSIUS).read(), "_topic") == sorted(topics)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["expired", "replaced"])
 def test_lost_records_fail_the_query_unless_that_is_allowed(servers, topic, load, fault):
     produce(servers, topic, b'{"celsius": 1}')
@@ -215,7 +212,6 @@ def test_unusable_options_are_explained(load, only, options, message):
         load(only=only, **{"topics": "a"} | options).read()
 
 
-@pytest.mark.extended
 def test_a_topic_has_watermarks_as_soon_as_it_is_listed(servers, site):
     """A stream without a trigger interval sees a topic in the moment of its creation."""
     admin = AdminClient({"bootstrap.servers": servers, "log_level": 0})

@@ -129,7 +129,6 @@ def test_a_renamed_field_is_an_error_but_a_further_one_is_not(servers, topic, lo
         load(topic, None, READING, badFields="reject").read()
 
 
-@pytest.mark.extended
 def test_a_writers_schema_may_have_nulls_and_may_change(servers, topic, load):
     def write(value, **fields):
         produce(servers, topic, framed_avro(registry, record(**fields), value))
@@ -158,7 +157,6 @@ def test_a_restart_takes_new_fields_at_any_depth(servers, topic, load, caplog):
     assert "mergeSchema" in caplog.text
 
 
-@pytest.mark.extended
 def test_a_task_does_not_hold_all_rows_of_sparse_arrays(servers, topic, load, monkeypatch):
     monkeypatch.setattr("orderwire.pipeline.decoding.decoder.ARRAY_CELLS_MAX", 500_000)
     element = pa.struct([(f"k{n}", pa.float64()) for n in range(200)])

@@ -23,8 +23,6 @@ from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.ingestion.builtin import ingest
 from orderwire.pipeline.ingestion.options import IngestOptions
 
-pytestmark = pytest.mark.extended
-
 
 class Words(FixedColumns):
     """A row per word."""

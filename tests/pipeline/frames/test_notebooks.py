@@ -10,7 +10,7 @@ from lake_harness.frames import produce
 
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 NOTEBOOK = """
 import sys
@@ -48,7 +48,6 @@ def in_a_new_session(_, servers, topic, lake):
     assert done.stdout == "1 7.0\n", done.stderr[-3_000:]
 
 
-@pytest.mark.ci_cases("in_this_session")
 @pytest.mark.usefixtures("spark")
 @pytest.mark.parametrize("run", [in_this_session, in_a_new_session])
 def test_tasks_run_in_the_notebooks_environment(request, servers, topic, tmp_path, run):

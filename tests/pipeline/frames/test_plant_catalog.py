@@ -22,7 +22,7 @@ from spark_versions import BETWEEN, NEWEST, OLDEST, python_with
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kernel.names import decode
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended, pytest.mark.timeout(1_500)]
+pytestmark = pytest.mark.spark
 
 JOB = Path(__file__).with_name("plant_job.py")
 until = Poller(interval_s=0.05).blocking
@@ -69,7 +69,7 @@ def failures(folder):
     return found
 
 
-@pytest.mark.ci_cases(OLDEST, NEWEST)
+@pytest.mark.needs("maven", "mosquitto", "oldest-spark")
 @pytest.mark.parametrize("version", [OLDEST, *BETWEEN, NEWEST])
 def test_each_reading_arrives_once_and_gaps_finds_deleted_rows(tmp_path, version):
     def publish(part):

@@ -5,8 +5,6 @@ from registry_harness.sparkplug import metric, payload
 
 from orderwire.pipeline.decoding.formats.tags.format import Tags
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_a_frame_has_a_row_per_reading(site, publish, load, monkeypatch, is_shared):

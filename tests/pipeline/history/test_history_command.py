@@ -63,7 +63,6 @@ def test_a_folder(plant):
     assert plant.rows("topic") == [("a",), ("b",)]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
@@ -86,7 +85,6 @@ def test_a_usage_error_starts_no_spark(plant, flags, message):
     assert "starting Spark" not in done.output
 
 
-@pytest.mark.extended
 def test_imported_readings_equal_live_ones(plant, live, topic):
     flags = ("--time-field=Time", "--time-zone=Europe/Berlin")
     live(PAYLOADS, *flags)
@@ -103,7 +101,6 @@ def test_imported_readings_equal_live_ones(plant, live, topic):
     assert (done.duplicates, "Europe/Berlin" in done.warnings[0]) == (1, True)
 
 
-@pytest.mark.extended
 def test_the_ingest_starts_and_maintains_the_table_during_an_import(plant, live, monkeypatch):
     plant.load(OLD)
     reported = ingest.reported_files
@@ -125,7 +122,6 @@ def test_the_ingest_starts_and_maintains_the_table_during_an_import(plant, live,
     assert gaps.exit_code == 0, gaps.output
 
 
-@pytest.mark.extended
 def test_retention_is_announced(plant, live):
     live(["1"], "--keep-days=30")
     (warning,) = plant.load(OLD).warnings
@@ -143,7 +139,6 @@ def test_an_erased_import_can_be_repeated_in_another_zone(plant):
     assert plant.rows("_time") == [("2024-01-01 01:00:00",)]
 
 
-@pytest.mark.extended
 @pytest.mark.spark
 def test_spark_imports_what_lake_sql_has_exported(plant, live, spark):
     live([*PAYLOADS, b"\xff\xd8\x00", b"\xfb\xff"])

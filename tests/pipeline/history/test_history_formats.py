@@ -73,7 +73,6 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("name", SHEETS)
 def test_a_spreadsheet(plant, name):
     assert plant.load(SHEETS[name], time_zone="Europe/Berlin", charset="cp1252").errors == []
@@ -83,7 +82,6 @@ def test_a_spreadsheet(plant, name):
     ]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_a_layout(plant, name):
     content, expected = LAYOUTS[name]

@@ -41,7 +41,6 @@ def test_a_repeated_renamed_or_grown_file(plant):
     assert numbers_in(plant) == [*range(8)]
 
 
-@pytest.mark.extended
 def test_overlapping_files_in_any_order(plant, small_rounds):
     random, expected = Random(1), set()
     for _ in range(3):
@@ -116,7 +115,6 @@ def test_version_1_of_the_ledger(plant):
         plant.load(DATES)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_a_crash_in_the_middle(plant, small_rounds, is_committed):
     commit = Lake.commit_actions

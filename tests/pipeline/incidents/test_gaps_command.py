@@ -19,9 +19,6 @@ from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.report.timeline import timeline_page
 
-pytestmark = pytest.mark.extended
-
-
 MARKUP = "</script><img/src=x/onerror=alert(1)>\x1b[2J"
 ONLINE = {"state": "running", "interval_ms": 10**12}
 
@@ -129,6 +126,7 @@ def test_a_lake_without_an_account_is_not_complete(tmp_path):
     assert "no_account" in result.stdout
 
 
+@pytest.mark.needs("chromium")
 def test_timeline(lake, tmp_path):
     small, large = tmp_path / "small.html", tmp_path / "large.html"
     report = json.loads(invoke(lake, "--json", "--html", str(small)).stdout)

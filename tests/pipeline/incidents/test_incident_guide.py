@@ -15,9 +15,8 @@ tc filter add dev lo parent 1: protocol ip u32 match ip dport 9092 0xffff flowid
 """
 
 
-@pytest.mark.extended
+@pytest.mark.needs("root")
 @pytest.mark.spark
-@pytest.mark.timeout(600)
 def test_guide_prints_what_it_shows(tmp_path):
     blocks = snippets((ROOT / "docs/guides/incidents.md").read_text(encoding="utf-8"))
     (tmp_path / "examples").symlink_to(ROOT / "examples")

@@ -17,7 +17,7 @@ from robot_harness.deployment import BRIDGE_METRICS, Deployment
 from robot_harness.robot import Robot
 from rosbags.typesys import Stores, get_typestore
 
-pytestmark = [pytest.mark.serial, pytest.mark.spark, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.serial, pytest.mark.spark, pytest.mark.needs("root", "ros2")]
 
 RATE = 0.05
 DRIVE_S = 21

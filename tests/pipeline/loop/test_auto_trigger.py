@@ -20,8 +20,6 @@ from orderwire.pipeline.ingestion.auto import trigger
 from orderwire.pipeline.log import kafka_client
 from orderwire.pipeline.log.kafka_client import KafkaClient
 
-pytestmark = pytest.mark.extended
-
 
 class Robot(Recorder):
     """An enrolled robot, whose topics share one Kafka topic."""
@@ -273,7 +271,6 @@ def test_waiting_records_are_pending_and_hide_no_loss(fleet, monkeypatch):
     assert listed(find_gaps(fleet.lake)) == [lost]
 
 
-@pytest.mark.ci_cases("time", "size")
 @pytest.mark.parametrize(
     "config",
     [

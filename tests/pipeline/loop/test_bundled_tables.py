@@ -2,12 +2,10 @@
 
 from threading import Event
 
-import pytest
 from lake_harness.robots import Robots, version
 
 from orderwire.pipeline.decoding.rows import RowMaker
 
-pytestmark = pytest.mark.extended
 OLD, NEW = version("int32 x, string[] tags"), version("int32 x, string[] tags, bool y")
 
 

@@ -28,7 +28,6 @@ from orderwire.pipeline.ingestion.builtin import ingest, start_ingest
 from orderwire.pipeline.source.options import parse_options
 from orderwire.pipeline.source.readers import OrderwireReader, OrderwireStreamReader
 
-pytestmark = pytest.mark.extended
 STREAM = "plant/heat"
 LOST = {
     "plain": [(2, 4), (6, 8)],
@@ -149,9 +148,8 @@ def test_topic_read_reports_only_what_it_has_passed(brokers, messages, status):
     assert losses == ["plain-0: offsets 2 to 3 were lost to corruption"] * status
 
 
-@pytest.mark.ci_cases("100-typed")
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("one_task_rows", [100, pytest.param(0, marks=pytest.mark.release)])
+@pytest.mark.parametrize("one_task_rows", [100, 0])
 def test_an_ingest_records_the_lost_offsets(brokers, tmp_path, monkeypatch, kind, one_task_rows):
     monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_ROWS_MAX", one_task_rows)
     lake = Lake(tmp_path)
@@ -171,7 +169,7 @@ def test_an_ingest_records_the_lost_offsets(brokers, tmp_path, monkeypatch, kind
     assert (gap.start_ns, gap.end_ns) == (ns(0), ns(30.001) - 1)
 
 
-@pytest.mark.parametrize("kind", ["typed", pytest.param("fleet", marks=pytest.mark.release)])
+@pytest.mark.parametrize("kind", ["typed", "fleet"])
 def test_an_ingest_waits_for_the_repair_and_the_lake_shows_the_backlog(brokers, tmp_path, kind):
     lake = Lake(tmp_path)
     with pytest.raises(ReadStuckError, match=r"transactional/0 is corrupt at offset 3.*log repair"):
@@ -238,6 +236,7 @@ def test_markers_and_aborted_records_are_no_loss_to_the_data_source(brokers):
     assert source_offsets(brokers.repaired, "transactional", startingOffsets=start) == [9, 10]
 
 
+@pytest.mark.needs("maven")
 @pytest.mark.usefixtures("connector")
 def test_ingests_through_a_data_source_record_the_lost_offsets(brokers, spark, tmp_path):
     own = TopicSource(bootstrap=brokers.repaired)

@@ -23,7 +23,6 @@ from orderwire.persistence.status import records as status
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
 from orderwire.pipeline.ingestion.fleet.table import FleetTable
 
-pytestmark = pytest.mark.extended
 LIMIT = "orderwire.pipeline.ingestion.fleet.routes.TABLES_MAX"
 REFUSED = "orderwire_refused_dead_letters"
 
@@ -66,7 +65,7 @@ def site(servers, tmp_path):
     return Site(servers, tmp_path)
 
 
-@pytest.mark.parametrize("one_task_rows", [10_000, pytest.param(0, marks=pytest.mark.release)])
+@pytest.mark.parametrize("one_task_rows", [10_000, 0])
 def test_thousands_of_names_become_dead_letters(site, monkeypatch, one_task_rows):
     monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_ROWS_MAX", one_task_rows)
     monkeypatch.setattr("orderwire.pipeline.ingestion.fleet.destination.FIRST_ROWS", 10_000)
@@ -76,7 +75,7 @@ def test_thousands_of_names_become_dead_letters(site, monkeypatch, one_task_rows
     assert site.gaps() == {"too_many_tables": 5_000}
 
 
-@pytest.mark.parametrize("crash_at", [2, pytest.param(1, marks=pytest.mark.release)])
+@pytest.mark.parametrize("crash_at", [2, 1])
 def test_each_robot_has_its_own_limit_and_a_retry_survives_a_crash(site, monkeypatch, crash_at):
     monkeypatch.setattr(LIMIT, 1)
     site.log("bad", "a")
@@ -119,7 +118,7 @@ def test_a_robot_cannot_write_to_what_others_keep_in_the_lake(site, monkeypatch)
     assert [lake.rows(name) for name in ("appended", "upserted", "foreign")] == [1, 1, 1]
 
 
-@pytest.mark.parametrize("per", ["topic", pytest.param("type", marks=pytest.mark.release)])
+@pytest.mark.parametrize("per", ["topic", "type"])
 def test_unknown_schemas_are_looked_up_together(site, monkeypatch, per):
     monkeypatch.setattr("orderwire.pipeline.decoding.encodings.framing.SCHEMAS_MAX", 3)
     load, calls = LogSchemas.load, []

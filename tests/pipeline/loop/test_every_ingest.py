@@ -29,9 +29,6 @@ from orderwire.pipeline import (
 from orderwire.pipeline.ingestion.bags import ingest as bags
 from orderwire.sync import Participant
 
-pytestmark = pytest.mark.extended
-
-
 LOOP = "orderwire.pipeline.ingestion"
 
 
@@ -63,7 +60,6 @@ def test_a_stalled_ingest_resumes_after_a_takeover(plant):
     assert plant.stored() == list(range(5))
 
 
-@pytest.mark.ci_cases("topic-fleet", "partition-raw", "first topic-typed")
 @only("raw", "typed", "fleet")
 @pytest.mark.parametrize("new", ["topic", "partition", "first topic"])
 def test_records_that_expired_before_they_were_seen_are_a_gap(plant, new):
@@ -91,7 +87,6 @@ def test_the_first_ingest_begins_with_the_records_that_exist(plant):
     assert plant.stored() == [3]
 
 
-@pytest.mark.ci_cases("fleet")
 def test_many_topics_take_one_commit_and_an_idle_poll_takes_no_job(plant, monkeypatch):
     for _ in range(18):
         plant.write(plant.add_topic())
@@ -157,9 +152,7 @@ def test_a_topic_that_is_recreated_while_followed_is_refused(plant):
         plant.ingest(Polls(polls()))
 
 
-@pytest.mark.parametrize(
-    "kind", ["typed", *(pytest.param(k, marks=pytest.mark.release) for k in ("raw", "fleet"))]
-)
+@pytest.mark.parametrize("kind", ["typed", "raw", "fleet"])
 def test_following_waits_for_the_broker(kind, tmp_path, monkeypatch):
     def polls():
         nonlocal broker
@@ -243,7 +236,6 @@ def bridge(plant):
         yield publish
 
 
-@pytest.mark.ci_cases("fleet")
 @only("raw", "typed", "fleet")
 def test_a_wrong_prefix_does_not_deselect_a_kafka_topic(plant, bridge):
     def polls():

@@ -47,8 +47,6 @@ def test_an_invalid_pattern_is_refused(pattern):
         Exclusion([pattern])
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases("raw", "typed")
 @pytest.mark.parametrize("plant", KINDS, indirect=True)
 def test_present_and_later_topics_are_left_out_until_they_are_wanted(plant):
     def later():
@@ -66,8 +64,6 @@ def test_present_and_later_topics_are_left_out_until_they_are_wanted(plant):
     assert plant.stored() == [0, 1, 2, 3]
 
 
-@pytest.mark.ci_cases("fleet")
-@pytest.mark.extended
 @pytest.mark.parametrize("plant", KINDS, indirect=True)
 def test_topics_within_a_shared_kafka_topic_are_left_out(plant):
     site, durability = plant.site, Persistent(kafka_topic=f"all-{plant.site}")
@@ -83,7 +79,6 @@ def test_topics_within_a_shared_kafka_topic_are_left_out(plant):
     assert listed(combined(table_reports(lake, recompute=True))) == []
 
 
-@pytest.mark.extended
 def test_a_file_excludes_a_topic_with_its_backlog_and_its_losses(plant, tmp_path, monkeypatch):
     wanted, unwanted = Recorder(plant, "r1"), Recorder(plant, "r2")
     wanted.write(1, 3)

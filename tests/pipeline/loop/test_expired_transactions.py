@@ -11,7 +11,6 @@ from orderwire.pipeline import Lake, optimize
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage import commits, delta_log
 
-pytestmark = pytest.mark.extended
 RETENTION = "delta.setTransactionRetentionDuration"
 
 
@@ -44,7 +43,6 @@ def ingest_and_expire(plant, monkeypatch, *, crashed, compacted):
         assert lake.delta(name).transaction_version("ingest") is None
 
 
-@pytest.mark.ci_cases("typed-True-True", "raw-False-False")
 @pytest.mark.parametrize(
     ("kind", "crashed", "compacted"),
     [

@@ -20,8 +20,6 @@ from orderwire.pipeline.ingestion.fleet.table import FleetTable
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
 from orderwire.pipeline.storage import checkpoints, delta_log
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def plant(servers, tmp_path):
@@ -68,7 +66,6 @@ def unlisted_files(lake):
     return {str(file) for file in lake.root.glob("*/data/**/*.parquet")} - listed
 
 
-@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("tables", [1, 3, 60])
 def test_the_number_of_jobs_does_not_depend_on_the_tables(plant, tables):
     """A start takes two jobs to route records, and two to decode them with unknown schemas."""
@@ -171,7 +168,6 @@ def test_a_vacuum_deletes_a_stalled_writers_files_only_after_a_takeover(plant):
     assert plant.stored() == [0, 1]
 
 
-@pytest.mark.ci_cases("optimize", "delete")
 @pytest.mark.parametrize("change", ["optimize", "delete", "restore"])
 def test_a_quiet_table_is_checked_after_its_commits_have_expired(plant, change):
     quiet, busy, lake = plant.add_topic(), plant.add_topic(), Lake(plant.root)

@@ -26,8 +26,6 @@ from orderwire.web.admin import Requests
 from orderwire.web.client import Client
 from orderwire.web.fleet import ingests
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def plant(request, servers, tmp_path, monkeypatch):
@@ -49,7 +47,6 @@ def shown(plant):
     del client.api
 
 
-@pytest.mark.ci_cases("fleet")
 @pytest.mark.parametrize("plant", ["raw", "typed", "fleet"], indirect=True)
 def test_the_lag_keeps_growing_after_an_ingest_has_ended(plant, shown):
     def polls():

@@ -9,31 +9,17 @@ import pytest
 from lake_harness.ingest_model import FleetModel, Model, PlatformModel
 from lake_harness.plant import KINDS, Plant
 from lake_harness.platforms import Deltalake, DeltaSpark
+from sweeps import scaled
 
 from orderwire.pipeline.ingestion.selection import Selection
 from orderwire.pipeline.journal import journal
 from orderwire.pipeline.log import shares
 
-pytestmark = pytest.mark.extended
+CONFLICT_SEEDS = (26, 77)
+SEEDS = scaled([*CONFLICT_SEEDS, *range(10)], sweep=range(200))
+TRACE_SEEDS = range(scaled(2, sweep=200))
 
 
-CI_SEEDS = (26, 77)
-SEEDS = [
-    *CI_SEEDS,
-    *(pytest.param(seed, marks=pytest.mark.release) for seed in range(10)),
-    # These take about an hour.
-    *(
-        pytest.param(seed, marks=pytest.mark.slow)
-        for seed in range(10, 200)
-        if seed not in CI_SEEDS
-    ),
-]
-TRACE_SEEDS = [
-    seed if seed < 2 else pytest.param(seed, marks=pytest.mark.slow) for seed in range(200)
-]
-
-
-@pytest.mark.ci_cases("26-*")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_record_is_stored_or_reported_once(servers, tmp_path, monkeypatch, caplog, kind, seed):
@@ -42,11 +28,10 @@ def test_each_record_is_stored_or_reported_once(servers, tmp_path, monkeypatch, 
     with closing(Plant(servers, tmp_path, kind)) as plant:
         model = (FleetModel if kind == "fleet" else Model)(plant, seed)
         model.run()
-    if seed in CI_SEEDS:
+    if seed in CONFLICT_SEEDS:
         assert "another ingest has committed" in caplog.text, "no takeover caused a conflict"
 
 
-@pytest.mark.ci_cases
 @pytest.mark.spark
 @pytest.mark.parametrize("seed", TRACE_SEEDS)
 def test_each_trace_record_is_stored_or_reported_once(spark, servers, tmp_path, seed):
@@ -64,7 +49,6 @@ def test_the_model_rejects_an_ingest_that_hides_expired_records(servers, tmp_pat
         Model(plant, 0).run(30, ["retention"])
 
 
-@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("seed", range(50))
 def test_a_following_ingest_shares_its_tables_with_a_platform(servers, tmp_path, seed):
     with closing(Plant(servers, tmp_path, KINDS[seed % len(KINDS)])) as plant:
@@ -80,9 +64,7 @@ def test_the_model_rejects_a_commit_that_does_not_repeat_its_checks(servers, tmp
         PlatformModel(plant, 0, Deltalake()).run(script=[("delete", "after the checks")])
 
 
-@pytest.mark.ci_cases("typed")
 @pytest.mark.spark
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_following_ingest_shares_its_tables_with_delta_spark(servers, tmp_path, delta_sql, kind):
     script = [

@@ -20,8 +20,6 @@ from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.log.exclusion import Subset
 from orderwire.sync import Participant
 
-pytestmark = pytest.mark.extended
-
 
 class Site:
     """A bridge that logs the devices `a`, `b` and `c` in one Kafka topic."""
@@ -68,7 +66,6 @@ def site(request, servers, tmp_path):
         yield Site(plant)
 
 
-@pytest.mark.ci_cases("raw", "fleet")
 @pytest.mark.parametrize("site", KINDS, indirect=True)
 def test_the_other_topics_are_neither_gaps_nor_complete(site):
     def later():

@@ -35,7 +35,6 @@ def group(spark, tmp_path):
 
 
 @pytest.mark.spark
-@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", TITLES)
 def test_one_record_is_a_described_job_and_an_idle_poll_is_none(
     spark, servers, tmp_path, group, kind
@@ -63,7 +62,6 @@ def test_a_description_names_only_the_first_partitions():
 
 
 @pytest.mark.spark
-@pytest.mark.extended
 def test_a_reused_worker_still_imports_from_an_archive(spark, tmp_path):
     with zipfile.ZipFile(archive := tmp_path / "shipped.zip", "w") as file:
         file.writestr("shipped/__init__.py", "")

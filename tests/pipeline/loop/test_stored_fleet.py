@@ -17,7 +17,6 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, LakeError, TopicSource, find_gaps, ingest_fleet, status
 from orderwire.pipeline.ingestion.typed import dead_letters
 
-pytestmark = pytest.mark.extended
 FIXTURE = Path(__file__).with_name("fleet-3.tar.xz")
 TOPICS = ("a", "b", "quiet")
 

@@ -5,7 +5,6 @@ import tempfile
 from datetime import UTC, datetime
 from pathlib import Path
 
-import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness.inline_spark import inline_spark
@@ -15,9 +14,6 @@ from pyspark.sql.types import StructType
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, TopicSource, ingest_fleet, ingest_table
 from orderwire.pipeline.ingestion.builtin import ingest
-
-pytestmark = pytest.mark.extended
-
 
 FIXTURE = Path(__file__).with_name("lake-2.tar.xz")
 

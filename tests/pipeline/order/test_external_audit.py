@@ -12,7 +12,7 @@ from orderwire.cli.main import main
 from orderwire.pipeline.analysis.audit import external
 from orderwire.pipeline.spark import session
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 
 def events(rng):
@@ -34,7 +34,6 @@ def audit(engine, *options):
     return CliRunner().invoke(main, arguments, catch_exceptions=False)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("seed", "options"),
     [

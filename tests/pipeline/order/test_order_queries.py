@@ -38,9 +38,6 @@ from orderwire.pipeline import (
 )
 from orderwire.pipeline.queries.order import queries, tasks
 
-pytestmark = pytest.mark.extended
-
-
 CAUSES = pa.list_(pa.struct([("stream", pa.int64()), ("sequence", pa.int64())]))
 
 
@@ -76,7 +73,6 @@ def positions(logs):
     return [(row["stream"], row["sequence"]) for row in table.to_pylist()]
 
 
-@pytest.mark.ci_cases("[0-2]")
 @pytest.mark.parametrize("seed", range(20))
 def test_positions_equal_a_merge_of_the_partitions(seed):
     rng, logs = Random(seed), {}
@@ -97,7 +93,6 @@ def test_positions_equal_a_merge_of_the_partitions(seed):
     assert positions(logs) == [(e.stream, e.sequence) for e in merge.take(10**6, 10**6)]
 
 
-@pytest.mark.ci_cases("[0-1]")
 @pytest.mark.parametrize("seed", range(10))
 def test_streams_in_several_partitions_keep_causal_order_without_some_rows(seed, monkeypatch):
     monkeypatch.setattr(tasks, "_FETCH_ROWS_MAX", 4)
@@ -185,7 +180,6 @@ def test_past_and_future_equal_a_search(spark, servers):
         replay_order(rows.drop("_causes"))
 
 
-@pytest.mark.ci_cases
 @pytest.mark.spark
 @pytest.mark.parametrize("option", ["includeOrder", "includeHeaders"])
 def test_some_types_of_a_bridge_keep_their_order_without_causes(spark, servers, option, caplog):
@@ -244,7 +238,6 @@ def test_slices_on_spark_give_the_order_of_one_task(spark, monkeypatch, caplog):
     assert (ordered.rdd.getNumPartitions(), caplog.messages) == (3, [])
 
 
-@pytest.mark.ci_cases
 @pytest.mark.spark
 @pytest.mark.usefixtures("three_slices")
 @pytest.mark.parametrize("skew", [0, HOUR], ids=["in slices", "then in one task"])
@@ -292,7 +285,6 @@ async def test_a_table_of_a_recreated_topic_keeps_all_rows(spark, servers, tmp_p
     assert causal_past(lake.read(spark, "t"), rows[30]).count() == 30
 
 
-@pytest.mark.ci_cases
 @pytest.mark.spark
 @pytest.mark.parametrize(
     "orders",

@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 from orderwire.pipeline import OptionError, align
 from orderwire.pipeline.queries import alignment
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 START = 1_700_000_000_000_000
 TYPES = [pa.timestamp("us", "UTC"), pa.int64(), pa.float64(), pa.timestamp("us")]
 CASES = list(product(("nearest", "backward", "forward"), (True, False)))
@@ -34,9 +34,7 @@ def random_table(rng, count, time_type):
     )
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 24))]
-)
+@pytest.mark.parametrize("seed", range(24))
 def test_the_result_is_that_of_pandas(spark, seed):
     rng = random.Random(seed)
     direction, exact = CASES[seed % len(CASES)]
@@ -90,7 +88,6 @@ def test_one_robots_burst_is_divided_among_the_tasks(spark, monkeypatch):
     assert max(sizes) < 7_500
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("direction", ["backward", "forward", "nearest"])
 def test_rows_without_a_time_and_empty_tables_match_nothing(spark, direction):
     rows = spark.sql(

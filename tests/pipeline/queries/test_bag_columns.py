@@ -14,9 +14,6 @@ from orderwire.cli.main import main
 from orderwire.pipeline import Lake, ingest_files
 from orderwire.pipeline.spark import session
 
-pytestmark = pytest.mark.extended
-
-
 SECONDS = 1_700_000_000
 TEMPERATURE = "sensor_msgs/msg/Temperature"
 

@@ -24,7 +24,7 @@ from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.queries.causality import latched
 from orderwire.pipeline.spark import session
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 DAY_MS = 86_400_000
 BOOT_MS = -40 * DAY_MS
 CHAIN = {
@@ -130,6 +130,7 @@ def command_of(robot):
     return f"text = 'cmd_vel_nav' and _source = 'nav/{robot}'"
 
 
+@pytest.mark.needs("chromium")
 def test_a_velocity_command_has_its_latched_inputs_and_no_heartbeat(
     spark, lake, monkeypatch, tmp_path
 ):

@@ -13,7 +13,7 @@ from orderwire.persistence.enrolled import samples_topic
 from orderwire.pipeline import Lake, TopicSource, causes, ingest_fleet
 from orderwire.pipeline.log.kafka_client import CLIENTS
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = [pytest.mark.spark, pytest.mark.needs("root")]
 HOPS = {"odom": 1, "cmd": 2, "touch": 3, "map": 3, "obstacles": 4, "scan": 5}
 
 

@@ -21,7 +21,7 @@ from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.queries.causality.messages import Windows
 from orderwire.pipeline.spark import session
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 MARKUP = "</script></body><img/src=x/onerror=alert(1)>\x1b[2J"
 
 
@@ -144,6 +144,7 @@ def test_all_continues_recorded_causes_by_inference(run_causes):
     assert caveats == {"why/map": "no_rows", "why/sonar": "unrecorded", "why/tf": "gap"}
 
 
+@pytest.mark.needs("chromium")
 def test_the_chain_as_text_and_as_a_page(run_causes, tmp_path):
     file = tmp_path / "causes.html"
     text = run_causes("text = 'page'", f"--html={file}")

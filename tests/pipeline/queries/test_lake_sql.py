@@ -21,7 +21,7 @@ from orderwire.cli.main import main
 from orderwire.pipeline import Lake
 from orderwire.pipeline.spark import session
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 TABLES = ["Imu", "image.raw", "imu", "imu.data", "imu.data_dead_letters", "left-arm.a.b"]
 
 

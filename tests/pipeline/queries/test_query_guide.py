@@ -5,8 +5,6 @@ from snippets import ROOT, snippets
 
 from orderwire.pipeline import Lake
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.mark.spark
 def test_the_example_aligns_each_robots_rows(spark, tmp_path, monkeypatch, capsys):

@@ -17,7 +17,7 @@ from web_harness.lakes import tag_rows
 from orderwire.pipeline import Lake
 from orderwire.pipeline.storage import scans
 
-pytestmark = [pytest.mark.extended, pytest.mark.spark]
+pytestmark = pytest.mark.spark
 ZONE, MINUTE = ZoneInfo("Europe/Berlin"), 60_000
 METER, SWITCH = "tele/heater/SENSOR", "stat/heater/POWER"
 FIRST, LAST = date(2024, 10, 25), date(2025, 4, 1)

@@ -22,7 +22,7 @@ from orderwire.aio.net.renewal import TlsFiles
 from orderwire.sql.handshake import Access
 from orderwire.web.logins import Logins
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 START = datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
 """Berlin's clocks show 02:30 at this time, and again an hour later."""
 START_S = int(START.timestamp())
@@ -125,6 +125,7 @@ def test_a_row_may_fill_a_packet(client):
     assert [len(text) for (text,) in rows] == [size, size + 1]
 
 
+@pytest.mark.needs("go")
 def test_go_gets_the_same_values_in_both_protocols(go):
     long = "é" * 1_000  # the driver sends it ahead, in parts
     text, prepared, echoed = go(
@@ -138,6 +139,7 @@ def test_go_gets_the_same_values_in_both_protocols(go):
     assert echoed["rows"] == [["?", TEXT, None, "1.1", long]]
 
 
+@pytest.mark.needs("go")
 def test_the_statements_of_grafana(go):
     means = [[str(START_S), "celsius", "1.5"], [str(START_S + 3_600), "celsius", "4"]]
     series = f'tag AS metric, AVG(number) AS "mean" FROM lake.plant WHERE {TIME_FILTER} GROUP BY'
@@ -166,6 +168,7 @@ def test_the_statements_of_grafana(go):
     assert [each["rows"] for each in results] == list(expected.values())
 
 
+@pytest.mark.needs("mariadb")
 def test_the_mariadb_client(service, authority):
     assert shutil.which("mariadb"), "mariadb is missing: install mariadb-client"
     command = ["mariadb", "--no-defaults", "-h127.0.0.1", f"-P{service.port}", "-uana", "-psecret"]
@@ -177,6 +180,7 @@ def test_the_mariadb_client(service, authority):
     assert printed.splitlines() == ["plant", "n\tbigint\tYES\t\tNULL\t", "7.0\t温🤖"]
 
 
+@pytest.mark.needs("maven")
 def test_jdbc_drivers_describe_and_read_the_tables(service):
     address = f"127.0.0.1:{service.port}/lake"
     urls = [f"jdbc:mysql://{address}?sslMode=REQUIRED", f"jdbc:mariadb://{address}?sslMode=trust"]
@@ -188,6 +192,7 @@ def test_jdbc_drivers_describe_and_read_the_tables(service):
     assert printed.decode().splitlines() == ["imu.data", "plant", *columns, "4.0"] * len(urls)
 
 
+@pytest.mark.needs("mariadb")
 def test_an_odbc_driver_describes_and_reads_the_tables(service, authority):
     assert shutil.which("isql"), "isql is missing: install unixodbc and odbc-mariadb"
     source = f"Driver={{MariaDB Unicode}};Server=127.0.0.1;Port={service.port};Database=lake"

@@ -57,8 +57,6 @@ def is_refused(client):
     return False
 
 
-@pytest.mark.extended
-@pytest.mark.timeout(900)
 def test_up_serves_with_the_logins_of_the_console_and_restarts_a_dead_spark(tmp_path):
     authority, lake = Authority(tmp_path, "plant"), tmp_path / "lake"
     cert, key = authority.issue("server")

@@ -14,7 +14,7 @@ from orderwire.pipeline.decoding.formats.tags.columns import STORED
 from orderwire.pipeline.queries.statements import LakeSession
 from orderwire.pipeline.storage import parts, scans
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 LOCAL = "from_utc_timestamp(_time, 'Europe/Berlin')"
 FIRST = datetime(2026, 10, 22, 1, 15, tzinfo=UTC)
 """Each file has the quarter hours of 24 hours. The third ends just as Berlin's clocks go back."""

@@ -23,7 +23,7 @@ from orderwire.sql.handshake import CAPABILITIES, Access
 from orderwire.sql.limits import STATEMENT_BYTES_MAX, Limits
 from orderwire.web.logins import FAILURES_MAX, Logins
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 until = Poller(interval_s=0.05).blocking
 ENDLESS = "SELECT max(id % 7) FROM range(0, 1000000000000000, 1, 1)"
 USERS = {"ana": "secret", "robot": "other"}

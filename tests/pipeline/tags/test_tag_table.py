@@ -25,8 +25,6 @@ from orderwire.pipeline.decoding.formats.tags.columns import STORED
 from orderwire.pipeline.maintenance import sorting
 from orderwire.pipeline.sequences import segments
 
-pytestmark = pytest.mark.extended
-
 FIXTURE = Path(__file__).with_name("tags-1.tar.xz")
 TWO_READINGS = '{"celsius": 70, "state": "run"}'
 DAY_S = 86_400
@@ -98,7 +96,6 @@ def test_old_rows_expire_but_not_those_of_a_late_clock(plant):
     assert (column(plant, "number"), listed(report(plant))) == ([1, 2], [])
 
 
-@pytest.mark.ci_cases("--topic=SOURCE/secret room", "--match=Meta.serial=4711")
 @pytest.mark.parametrize(
     "option",
     [

@@ -27,8 +27,6 @@ from orderwire.pipeline import Lake, OptionError, ingest_files
 from orderwire.pipeline.ingestion.bags import ingest, tasks
 from orderwire.pipeline.ingestion.bags.ingest import find_files, table_of
 
-pytestmark = pytest.mark.extended
-
 
 def rows(lake, table, *columns):
     found = lake.read_arrow(table).sort_by("_log_time_ns").to_pylist()

@@ -7,7 +7,6 @@ from orderwire.pipeline import Lake, ingest_files
 
 
 @pytest.mark.spark
-@pytest.mark.extended
 def test_each_bag_is_decoded_with_the_definition_of_its_release(spark, tmp_path):
     files = [
         write_db3(tmp_path / f"{time}.db3", [("/sonar", RANGE, time, payload)])

@@ -14,7 +14,7 @@ from orderwire.pipeline.journal import bag_removals
 from orderwire.pipeline.storage import commits
 from orderwire.pipeline.storage.delta_log import log_file
 
-pytestmark = [pytest.mark.extended, pytest.mark.spark]
+pytestmark = pytest.mark.spark
 DEAD = "a_dead_letters"
 
 
@@ -62,7 +62,6 @@ def whole(count, *without):
     return [n for n in range(count) if n not in (4, *without)], 1
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("name", ["one.mcap", "one.db3"])
 def test_a_restored_table_gets_each_message_once(bags, name):
     bags.add(name, range(10))

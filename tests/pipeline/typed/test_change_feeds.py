@@ -16,7 +16,7 @@ from orderwire.cli.main import main
 from orderwire.pipeline import Lake
 from orderwire.pipeline.spark import session
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_json_without_schemas_takes_its_types_from_the_declaration(
         )
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.needs("maven", "postgresql", "root")
 @pytest.mark.usefixtures("spark")  # its JVM parses the declared schemas
 def test_postgresql_is_mirrored_through_a_real_debezium(mirror, tmp_path, monkeypatch):
     monkeypatch.setattr(session, "spark_session", lambda _: nullcontext(inline_spark()))

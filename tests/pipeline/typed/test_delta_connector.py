@@ -19,7 +19,7 @@ from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.maintenance.operations import optimize, repair, vacuum
 from orderwire.pipeline.storage.checkpoints import checkpoint
 
-pytestmark = [pytest.mark.spark, pytest.mark.timeout(900), pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 
 def check(table, delta_sql):
@@ -66,7 +66,6 @@ def test_every_change_after_the_connectors(tmp_path, delta_sql):
     check(table, delta_sql)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "America/New_York"])
 def test_the_connectors_statistics_hide_no_row(tmp_path, delta_sql, spark, zone):
     """In these zones, a bound lies in the year 10000 or 0, and has an offset with seconds."""
@@ -83,7 +82,6 @@ def test_the_connectors_statistics_hide_no_row(tmp_path, delta_sql, spark, zone)
     check(table, delta_sql)
 
 
-@pytest.mark.ci_cases("commits")
 @pytest.mark.parametrize("log", ["commits", "checkpoint"])
 def test_the_legacy_time_parser_finds_every_row_after_a_repair(tmp_path, delta, log):
     fill_as_released(Lake(tmp_path), "t")
@@ -100,7 +98,6 @@ def test_the_legacy_time_parser_finds_every_row_after_a_repair(tmp_path, delta, 
     assert sorted(row.text for row in found) == ["a", "b"]
 
 
-@pytest.mark.ci_cases("spark")
 @pytest.mark.parametrize("reader", ["spark", "delta"])
 def test_the_vectorised_reader_decodes_deltas(tmp_path, spark, delta, reader):
     lake, rows = Lake(tmp_path), counters()

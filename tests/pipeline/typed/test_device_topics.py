@@ -20,7 +20,7 @@ from orderwire.pipeline import Lake
 from orderwire.pipeline.spark import session
 from orderwire.sync import Participant
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 
 @pytest.fixture

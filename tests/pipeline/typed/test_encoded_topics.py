@@ -28,7 +28,7 @@ from orderwire.pipeline import Lake, OptionError, TopicSource, ingest_table
 from orderwire.pipeline.spark import session
 from orderwire.sync import Participant
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 
 @pytest.fixture
@@ -144,7 +144,6 @@ def test_orderwire_topics_need_no_options(spark, servers, lake, ingest, new_topi
     ]
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("name", ["depot/north/in", "depot_levels"])
 def test_commands_take_either_name(servers, ingest, lake, name):
     def run(*line):
@@ -204,7 +203,6 @@ def test_a_transform_shapes_upserts(spark, servers, lake, write, new_topic):
     assert rows(spark, lake, "line") == [(3,)]
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("transform", [None, lambda batch: batch.drop("_key_identity")])
 def test_keys_of_two_types_keep_their_rows(spark, servers, lake, write, new_topic, transform):
     topic, source = new_topic("keys", 1), TopicSource(bootstrap=servers)

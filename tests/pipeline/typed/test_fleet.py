@@ -30,7 +30,6 @@ from orderwire.pipeline.ingestion.fleet import routes
 from orderwire.pipeline.ingestion.fleet.table import FleetTable
 from orderwire.sync import Participant
 
-pytestmark = pytest.mark.extended
 TEXT = Schema.from_ros2("std_msgs/msg/String")
 
 

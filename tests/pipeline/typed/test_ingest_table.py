@@ -36,7 +36,7 @@ from orderwire.pipeline.maintenance.operations import optimize, status, vacuum
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.sync import Participant
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 TABLE, DEAD = "orders", "orders_dead_letters"
 NOW_MS = time.time_ns() // 1_000_000
 EARLIER_MS = NOW_MS - 86_400_000

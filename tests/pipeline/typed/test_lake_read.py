@@ -10,24 +10,19 @@ from lake_harness import queries
 from orderwire.pipeline.maintenance.operations import optimize
 from orderwire.pipeline.storage.lake import Lake
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
-FURTHER = [pytest.param(check, marks=pytest.mark.release) for check in queries.CHECKS[2:]]
+pytestmark = pytest.mark.spark
 
 
-@pytest.mark.parametrize("check", [*queries.CHECKS[:2], *FURTHER])
+@pytest.mark.parametrize("check", queries.CHECKS)
 def test_queries(spark, tmp_path, check):
     check(spark, Lake(tmp_path / "my [lake] é+#"))
 
 
-@pytest.mark.ci_cases
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("check", queries.CHECKS[1:])  # which files Delta skips is up to it
 def test_queries_with_delta(delta, tmp_path, check):
     check(delta, Lake(tmp_path / "my [lake] é+#"))
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("files", ["as written", "optimized"])
 def test_every_filter_finds_its_rows(spark, tmp_path, files):
     fill(lake := Lake(tmp_path), "t")

@@ -15,7 +15,7 @@ from orderwire.pipeline import Lake, Recovery, optimize, vacuum
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.queries.statements import run_statement
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.spark
 ACCEPT = Recovery(accept_deleted_rows=True)
 CONNECT_CLIENT = """
 import sys
@@ -48,7 +48,6 @@ def with_a_deletion_vector(tmp_path, delta_sql):
     return lake
 
 
-@pytest.mark.ci_cases("classic")
 @pytest.mark.parametrize("client", ["classic", "connect"])
 def test_only_a_session_with_delta_reads_deletion_vectors(
     tmp_path, spark, delta, delta_sql, client
@@ -138,7 +137,6 @@ def continues_with_other_features(plant, delta, delta_sql):
     assert delta_sql(f"describe detail {name}")[0]["clusteringColumns"] == ["n"]
 
 
-@pytest.mark.ci_cases("stops_at_column_mapping")
 @pytest.mark.parametrize(
     "scenario",
     [

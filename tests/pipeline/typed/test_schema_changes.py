@@ -12,7 +12,7 @@ from registry_harness.server import RegistryServer
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.errors import LakeError
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 MILLIS, MICROS = logical("int", "time-millis"), logical("long", "time-micros")
 
 
@@ -89,7 +89,6 @@ def test_a_transform_does_not_hide_a_change_of_unit(lake, ingest, avro):
     assert columns(lake, "seconds") == [[1, 2]]
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("transform", [None, lambda rows: rows])
 def test_a_declaration_narrows_a_column(spark, lake, ingest, transform):
     ingest(b'{"price": "low"}', b'{"price": 1.5}', transform=transform)

@@ -13,7 +13,6 @@ from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.queries.causality.messages import as_messages
 
-pytestmark = pytest.mark.extended
 CASES = {
     "fleet": ("fleet", {"shared": True}, {}),
     "spread": ("typed", {"partitions": 2}, {}),
@@ -43,7 +42,6 @@ def rows_of(lake, table):
     return lake.read_arrow(table).sort_by([("n", "ascending"), ("_stream", "ascending")])
 
 
-@pytest.mark.ci_cases("fleet")
 @pytest.mark.parametrize("case", CASES)
 def test_rows_gaps_and_erasure(servers, tmp_path, case):
     kind, recording, options = CASES[case]
@@ -62,7 +60,6 @@ def test_rows_gaps_and_erasure(servers, tmp_path, case):
 
 
 @pytest.mark.spark
-@pytest.mark.ci_cases("messages")
 @pytest.mark.parametrize("query", ["messages", "order"])
 def test_queries(servers, tmp_path, spark, query):
     with closing(Plant(servers, tmp_path, "typed")) as plant:

@@ -24,9 +24,6 @@ from orderwire.pipeline.erasure import history
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.ingestion.builtin import ingest
 
-pytestmark = pytest.mark.extended
-
-
 OWNER = "Zählerwerk Süd"
 
 
@@ -221,7 +218,6 @@ def test_a_lake_of_0_4_0_loses_the_folders_that_are_named_after_a_topic(tmp_path
     assert lake.read_arrow("stock")["_key"].to_pylist() == [b"c"]
 
 
-@pytest.mark.timeout(900)
 def test_deltas_connector_reads_a_maintained_table_and_an_erased_one(devices, delta_sql):
     def stop_at_the_end(progress):
         if not progress.lag_records:

@@ -58,7 +58,6 @@ COLUMNS = {
 }
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(("match", "rows"), COLUMNS.values(), ids=COLUMNS)
 def test_a_value_is_matched_and_verified_in_the_type_of_its_column(match, rows, tmp_path):
     name, _, value = match.partition("=")
@@ -99,7 +98,6 @@ def arrow_stream(content):
     return output.getvalue().to_pybytes()
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("text", "content"),
     [
@@ -140,7 +138,6 @@ def erase(root, *options):
     return CliRunner().invoke(main, ["lake", "erase", f"--lake={root}", *options])
 
 
-@pytest.mark.extended
 def test_mixed_types_and_spellings_are_erased_from_every_table(devices):
     devices.send({"1": {"n": 1, "imei": IMEI}, "2": {"n": 2, "imei": IMEI + 1}})
     devices.send({"3": '{"n": 3, "imei": NaN}', "4": {"n": 4, "serial": 4711}})
@@ -154,8 +151,6 @@ def test_mixed_types_and_spellings_are_erased_from_every_table(devices):
     assert (devices.column("n"), devices.column("n", "other")) == ([2, 3, 4], [3])
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases("classic")
 @pytest.mark.parametrize("checkpoints", ["classic", "v2"])
 def test_a_deletion_vector_is_refused_with_advice_that_works(tmp_path, delta_sql, checkpoints):
     table = f"delta.`{tmp_path / 't'}`"

@@ -27,7 +27,6 @@ from orderwire.pipeline.storage.delta_log import read_commit
 DAY_S, DAY_MS = 86_400, 86_400_000
 MONTH = Maintenance(keep_days=30)
 YEAR_2099_MS = 4_070_908_800_000
-extended = pytest.mark.extended
 
 
 def kinds(*names):
@@ -88,8 +87,6 @@ def erase(plant, *options, status=0):
     return sum(each["rows"] for each in json.loads(done.stdout)["tables"].values())
 
 
-@pytest.mark.ci_cases("fleet")
-@extended
 @kinds("raw", "typed", "fleet")
 def test_old_rows_go_while_the_ingest_runs_and_are_no_gap(plant, clock):
     def steps():
@@ -119,7 +116,6 @@ def test_old_rows_go_while_the_ingest_runs_and_are_no_gap(plant, clock):
     assert (plant.stored(), losses(plant)) == ([8], [])
 
 
-@extended
 def test_a_partitioned_table_loses_whole_files_and_a_deletion_is_still_a_gap(plant):
     topic, lake = add_topic(plant), Lake(plant.root)
     write(plant, topic, ago(50), ago(40), ago(1), ago(0))
@@ -134,7 +130,6 @@ def test_a_partitioned_table_loses_whole_files_and_a_deletion_is_still_a_gap(pla
     assert [gap[2] for gap in losses(plant)] == ["deleted"]
 
 
-@extended
 def test_rows_with_wrong_clocks_stay_as_long_as_others(plant, clock):
     def steps():
         for clock.days in range(7, 36, 7):
@@ -150,7 +145,6 @@ def test_rows_with_wrong_clocks_stay_as_long_as_others(plant, clock):
     assert plant.stored() == [4, 5, 6, 7, 8]
 
 
-@extended
 def test_a_payloads_time_selects_rows_on_request_but_expires_no_fresh_one(plant, caplog):
     topic, lake = add_topic(plant), Lake(plant.root)
     for payload_ms, record_ms in (ago(900), ago(0)), (ago(1), ago(0)), (ago(900), ago(900)):
@@ -162,8 +156,6 @@ def test_a_payloads_time_selects_rows_on_request_but_expires_no_fresh_one(plant,
     assert lake.read_arrow("plant")["n"].to_pylist() == [1]
 
 
-@extended
-@pytest.mark.ci_cases("30")
 @pytest.mark.parametrize("days", [30, 3_650])
 def test_a_clock_that_jumps_ahead_removes_nothing_early(plant, clock, caplog, days):
     topic = add_topic(plant)
@@ -177,8 +169,6 @@ def test_a_clock_that_jumps_ahead_removes_nothing_early(plant, clock, caplog, da
     assert "In case it is wrong" in caplog.text
 
 
-@extended
-@pytest.mark.ci_cases("fleet")
 @kinds("raw", "typed", "fleet")
 def test_a_weekly_ingest_without_new_records_removes_rows_and_frees_their_files(plant, clock):
     for topic in add_topic(plant), add_topic(plant):
@@ -191,7 +181,6 @@ def test_a_weekly_ingest_without_new_records_removes_rows_and_frees_their_files(
     assert not list(plant.root.rglob("data/**/*.parquet"))
 
 
-@extended
 def test_records_from_throughout_a_first_pause_show_that_it_has_passed(plant, clock, caplog):
     topic = add_topic(plant)
     write(plant, topic, ago(0))
@@ -205,7 +194,6 @@ def test_records_from_throughout_a_first_pause_show_that_it_has_passed(plant, cl
     assert sorted(map(str, plant.root.rglob("part-*"))) == Lake(plant.root).files("plant")
 
 
-@extended
 @kinds("raw")
 def test_an_ingest_of_raw_messages_removes_only_its_own_topics(plant):
     heat, flow = add_topic(plant), add_topic(plant)
@@ -217,7 +205,6 @@ def test_an_ingest_of_raw_messages_removes_only_its_own_topics(plant):
     assert (plant.stored(), losses(plant)) == ([1, 2, 3], [])
 
 
-@extended
 @kinds("upsert")
 def test_an_upserted_table_keeps_its_rows_and_loses_old_dead_letters(plant, tmp_path, monkeypatch):
     topic = add_topic(plant)
@@ -235,8 +222,6 @@ def test_an_upserted_table_keeps_its_rows_and_loses_old_dead_letters(plant, tmp_
     assert "neither a time" in erase(plant, "--before=yesterday", status=2)
 
 
-@extended
-@pytest.mark.ci_cases("typed")
 @kinds("typed", "fleet")
 def test_the_disk_use_levels_off_over_months(plant, clock, monkeypatch):
     """Each poll is two days later. It finds a new run of a bridge, a loss and a dead letter."""

@@ -13,13 +13,12 @@ from snippets import ROOT
 
 from orderwire.pipeline import Lake
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
-
 METRICS = "127.0.0.1:9100"
 until = Poller(interval_s=0.2).blocking
 
 
-@pytest.mark.parametrize("ingests", [False, pytest.param(True, marks=pytest.mark.release)])
+@pytest.mark.needs("root")
+@pytest.mark.parametrize("ingests", [False, True])
 def test_the_server_records_an_enrolled_robot(tmp_path, ingests):
     folder = tmp_path / "site"
     (folder / "keys").mkdir(parents=True)

@@ -21,7 +21,6 @@ from orderwire.pipeline.sequences.arrivals import Arrivals
 from orderwire.pipeline.sequences.segments import Account, Segments
 from orderwire.pipeline.sequences.spans import EARLIEST_MS, Series, Span
 
-pytestmark = pytest.mark.extended
 WORKLOADS = {"fleet": FLEET, "plant": PLANT}
 
 
@@ -57,7 +56,6 @@ def work_of(site):
     return work
 
 
-@pytest.mark.ci_cases("fleet")
 @pytest.mark.parametrize("kind", WORKLOADS)
 def test_a_full_log_costs_at_most_twice_as_much_as_that_of_a_day(tmp_path, kind):
     # Both lakes are then at a similar distance from their checkpoints.

@@ -41,9 +41,6 @@ from orderwire.cli.main import main
 from orderwire.pipeline import Lake, Maintenance
 from orderwire.pipeline.maintenance import upkeep
 
-pytestmark = pytest.mark.extended
-
-
 GUIDE = (ROOT / "docs/guides/plant.md").read_text()
 AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
 DUCKDB_QUERY = """
@@ -65,7 +62,6 @@ LAST_MESSAGE = "zigbee2mqtt/bridge/state", "online", 1, False
 WATTS = "shellies/shelly1pm-0A1B2C/relay/0/power 118.25\nzigbee2mqtt/plug 26.0\n"
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(("setting", "files"), [("", 4), ("no-maintenance = true", 23)])
 def test_a_file_configures_it_and_sigterm_stops_it(devices, tmp_path, monkeypatch, setting, files):
     def observed(service, progress):
@@ -99,7 +95,6 @@ def test_a_file_configures_it_and_sigterm_stops_it(devices, tmp_path, monkeypatc
     assert len(devices.lake.files("t")) == files
 
 
-@pytest.mark.ci_cases("SIGINT")
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM"])
 def test_a_signal_commits_the_records_that_wait(devices, monkeypatch, name):
     def observed(service, progress):
@@ -124,7 +119,6 @@ def test_a_signal_commits_the_records_that_wait(devices, monkeypatch, name):
     assert (lags[1], devices.column("n")) == (1, [0, 1])
 
 
-@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("upsert", [False, True])
 def test_nothing_accumulates_and_the_ingest_resumes(devices, monkeypatch, caplog, upsert):
     def observed(progress):
@@ -252,9 +246,9 @@ def oom_adjustment(pid):
         return int(file.read())
 
 
+@pytest.mark.needs("mosquitto", "prometheus", "root")
 @AS_ROOT
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.release)])
+@pytest.mark.parametrize("killed", [False, True])
 def test_the_plants_two_services(tmp_path, monkeypatch, killed):
     began = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=3)
     monkeypatch.setattr(device_payloads, "START", began)
@@ -320,8 +314,8 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         assert {f"{lake}/plant", f"{up.state}/data"} <= {f"/{name}" for name in backup.getnames()}
 
 
+@pytest.mark.needs("root")
 @AS_ROOT
-@pytest.mark.timeout(600)
 def test_its_own_service_is_not_ready_without_the_broker(devices, tmp_path):
     ports = free_members("9092", "9102")
     devices.servers, http = ports.values()

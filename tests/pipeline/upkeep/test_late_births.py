@@ -3,14 +3,11 @@
 import uuid
 from threading import Event
 
-import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 from registry_harness.sparkplug_sessions import sessions
 
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.sparkplug import REORDER_S
-
-pytestmark = pytest.mark.extended
 
 
 def test_a_birth_that_arrives_after_the_end_of_a_batch_names_its_data(devices, monkeypatch):

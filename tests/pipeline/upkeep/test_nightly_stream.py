@@ -10,7 +10,7 @@ from orderwire.pipeline import optimize, vacuum
 from orderwire.pipeline.maintenance import upkeep
 from orderwire.pipeline.maintenance.expiry import erase_before
 
-pytestmark = [pytest.mark.extended, pytest.mark.spark]
+pytestmark = pytest.mark.spark
 BATCHES_PER_DAY = 5
 DAYS = [
     {"temp": 20, "state": "ON"},
@@ -64,7 +64,6 @@ def plant(devices, delta, checkpoint, monkeypatch):
     return Plant(devices, delta, checkpoint)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(("nights", "pause_days"), [(2, 6), (9, 1), (7, 6)])
 def test_each_row_is_read_once(plant, nights, pause_days):
     for night in range(nights):
@@ -78,7 +77,6 @@ def test_each_row_is_read_once(plant, nights, pause_days):
     assert (lake.commit_info("t", 1) is None) == (nights * pause_days > 40)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("option", ["ignoreDeletes", "skipChangeCommits"])
 def test_a_stream_continues_past_the_removal_of_old_rows(plant, option):
     plant.day(DAYS[0])

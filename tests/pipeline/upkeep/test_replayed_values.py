@@ -10,8 +10,6 @@ from orderwire.pipeline import find_gaps
 from orderwire.web.tables.queries import Table
 from orderwire.web.tables.view import View
 
-pytestmark = pytest.mark.extended
-
 REPLAYED, SUPERSEDED = [("mqtt-replayed", b"1")], [("mqtt-replayed", b"superseded")]
 
 

@@ -58,7 +58,6 @@ def maintain(lake):
     Upkeep().run([(lake, "t")], has_time=lambda: next(steps) is not None)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(4))
 def test_rows_are_kept_and_sorted_within_their_day(lake, seed):
     chance = random.Random(seed)

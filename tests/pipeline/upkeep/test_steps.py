@@ -20,7 +20,6 @@ from orderwire.pipeline import Lake, Maintenance, vacuum
 from orderwire.pipeline.maintenance import compaction, jobs, operations, upkeep
 from orderwire.pipeline.maintenance.upkeep import Pace, Upkeep
 
-pytestmark = pytest.mark.extended
 NAMES = "abc"
 
 
@@ -91,8 +90,6 @@ def test_the_command_optimizes_all_tables_in_one_job(spark, lake, monkeypatch):
     assert (sizes, file_counts(lake)) == ([3], [1, 1, 1])
 
 
-@pytest.mark.ci_cases
-@pytest.mark.default_cases
 @pytest.mark.parametrize("limit", ["VISITS_S", "STEP_BUDGET", "STEP_COMMITS_MAX"])
 def test_a_step_ends_at_its_limit_and_a_busy_table_starves_no_other(lake, monkeypatch, limit):
     monkeypatch.setattr(upkeep, limit, 1e-9)

@@ -6,9 +6,6 @@ import pytest
 
 from orderwire.pipeline import LakeError, optimize
 
-pytestmark = pytest.mark.extended
-
-
 FEED = "delta.enableChangeDataFeed"
 
 
@@ -24,7 +21,6 @@ def test_an_update_rewrites_one_small_file_of_the_table_and_of_its_index(devices
     assert devices.column("n") == [-1, *range(1, 40_000)]
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("change", "expected"),
     [({"a": {"n": 4}}, [2, 3, 4]), ({"a": None}, [2, 3]), ({"d": {"n": 0.5}}, [0.5, 1, 2, 3])],

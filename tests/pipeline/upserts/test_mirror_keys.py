@@ -14,9 +14,6 @@ from registry_harness.server import RegistryServer
 
 from orderwire.pipeline import Lake, LakeError, TopicSource, ingest_table
 
-pytestmark = pytest.mark.extended
-
-
 CHANGED, DUPLICATE = "the key of the source table has changed", "two rows of the source table had"
 REFUSALS = {
     **dict.fromkeys(("renamed", "extended", "replaced"), CHANGED),
@@ -71,18 +68,11 @@ def case_of(servers, new_topic, tmp_path):
         yield make
 
 
-def cases(names, *in_ci):
-    return [
-        pytest.param(name, feed, marks=() if (name, feed) in in_ci else pytest.mark.release)
-        for name in names
-        for feed in ("json", "avro", "plain")
-    ]
+def cases(names):
+    return [(name, feed) for name in names for feed in ("json", "avro", "plain")]
 
 
-@pytest.mark.ci_cases
-@pytest.mark.parametrize(
-    ("name", "feed"), cases(REFUSALS, ("renamed", "json"), ("dropped", "plain"), ("alike", "avro"))
-)
+@pytest.mark.parametrize(("name", "feed"), cases(REFUSALS))
 def test_the_ingest_stops_and_its_advice_gives_the_rows_of_the_source(case_of, name, feed):
     case = case_of(name, feed)
     case.ingest(case.snapshot)
@@ -97,7 +87,7 @@ def test_the_ingest_stops_and_its_advice_gives_the_rows_of_the_source(case_of, n
     case.assert_mirrored("new")
 
 
-@pytest.mark.parametrize(("name", "feed"), cases(["shifted", "overlaid"], ("overlaid", "json")))
+@pytest.mark.parametrize(("name", "feed"), cases(["shifted", "overlaid"]))
 def test_a_duplicate_key_is_found_across_batches_and_runs(case_of, name, feed):
     case = case_of(name, feed)
     case.ingest([*case.snapshot, case.changes[0]])
@@ -116,7 +106,7 @@ def test_a_duplicate_key_is_found_without_source_and_headers(case_of):
         case.ingest(stripped)
 
 
-@pytest.mark.parametrize(("name", "feed"), cases(["lowered", "detoured"], ("detoured", "json")))
+@pytest.mark.parametrize(("name", "feed"), cases(["lowered", "detoured"]))
 def test_keys_that_move_to_unused_values_are_mirrored(case_of, name, feed):
     case = case_of(name, feed)
     case.ingest(case.snapshot)

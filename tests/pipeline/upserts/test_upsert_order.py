@@ -26,9 +26,6 @@ from orderwire.pipeline.journal.key_order import KeyOrder
 from orderwire.pipeline.maintenance.operations import vacuum
 from orderwire.pipeline.storage.lake import Lake
 
-pytestmark = pytest.mark.extended
-
-
 NOW_MS = time.time_ns() // 1_000_000
 
 

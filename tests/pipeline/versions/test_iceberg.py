@@ -13,7 +13,7 @@ from polling import Poller
 from snippets import ROOT
 from spark_versions import BETWEEN, OLDEST, python_with
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.spark
 WRITER = Path(__file__).with_name("iceberg_writer.py")
 until = Poller(interval_s=0.02).blocking
 
@@ -41,7 +41,7 @@ def readings(first, end):
     return [b'{"n": %d}' % n for n in range(first, end)]
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("maven", "oldest-spark")
 @pytest.mark.parametrize(
     ("version", "is_killed"), [(OLDEST, False), (OLDEST, True), (BETWEEN[0], True)]
 )

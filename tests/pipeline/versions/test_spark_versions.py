@@ -9,7 +9,7 @@ import pytest
 from release_harness.distributions import ROOT, UV, Environment
 from spark_versions import BETWEEN, NEWEST, OLDEST, pyspark_folder, python_with
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.spark
 TOUR = Path(__file__).with_name("tour.py")
 
 
@@ -22,7 +22,7 @@ def test_the_newest_version(spark, arguments):
     runpy.run_path(str(TOUR))["check_all"](spark, NEWEST, *arguments)
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("oldest-spark")
 @pytest.mark.parametrize("version", [OLDEST, *BETWEEN])
 def test_an_older_version_has_zookeepers_jars(version):
     program = "import orderwire.aio.zookeeper.server as z; z._jars(z.JARS + z.TLS_JARS)"
@@ -42,7 +42,7 @@ def on_a_platform(version, arguments, folder):
     venv.run(venv.bin / "python", TOUR, version, *arguments, SPARK_HOME=home, PYTHONPATH=path)
 
 
-@pytest.mark.ci_cases
+@pytest.mark.needs("oldest-spark", "packages")
 @pytest.mark.parametrize(
     ("version", "run"),
     [*((each, in_the_test_environment) for each in (OLDEST, *BETWEEN)), (OLDEST, on_a_platform)],

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from broker_harness.replication_shapes import random_faults, random_producers, random_settings
+from sweeps import scaled, swept
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogConfig, Storage
@@ -24,6 +25,8 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, 
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
 from orderwire.research.sim.replication.run import Faults, Outcome, ReplicationRun, RunSettings
 from orderwire.verify.replicated.invariants import by_invariant
+
+RUNS = scaled(3, sweep=100)
 
 LOG = LogConfig(segment_bytes=2_000, recovery_bytes=500, index_interval_bytes=300)
 
@@ -74,20 +77,13 @@ def check(seeds: range) -> Counter[str]:
     return seen
 
 
-@pytest.mark.default_cases
-@pytest.mark.parametrize("start", range(0, 12, 3))
+@pytest.mark.parametrize("start", range(0, 4 * RUNS, RUNS))
 @pytest.mark.paper("S004:4.8")
 def test_every_guarantee_holds_through_faults(start: int) -> None:
-    seen = check(range(start, start + 3))
+    seen = check(range(start, start + RUNS))
     assert seen["Elected"] > 2
     assert seen["acknowledged"] > 20
-
-
-@pytest.mark.slow(sweeps="test_every_guarantee_holds_through_faults")
-@pytest.mark.parametrize("start", range(1_000, 1_400, 100))
-def test_every_guarantee_holds_through_many_faults(start: int) -> None:
-    seen = check(range(start, start + 100))
-    for event in ("Elected", "Deposed", "Truncated", "MemberRemoved", "MemberJoined"):
+    for event in swept(["Deposed", "Truncated", "MemberRemoved", "MemberJoined"]):
         assert seen[event] > 0, (event, seen)
 
 
@@ -205,8 +201,6 @@ BEGIN = {Forgetful: 10, Shrinks: 30, Admits: 18}
 """Where one was found out before: the search begins there."""
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("twin", FAULTS, ids=lambda twin: twin.__name__)
 def test_each_rule_is_needed(twin: type[ActiveStandby]) -> None:
     """Without it S is wrong, somewhere in sixty lives."""

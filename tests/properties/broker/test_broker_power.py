@@ -2,7 +2,6 @@
 
 from random import Random
 
-import pytest
 from broker_harness.logs import batch
 from broker_harness.nodes import Node, decode
 from hypothesis import given, note, settings
@@ -117,7 +116,6 @@ class Machine:
         assert kept is None or kept.offset <= partition.log.end_offset
 
 
-@pytest.mark.extended
 @given(
     chance=st.randoms(use_true_random=False),
     steps=st.lists(

@@ -16,9 +16,6 @@ from orderwire.broker.wire.batch import TRANSACTIONAL
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.marker import Marker, build_marker
 
-pytestmark = pytest.mark.extended
-
-
 IDEMPOTENT = 1
 TRANSACTIONAL_IDS = (2, 3)
 
@@ -234,7 +231,7 @@ class Run:
     "seeds",
     [
         range(12),
-        *(pytest.param(range(at, at + 12), marks=pytest.mark.release) for at in range(12, 120, 12)),
+        *(range(at, at + 12) for at in range(12, 120, 12)),
     ],
     ids=str,
 )

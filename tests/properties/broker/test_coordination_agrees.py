@@ -26,9 +26,6 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.research.sim.replication.zookeeper import PartitionZnodes
 from orderwire.research.sim.replication.zookeeper_tree import ZookeeperTree
 
-pytestmark = pytest.mark.extended
-
-
 BROKERS = (BrokerId(1), BrokerId(2), BrokerId(3))
 PATHS = PartitionPaths("t", 0)
 READS = ("epoch", "original", "isr")

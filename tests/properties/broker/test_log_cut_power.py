@@ -9,8 +9,6 @@ from orderwire.broker.log import PartitionLog
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.wire.batch import place, read_header
 
-pytestmark = pytest.mark.default_cases()
-
 
 class Model:
     """What may and what must be there."""

@@ -11,9 +11,6 @@ from orderwire.broker.log import DiskStorage, LogDamaged, MemoryStorage, Partiti
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.memory import MemoryFile
 
-pytestmark = pytest.mark.default_cases()
-
-
 ACTIVE = "00000000000000000000.log"
 
 
@@ -51,7 +48,6 @@ def check_recovered(
     assert everything(log)[-1] == (log.end_offset - 1, b"after")
 
 
-@pytest.mark.extended
 def test_every_torn_tail_is_cut_exactly() -> None:
     """Cuts in the last batches at every byte; before, at every batch's end and around it."""
     storage, ends, whole = filled(40, "torn")
@@ -64,7 +60,6 @@ def test_every_torn_tail_is_cut_exactly() -> None:
         check_recovered(log, whole, cut, ends)
 
 
-@pytest.mark.extended
 def test_every_zero_filled_tail_is_cut_exactly() -> None:
     storage, ends, whole = filled(40, "zeros")
     data = bytes(storage.files[ACTIVE].content)

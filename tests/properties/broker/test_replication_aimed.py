@@ -10,13 +10,14 @@ from collections import Counter
 import pytest
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import aimed_run, random_run, run_and_check
+from sweeps import scaled, swept
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.moments import KINDS
 from orderwire.research.sim.replication.run import Faults, ReplicationRun, RunSettings
 from orderwire.verify.replicated.invariants import Acknowledged, Committed, LogStart
 
-pytestmark = pytest.mark.default_cases()
+RUNS = scaled(3, sweep=100)
 
 
 MODES = list(Mode)
@@ -36,14 +37,14 @@ def run_and_count_faults(mode: Mode, seeds: range) -> Counter[str]:
     return seen
 
 
-@pytest.mark.ci_cases("0-active-standby", "0-active-active", "0-active-active-lanes")
 @pytest.mark.paper("S004:I8")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-@pytest.mark.parametrize("first", range(0, 9, 3))
+@pytest.mark.parametrize("first", range(0, 3 * RUNS, RUNS))
 def test_guarantees_hold_under_targeted_faults(mode: Mode, first: int) -> None:
-    seen = run_and_count_faults(mode, range(first, first + 3))
-    assert seen["met"] >= 0.7 * seen["faults"], seen  # of three lives; of many it is more
-    assert seen["lives"] == 3
+    seen = run_and_count_faults(mode, range(first, first + RUNS))
+    assert seen["met"] >= scaled(0.7, sweep=0.8) * seen["faults"], seen
+    assert seen["lives"] == RUNS
+    assert seen.keys() >= set(swept(KINDS))
 
 
 @pytest.mark.parametrize("seed", [41, 264])
@@ -68,14 +69,21 @@ def test_a_republished_orphan_is_not_mistaken_for_a_deleted_one() -> None:
     assert passed & committed, "this seed no longer reaches the case"
 
 
-@pytest.mark.slow(sweeps="test_guarantees_hold_under_targeted_faults")
-@pytest.mark.parametrize("mode", MODES, ids=NAMES)
-@pytest.mark.parametrize("first", range(0, 300, 50))
-def test_guarantees_hold_under_targeted_faults_in_many_runs(mode: Mode, first: int) -> None:
-    seen = run_and_count_faults(mode, range(first, first + 50))
-    assert seen["met"] >= 0.8 * seen["faults"], seen
-    assert seen["lives"] == 50
-    assert seen.keys() >= set(KINDS)
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="active-active violates I8 here")
+@pytest.mark.parametrize(
+    ("seed", "options"),
+    [
+        pytest.param(242, {}, id="the ISR stays at one replica"),
+        pytest.param(
+            92,
+            {"faults": Faults(deletions=4, partings=2, torn_crashes=1)},
+            id="an acks=1 message is never committed",
+        ),
+    ],
+)
+def test_active_active_settles_after_these_faults(seed: int, options: dict[str, Faults]) -> None:
+    mode = Mode.ACTIVE_ACTIVE
+    run_and_check(CORES[mode], aimed_run(seed, mode, **options), seed)
 
 
 def flips(seed: int, mode: Mode) -> RunSettings:
@@ -111,17 +119,10 @@ def damaged(mode: Mode, seeds: range) -> Counter[str]:
 @pytest.mark.paper("S004:9.10")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 def test_flipped_bits_are_found_not_served_and_repaired(mode: Mode) -> None:
-    seen = damaged(mode, range(3))
+    seen = damaged(mode, range(scaled(3, sweep=300)))
     assert seen["flips"] >= 6
-    assert seen["given up"]
+    assert seen["given up"] > scaled(0, sweep=300)
     assert seen["aside"]
-
-
-@pytest.mark.slow(sweeps="test_flipped_bits_are_found_not_served_and_repaired")
-@pytest.mark.parametrize("mode", MODES, ids=NAMES)
-@pytest.mark.parametrize("first", range(0, 300, 50))
-def test_many_flipped_bits(mode: Mode, first: int) -> None:
-    assert damaged(mode, range(first, first + 50))["given up"] > 50
 
 
 def test_faults_at_random_times_rarely_hit_work_in_progress() -> None:
@@ -135,7 +136,6 @@ def test_faults_at_random_times_rarely_hit_work_in_progress() -> None:
     assert met < 0.4 * faults
 
 
-@pytest.mark.extended
 def test_the_same_seed_targets_the_same_faults() -> None:
     mode = Mode.ACTIVE_ACTIVE
     first, second = (run_and_check(CORES[mode], aimed_run(3, mode), 3) for _ in range(2))

@@ -11,9 +11,6 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
 from orderwire.research.sim.replication.run import Faults, RunSettings, run_replication
 
-pytestmark = pytest.mark.default_cases()
-
-
 MODES = [Mode.ACTIVE_ACTIVE, Mode.ACTIVE_ACTIVE_LANES]
 NAMES = [mode.value for mode in MODES]
 

@@ -3,14 +3,12 @@
 import pytest
 from broker_harness.replication_lanes import lane_replica
 from broker_harness.replication_shapes import random_run, run_and_check
+from sweeps import swept
 
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.kernel import NS_PER_MS
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
 from orderwire.research.sim.replication.run import Faults, RunSettings
-
-pytestmark = pytest.mark.default_cases()
-
 
 LANES = Mode.ACTIVE_ACTIVE_LANES
 
@@ -40,30 +38,15 @@ def under_load(*, acks: int = -1, idempotent: bool = True, replicas: int = 3) ->
     )
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(12), *swept(range(1_000, 1_500))])
 def test_random_runs(seed: int) -> None:
     run_and_check(lane_replica, random_run(seed, LANES), seed)
 
 
-@pytest.mark.ci_cases("0-1")
 @pytest.mark.parametrize("acks", [1, -1])
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, 1, *swept(range(100, 130))])
 def test_faults_under_load(seed: int, acks: int) -> None:
-    settings = under_load(acks=acks, idempotent=acks == -1, replicas=2 + seed)
+    settings = under_load(acks=acks, idempotent=acks == -1, replicas=2 + seed % 3)
     outcome = run_and_check(lane_replica, settings, seed)
     assert not outcome.refused
     assert outcome.elections > 2
-
-
-@pytest.mark.slow(sweeps="test_random_runs")
-@pytest.mark.parametrize("first", range(1000, 1500, 50))
-def test_many_random_runs(first: int) -> None:
-    for seed in range(first, first + 50):
-        run_and_check(lane_replica, random_run(seed, LANES), seed)
-
-
-@pytest.mark.slow(sweeps="test_faults_under_load")
-@pytest.mark.parametrize("seed", range(100, 130))
-def test_faults_under_load_with_more_seeds(seed: int) -> None:
-    run_and_check(lane_replica, under_load(replicas=2 + seed % 3), seed)
-    run_and_check(lane_replica, under_load(acks=1, idempotent=False, replicas=2 + seed % 3), seed)

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import random_run, run_and_check
+from sweeps import scaled
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.settings import Mode
@@ -25,7 +26,7 @@ from orderwire.verify.replicated.invariants import (
     judge,
 )
 
-pytestmark = pytest.mark.default_cases()
+RUNS = scaled(5, sweep=550)
 
 
 MODES = list(Mode)
@@ -48,12 +49,12 @@ def with_total_power_failures(seed: int, mode: Mode) -> RunSettings:
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-@pytest.mark.parametrize("first", range(0, 10, 5))
+@pytest.mark.parametrize("first", [0, RUNS])
 def test_a_total_power_failure_is_reported_and_the_partition_continues(
     mode: Mode, first: int
 ) -> None:
     told = 0
-    for seed in range(first, first + 5):
+    for seed in range(first, first + RUNS):
         outcome = run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
         told += sum(isinstance(event, Lost) for event in outcome.history)
     assert told
@@ -68,14 +69,6 @@ def test_lanes_whose_files_lost_different_parts_continue(seed: int) -> None:
     mode = Mode.ACTIVE_ACTIVE_LANES
     outcome = run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
     assert any(isinstance(event, Lost) for event in outcome.history)
-
-
-@pytest.mark.slow(sweeps="test_a_total_power_failure_is_reported_and_the_partition_continues")
-@pytest.mark.parametrize("mode", MODES, ids=NAMES)
-@pytest.mark.parametrize("first", range(100, 1100, 100))
-def test_many_total_power_failures(mode: Mode, first: int) -> None:
-    for seed in range(first, first + 100):
-        run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
 
 
 def batch(first: int, epoch: int = 0) -> Batch:

@@ -22,10 +22,7 @@ from mutants.replication_standby_mutants import caught as standby_caught
 from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.run import run_replication
 
-pytestmark = pytest.mark.extended
 
-
-@pytest.mark.ci_cases
 @pytest.mark.paper("S004:5.3")
 @pytest.mark.parametrize("name", MUTANTS)
 def test_without_a_rule_an_invariant_breaks(name: str) -> None:
@@ -33,7 +30,6 @@ def test_without_a_rule_an_invariant_breaks(name: str) -> None:
     assert len(found.seeds) > 1, f"active-active without {name} is {found}"
 
 
-@pytest.mark.ci_cases
 @pytest.mark.paper("S004:5.3")
 @pytest.mark.parametrize("name", STANDBY_MUTANTS)
 def test_without_a_rule_active_standby_breaks_an_invariant(name: str) -> None:
@@ -41,7 +37,6 @@ def test_without_a_rule_active_standby_breaks_an_invariant(name: str) -> None:
     assert len(found.seeds) > 1, f"active-standby without {name} is {found}"
 
 
-@pytest.mark.ci_cases
 @pytest.mark.paper("S004:5.3")
 @pytest.mark.parametrize("name", LANES)
 def test_without_a_rule_lanes_break_an_invariant(name: str) -> None:
@@ -56,7 +51,6 @@ def test_the_promise_alone_keeps_late_batches_out() -> None:
         assert outcome.breaches == []
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("name", sorted({*MUTANTS, *STANDBY_MUTANTS, *LANES}))
 def test_with_all_rules_the_same_seeds_break_nothing(name: str) -> None:
     for seed in range(12):

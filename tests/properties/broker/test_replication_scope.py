@@ -20,7 +20,7 @@ from orderwire.verify.replicated.invariants import LogStart
 
 MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
-pytestmark = [pytest.mark.paper("S004:5.3"), pytest.mark.default_cases()]
+pytestmark = pytest.mark.paper("S004:5.3")
 
 
 def busy(seed: int, mode: Mode, *, replicas: int = 3, least: int = 1, **faults: int) -> RunSettings:

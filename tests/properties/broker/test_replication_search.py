@@ -1,7 +1,7 @@
 """Every order of events over the real replicas, for small partitions.  [S004:5.2]
 
-What runs always is complete as well, with one message; two, one with acks=1 and one with acks=all,
-run with `-m slow`, and `benchmarks/replication_models.py` prints their table.
+The searches with one message are complete. Those with two, one with acks=1 and one with acks=all,
+go far only with `SWEEP=1`, and `benchmarks/replication_models.py` prints their table.
 """
 
 from random import Random
@@ -11,14 +11,12 @@ import msgspec
 import pytest
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_scopes import searched, sending, writers
+from sweeps import scaled
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.disk import main_log
 from orderwire.research.sim.replication.search import SEARCH_SETTINGS, Scope, Search, replay
 from orderwire.verify.replicated.invariants import Batch
-
-pytestmark = pytest.mark.default_cases()
-
 
 MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
@@ -40,8 +38,6 @@ def test_without_a_fault_every_state_is_valid(mode: Mode) -> None:
     assert found.states > 100
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.paper("S004:5.2")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("fault", ["crashes", "expiries"])
@@ -53,8 +49,6 @@ def test_with_a_fault_every_state_is_valid(mode: Mode, fault: str) -> None:
     assert found.stuck == 0, found.stuck_steps
 
 
-@pytest.mark.slow(sweeps="test_with_a_fault_every_state_is_valid")
-@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize(
     "faults",
@@ -62,8 +56,9 @@ def test_with_a_fault_every_state_is_valid(mode: Mode, fault: str) -> None:
     ids=["crash", "zombie", "power", "crash and zombie"],
 )
 def test_two_messages(mode: Mode, faults: dict[str, int]) -> None:
-    found = searched(mode, writers(mode), states_max=400_000, **faults)
+    found = searched(mode, writers(mode), states_max=scaled(500, sweep=400_000), **faults)
     print(f"{mode.value} {faults}: {found.states} states, complete: {found.complete}")
+    assert found.states >= 100
     assert found.violations == {}
     assert found.stuck <= 0, found.stuck_steps
 

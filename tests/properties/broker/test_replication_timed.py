@@ -48,7 +48,6 @@ def random_plan(seed: int, mode: Mode) -> TimedPlan:
     )
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("mode", Mode)
 def test_guarantees_hold_in_timed_runs(mode: Mode, seed: int) -> None:

@@ -6,13 +6,14 @@ import msgspec
 import pytest
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import random_run, run_and_check
+from sweeps import scaled
 
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.run import Faults, RunSettings, run_replication
 from orderwire.verify.replicated.invariants import Batch, Committed, Lost, judge
 
-pytestmark = pytest.mark.default_cases()
+RUNS = scaled(5, sweep=250)
 
 
 MODES = list(Mode)
@@ -38,21 +39,13 @@ def with_isr_losses(seed: int, mode: Mode) -> RunSettings:
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-@pytest.mark.parametrize("first", range(0, 10, 5))
+@pytest.mark.parametrize("first", [0, RUNS])
 def test_an_uncleanly_elected_leader_reports_the_loss_and_continues(mode: Mode, first: int) -> None:
     told = 0
-    for seed in range(first, first + 5):
+    for seed in range(first, first + RUNS):
         outcome = run_and_check(CORES[mode], with_isr_losses(seed, mode), seed)
         told += sum(isinstance(event, Lost) and event.unclean for event in outcome.history)
     assert told
-
-
-@pytest.mark.slow(sweeps="test_an_uncleanly_elected_leader_reports_the_loss_and_continues")
-@pytest.mark.parametrize("mode", MODES, ids=NAMES)
-@pytest.mark.parametrize("first", range(100, 500, 100))
-def test_many_unclean_elections(mode: Mode, first: int) -> None:
-    for seed in range(first, first + 100):
-        run_and_check(CORES[mode], with_isr_losses(seed, mode), seed)
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)

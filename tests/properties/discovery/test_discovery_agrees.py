@@ -5,7 +5,6 @@ from random import Random
 
 import numpy as np
 import pyarrow as pa
-import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from protocol_harness.random_domains import arbitrary_trace
@@ -28,8 +27,6 @@ from orderwire.verify.kernels.discovery_share import (
 from orderwire.verify.kernels.lives import lined_up, lives_of
 from orderwire.verify.kernels.violations import merge
 from orderwire.verify.oracles.discovery import Domain, Finding
-
-pytestmark = pytest.mark.extended
 
 
 def facts_from(table: pa.Table, run: RunSettings) -> Facts:

@@ -4,13 +4,11 @@ Participants start together or spread, delays go up to 1, 20 or 500 ms, ids fill
 sparse, broadcasts go once around or both ways, ranges are divided by rank or as printed.
 """
 
-import pytest
+from sweeps import scaled
 
 from orderwire.research.sim.discovery.churn import BootResult, BootSettings, boot_without_repair
 
 SAMPLE = 150
-ALL = 3_000
-PARTS = 10
 
 
 def boots(seeds: range, **changes: bool) -> list[BootResult]:
@@ -27,22 +25,13 @@ def joins_per_pair(results: list[BootResult]) -> float:
     return sum(each.joins for each in results) / pairs
 
 
-@pytest.mark.extended
 def test_every_boot_is_exact_with_all_repair_off() -> None:
     """… and costs little more than the one JOIN per pair without which nobody could know.
 
     When all start at once a third of the pairs is told in both directions, by relays that know the
     later one already; spread over half a second it is one pair in fifty.
     """
-    results = boots(range(SAMPLE))
-    assert incomplete(results) == []
-    assert 1.0 <= joins_per_pair(results) < 1.35
-
-
-@pytest.mark.slow(sweeps="test_every_boot_is_exact_with_all_repair_off")
-@pytest.mark.parametrize("part", range(PARTS))
-def test_three_thousand_boots_are_exact_with_all_repair_off(part: int) -> None:
-    results = boots(range(part * ALL // PARTS, (part + 1) * ALL // PARTS))
+    results = boots(range(scaled(SAMPLE, sweep=3_000)))
     assert incomplete(results) == []
     assert 1.0 <= joins_per_pair(results) < 1.35
 
@@ -52,7 +41,6 @@ def test_without_explicit_members_many_boots_stay_incomplete() -> None:
     assert len(incomplete(boots(range(60), members=False))) >= 30
 
 
-@pytest.mark.extended
 def test_without_keeping_early_messages_some_boots_stay_incomplete() -> None:
     assert len(incomplete(boots(range(60), early=False))) >= 20
 

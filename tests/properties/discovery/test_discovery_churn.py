@@ -12,12 +12,10 @@ from statistics import median
 import msgspec
 import pytest
 from protocol_harness.discovery_runs import off
+from sweeps import IS_SWEEP, scaled
 
 from orderwire.discovery.settings import LITERAL
 from orderwire.research.sim.discovery.churn import ChurnResult, ChurnSettings, churn
-
-pytestmark = pytest.mark.extended
-
 
 SERVER = ChurnSettings()
 GOSSIP = ChurnSettings(gossip_heartbeats=True)
@@ -34,7 +32,7 @@ KINDS = {
     "mortal-seeds": MORTAL_SEEDS,
     "mortal-seeds-gossip": MORTAL_GOSSIP,
 }
-ALL, PARTS = 500, 10
+FEW = scaled(2, sweep=60)
 
 
 def runs(settings: ChurnSettings, seeds: range) -> dict[int, ChurnResult]:
@@ -57,35 +55,22 @@ def without(*names: str) -> ChurnSettings:
 @pytest.mark.parametrize(
     ("kind", "count"),
     [
-        ("server", 6),
-        ("gossip", 2),
-        ("seeds", 2),
-        ("dense-seeds", 2),
-        ("mortal-seeds", 2),
-        ("mortal-seeds-gossip", 2),
+        ("server", scaled(6, sweep=500)),
+        ("gossip", FEW),
+        ("seeds", FEW),
+        ("dense-seeds", FEW),
+        ("mortal-seeds", FEW),
+        ("mortal-seeds-gossip", FEW),
     ],
 )
 def test_views_end_exact(kind: str, count: int) -> None:
-    assert violations(runs(KINDS[kind], range(count))) == {}
-
-
-@pytest.mark.slow(sweeps="test_views_end_exact")
-@pytest.mark.parametrize("part", range(PARTS))
-def test_five_hundred_runs_end_exact(part: int) -> None:
     """The time it takes is that of the failure detection, 6 s, and what anti-entropy needs."""
-    results = runs(SERVER, range(part * ALL // PARTS, (part + 1) * ALL // PARTS))
+    results = runs(KINDS[kind], range(count))
     assert violations(results) == {}
-    found = times(results)
-    assert median(found) <= 8.0
-    assert found[int(0.95 * len(found))] <= 12.0
-
-
-@pytest.mark.slow(sweeps="test_views_end_exact")
-@pytest.mark.parametrize("kind", sorted(KINDS.keys() - {"server"}))
-def test_sixty_runs_of_each_other_kind_end_exact(kind: str) -> None:
-    results = runs(KINDS[kind], range(1_000, 1_060))
-    assert violations(results) == {}
-    assert median(times(results)) <= (13.0 if "gossip" in kind else 8.0)
+    if IS_SWEEP:  # a few runs say little about the distribution
+        found = times(results)
+        assert median(found) <= (13.0 if "gossip" in kind else 8.0)
+        assert kind != "server" or found[int(0.95 * len(found))] <= 12.0
 
 
 def test_the_published_protocol_never_converges() -> None:
@@ -98,7 +83,6 @@ def test_the_published_protocol_never_converges() -> None:
         assert kind in wrong
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("missing", "seeds", "failing"),
     [
@@ -116,7 +100,6 @@ def test_without_a_mechanism_runs_do_not_converge(
     assert len(violations(runs(without(*missing), seeds))) >= failing
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     "missing", ["ae", "pull", "probe", "members", "early", "arq", "reroute", "ages", "server_sync"]
 )

@@ -40,9 +40,6 @@ from orderwire.discovery.settings import FEW_MESSAGES
 from orderwire.kernel import RemoteProtocolError
 from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld
 
-pytestmark = pytest.mark.default_cases()
-
-
 LAN = (MS // 5, 2 * MS)
 
 
@@ -54,7 +51,6 @@ def settled(count: int, *, id_space: int = 64, wait_s: int = 5, **options: Any) 
     return world
 
 
-@pytest.mark.extended
 def test_a_hundred_and_twenty_eight_start_at_once() -> None:
     """eProsima/Fast-DDS #5767: the server was overloaded, nothing matched beyond 75 to 100.
 
@@ -74,7 +70,6 @@ def test_a_hundred_and_twenty_eight_start_at_once() -> None:
     assert server.renewals == 256
 
 
-@pytest.mark.extended
 def test_a_full_id_space_refuses_one_more_and_serves_the_others() -> None:
     """eProsima/Fast-DDS #6359, #6383: only the first 100 worked, and nobody said so.
 
@@ -107,8 +102,6 @@ def test_the_surplus_participant_joins_when_another_leaves() -> None:
     assert "surplus" in by_id(world).values()
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("recovery_ns", [None, 0])
 def test_a_server_loses_its_table_while_some_join_and_change(
@@ -143,7 +136,6 @@ def steady(count: int) -> float:
     return sum(found.values()) / count / 20
 
 
-@pytest.mark.extended
 def test_idle_traffic_does_not_grow_with_the_number() -> None:
     """eProsima/Fast-DDS #5519, StarlingUAS/ProjectStarling #164: idle discovery loaded the CPU and
     killed the local network.
@@ -159,7 +151,6 @@ def test_idle_traffic_does_not_grow_with_the_number() -> None:
     assert max(rates.values()) <= 1.2 * min(rates.values())
 
 
-@pytest.mark.extended
 def test_ids_are_reused() -> None:
     """eclipse-cyclonedds/cyclonedds #1475, ros2/rclpy #1212: no free participant index.
 
@@ -189,8 +180,6 @@ def test_ids_are_reused() -> None:
     assert core.roster.ring == []
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("count", [16, 64])
 def test_bytes_per_link_at_boot_are_those_of_the_maps(count: int) -> None:
     """eclipse-cyclonedds/cyclonedds #2306: 50 to 100 MB/s a process when some 500 start.
@@ -273,7 +262,6 @@ def test_early_messages_and_those_of_unknown_peers_are_harmless() -> None:
     assert world.faults_of_views() == []
 
 
-@pytest.mark.extended
 def test_dead_members_are_not_revived() -> None:
     """andydunstall/piko #314: peers resurrected dead nodes for ever.
 
@@ -300,8 +288,6 @@ def test_dead_members_are_not_revived() -> None:
             assert entry is None or not entry.is_live
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("forgetful", [False, True])
 def test_all_restart_while_old_records_circulate(forgetful: bool) -> None:
     """hashicorp/memberlist #311: incarnations began at 1 again and the living were held dead.
@@ -343,7 +329,6 @@ def test_a_restart_at_the_same_address_leaves_one_entry() -> None:
             assert entry.map == MapRecord(1, b"again")
 
 
-@pytest.mark.extended
 def test_boots_have_no_outliers() -> None:
     """eProsima/Fast-DDS #359: milliseconds in the middle, 2 s and 40 s now and then.
 

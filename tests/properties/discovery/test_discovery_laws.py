@@ -4,7 +4,6 @@ from contextlib import suppress
 from random import Random
 from typing import Any
 
-import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -210,7 +209,6 @@ def assert_posts_round_trip(effects: DiscoveryEffects) -> None:
             assert decode(encode(each.message)) == each.message
 
 
-@pytest.mark.extended
 @settings(max_examples=150)
 @given(
     kind=st.sampled_from(("server", "seeds", "outside")),
@@ -260,7 +258,6 @@ def test_a_participant_survives_any_messages(
         assert node.gone
 
 
-@pytest.mark.extended
 @given(
     told=st.lists(st.tuples(st.sampled_from(SOURCES), values(SPACE)), max_size=30),
     step_ms=st.integers(0, 3_000),
@@ -275,7 +272,6 @@ def test_a_server_survives_any_messages(told: list[tuple[str, Message]], step_ms
         assert len(server.holders()) <= SPACE
 
 
-@pytest.mark.extended
 @settings(max_examples=60)
 @given(st.lists(of_kind(Join, SPACE), max_size=8))
 def test_the_broadcast_of_a_hostile_join_terminates(joins: list[Message]) -> None:

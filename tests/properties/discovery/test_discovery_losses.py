@@ -6,7 +6,6 @@ With all repair off some of these losses leave a view wrong for ever. [FDP/1 4.3
 from collections.abc import Iterable
 from random import Random
 
-import pytest
 from protocol_harness.discovery_runs import MS, NO_REPAIR, S, domain, exact_within, random_delay
 
 from orderwire.discovery.settings import Mechanisms
@@ -48,28 +47,24 @@ def never_converges(
     return exact_within(story(lost, mechanisms=mechanisms), wait_ns, 100 * MS) is None
 
 
-@pytest.mark.extended
 def test_the_loss_of_any_one_message_is_repaired() -> None:
     count = messages()
     assert count > 100
     assert [lost for lost in range(count) if never_converges([lost])] == []
 
 
-@pytest.mark.extended
 def test_the_loss_of_any_two_messages_is_repaired() -> None:
     chance, count = Random("pairs"), messages()
     pairs = [chance.sample(range(count), 2) for _ in range(PAIRS)]
     assert [pair for pair in pairs if never_converges(pair)] == []
 
 
-@pytest.mark.extended
 def test_the_loss_of_twenty_messages_is_repaired() -> None:
     chance, count = Random("twenties"), messages()
     many = [chance.sample(range(count), 20) for _ in range(PAIRS // 4)]
     assert [lost for lost in many if never_converges(lost, wait_ns=FAILED_NS)] == []
 
 
-@pytest.mark.extended
 def test_with_all_repair_off_some_losses_stay() -> None:
     count = messages(NO_REPAIR)
     failing = [lost for lost in range(count) if never_converges([lost], NO_REPAIR)]

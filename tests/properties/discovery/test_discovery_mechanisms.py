@@ -25,9 +25,6 @@ from orderwire.discovery.settings import (
 )
 from orderwire.research.sim.discovery.world import DiscoveryWorld
 
-pytestmark = pytest.mark.default_cases()
-
-
 ALL = Mechanisms()
 LAN = (MS // 5, 2 * MS)
 
@@ -74,8 +71,6 @@ def listed_for_s(mechanisms: Mechanisms, seed: int) -> float:
     return (last_ns - crash_ns) / S
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", range(4))
 def test_ages_keep_newcomers_from_reviving_the_dead(seed: int) -> None:
     """[D11] With ages 6 to 7 s, which is the failure detection; without, as long as some come."""
@@ -108,8 +103,6 @@ def update_latency_ms(mechanisms: Mechanisms, seed: int) -> float:
     return (world.world.now_ns - begin_ns) / MS
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", range(4))
 def test_rerouting_serves_the_range_of_a_relay_that_died(seed: int) -> None:
     """[D4, D5] Half of the participants were behind it: 10 ms instead of an anti-entropy round."""
@@ -142,7 +135,6 @@ def incomplete_boots(*missing: str) -> Iterator[int]:
             yield lost
 
 
-@pytest.mark.extended
 def test_sending_again_repairs_the_loss_of_any_message_of_a_boot() -> None:
     assert list(incomplete_boots(*BARE)) == []
     assert len(list(incomplete_boots(*BARE, "arq"))) > 10

@@ -6,7 +6,6 @@ from protocol_harness.discovery_runs import MS, S, domain, random_delay
 from orderwire.kernel import stream
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(3))
 def test_nothing_is_left_over_after_faults(seed: int) -> None:
     """Crashes, farewells, restarts at the same address, a partition and the server's loss."""

@@ -4,7 +4,6 @@ from itertools import count, takewhile
 from random import Random
 from typing import Any
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -102,7 +101,6 @@ def passes(kind: str, given_: dict[str, Any], expect: dict[str, Any]) -> bool:
     return True
 
 
-@pytest.mark.extended
 @given(chance=st.randoms(use_true_random=False))
 def test_rows_are_those_of_the_text(chance: Random) -> None:
     size, members = random_ring(chance)

@@ -18,7 +18,6 @@ def mutated(rng, seed):
     return bytes(data)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("name", fuzzing.TARGETS)
 def test_mutated_input_is_parsed_or_rejected(name):
     target = fuzzing.load(name)

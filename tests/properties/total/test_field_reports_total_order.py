@@ -26,9 +26,6 @@ from orderwire.research.baselines.total.two_phase import Decision, Held, Offer
 from orderwire.research.sim.total.run import GENERATORS, SLOT_NS, Change, Outcome, Plan, run
 from orderwire.research.sim.total.serial_channel import ChannelSettings, Outage, SerialChannel
 
-pytestmark = pytest.mark.default_cases()
-
-
 NAMES = list(ALGORITHMS)
 BOTH = destinations((0, 1))
 ALL = destinations((0, 1, 2))

@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 from msgspec.structs import replace
+from sweeps import scaled
 
 from orderwire.research.sim.causal.run import Run, simulate
 from orderwire.research.sim.causal.scenario import Scenario
@@ -12,12 +13,8 @@ from orderwire.research.sim.causal.swarm import drawn
 from orderwire.trace.events import Event, EventKind
 from orderwire.verify.verdict import Verdict
 
-pytestmark = pytest.mark.default_cases()
-
-
 CHURN = SCENARIOS["swarm-churn"]
-CI_RUNS = 500
-NIGHTLY_RUNS = 10_000
+RUNS = scaled(500, sweep=10_000)
 STEP = 50
 """Runs per test."""
 
@@ -60,9 +57,7 @@ def churned(seed: int, scenario: Scenario = CHURN) -> Run:
     return run
 
 
-@pytest.mark.ci_cases("0")
-@pytest.mark.extended
-@pytest.mark.parametrize("first", range(0, CI_RUNS, STEP))
+@pytest.mark.parametrize("first", range(0, RUNS, STEP))
 def test_order_holds_and_no_incarnation_gets_the_messages_of_another(first: int) -> None:
     probes: Counter[str] = Counter()
     delivered = stale = 0
@@ -77,15 +72,6 @@ def test_order_holds_and_no_incarnation_gets_the_messages_of_another(first: int)
         assert probes[f"sim: process {probe}"] > STEP // 4, probes
 
 
-@pytest.mark.slow(sweeps="test_order_holds_and_no_incarnation_gets_the_messages_of_another")
-@pytest.mark.timeout(3_600)
-def test_nightly_churn() -> None:
-    for seed in range(CI_RUNS, NIGHTLY_RUNS):
-        churned(seed)
-
-
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("bound", [{"floor_cap": 1}, {"tag_bytes_max": 16}])
 def test_bounded_tags_keep_order_under_churn(bound: dict[str, int]) -> None:
     bounded = replace(CHURN, settings=replace(CHURN.settings, **bound))

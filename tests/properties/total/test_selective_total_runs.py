@@ -4,6 +4,7 @@ import msgspec
 import pytest
 from mutants import selective_total_mutants as mutants
 from protocol_harness.wired_st import WiredST
+from sweeps import scaled
 
 from orderwire.kernel import (
     Destinations,
@@ -33,9 +34,6 @@ from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.verdict import Verdict
 
-pytestmark = pytest.mark.default_cases()
-
-
 REST_NS = ms(2_000)
 
 
@@ -43,21 +41,13 @@ REST_NS = ms(2_000)
 @pytest.mark.parametrize("name", GENERATORS)
 def test_guarantees_hold(name: str) -> None:
     recoveries = repeated = 0
-    for seed in range(40):
+    for seed in range(scaled(40, sweep=2_000)):
         outcome = run(GENERATORS[name](seed), seed)
         assert outcome.violations == (), f"{name}, seed {seed}"
         recoveries += outcome.recoveries
         repeated += outcome.repeated
     assert recoveries > 20
     assert repeated > 10
-
-
-@pytest.mark.slow(sweeps="test_guarantees_hold")
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("name", GENERATORS)
-def test_guarantees_hold_in_many_runs(name: str) -> None:
-    for seed in range(10_000, 12_000):
-        assert run(GENERATORS[name](seed), seed).violations == (), f"{name}, seed {seed}"
 
 
 @pytest.mark.parametrize("seed", [10_663, 11_011])
@@ -72,7 +62,7 @@ def test_nulls_do_not_keep_one_another_alive(seed: int) -> None:
 @pytest.mark.parametrize("algorithm", ["tachikawa-st", "st-csn"])
 def test_lasting_heavy_loss_lets_the_group_become_quiescent(algorithm: str, name: str) -> None:
     lost = 0
-    for seed in range(12):
+    for seed in range(scaled(12, sweep=500)):
         outcome = run(HEAVY[name](seed), seed, ALGORITHMS[algorithm].create)
         assert outcome.violations == (), f"{name}, seed {seed}"
         lost += outcome.lost
@@ -86,33 +76,15 @@ def test_a_retransmission_before_its_gap_is_seen_does_not_count_as_received() ->
     assert outcome.violations == ()
 
 
-@pytest.mark.slow(sweeps="test_lasting_heavy_loss_lets_the_group_become_quiescent")
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("name", HEAVY)
-def test_lasting_heavy_loss_lets_the_group_become_quiescent_in_many_runs(name: str) -> None:
-    for seed in range(10_000, 10_500):
-        assert run(HEAVY[name](seed), seed).violations == (), f"{name}, seed {seed}"
-
-
-@pytest.mark.extended
 @pytest.mark.paper("S003:sec.3.1")
 @pytest.mark.parametrize("name", LARGE)
 def test_large_groups_keep_their_guarantees_with_headers_left_out(name: str) -> None:
     WiredST.headers_lost = WiredST.followed = 0
-    for seed in range(4):
+    for seed in range(scaled(4, sweep=300)):
         WiredST.wire.clear()
         assert run(LARGE[name](seed), seed, WiredST).violations == (), f"{name}, seed {seed}"
     assert WiredST.followed > 100
     assert WiredST.headers_lost > 10
-
-
-@pytest.mark.slow(sweeps="test_large_groups_keep_their_guarantees_with_headers_left_out")
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("name", LARGE)
-def test_large_groups_keep_their_guarantees_in_many_runs(name: str) -> None:
-    for seed in range(10_000, 10_300):
-        WiredST.wire.clear()
-        assert run(LARGE[name](seed), seed, WiredST).violations == (), f"{name}, seed {seed}"
 
 
 CAUGHT = {
@@ -144,7 +116,6 @@ def test_a_rule_that_is_off_is_caught(mutant: type[TachikawaST]) -> None:
     pytest.fail(f"{mutant.__name__} breaks nothing in {seeds}")
 
 
-@pytest.mark.extended
 @pytest.mark.paper("S003:sec.4.1")
 def test_rules_that_only_save_work_break_nothing_when_off() -> None:
     """HELD saves repetitions; condition (2) as a mere suspicion saves recoveries."""
@@ -167,7 +138,6 @@ AUDITED: dict[str, set[str]] = {
 }
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("algorithm", AUDITED)
 def test_the_audit_of_its_trace_agrees(algorithm: str) -> None:
     entry = ALGORITHMS[algorithm]

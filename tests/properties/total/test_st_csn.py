@@ -11,9 +11,6 @@ from orderwire.research.sim.total.costs import Load, measure
 from orderwire.research.sim.total.run import SLOT_NS, Outcome, Plan, run
 from orderwire.research.sim.total.serial_channel import ChannelSettings, Outage
 
-pytestmark = pytest.mark.default_cases()
-
-
 ALL = Destinations(0b111)
 
 
@@ -50,8 +47,6 @@ def test_a_message_that_no_member_received_precedes_the_next_of_its_source() -> 
     assert outcome.again == 1
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.paper("S003:sec.4.1")
 @pytest.mark.parametrize("seed", [3, 4, 5, 6])
 def test_new_gaps_do_not_postpone_retransmission_requests(seed: int) -> None:
@@ -62,8 +57,6 @@ def test_new_gaps_do_not_postpone_retransmission_requests(seed: int) -> None:
     assert told.latency_slots < silent.latency_slots
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.paper("S003:sec.4.1")
 @pytest.mark.parametrize("seed", [2, 7, 9])
 def test_requests_and_repairs_do_not_go_stale_on_a_full_channel(seed: int) -> None:

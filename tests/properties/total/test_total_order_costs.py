@@ -11,9 +11,6 @@ from orderwire.ordering.total.settings import Delivery
 from orderwire.research.baselines.total.catalog import algorithm
 from orderwire.research.sim.total.costs import Load, Row, measure, table
 
-pytestmark = pytest.mark.default_cases()
-
-
 LIGHT = Load(messages=40, gap_slots=200, ack_slots=2)
 BUSY = Load(messages=60, gap_slots=4, ack_slots=10)
 

@@ -1,31 +1,18 @@
 """Every total-order protocol of the catalog in drawn groups: what it promises holds."""
 
 import pytest
+from sweeps import scaled
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.research.baselines.total.catalog import ALGORITHMS, Promises, algorithm
 from orderwire.research.sim.total.run import GENERATORS, run
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("generator", GENERATORS)
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_declared_guarantees_hold(name: str, generator: str) -> None:
     entry = ALGORITHMS[name]
-    for seed in range(12):
-        plan = GENERATORS[generator](seed)
-        outcome = run(plan, seed, entry.create, promises=entry.promises)
-        assert outcome.violations == (), f"{name}, {generator}, seed {seed}"
-
-
-@pytest.mark.slow(sweeps="test_declared_guarantees_hold")
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("generator", GENERATORS)
-@pytest.mark.parametrize("name", ALGORITHMS)
-def test_declared_guarantees_hold_in_many_runs(name: str, generator: str) -> None:
-    entry = ALGORITHMS[name]
-    for seed in range(20_000, 20_500):
+    for seed in range(scaled(12, sweep=500)):
         plan = GENERATORS[generator](seed)
         outcome = run(plan, seed, entry.create, promises=entry.promises)
         assert outcome.violations == (), f"{name}, {generator}, seed {seed}"
@@ -39,7 +26,6 @@ NOT_GUARANTEED = {
 }
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("name", NOT_GUARANTEED)
 def test_undeclared_guarantees_do_not_hold(name: str) -> None:
     promise, everything = NOT_GUARANTEED[name]

@@ -9,6 +9,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from polling import DEADLINE_S, Poller
+from sweeps import scaled
 
 from orderwire.broker.replication.settings import Mode
 
@@ -20,12 +21,9 @@ _OTHERS_UNKNOWN = {
 
 
 def quick_in(quick: Mode) -> pytest.MarkDecorator:
-    """In every mode, but in the others only where there is time."""
-    modes = [
-        pytest.param(mode, id=mode.value, marks=() if mode is quick else pytest.mark.slow)
-        for mode in Mode
-    ]
-    return pytest.mark.parametrize("mode", modes)
+    """In this mode, and in a sweep in every mode."""
+    modes = scaled([quick], sweep=list(Mode))
+    return pytest.mark.parametrize("mode", modes, ids=lambda mode: mode.value)
 
 
 def make_topic(bootstrap: str, topic: str, partitions: int = 1, **config: str) -> None:

@@ -37,7 +37,6 @@ def send_line(node: subprocess.Popen[str], text: str) -> None:
     node.stdin.flush()
 
 
-@pytest.mark.extended
 def test_a_flood_gives_all_members_everything_in_total_order(tmp_path: Path) -> None:
     nodes = [start(me, tmp_path) for me in range(MEMBERS)]
     try:

@@ -42,8 +42,6 @@ def test_a_doubled_row_does_not_hide_a_lost_one(plant):
         plant.check_each_once(np.array([1, 2, 2]), 3)
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases("script")
 @pytest.mark.parametrize("system", ["script", "ours", "spark"])
 def test_every_reading_arrives(plant, system):
     if problem := importlib.import_module("peers.prerequisites").missing_network():

@@ -51,7 +51,6 @@ def fill(log, count):
     return log
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("restart", [None, "clean", "crash", "checkpoint"])
 def test_a_truncation_replays_few_batches_and_restores_the_producers(monkeypatch, restart):
     monkeypatch.setattr(producer_history, "SNAPSHOT_BATCHES", 20)

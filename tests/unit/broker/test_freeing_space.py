@@ -109,7 +109,6 @@ def mostly_deleted(storage):
     return log
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("has_snapshot", [True, False])
 def test_a_power_failure_at_any_step_of_a_trimming_loses_nothing(has_snapshot):
     for step in itertools.count():

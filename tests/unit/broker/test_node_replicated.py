@@ -1056,7 +1056,6 @@ def test_a_snapshot_shortens_what_a_successor_reads(monkeypatch: pytest.MonkeyPa
     assert world.known(*NAMES) == [1_000, *expected[1:]]
 
 
-@pytest.mark.extended
 def test_a_large_snapshot_is_written_in_parts_with_commits_between_them(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -138,7 +138,6 @@ def test_equal_requests_are_one_run_but_for_the_first_of_a_log() -> None:
     assert check(frames).together == [63]
 
 
-@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_flips_end_a_run_and_change_nothing_else(version: int) -> None:
     chance = Random(f"flips/{version}")

@@ -188,7 +188,6 @@ def batch(first, records=b"records"):
     return HEADER.pack(first, len(body) + 9, 0, 2, crc32c(body), *[0] * 8)[:21] + body
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", ["corrupt", "shorten"])
 @pytest.mark.parametrize("victims", [[1], [0, 1, 2]])
 @pytest.mark.parametrize("same", [False, True])
@@ -231,7 +230,7 @@ for line in sys.stdin:
 """
 
 
-@pytest.mark.extended
+@pytest.mark.needs("strace")
 @pytest.mark.skipif(not shutil.which("strace"), reason="needs strace")
 def test_a_process_sees_a_full_and_hung_disk_only_during_the_fault(tmp_path):
     command = [sys.executable, "-c", CHILD, tmp_path / "file"]

@@ -14,7 +14,7 @@ from orderwire.chaos.pubsub.network import Network, obstacle
 from orderwire.chaos.pubsub.plan import SERVER
 from orderwire.chaos.pubsub.servers import Servers
 
-pytestmark = [pytest.mark.network, pytest.mark.extended]
+pytestmark = pytest.mark.network
 
 NAMES = [f"round-1/robot odom {number}" for number in range(12)]
 REMOVED = {0, 4, 6, 7, 8, 11}

@@ -86,7 +86,6 @@ def test_an_empty_folder_and_another_table_of_a_lake_are_refused(tmp_path: Path)
     assert "holds no trace" in told.stderr
 
 
-@pytest.mark.extended
 def test_the_local_engine_imports_no_spark(tmp_path: Path) -> None:
     source = trace(tmp_path / "t.parquet")
     script = (

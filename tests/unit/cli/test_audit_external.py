@@ -50,7 +50,6 @@ def frame():
 JSONL = frame().to_json(orient="records", lines=True)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("content", "line"),
     [
@@ -101,7 +100,6 @@ def timed(early, late):
     return "\n".join(["process;event;message;time", *rows])
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "times",
     [
@@ -219,7 +217,6 @@ def as_ingested(rows, folder):
         write_deltalake(folder, table.take(some), mode="append")
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("name", "write"),
     [
@@ -290,7 +287,6 @@ def test_names_stay_text_in_the_terminal_and_the_report():
     assert "already exists" in run(log, "--report=r.html").stderr
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("total", [False, True])
 def test_report_of_a_trace_that_lost_its_metadata(total):
     name = "x\x1b]0;y"
@@ -306,14 +302,12 @@ def test_report_of_a_trace_that_lost_its_metadata(total):
     assert "<svg" in Path("r.html").read_text(encoding="utf-8")
 
 
-@pytest.mark.extended
 def test_guide_works_as_written(tmp_path):
     blocks = snippets(section("docs/guides/audit.md", "Audit another system"))
     run_in_shell([Snippet("sh", "", ". .venv/bin/activate\n", ""), *blocks], tmp_path)
     assert "order-007</text>" in Path("shop.html").read_text(encoding="utf-8")
 
 
-@pytest.mark.extended
 def test_order_benchmark_fails_if_the_audit_disagrees(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "benchmarks")
     from peers.order_analysis import analyse

@@ -84,7 +84,6 @@ def test_scenario_files_run_too(tmp_path: Path) -> None:
     assert f"sim replay {path} --seed 2" in found["replay"]
 
 
-@pytest.mark.extended
 def test_a_violation_is_status_1_and_ends_with_its_replay(tmp_path: Path) -> None:
     """Clocks apart by 80 % of a lifetime, and an ε that says they agree."""
     path = tmp_path / "very careless.toml"
@@ -108,7 +107,6 @@ def test_a_violation_is_status_1_and_ends_with_its_replay(tmp_path: Path) -> Non
     assert (tmp_path / "careless" / str(found["seed"]) / "replay").read_text() == f"{line}\n"
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [

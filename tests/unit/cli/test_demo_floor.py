@@ -52,7 +52,6 @@ def audited(swapped: int) -> RunReport:
     return report.runs[0]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(("swapped", "verdict"), [(0, "VALID"), (40, "INVALID")])
 def test_the_page_has_the_books_figure_and_spark_s_verdicts(
     tmp_path: Path, swapped: int, verdict: str

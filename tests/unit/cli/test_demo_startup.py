@@ -26,7 +26,6 @@ def python(script: str) -> str:
     return subprocess.check_output([sys.executable, "-c", script], text=True).strip()
 
 
-@pytest.mark.extended
 def test_participants_import_no_analysis_library() -> None:
     loaded = python(
         "import sys; from orderwire.demo import guest, member, trader; print(*sys.modules)"
@@ -34,7 +33,6 @@ def test_participants_import_no_analysis_library() -> None:
     assert not {"pyspark", "pandas", "matplotlib", "deltalake", "scipy"} & set(loaded.split())
 
 
-@pytest.mark.extended
 def test_children_share_a_temporary_bytecode_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     monkeypatch.setattr(sys, "dont_write_bytecode", True)

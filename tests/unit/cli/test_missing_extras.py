@@ -13,8 +13,6 @@ from polling import DEADLINE_S
 from orderwire.cli.main import COMMANDS, main
 from orderwire.kernel.extras import EXTRAS
 
-pytestmark = pytest.mark.extended
-
 BROKER = ("broker", "metrics", "persistent", "tls", "zookeeper")
 HIDE = """
 import sys

@@ -314,7 +314,6 @@ def test_leases_end_in_the_order_in_which_they_were_renewed() -> None:
     assert len(core._leases) == 500
 
 
-@pytest.mark.extended
 def test_a_list_that_waits_behind_many_others_is_not_sent_again() -> None:
     """2,000 lists take four seconds at 100 Mbit/s: who asks again after one would double that."""
     core = server(1 << 11)

@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from protocol_harness.domains_world import SEEDS, DomainsWorld
 from protocol_harness.drawn_maps import FOREIGN
+from sweeps import swept
 
 from orderwire.discovery.asking import Held
 from orderwire.discovery.commands import Change
@@ -185,7 +186,6 @@ def posted(world: DomainsWorld, since_ns: int) -> Counter[str]:
     return Counter(type(each.message).__name__ for each in world.posted if each.time_ns >= since_ns)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("backbones", [STAR, CYCLE], ids=["star", "cycle"])
 @pytest.mark.parametrize("seed", range(2))
 def test_every_domain_learns_what_it_may_match(
@@ -203,7 +203,6 @@ def test_every_domain_learns_what_it_may_match(
         assert entries[0] == entries[1], domain
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("backbones", [STAR, CYCLE], ids=["star", "cycle"])
 def test_gateways_in_a_cycle_become_quiescent(backbones: dict[str, tuple[str, ...]]) -> None:
     """eProsima/DDS-Router #548: a cycle of three routers fed itself with discovery, endlessly.
@@ -236,7 +235,6 @@ class Echo(Gateway):
         return super()._own_bytes()
 
 
-@pytest.mark.extended
 def test_without_own_versions_a_cycle_never_becomes_quiescent() -> None:
     world = populated(CYCLE, 1, size=2, gateway=Echo)
     world.run(ms(6_000))
@@ -432,13 +430,6 @@ def is_right(seed: int) -> list[str]:
     return [*wrong, *(f"{each} long after the last change" for each in sorted(loud))]
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, 1, *swept(range(100, 160))])
 def test_domains_end_exact_after_churn(seed: int) -> None:
-    assert is_right(seed) == []
-
-
-@pytest.mark.slow(sweeps="test_domains_end_exact_after_churn")
-@pytest.mark.parametrize("seed", range(100, 160))
-def test_domains_end_exact_after_churn_in_bulk(seed: int) -> None:
     assert is_right(seed) == []

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from protocol_harness.drawn_maps import ENDPOINTS
+from sweeps import swept
 
 from orderwire.discovery.asking import Asking, Source
 from orderwire.discovery.commands import Ended, Learnt
@@ -417,13 +418,6 @@ def churned(seed: int) -> Domain:
     return domain
 
 
-@pytest.mark.default_cases
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 1, 2, *swept(range(100, 200))])
 def test_details_are_exact_after_churn(seed: int) -> None:
-    churned(seed).check()
-
-
-@pytest.mark.slow(sweeps="test_details_are_exact_after_churn")
-@pytest.mark.parametrize("seed", range(100, 200))
-def test_details_are_exact_after_churn_in_bulk(seed: int) -> None:
     churned(seed).check()

@@ -76,7 +76,6 @@ def test_a_change_round_trips(old: Map, new: Map) -> None:
     assert decode_delta(encode_delta(delta)) == delta
 
 
-@pytest.mark.extended
 @settings(max_examples=40)
 @given(maps=st.lists(MAPS, min_size=1, max_size=5), topic=TOPICS)
 def test_a_record_is_its_newest_map(maps: list[Map], topic: str) -> None:
@@ -103,7 +102,6 @@ def _mutate(data: bytes, at: int, byte: int, cut: int) -> bytes:
     return data[:at] + bytes((byte,)) + data[at + 1 : len(data) - cut]
 
 
-@pytest.mark.extended
 @given(
     whole=MAPS,
     other=MAPS,

@@ -54,7 +54,6 @@ REAL_ROWS = tuple(
 ROW = Row(5, 1 << 40, 3, 4, 5, "127.0.0.1:7400", Status.LIVE, True)
 
 
-@pytest.mark.extended
 @given(data=st.data(), kind=st.sampled_from(KINDS))
 def test_every_message_round_trips(data: st.DataObject, kind: type[Message]) -> None:
     message = data.draw(of_kind(kind, 64))
@@ -64,7 +63,6 @@ def test_every_message_round_trips(data: st.DataObject, kind: type[Message]) -> 
     assert nominal_bytes(message) > 0
 
 
-@pytest.mark.extended
 @given(
     data=st.data(),
     kind=st.sampled_from(KINDS),

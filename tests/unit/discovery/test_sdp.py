@@ -247,7 +247,6 @@ def test_answers_and_repairs_wait_for_their_delays() -> None:
     ]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("settings", [PAPER, MODERN, *VENDORS.values()])
 def test_discovery_completes_with_all_settings(settings: SdpSettings) -> None:
     cores = [
@@ -345,7 +344,6 @@ def test_invalid_peer_messages_are_refused() -> None:
     assert core.receive(YOU, EndpointAck(99), Instant(3)) == []
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("n", [4, 12])
 def test_answering_at_once_announces_n_squared_times_and_jitter_does_not(n: int) -> None:
     """OpenDDS: 300 participants that answer every new one at once send 300² announcements."""

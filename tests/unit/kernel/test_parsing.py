@@ -73,7 +73,6 @@ HOSTILE = {
 }
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("hostile", HOSTILE.values(), ids=HOSTILE)
 @pytest.mark.parametrize("decode", MESSAGE_PACK.values(), ids=MESSAGE_PACK)
 def test_no_bytes_of_a_peer_raise_another_error(

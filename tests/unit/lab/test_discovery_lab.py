@@ -68,7 +68,6 @@ def test_bad_experiments_are_refused(old: str, new: str, says: str) -> None:
         tiny(old, new)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("algorithm", PROTOCOLS)
 def test_every_protocol_measures_what_figures_show(algorithm: str) -> None:
     row = Row(config=DiscoveryConfig(algorithm=algorithm, participants=8, until_s=20.0), seed=1)
@@ -84,7 +83,6 @@ def test_every_protocol_measures_what_figures_show(algorithm: str) -> None:
         assert {"kb_Maps", "kb_Pull"} <= found.keys()  # Also where nothing was asked for.
 
 
-@pytest.mark.extended
 def test_sdp_parameters_can_be_set() -> None:
     def run(**parameters: object) -> dict[str, float]:
         given = {"algorithm": "sdp-paper", "participants": 8, **parameters}

@@ -36,7 +36,6 @@ right = "U", least = 1.0 }]
 """
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("name", experiments())
 def test_every_experiment_loads(name: str) -> None:
     assert find_experiment(name).name == name
@@ -119,7 +118,6 @@ def test_growth_is_a_power() -> None:
     assert judge_claims(replace(experiment, claims=[claim]), samples(3.0))[0].holds is True
 
 
-@pytest.mark.extended
 @pytest.mark.paper("S000:fig.4")
 @pytest.mark.parametrize(
     ("algorithm", "lifetime_ms", "expected"),

@@ -60,7 +60,6 @@ def test_the_text_has_the_size_that_the_paper_gives() -> None:
     assert ReplicationConfig(algorithm="active-active", scale=0.1).plan().messages == 152
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("phase", ["produce", "consume", "both"])
 def test_every_mode_measures_what_figures_show(mode: str, phase: str) -> None:
@@ -121,7 +120,6 @@ def test_equations_are_compared_with_measurements(replicas: int) -> None:
     assert abs(found["gain_share"]) < 0.02
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("series", "gain"),
     [
@@ -140,7 +138,6 @@ def test_gains_are_over_active_standby_that_stores_one_by_one(
     assert found["sigma_seen"] == pytest.approx(sigma_of(2, found["gain"]))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("series", "times"),
     [

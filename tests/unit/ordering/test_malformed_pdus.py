@@ -153,7 +153,6 @@ def check_legal(pdu: Any, settings: OrderingSettings) -> None:
         assert all(0 < less < delta for less in pdu.shortfalls.values())
 
 
-@pytest.mark.default_cases
 @cases
 def test_control_information_cut_short_is_refused(case: str) -> None:
     name, settings = CASES[case]
@@ -167,7 +166,6 @@ def test_control_information_cut_short_is_refused(case: str) -> None:
         assert codec.decode(memoryview(data)[:size]).payload == b"payload"[: size - len(data) + 7]
 
 
-@pytest.mark.default_cases
 @cases
 def test_damaged_pdus_are_refused_or_legal(case: str) -> None:
     name, settings = CASES[case]
@@ -186,7 +184,6 @@ def test_damaged_pdus_are_refused_or_legal(case: str) -> None:
     assert refused > 10
 
 
-@pytest.mark.default_cases
 @cases
 def test_any_decodable_pdu_is_harmless_to_a_receiver(case: str) -> None:
     """Receive it, let its waiting end, and send on what it has taught."""
@@ -220,8 +217,6 @@ def test_any_decodable_pdu_is_harmless_to_a_receiver(case: str) -> None:
     assert received
 
 
-@pytest.mark.default_cases
-@pytest.mark.timeout(20)
 @cases
 def test_a_frame_full_of_anything_costs_time_and_memory_in_proportion(case: str) -> None:
     name, settings = CASES[case]

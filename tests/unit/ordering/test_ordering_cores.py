@@ -73,7 +73,6 @@ def test_a_multicast_becomes_sends_then_sent_then_local_delivery(entry: Algorith
     ]
 
 
-@pytest.mark.default_cases
 @ENTRIES
 @pytest.mark.parametrize(
     ("arrived", "reason"),

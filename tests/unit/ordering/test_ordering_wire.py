@@ -144,7 +144,6 @@ def jang_pdus(draw: st.DrawFn) -> tuple[OrderingSettings, JangDeltaPdu]:
     return settings, JangDeltaPdu(number, stamp, mask, control, payload, entries, waits)
 
 
-@pytest.mark.extended
 @given(jang_pdus())
 def test_every_pdu_of_jang_round_trips(drawn: tuple[OrderingSettings, JangDeltaPdu]) -> None:
     settings, pdu = drawn
@@ -169,7 +168,6 @@ def test_random_bytes_are_parsed_or_refused(data: bytes, members: int) -> None:
         assert codec.decode(codec.encode(pdu)) == pdu
 
 
-@pytest.mark.extended
 @given(jang_pdus(), st.randoms(use_true_random=False))
 def test_flipped_bits_are_parsed_or_refused(
     drawn: tuple[OrderingSettings, JangDeltaPdu], chance: Random

@@ -96,7 +96,6 @@ forms = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.default_cases
 @forms
 @given(
     chance=st.randoms(use_true_random=False),

@@ -8,7 +8,6 @@ import pytest
 HEAVY = ("numpy", "pyarrow", "pandas", "kazoo", "confluent_kafka", "pyspark", "zeroconf")
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "module",
     [

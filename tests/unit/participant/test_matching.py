@@ -245,7 +245,6 @@ _steps = st.lists(
 )
 
 
-@pytest.mark.extended
 @settings(max_examples=300)
 @given(_steps)
 def test_after_any_changes_the_destinations_are_the_members_with_readers(

@@ -50,7 +50,6 @@ def needed_offsets(readings, wanted):
     return needed
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(4))
 def test_all_extremes_are_found_and_no_unselected_row(tmp_path, monkeypatch, seed):
     random, files, readings = Random(seed), [], []

@@ -42,7 +42,6 @@ def meanwhile(monkeypatch, change):
     monkeypatch.setattr(compaction, "plan", planned)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("widen", [False, True])
 def test_files_of_spark_are_replaced(lake, widen):
     table = Cities(lake)
@@ -54,7 +53,6 @@ def test_files_of_spark_are_replaced(lake, widen):
     assert (lake.delta("t").metadata().id, lake.removals("t", 0)) == (before.id, ([], True))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("statistics", [True, False])
 def test_files_of_spark_are_read_repaired_and_merged(lake, statistics):
     table = Cities(lake)
@@ -94,7 +92,6 @@ def test_replacing_files_of_spark_fails_after_another_commit(lake, table):
     table.check()
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("by_spark", [False, True])
 def test_a_compaction_follows_appends_but_no_rewrite(lake, monkeypatch, by_spark):
     table = Cities(lake, ["São Paulo"])

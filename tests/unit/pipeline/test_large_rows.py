@@ -47,7 +47,6 @@ def test_a_large_row_group_is_read_in_pieces(tmp_path):
     assert pa.Table.from_batches(batches) == images(range(6))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("partition_by", [(), ("camera",)])
 def test_optimize_merges_images_into_small_row_groups(tmp_path, partition_by):
     lake, cameras = Lake(tmp_path), {"a": [0, 1], "b": range(2, 9)}

@@ -96,7 +96,6 @@ def test_two_columns_may_have_one_dotted_path(tmp_path, compact):
     assert pq.ParquetFile(written(tmp_path, rows, compact=compact)).read() == rows
 
 
-@pytest.mark.extended
 def test_arrow_deltalake_and_duckdb_decode_deltas(tmp_path):
     import duckdb
 

@@ -77,7 +77,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_corrupt_checkpoint_is_bypassed_and_repaired(root, fault):
     FAULTS[fault](root)

@@ -49,7 +49,6 @@ def reserved_uses(source):
             yield node.value
 
 
-@pytest.mark.extended
 def test_no_other_module_uses_a_private_or_recent_interface():
     found = [
         f"{file}: {use}"
@@ -76,7 +75,6 @@ def test_the_check_finds_such_a_use(source):
     assert any(reserved_uses(source))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "use",
     [

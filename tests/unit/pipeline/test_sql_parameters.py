@@ -49,6 +49,7 @@ def test_wrong_or_excessive_parameters_are_refused():
         statements.bind(EXECUTE + bytes([1, ColumnType.STRING, 0]))
 
 
+@pytest.mark.needs("root")
 def test_another_user_gets_nothing_from_the_local_socket(tmp_path, monkeypatch):
     monkeypatch.setattr(local, "_peer_user", lambda _: os.geteuid() + 1)
     accepted, client = socket.socketpair()

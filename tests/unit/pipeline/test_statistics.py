@@ -20,8 +20,7 @@ from orderwire.web.tables.queries import Table
 from orderwire.web.tables.view import View
 
 
-@pytest.mark.ci_cases("False")
-@pytest.mark.parametrize("engines", [False, pytest.param(True, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("engines", [False, True])
 def test_filters_on_every_type_before_and_after_optimize(tmp_path, engines):
     fill(lake := Lake(tmp_path), "t")
     assert wrong_filters(lake, "t", engines=engines) == []
@@ -70,7 +69,6 @@ def test_bounds_of_times_are_rounded_outwards_to_milliseconds(tmp_path, zone, su
     assert wrong_filters(lake, "t") == []
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "texts",
     [
@@ -143,7 +141,6 @@ def test_rounded_decimal_bounds_are_removed(tmp_path, action):
     assert wrong_filters(lake, "t") == []
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fixture", "release", "table"), [("files", "0.1.0", "dests"), ("typed", "0.2.0", "sales")]
 )
@@ -186,7 +183,6 @@ INVARIANT = {"delta.invariants": json.dumps({"expression": {"expression": "c > 0
 REQUIRED = struct(field("x", "long", nullable=False))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("name", ["t", "raw_messages"])
 @pytest.mark.parametrize(
     ("column", "rule"),

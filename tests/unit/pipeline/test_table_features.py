@@ -87,7 +87,6 @@ def test_commit_timestamps_increase_whatever_the_clock_says(lake):
     assert (columns["inCommitTimestamp"], newest["inCommitTimestamp"]) == (ahead + 1, ahead + 2)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("log", ["commits", "checkpoint", "checkpoint in parts"])
 def test_rows_in_a_deletion_vector_are_never_returned_or_written_again(lake, log):
     (file,) = lake.files("t")

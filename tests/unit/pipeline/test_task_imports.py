@@ -4,7 +4,6 @@ import subprocess
 import sys
 
 import grimp
-import pytest
 
 from orderwire.pipeline.spark.shipping import _LIBRARIES, _REQUIRED
 
@@ -69,7 +68,6 @@ def test_tasks_need_no_other_library():
         assert used - sys.stdlib_module_names - allowed == set(), module
 
 
-@pytest.mark.extended
 def test_the_package_exports_its_api_without_importing_it():
     program = """
 import sys, orderwire.pipeline as pipeline

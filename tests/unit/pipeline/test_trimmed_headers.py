@@ -81,7 +81,6 @@ def check_round_trip(rows):
     assert by_name(restored(mixed.slice(1))) == by_name(restored(mixed))[1:]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("case", STORED)
 def test_what_a_row_keeps(case):
     before, after = STORED[case]

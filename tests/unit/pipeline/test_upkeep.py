@@ -64,7 +64,6 @@ def table(tmp_path, monkeypatch):
     return Table(tmp_path)
 
 
-@pytest.mark.extended
 def test_files_and_checkpoints_stay_few_and_old_versions_readable(table, caplog):
     table.add(12)
     reader, snapshot = DeltaTable(table.root), Lake(table.lake.root).existing("t")
@@ -110,7 +109,6 @@ def test_by_default_files_stay_for_a_week_and_the_log_for_thirty_days(table):
     assert not {FILES, LOG} & table.properties().keys()
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("settings", "properties", "has_files"),
     [
@@ -163,7 +161,6 @@ def test_an_override_shortens_the_retention_for_all_programs(table):
     assert pq.read_table(newest)["remove"].drop_null().to_pylist() == []
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("former", "marked", "given", "after", "has_files"),
     [
@@ -183,7 +180,6 @@ def test_only_the_hour_that_an_earlier_release_set_is_undone(
     assert (table.properties()[FILES], table.has_first_file()) == (after, has_files)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "text",
     [

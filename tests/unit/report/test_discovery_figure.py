@@ -58,8 +58,6 @@ def test_a_run_without_discovery_has_no_picture() -> None:
     assert known_of(table, "another") is None
 
 
-@pytest.mark.ci_cases("2", "60")
-@pytest.mark.extended
 @pytest.mark.parametrize("participants", [2, 10, 60])
 def test_a_domain_is_drawn_to_svg_and_png(tmp_path: Path, participants: int) -> None:
     trace = synthetic_domain(DomainSettings(participants=participants, run_id="d"))
@@ -72,7 +70,6 @@ def test_a_domain_is_drawn_to_svg_and_png(tmp_path: Path, participants: int) -> 
     assert [path.read_bytes() for path in paths] == [path.read_bytes() for path in again]
 
 
-@pytest.mark.extended
 def test_hops_and_costs_are_drawn_to_the_same_bytes_in_every_run(tmp_path: Path) -> None:
     report, _ = audit(TableSource(synthetic_domain(DomainSettings(participants=9, run_id="d"))))
     found = report.runs[0].discovery

@@ -73,7 +73,6 @@ def test_three_party_violation_is_preferred_to_a_fifo_swap() -> None:
     assert clearest_inversion(events[1:], [swap, three_party]) is None
 
 
-@pytest.mark.extended
 def test_diagram_names_the_process_and_both_messages(tmp_path: Path) -> None:
     figure = space_time_figure(EVENTS, Inversion(2, QUESTION, ANSWER), ["anna", "ben", "carl"])
     assert (
@@ -91,7 +90,6 @@ def test_diagram_refuses_a_message_that_was_never_sent() -> None:
         space_time_figure(EVENTS, Inversion(2, MessageKey(7, 7), ANSWER), ["a", "b", "c"])
 
 
-@pytest.mark.extended
 def test_report_is_one_file_with_every_part(tmp_path: Path) -> None:
     delays = delay_figure(
         {

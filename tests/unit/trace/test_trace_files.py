@@ -80,7 +80,6 @@ def test_events_survive_the_table(events: list[Event]) -> None:
     assert events_from_table(table) == events
 
 
-@pytest.mark.extended
 @settings(max_examples=30)
 @given(event_lists(), st.integers(1, 5))
 def test_events_survive_the_packed_columns(events: list[Event], batch_events: int) -> None:

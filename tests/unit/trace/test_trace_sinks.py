@@ -83,9 +83,7 @@ def test_losses_of_a_background_sink_are_reported() -> None:
         sink.close()
 
 
-@pytest.mark.extended
 @pytest.mark.network
-@pytest.mark.timeout(60)
 def test_a_topic_holds_one_stream_of_one_batch_a_record_by_process() -> None:
     """The broker is librdkafka's mock cluster: real client, real protocol, real sockets."""
     mock = Producer({"bootstrap.servers": "unused", "test.mock.num.brokers": 1, "log_level": 0})
@@ -119,7 +117,6 @@ def test_a_topic_holds_one_stream_of_one_batch_a_record_by_process() -> None:
 
 
 @pytest.mark.network
-@pytest.mark.timeout(60)
 def test_a_batch_too_large_for_a_record_is_cut() -> None:
     mock = Producer({"bootstrap.servers": "unused", "test.mock.num.brokers": 1, "log_level": 0})
     broker = next(iter(mock.list_topics(timeout=DEADLINE_S).brokers.values()))
@@ -164,7 +161,6 @@ def record_large(sink: TopicSink) -> None:
 
 
 @pytest.mark.network
-@pytest.mark.timeout(60)
 def test_records_that_reach_no_broker_are_reported() -> None:
     sink = TopicSink("127.0.0.1:1", "trace", timeout_s=0.3, producer_settings={"log_level": 0})
     record_run(sink, 25)

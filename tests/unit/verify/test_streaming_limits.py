@@ -22,7 +22,6 @@ def changed(trace: pa.Table, name: str, by: int) -> pa.Table:
     return trace.set_column(trace.schema.get_field_index(name), field, column)
 
 
-@pytest.mark.default_cases
 @each_kind
 @pytest.mark.parametrize("other_member", [0, 100])
 def test_a_run_that_continues_after_its_end_is_not_valid(trace, other_member):

@@ -48,7 +48,6 @@ def assert_unknown(table):
         assert all("beginning of the trace is missing" in check.reason for check in report.checks)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("kept", [ALL_CUT, ONE_CUT], ids=["all", "one"])
 @pytest.mark.parametrize(
     "make",
@@ -72,7 +71,6 @@ def test_restart_after_the_missing_beginning():
     assert_unknown(pa.concat_tables([first.filter(ALL_CUT), later]))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("make", "check"),
     [

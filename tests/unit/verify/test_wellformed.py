@@ -70,7 +70,6 @@ def test_a_sound_trace_is_valid() -> None:
     assert report.runs[0].accounting["written"] == report.runs[0].accounting["delivered"] == 2
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("damage", "expected"),
     [

@@ -120,7 +120,6 @@ def test_a_partly_read_topic_gives_no_false_totals():
     assert [(row["state"], row["written"]) for row in roster.rows(NOW)] == [("unknown", 1)]
 
 
-@pytest.mark.extended
 def test_short_lived_sources_neither_pile_up_nor_displace_a_robot():
     log(roster := Roster(), NOW)
     for run in range(2, 5_000):

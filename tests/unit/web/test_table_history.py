@@ -85,7 +85,6 @@ def expected(readings, unknown, minutes):
     return series, states
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("sorted_bytes", [1 << 20, 4_000])
 @pytest.mark.parametrize("is_wide", [False, True])
 def test_random_readings_agree_with_a_model(

@@ -26,9 +26,6 @@ from orderwire.pipeline.sequences.scans import record_columns
 from orderwire.pipeline.sequences.segments import Account, Segments
 from orderwire.pipeline.sequences.spans import Series, Span
 
-pytestmark = pytest.mark.extended
-
-
 NAMES = {1: "a", 2**63 - 1: 'b,7,"c', 33: "ü"}
 
 
@@ -70,7 +67,6 @@ def random_log(rng, partitions, fates):
     return logs, sources, truth
 
 
-@pytest.mark.ci_cases("[0-3]")
 @pytest.mark.parametrize("seed", range(60))
 def test_the_gaps_are_those_of_a_naive_count(seed, tmp_path, monkeypatch):
     rng = Random(seed)

@@ -20,7 +20,7 @@ from orderwire.pipeline.ingestion.bags import robots
 from orderwire.pipeline.ingestion.bags.matching import Print, recorded_live
 from orderwire.pipeline.ingestion.bags.tasks import survey
 
-pytestmark = [pytest.mark.extended, pytest.mark.spark]
+pytestmark = pytest.mark.spark
 
 
 @pytest.fixture

@@ -36,7 +36,6 @@ def runs(plant, device):
     return [(gap.count, *((ns - EPOCH) // SECOND for ns in gap.bounds)) for gap in gaps]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("partitions", [1, 2])
 def test_only_a_row_of_the_same_topic_ends_a_run(plant, partitions):
     record(plant, "bCMbCMbCmbCMb", partitions, rows_max=7)
@@ -71,7 +70,6 @@ def produce(plant, kafka_topic, messages):
     assert plant.producer.flush(DEADLINE_S) == 0
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("robots", [["r1"], ["r1", "r2"]])
 def test_the_key_names_the_topic_of_a_plain_record_in_a_shared_kafka_topic(plant, robots):
     for robot in robots:

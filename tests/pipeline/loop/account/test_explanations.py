@@ -13,8 +13,6 @@ from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.erasure.search import files_with
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def plant(servers, tmp_path):

@@ -35,7 +35,8 @@ from orderwire.web.fleet.metrics import fleet_families
 from orderwire.web.fleet.roster import Roster
 from orderwire.web.polling import Snapshot
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.needs("prometheus")
+
 
 HOUR = 3_600
 BOOT = {"since_boot_ms": 30_000, "missed_nothing_since_boot": True}

@@ -46,15 +46,11 @@ from orderwire.pipeline.log import shares
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.sequences import segments
 
-pytestmark = pytest.mark.extended
-
-
 TABLES = {"raw": "raw_messages", "typed": "plant", "upsert": "plant", "fleet": "heat"}
 
 
-def kinds(*default, release=()):
-    more = [pytest.param(kind, marks=pytest.mark.release) for kind in release]
-    return pytest.mark.parametrize("plant", [*default, *more], indirect=True)
+def kinds(*names):
+    return pytest.mark.parametrize("plant", names, indirect=True)
 
 
 @pytest.fixture
@@ -311,7 +307,7 @@ def test_transactions_are_no_loss(plant):
     assert totals(report(plant)) == (2, 0, 1, 0)
 
 
-@kinds("raw", "fleet", release=["typed"])
+@kinds("raw", "fleet", "typed")
 def test_deleted_rows_and_files_are_lost(plant):
     robot = Recorder(plant)
     robot.write(*range(1, 8))
@@ -332,7 +328,6 @@ def test_a_deletion_among_upserts_is_unknown(plant):
     assert [gap[:3] for gap in listed(report(plant))] == [("unknown", None, "deleted")]
 
 
-@pytest.mark.ci_cases("typed")
 @kinds("raw", "typed")
 def test_the_account_follows_a_restore_and_survives_the_loss_of_its_files(plant, monkeypatch):
     monkeypatch.setattr(segments, "RECENT_SPANS_MAX", 0)
@@ -354,7 +349,7 @@ def test_the_account_follows_a_restore_and_survives_the_loss_of_its_files(plant,
     assert report(plant).warnings == ()
 
 
-@kinds("fleet", release=["raw", "typed", "upsert"])
+@kinds("fleet", "raw", "typed", "upsert")
 def test_an_erased_device_leaves_neither_its_name_nor_a_gap(plant):
     secret = f"secret{plant.site}"  # the account also has the status of other tests' recorders
     robot, bridge = Recorder(plant, secret), Recorder(plant, "r2", shared=True)

@@ -25,7 +25,7 @@ from orderwire.pipeline import Lake, OptionError, PipelineError, TopicSource, ga
 from orderwire.pipeline.log import kafka_client
 from orderwire.pipeline.queries.completeness import offsets, runs
 
-pytestmark = [pytest.mark.spark, pytest.mark.extended]
+pytestmark = pytest.mark.spark
 
 METADATA = (
     "_topic string, _partition int, _offset long, _timestamp_ms long, _source string, "

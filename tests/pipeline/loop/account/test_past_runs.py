@@ -22,8 +22,6 @@ from orderwire.pipeline.sequences import segments
 from orderwire.pipeline.sequences.arrivals import Arrivals
 from orderwire.pipeline.sequences.spans import Series, Span
 
-pytestmark = pytest.mark.extended
-
 
 class Site:
     """One robot's status topic, and the most runs that an ingest of it has held."""

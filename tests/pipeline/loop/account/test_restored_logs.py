@@ -13,8 +13,6 @@ from orderwire.pipeline import Lake, Recovery, find_gaps
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 
-pytestmark = pytest.mark.extended
-
 
 def restored(folder, kind, backed_up, lost, later):
     """Run each function on a plant, with an ingest before the restore and several after it."""
@@ -33,7 +31,6 @@ def restored(folder, kind, backed_up, lost, later):
     return Lake(plant.root)
 
 
-@pytest.mark.ci_cases("fleet")
 @pytest.mark.parametrize(
     ("kind", "table"),
     [("fleet", "heat"), ("typed", "plant"), ("raw", "raw_messages")],

@@ -14,8 +14,6 @@ from orderwire.web.tables.gaps import read_gaps
 from orderwire.web.tables.queries import Table
 from orderwire.web.tables.view import View
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def plant(servers, tmp_path):

@@ -20,9 +20,6 @@ from orderwire.pipeline.account.lakes import combined, find_gaps, table_reports
 from orderwire.pipeline.account.ledger import Ledger
 from orderwire.pipeline.sequences import packing
 
-pytestmark = pytest.mark.extended
-
-
 FIXTURE = Path(__file__).with_name("account-2.tar.xz")
 
 

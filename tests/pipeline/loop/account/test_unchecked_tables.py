@@ -12,8 +12,6 @@ from lake_harness.recorders import Recorder
 
 from orderwire.pipeline import Lake, find_gaps
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def plant(servers, tmp_path):

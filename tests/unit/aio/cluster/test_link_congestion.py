@@ -34,7 +34,6 @@ async def connect(reports, received=lambda *_: None):
 @pytest.mark.parametrize(
     ("size", "read", "congested"), [(64, 8, True), (64, 0, False), (1, 1, False)]
 )
-@pytest.mark.timeout(20)
 def test_sending(size, read, congested):
     """Sizes are in MiB."""
 

@@ -105,7 +105,6 @@ def test_a_request_gets_a_response_and_an_indication() -> None:
     in_virtual_time(work)
 
 
-@pytest.mark.extended
 def test_the_core_is_woken_when_it_is_due_and_its_time_never_goes_back() -> None:
     async def work() -> None:
         told: list[Any] = []

@@ -336,7 +336,6 @@ def test_urgent_messages_overtake_long_ones() -> None:
     in_virtual_time(work)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", range(4))
 def test_broken_connections_cause_no_duplicate_and_every_loss_is_reported(seed: int) -> None:
     """Connections are cut and left at random while all three post to each other.

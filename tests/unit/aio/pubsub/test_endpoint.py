@@ -30,7 +30,6 @@ OFFLOADS = {
 }
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("settings", OFFLOADS.values(), ids=OFFLOADS)
 def test_all_sizes_arrive_in_order_between_all(loop: str, settings: EndpointSettings) -> None:
@@ -78,7 +77,6 @@ def test_small_messages_of_one_loop_iteration_share_datagrams(
     run(test(), loop)
 
 
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("lifetime_ns", [None, ms(1_000 * NEVER_S)])
 @pytest.mark.parametrize("settings", OFFLOADS.values(), ids=OFFLOADS)
 def test_network_losses_are_repaired(settings: EndpointSettings, lifetime_ns: int | None) -> None:

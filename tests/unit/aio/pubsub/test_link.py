@@ -107,7 +107,6 @@ def test_whichever_datagram_is_lost_all_arrive(lifetime_ns: int | None) -> None:
     assert total > 12
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("lifetime_ns", [None, ms(250)])
 def test_with_a_fifth_lost_and_time_enough_all_arrive(seed: int, lifetime_ns: int | None) -> None:

@@ -155,7 +155,6 @@ def test_received_messages_are_not_replaced_by_notices() -> None:
     assert receiver.lost == []
 
 
-@pytest.mark.extended
 @given(chance=st.randoms(use_true_random=False), lifetime_ms=st.integers(15, 60))
 def test_every_copy_comes_once_or_is_lost_and_notices_are_of_lost_ones(
     chance: Random, lifetime_ms: int
@@ -193,7 +192,6 @@ def total(counters: list[Counters], name: str) -> int:
     return sum(getattr(each, name) for each in counters)
 
 
-@pytest.mark.extended
 def test_notices_shorten_the_wait_of_a_group_and_the_audit_finds_no_fault() -> None:
     """Four members, round trip 20 ms, 25 ms to live, a tenth lost: nothing can be repaired.
 

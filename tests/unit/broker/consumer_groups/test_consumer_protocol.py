@@ -381,7 +381,6 @@ def test_other_classic_groups_convert_only_when_empty(world, kind):
     assert settle(Classic(world, **kind)) == [4]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(12))
 def test_no_partition_has_two_owners_under_churn_lost_responses_and_restarts(world, seed):
     chance = Random(seed)

@@ -229,7 +229,6 @@ def test_a_commit_that_does_not_fit_is_refused_and_forgotten():
     assert (commit(node, 3), fetch(node)) == (ErrorCode.NONE, 3)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("flush", [Flush.NONE, Flush.GROUP])
 def test_snapshots_trim_the_log_and_survive_power_failures(flush, monkeypatch):
     monkeypatch.setattr(internal_topics, "SNAPSHOT_FROM_BYTES", 1_500)

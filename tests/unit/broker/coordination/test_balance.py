@@ -22,7 +22,6 @@ def spread(brokers, counted):
     return max(counts.values()) - min(counts.values())
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(60))
 def test_any_assignment_becomes_even_with_the_fewest_copies(seed):
     rng = Random(seed)

@@ -33,7 +33,6 @@ def state(log: PartitionLog) -> tuple[object, ...]:
     return *places, log.epochs.entries, log.newest_record(), times, everything(log, 500)
 
 
-@pytest.mark.extended
 def test_a_truncated_log_equals_one_that_never_had_the_tail() -> None:
     ends = [header.base_offset for header in filled(MemoryStorage()).batches(0)]
     for number, end in enumerate(ends):

@@ -93,7 +93,6 @@ def hidden(history, aborted, start, until):
     }
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(8))
 def test_the_index_agrees_with_a_model_through_crashes_truncation_and_retention(seed):
     rng = Random(seed)

@@ -177,7 +177,6 @@ def test_one_damaged_batch_of_a_snapshot_loses_no_transaction():
         assert broker.is_visible(0, 0)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 6, 8])
 def test_a_transaction_with_lost_state_commits_wholly_or_fails(count):
     whole = Broker()

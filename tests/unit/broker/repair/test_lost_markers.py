@@ -24,7 +24,7 @@ from orderwire.broker.wire.generated import list_offsets
 from orderwire.broker.wire.records import Record, build_batch
 
 CONFIG = LogConfig(segment_bytes=700)
-SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 6))]
+SEEDS = range(6)
 
 
 def serve(storage):
@@ -97,15 +97,12 @@ def check_right_or_refused(storage, committed, lost=frozenset()):
     assert found == committed - refused - lost
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(
     "ending",
-    ["stopped", pytest.param("killed", marks=pytest.mark.release), "killed after a snapshot"],
+    ["stopped", "killed", "killed after a snapshot"],
 )
-@pytest.mark.parametrize(
-    "fault", ["bit", pytest.param("batch", marks=pytest.mark.release), "run", "scattered"]
-)
+@pytest.mark.parametrize("fault", ["bit", "batch", "run", "scattered"])
 def test_damage_at_every_position(seed, ending, fault):
     whole, committed = written(seed, ending)
     batches, rng = stored_batches(whole), Random(seed)
@@ -136,7 +133,6 @@ def test_a_flipped_bit_in_a_marker_is_corrected():
         assert storage.read_file(marker[0]) == whole.read_file(marker[0])
 
 
-@pytest.mark.extended
 def test_a_power_failure_at_any_step_of_a_repair_keeps_the_outcomes():
     for step in range(1_000):
         storage, committed = written(0, "stopped", FaultyStorage())

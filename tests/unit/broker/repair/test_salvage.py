@@ -108,7 +108,6 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path / "log"
 
 
-@pytest.mark.extended
 def test_a_flipped_bit_in_any_byte_costs_exactly_its_batch(folder: Path) -> None:
     chance = Random(1)
     for path, positions, offsets in batch_locations(folder):
@@ -169,7 +168,6 @@ def test_an_epoch_history_without_its_last_rows_costs_no_record(folder: Path) ->
         check(log, set())
 
 
-@pytest.mark.default_cases
 def test_several_faults_at_once(folder: Path) -> None:
     everything = list(batch_locations(folder))
     for seed in range(40):

@@ -95,7 +95,6 @@ def same(group: ReplicaGroup) -> bool:
     return bool(copies[0]) and copies[0] == copies[1] == copies[2]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("field", FIELDS)
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 def test_a_flipped_bit_while_it_is_down_is_found_and_repaired(mode: Mode, field: str) -> None:
@@ -163,7 +162,6 @@ def test_detected_corruption_is_remembered_after_a_crash() -> None:
     assert same(group)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("field", sorted(set(FIELDS) - {"length"}))
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 def test_corruption_after_the_last_checkpoint_is_not_a_torn_tail(mode: Mode, field: str) -> None:

@@ -129,7 +129,6 @@ def after_a_commit(version, earlier):
     return line
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("earlier", [(0,), (1,), (2,), (0, 1)], ids=str)
 @pytest.mark.parametrize("commit", [True, False, None], ids=["commit", "abort", "undecided"])

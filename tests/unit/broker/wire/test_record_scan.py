@@ -53,7 +53,6 @@ def test_timestamps_beyond_64_bits_do_not_wrap():
     assert timestamp_range(body, 2, 2**63 - 1) == (2**63 - 1, 2**64 - 2)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("bit", [0x01, 0x02, 0x80])
 @pytest.mark.parametrize(
     ("count", "headers"), [(85, ()), (3, (("", b"x"),)), (2, (("", bytes(70)),))]

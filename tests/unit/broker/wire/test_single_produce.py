@@ -34,7 +34,6 @@ def data(version: int, name: str, records: bytes | None, index: int = 7) -> Topi
     return TopicProduceData(name, partition_data=[partition])
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("size", [1, 61, 126, 127, 128, 300, 70_000])
 def test_simple_requests_are_read_as_the_codec_wrote_them(version: int, size: int) -> None:

@@ -36,7 +36,6 @@ from orderwire.kernel.errors import LocalProtocolError, RemoteProtocolError
 GENERATED = Path(generate.__file__).parent / "generated"
 
 
-@pytest.mark.extended
 def test_generating_again_changes_nothing() -> None:
     sources = generate.modules()
     assert sorted(sources) == sorted(path.name for path in GENERATED.glob("*.py"))

@@ -153,7 +153,6 @@ def _plain(value: typing.Any) -> typing.Any:
     return value
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(("api", "version", "direction"), CASES)
 def test_kio_reads_and_writes_the_same_bytes(api: Api, version: int, direction: str) -> None:
     kind = message_class(api, direction)
@@ -177,7 +176,6 @@ def test_kio_reads_and_writes_the_same_bytes(api: Api, version: int, direction: 
         assert encode(again, version) == data
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("api", "version", "direction"),
     [case for case in CASES if not case.id.startswith("ConsumerGroup")],  # it lacks KIP-848
@@ -201,7 +199,6 @@ def test_kafka_python_reads_and_writes_the_same_bytes(
         assert bytes(other.encode(version=version)) == data
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(("api", "version", "direction"), CASES)
 def test_no_cut_or_flip_escapes_the_decoder(api: Api, version: int, direction: str) -> None:
     """Malformed bytes raise RemoteProtocolError and nothing else."""

@@ -30,7 +30,6 @@ def peer_of(record: MapRecord, own: Offers) -> Peer:
     return read_peer(ProcessId(1), 5, record, "there", "d", Concern(own))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(200))
 def test_partial_decoding_finds_the_same_shared_topics_as_full_decoding(seed: int) -> None:
     chance = Random(seed)

@@ -117,7 +117,6 @@ def test_only_a_traced_member_reports_dead_members() -> None:
         participant.trace_gone(ProcessId(1))
 
 
-@pytest.mark.extended
 def test_tracing_modules_are_loaded_before_joining() -> None:
     """Arrow takes a second to load on a busy machine: a member that joined first would be deaf."""
     program = (

@@ -25,7 +25,6 @@ def follow(edges, count, frontier):
     return complete, result
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("sign", [1, -1], ids=["past", "future"])
 @pytest.mark.parametrize("seed", range(8))
 def test_slices_reach_what_one_task_reaches(seed, sign):

@@ -25,14 +25,12 @@ def fetching(monkeypatch, rows):
         monkeypatch.setattr(module, "_FETCH_ROWS_MAX", rows)
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "seeds",
     [
         range(10),
         [156, *range(196, 205)],
-        *(pytest.param(range(at, at + 10), marks=pytest.mark.release) for at in range(10, 600, 10)),
+        *(range(at, at + 10) for at in range(10, 600, 10)),
     ],
     ids=str,
 )
@@ -47,7 +45,6 @@ def test_any_traffic_is_in_the_order_of_a_merge(seeds, monkeypatch):
         assert in_slices(rows, rng.choice([2, 5, 8])) == expected, seed
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "traffic",
     [
@@ -77,7 +74,7 @@ def test_slices_are_even_and_run_few_times(traffic, monkeypatch):
     "seeds",
     [
         range(6),
-        *(pytest.param(range(at, at + 42), marks=pytest.mark.release) for at in range(6, 300, 42)),
+        *(range(at, at + 42) for at in range(6, 300, 42)),
     ],
     ids=str,
 )
@@ -155,7 +152,6 @@ def changed_log(rng, writers, partitions, truncated, kept):
     return [each for each in records if rng.random() < kept]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("truncated", [False, True], ids=["recreated", "truncated"])
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("writers", ["same", "other", "plain", "mixed"])
@@ -165,7 +161,6 @@ def test_a_changed_log_keeps_every_record_in_the_order_of_writes(writers, partit
     assert in_one_task(rows) == in_slices(rows, 3) == keys(records)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(12))
 def test_a_changed_log_with_gaps_and_skew_keeps_every_record_after_its_causes(seed):
     rng = Random(seed)

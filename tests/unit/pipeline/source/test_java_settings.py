@@ -37,8 +37,6 @@ def test_an_unusable_login_is_refused_without_its_password(jaas):
     assert "hunter2" not in str(raised.value)
 
 
-@pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["JKS", "PKCS12"])
 def test_java_stores_are_accepted(tmp_path, kind):
     def store(name, *command):

@@ -130,8 +130,6 @@ def compare(monkeypatch):
     return compare
 
 
-@pytest.mark.default_cases
-@pytest.mark.ci_cases("0", "1", "2", "3")
 @pytest.mark.parametrize("seed", range(100))
 def test_random_schemas_and_corrupt_payloads(compare, seed):
     random = Random(seed)
@@ -143,7 +141,6 @@ def test_random_schemas_and_corrupt_payloads(compare, seed):
             compare(schema, [*payloads[:3], corrupted(random, payloads[3]), payloads[4]])
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("schema", "usual", "unusual"),
     [

@@ -83,7 +83,7 @@ def compare(monkeypatch):
     "seeds",
     [
         range(15),
-        *(pytest.param(range(at, at + 15), marks=pytest.mark.release) for at in range(15, 150, 15)),
+        *(range(at, at + 15) for at in range(15, 150, 15)),
     ],
     ids=str,
 )

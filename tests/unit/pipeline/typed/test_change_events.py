@@ -55,7 +55,6 @@ def decode(tmp_path):
     return run
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("table", ["types", "extremes", "orders", "keyed", "whole"])
 @pytest.mark.parametrize(
     "feed", ["json", "avro", "connect", "iso", "nanos", "adaptive", "structured"]
@@ -89,7 +88,6 @@ def test_a_key_is_the_same_in_every_encoding_scale_and_unit(decode):
         }
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("feed", ["json", "avro", "plain", "connect", "iso", "nanos", "structured"])
 def test_no_placeholder_becomes_a_value(decode, feed):
     moved = next(row for row in decode(events("docs", feed))[0] if row["id"] == 21)

@@ -76,7 +76,6 @@ def test_each_topic_leaves_half_of_the_free_columns():
     assert table.add("inverter", *objects("register{}", 1, 140), {"tag1": "text"}) == [True] * 2
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("wrap", [lambda each: each, lambda each: [each]])
 def test_an_object_leaves_columns_for_the_other_readings_of_its_topic(wrap):
     table = Table()
@@ -135,7 +134,6 @@ def test_a_sparse_array_cannot_exhaust_the_memory(monkeypatch):
     assert table.add("device", {"a": [{}] * 200}, *[{"a": [{}]}] * 64) == [False] + [True] * 64
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("element", "calls_max"),
     [

@@ -53,7 +53,6 @@ def as_type(name, text):
     return decode([f'{{"a": {text}}}\r\n'], from_arrow(pa.struct([("a", TYPES[name])])))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("name", "text", "value"),
     [
@@ -84,7 +83,6 @@ def test_a_value_keeps_its_meaning(name, text, value):
     assert as_type(name, text) == ([{"a": value}], {})
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("name", "texts"),
     {
@@ -119,7 +117,6 @@ def test_a_value_that_would_change_is_rejected(name, texts):
         assert reasons[0].startswith("$.a")
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "bad",
     [
@@ -178,7 +175,6 @@ def test_printed_doubles_and_other_spellings_use_the_bulk_parser(monkeypatch):
     assert decoder.decode(values)[0]["level"].to_pylist() == list(numbers)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("name", ["decimal", "fine", "float", "double"])
 def test_both_parsers_agree_on_numbers(name):
     rng = random.Random(1)
@@ -275,7 +271,6 @@ def original(value, kind):
     return {split_key(name)[0]: each for name, each in present.items()}
 
 
-@pytest.mark.extended
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.dictionaries(NAMES, VALUES), min_size=1, max_size=4))
 def test_every_record_can_be_rebuilt_from_its_row(records):

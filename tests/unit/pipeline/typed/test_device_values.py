@@ -42,7 +42,6 @@ def decode(payloads, kind=kinds.EMPTY, reader=JSON, copies=64):
     return results[0]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("word", ["nan", "NAN", "-nan", "-nan(ind)", "inf", "-Inf", "+infinity"])
 @pytest.mark.parametrize("quote", ["", '"'])
 def test_nan_and_infinity_are_numbers_in_any_spelling(word, quote):
@@ -149,7 +148,6 @@ def test_times_in_a_zone(zone, text, utc, exact):
     assert ("_raw" not in row) == exact
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("zone", ["Mars/Olympus", "Europe", "/UTC"])
 def test_a_time_with_only_an_unknown_zone_is_rejected(zone):
     assert decode([f'{{"at":"2024-07-01T12:00[{zone}]"}}'], declared({"at": TIMESTAMP}))[0] == []
@@ -205,7 +203,6 @@ def wide(prefix, count):
     return {f"{prefix}{number}": number for number in range(count)}
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "documents",
     [

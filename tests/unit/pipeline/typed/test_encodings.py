@@ -169,7 +169,6 @@ def test_a_value_that_its_column_cannot_hold_keeps_its_record(
     assert decode([empty, full]) == ([{"a": []}, {"a": [stored], "_raw": full}], {})
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("old", "new", "values", "name", "stored"),
     [
@@ -241,7 +240,6 @@ def test_corrupt_avro_affects_only_its_own_record(decode, registry):
 ENUM = {"type": "enum", "name": "E", "symbols": ["A", "B"]}
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "kind",
     [ENUM, ["string", "null"], ["int", "string", "null"], ["null", record("Nothing")], [ENUM]],
@@ -256,7 +254,6 @@ def test_a_negative_avro_index_is_a_dead_letter(decode, registry, kind, nested):
     assert "invalid enum or union index -1" in reasons[0]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("items", "value", "stored"),
     [
@@ -300,7 +297,6 @@ def test_avro_references_guids_and_a_bare_value(decode, client, registry):
     assert decode(records) == ([value, value, {"value": "text"}], {})
 
 
-@pytest.mark.extended
 def test_a_schema_that_expands_exponentially_stays_within_the_field_limit(decode, registry):
     schema = record("T0", n="int")
     for level in range(1, 30):

@@ -131,19 +131,16 @@ def ingest_as(table, split, values, **options):
     return table.ingest(*([each] for each in values) if split == "tasks" else [values], **options)
 
 
-def cases(names, frequent):
-    """Runs in the given order, and tasks in the reverse, take the most different paths."""
+def cases(names):
     return [
-        pytest.param(name, split, step, marks=() if is_frequent else pytest.mark.release)
+        (name, split, step)
         for name in names
         for split in ("runs", "tasks", "one task")
         for step in (1, -1)
-        for is_frequent in [name in frequent and (split, step) in (("runs", 1), ("tasks", -1))]
     ]
 
 
-@pytest.mark.default_cases
-@pytest.mark.parametrize(("name", "split", "step"), cases(CHANGES | FURTHER_CHANGES, CHANGES))
+@pytest.mark.parametrize(("name", "split", "step"), cases(CHANGES | FURTHER_CHANGES))
 def test_a_value_has_one_spelling(table, avro, name, split, step):
     written, stored = (CHANGES | FURTHER_CHANGES)[name]
     assert ingest_as(table, split, [avro(*each) for each in written[::step]]) == []
@@ -156,19 +153,14 @@ def test_a_value_has_one_spelling(table, avro, name, split, step):
     ("stored", "kind", "value", "expected"),
     [
         (pa.array([HOUR_MS], pa.int32()), MICROS, HOUR_US, HOUR_US),
+        (pa.array([HOUR_MS], pa.int32()), MILLIS, HOUR_MS, HOUR_MS),
+        ([HOUR_US], MILLIS, HOUR_MS, HOUR_US),
+        ([AT_MS], STAMP, AT_MS, AT),
+        (["abc"], ["long", "string"], "abc", {"string": "abc"}),
+        ([{"city": "a"}], [PERSON, PLACE], {"city": "a"}, {"Place": {"city": "a"}}),
         *(
-            pytest.param(*each, marks=pytest.mark.release)
-            for each in [
-                (pa.array([HOUR_MS], pa.int32()), MILLIS, HOUR_MS, HOUR_MS),
-                ([HOUR_US], MILLIS, HOUR_MS, HOUR_US),
-                ([AT_MS], STAMP, AT_MS, AT),
-                (["abc"], ["long", "string"], "abc", {"string": "abc"}),
-                ([{"city": "a"}], [PERSON, PLACE], {"city": "a"}, {"Place": {"city": "a"}}),
-                *(
-                    (pa.array([{"long": 5}], UNION), kind, 5, {"long": 5})
-                    for kind in ("long", ["string", "long", "boolean"])
-                ),
-            ]
+            (pa.array([{"long": 5}], UNION), kind, 5, {"long": 5})
+            for kind in ("long", ["string", "long", "boolean"])
         ),
     ],
 )
@@ -178,7 +170,7 @@ def test_the_columns_of_0_3_0_follow_too(table, avro, stored, kind, value, expec
     assert without_nulls(table.column("a")) == [expected] * 2
 
 
-@pytest.mark.parametrize("declared_only", [False, pytest.param(True, marks=pytest.mark.release)])
+@pytest.mark.parametrize("declared_only", [False, True])
 def test_a_declared_column_has_one_unit(table, avro, declared_only):
     values = [avro(MILLIS, HOUR_MS), avro(MICROS, HOUR_US), avro(MICROS, 1)]
     (reason,) = table.ingest(values, schema=declared(a=pa.int32()), declared_only=declared_only)
@@ -188,7 +180,6 @@ def test_a_declared_column_has_one_unit(table, avro, declared_only):
     assert table.column("a") == [HOUR_US, HOUR_US, 1]
 
 
-@pytest.mark.extended
 def test_a_field_may_be_named_like_a_record(table, avro):
     table.create_as_0_3_0(Order=[1])
     table.ingest([avro("int", 2)])
@@ -225,7 +216,7 @@ def orders(registry):
 
 @pytest.mark.parametrize(
     ("name", "split", "step"),
-    [c for c in cases(["avro", "json schema"], ["avro"]) if c.values[1:] != ("runs", -1)],
+    [c for c in cases(["avro", "json schema"]) if c[1:] != ("runs", -1)],
 )
 def test_a_stray_record_is_a_dead_letter(table, orders, name, split, step):
     values = [orders[name], STRAY, b'{"id": 1.5}'][::step]
@@ -241,7 +232,6 @@ def test_a_stray_record_does_not_change_a_table_of_0_3_0(table):
     assert table.ingest([STRAY], registry=None) == ["$.id: 'test' is not of type long"]
 
 
-@pytest.mark.extended
 def test_other_fields_and_other_schemas_still_widen(table, registry):
     def framed(kind, value):
         schema = json.dumps({"properties": {"a": {"type": kind}}})
@@ -257,7 +247,7 @@ def test_other_fields_and_other_schemas_still_widen(table, registry):
     assert (table.column("b"), table.column("b__text")) == ([1, 1.5, None], [None, None, "x"])
 
 
-@pytest.mark.parametrize(("name", "split", "step"), cases(["0.5", "1"], ["0.5"]))
+@pytest.mark.parametrize(("name", "split", "step"), cases(["0.5", "1"]))
 def test_text_for_a_number_that_json_lacks(table, name, split, step):
     texts = [name, '"NaN"', '"-Infinity"'][::step]
     ingest_as(table, split, [b'{"a": %s}' % each.encode() for each in texts], registry=None)
@@ -288,8 +278,6 @@ def test_a_widened_column_is_narrowed_by_declaring_it(table, caplog):
     assert table.column("name") == ["a", None]
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("texts", "kind", "stored", "kept"),
     [

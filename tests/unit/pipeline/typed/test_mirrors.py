@@ -73,7 +73,6 @@ def test_large_values_come_from_the_batch(table, caplog):
     assert (table.differences("docs"), caplog.messages) == (set(), [])
 
 
-@pytest.mark.extended
 def test_large_values_come_from_the_table_and_from_deleted_rows(table):
     first, second, third = moved_twice()
     table.ingest([*of_keys(events("docs"), 0, 1, 3, 4, 5), first[0]], partition_by="_date")
@@ -84,7 +83,6 @@ def test_large_values_come_from_the_table_and_from_deleted_rows(table):
     assert table.differences("docs") == set()
 
 
-@pytest.mark.extended
 def test_a_row_waits_for_the_deletes_of_its_key_changes(table, caplog):
     first, second, third = moved_twice()
     table.ingest(third)
@@ -97,7 +95,6 @@ def test_a_row_waits_for_the_deletes_of_its_key_changes(table, caplog):
     assert table.differences("docs") == set()
 
 
-@pytest.mark.extended
 def test_a_key_change_that_is_sent_again_keeps_its_values_until_they_expire(table, monkeypatch):
     first, second, _ = moved_twice()
     table.ingest([*first[:4], second[0]])
@@ -111,7 +108,6 @@ def test_a_key_change_that_is_sent_again_keeps_its_values_until_they_expire(tabl
     assert table.rows()[0]["body"] == "2" * 2400
 
 
-@pytest.mark.extended
 def test_a_value_is_not_taken_from_before_a_dead_letter(table):
     snapshot, update, new_body, last = of_keys(events("docs"), 1)
     table.ingest([snapshot, update, new_body._replace(value=b"corrupt")])
@@ -150,8 +146,6 @@ def test_plain_upserts_name_the_format_and_do_not_become_a_mirror(table, caplog)
         table.ingest([])
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("feed", ["json", "avro"])
 @pytest.mark.parametrize("name", ["docs", "orders", "floats"])
@@ -185,7 +179,6 @@ def test_saved_rows_of_format_1_complete_an_insert(table):
     assert [(row["body"], row["_inexact"]) for row in table.rows()] == [("large", None)]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(("kind", "value"), [("int32", 5), ("double", 1.5), ("boolean", True)])
 def test_a_column_that_becomes_text_has_no_quotes(table, kind, value):
     for key, (name, each) in enumerate([(kind, value), ("string", "a")]):

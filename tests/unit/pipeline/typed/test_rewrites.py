@@ -118,7 +118,6 @@ def test_partitions_survive_widening_and_maintenance(lake):
         Target(lake, "t", run, ("id",), False)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("partition_by", [(), ("place",)])
 def test_upserts_leave_the_last_value_of_each_key(lake, partition_by):
     schema = pa.schema([("place", pa.string()), *kinds.METADATA])

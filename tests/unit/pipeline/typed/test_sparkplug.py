@@ -218,7 +218,6 @@ def test_each_record_uses_the_birth_before_it(plant, order):
     assert "alias 1 is unknown: no NBIRTH precedes the record" in reasons[0]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("kind", "value", "reason"),
     [
@@ -243,7 +242,6 @@ def test_an_obsolete_birth_is_not_used(plant, kind, value, reason):
     assert not reason or reason in reasons[1]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(("step_ms", "checked"), [(1, True), (1, False), (0, True)])
 @pytest.mark.parametrize("case", REORDERINGS)
 def test_reordered_data_takes_the_names_of_its_own_birth(plant, case, step_ms, checked):
@@ -252,8 +250,6 @@ def test_reordered_data_takes_the_names_of_its_own_birth(plant, case, step_ms, c
     plant.check_names(sent)
 
 
-@pytest.mark.default_cases
-@pytest.mark.ci_cases("0", "1", "2", "3")
 @pytest.mark.parametrize("seed", range(40))
 def test_shuffled_sessions_keep_their_names(plant, seed):
     rng = random.Random(seed)

@@ -45,7 +45,6 @@ def decode(*records, kind=kinds.EMPTY):
     return without_nulls(table.to_pylist())
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("own", "stray", "suffix", "stored"),
     [
@@ -120,7 +119,6 @@ def test_words_numbers_and_objects_share_a_table(kind):
     ]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "odd", [b"Online", b"7", {"t": "n/a"}, {"t": {"tC": 1}}, {"on": 1}, {"new": {}}]
 )
@@ -205,8 +203,6 @@ def as_tasks(rng, rows):
     return [Part(each, rng.choice([5 + len(each) // 3, 1_000])) for each in ranges]
 
 
-@pytest.mark.ci_cases("1")
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(200))
 def test_batches_and_tasks_do_not_change_the_result(seed, tmp_path):
     rng = random.Random(seed)

@@ -70,7 +70,6 @@ def traffic(random):
     return messages + [("damaged", damaged(random, payload)) for _, payload in messages[:250]]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(3))
 def test_other_messages_their_order_and_the_batching_change_no_rows(seed, monkeypatch):
     random, options = Random(seed), reference_plant.SETTINGS | OPTIONS[seed % len(OPTIONS)]

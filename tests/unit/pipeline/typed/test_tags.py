@@ -59,7 +59,6 @@ def test_devices_that_disagree_on_names_and_types_keep_their_own():
     assert series("v3/yard@ttn/devices/tank/up", level) == [100, 99, None, 97]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("sent", "number", "text"),
     [
@@ -93,7 +92,6 @@ def test_a_value_is_the_same_bare_and_in_an_object(sent, number, text):
     assert rows(f'{{"a": {sent}, "b": 1}}') == [Row("a", number, text), Row("b", 1)]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("payload", "expected"),
     [
@@ -122,7 +120,6 @@ def test_different_places_have_different_tags():
     assert numbers("[20.1, NaN]") == [("value[0]", 20.1), ("value[1]", None)]
 
 
-@pytest.mark.extended
 def test_what_exceeds_a_limit_stays_json():
     assert len(rows([0] * 127)) == 127
     waveform = "[" + "1.50," * 127 + "NaN]"
@@ -140,7 +137,6 @@ def test_what_exceeds_a_limit_stays_json():
         assert rows(nested) == [Row("value", None, nested)]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("stated", [S, MS, f"{MS}000", MS * 10**6, ISO, "2.3.2026 9:00"])
 @pytest.mark.parametrize("word", ["plain", 'with "quotes"'])
 def test_the_first_usable_time_field_has_no_row(stated, word):

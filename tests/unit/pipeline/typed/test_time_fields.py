@@ -87,14 +87,12 @@ def times(*arguments, **options):
     return rows["_time"].to_pylist(), notes
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(("value", "expected"), SPELLINGS.items())
 def test_each_spelling(value, expected):
     kind = declared(time_field="ts", time_zone=BERLIN)
     assert times([f'{{"ts":{value}}}'] * 64, kind) == ([expected] * 64, {})
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("value", ABSURD)
 def test_an_absurd_value_is_counted_and_leaves_the_records_time(value):
     payloads = [f'{{"ts":{value}}}', '{"ts":"2024-07-01T12:00:00Z"}']
@@ -206,7 +204,6 @@ def stored(text, column, **options):
     return reasons.get(0) or rows["at"][0].as_py()
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

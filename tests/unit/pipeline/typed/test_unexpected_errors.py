@@ -56,7 +56,6 @@ def poison(monkeypatch):
     return install
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("payload_format", [BySchema, Text, Debezium])
 def test_the_other_records_are_decoded_as_if_the_bad_ones_were_absent(poison, payload_format):
     bad = {0, 41, 42, 99}

@@ -22,7 +22,6 @@ from orderwire.research.sim.causal.run import simulate
 from orderwire.research.sim.causal.scenarios import SCENARIOS
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("algorithm", ["unordered", "fifo", "jang-delta"])
 def test_recorded_inputs_give_the_same_indications(algorithm: str) -> None:
     recorded: dict[ProcessId, list[Input]] = defaultdict(list)

@@ -135,7 +135,6 @@ def test_a_script_sets_senders_messages_and_times() -> None:
     assert delivered["jang-delta"] == [(5_100, 0, 5_100), (5_100, 1, 210)]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if name != "s000-reordering"])
 def test_named_scenarios_keep_their_guarantee(name: str) -> None:
     scenario = SCENARIOS[name]

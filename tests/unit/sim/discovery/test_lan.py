@@ -26,7 +26,6 @@ def run(name: str, variant: Variant, seed: int = 1, window_ms: int = 550) -> Dis
     return run_discovery(scenario, seed)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("variant", EXACT)
 @pytest.mark.parametrize("streams", ["fluid", "segments"])
 def test_discovery_is_complete(variant: Variant, streams: str) -> None:
@@ -83,8 +82,6 @@ def test_the_published_bidirectional_protocol_misses_fewer_pairs() -> None:
     assert 0 < both < once / 2
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("name", "variant", "expected_s"),
     [

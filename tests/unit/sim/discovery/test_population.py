@@ -95,7 +95,6 @@ def test_a_reader_matches_writers_of_its_topic_only() -> None:
     assert match_ratio(drawn) == 2 / 12
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("topics", "exponent", "ratio"),
     [(2_000, 0.0, 0.034), (2_000, 0.8, 0.187), (200, 0.0, 0.25), (10_000, 0.8, 0.103)],

@@ -76,7 +76,6 @@ def test_both_disks_of_active_active_work_at_once() -> None:
     assert [each["alone"] for each in active.busy_ns] == [200 * NS_PER_MS] * 2
 
 
-@pytest.mark.extended
 def test_a_round_within_the_measured_time_costs_what_it_stores() -> None:
     """n / (1 + n σ): every replica writes every message once more."""
     plan = replace(ACTIVE, replication=replace(PAPER, sync_interval_ns=40 * NS_PER_MS))
@@ -85,7 +84,6 @@ def test_a_round_within_the_measured_time_costs_what_it_stores() -> None:
     assert gain == pytest.approx(2 / 1.5, rel=0.06)
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("mode", Mode)
 def test_a_seed_gives_the_same_times(mode: Mode) -> None:
     plan = TimedPlan(mode=mode, replication=PATIENT, messages=20, acks=-1, consumers=3, brokers=3)

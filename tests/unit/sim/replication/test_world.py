@@ -20,7 +20,6 @@ def settings(**faults: int) -> RunSettings:
     return RunSettings(world=WorldSettings(producers=CLIENTS), faults=Faults(**faults))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(20))
 def test_a_partition_without_faults_converges(seed: int) -> None:
     outcome = run_replication(CrudeReplica, settings(), seed)
@@ -30,7 +29,6 @@ def test_a_partition_without_faults_converges(seed: int) -> None:
     assert not outcome.unsent
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(20))
 def test_broken_links_violate_no_guarantee(seed: int) -> None:
     outcome = run_replication(CrudeReplica, settings(link_breaks=4, client_breaks=2), seed)

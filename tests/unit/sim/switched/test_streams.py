@@ -276,8 +276,6 @@ def test_both_models_agree_where_queues_are_deep() -> None:
     assert fluid.lan.streams.opened == segments.lan.streams.opened == 24 * 23 // 2
 
 
-@pytest.mark.extended
-@pytest.mark.ci_cases
 @pytest.mark.parametrize(("model", "expected_s"), [("fluid", 0.50), ("segments", 0.53)])
 def test_a_mesh_of_64_takes_what_the_reference_run_measured(model: str, expected_s: float) -> None:
     maps = [200 + 80 * (630 if i % 8 == 0 else 79) for i in range(64)]

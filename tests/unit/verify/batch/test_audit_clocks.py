@@ -3,7 +3,6 @@
 from random import Random
 
 import msgspec
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from protocol_harness.random_runs import RandomRun
@@ -42,7 +41,6 @@ def clocks_of(events: list[Event]) -> tuple[Verdict, set[tuple[str, int, int]]]:
     }
 
 
-@pytest.mark.extended
 @given(seed=st.integers(0, 2**32))
 @settings(max_examples=30)
 def test_true_clocks_are_valid_and_a_forged_entry_is_not(seed: int) -> None:

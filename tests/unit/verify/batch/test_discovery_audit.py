@@ -77,7 +77,6 @@ def test_a_correct_domain_is_valid_and_measured() -> None:
         )
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("faults", "kinds", "check"),
     [
@@ -136,7 +135,6 @@ def without(at: Callable[[Event], bool]) -> Callable[[list[Event]], list[Event]]
 ADOPT, LEARN, EXPIRE = EventKind.ADOPT, EventKind.LEARN, EventKind.EXPIRE
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("change", "expected"),
     [

@@ -31,7 +31,6 @@ def traffic(rng, processes, steps, disorder):
             yield f"p{rng.randrange(processes)},send,{number}"
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(24))
 def test_causal_violations_equal_those_of_full_vector_clocks(seed, tmp_path, monkeypatch):
     rng = Random(seed)
@@ -56,7 +55,6 @@ def test_causal_violations_equal_those_of_full_vector_clocks(seed, tmp_path, mon
     assert report.counts["premature"] == premature
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(6))
 def test_pairs_that_disagree_equal_a_search(seed, tmp_path):
     rng = Random(seed)

@@ -49,7 +49,6 @@ def test_files_keep_several_partitions_apart(tmp_path: Path, suffix: str) -> Non
     assert written.histories_from(written.read_history_file(path)) == told
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("invariant", TITLES)
 def test_each_invariant_rejects_its_mutant(invariant: str) -> None:
     for seed in range(20):

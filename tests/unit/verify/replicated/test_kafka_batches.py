@@ -27,7 +27,6 @@ def test_a_batch_yields_its_message_names_with_any_codec(codec: Compression) -> 
     assert names(data, "c.1999") == [("c.1999",)] * 2
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("codec", list(Compression)[1:], ids=lambda codec: codec.name)
 def test_damaged_records_name_no_message_and_hide_no_other_batch(codec: Compression) -> None:
     data = bytearray(packed(codec))

@@ -74,7 +74,6 @@ def test_brokers_and_clients_give_the_verdicts_of_one_history(seed: int) -> None
     assert verdicts(report) == verdicts(audit_table(table_of({KEY: events})))
 
 
-@pytest.mark.extended
 def test_a_missing_row_makes_the_verdict_unknown() -> None:
     own, written = split(history(Random(1)))
     for writer, noted in written.items():

@@ -205,7 +205,6 @@ def test_a_disk_that_fills_up_keeps_what_was_kept() -> None:
         journal.append(placed(2, 0, b"v"))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(80))
 def test_synced_batches_survive_a_power_failure(seed: int) -> None:
     chance = Random(f"pending/{seed}")

@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 from broker_harness.replication_lanes import Side, batch, lane_replica
 from broker_harness.replication_shapes import aimed_run
+from sweeps import swept
 
 from orderwire.broker.replication.lanes import sender
 from orderwire.broker.replication.lanes.messages import LaneData, LaneFetch, LaneRelay
@@ -45,7 +46,6 @@ def messages_of(side, kind):
     return [message for *_, message in side.told if isinstance(message, kind)]
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.parametrize("lanes", [[0], [1], [0, 2], [1, 1, 1, 2], [0, 1, 2]], ids=str)
 def test_no_member_sends_a_byte_twice_however_producers_are_spread(lanes, count):
@@ -178,10 +178,7 @@ def test_a_backlog_on_a_slow_link_keeps_every_member_in_sync(lane):
     assert [side.offset(token) for token in tokens] == list(range(60))
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    "seeds", [range(8), pytest.param(range(8, 400), marks=pytest.mark.slow)], ids=["few", "many"]
-)
+@pytest.mark.parametrize("seeds", [range(8), *swept([range(8, 400)])], ids=str)
 def test_relays_and_small_windows_keep_the_invariants_under_faults(seeds, monkeypatch):
     relayed = []
     relay = ActiveActiveLanes._relay
