@@ -23,6 +23,7 @@ from orderwire.verify.batch.source import TableSource
 pytestmark = [pytest.mark.spark, pytest.mark.serial]
 
 CLIENT = Path(__file__).with_name("connect_client.py")
+SUPPORT = Path(__file__).parents[1] / "support"
 RECORD_EVENTS = 500
 
 
@@ -57,7 +58,7 @@ def test_a_connect_client_reads_a_topic_and_audits_it(
             *(f"{topic}@{servers}", str(tmp_path / "trace.parquet"), str(tmp_path / "audit")),
             json_topic,
         ],
-        env={**os.environ, "SPARK_REMOTE": connect_address(spark)},
+        env={**os.environ, "SPARK_REMOTE": connect_address(spark), "PYTHONPATH": str(SUPPORT)},
         capture_output=True,
         text=True,
         check=False,
