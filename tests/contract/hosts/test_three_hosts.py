@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from namespaces import INTERFACE, network
-from polling import DEADLINE_S
+from polling import DEADLINE_S, Poller
 from process_harness.local_hosts import SCP, SUPPORT, power_off, shell
 from snippets import section, snippets
 
@@ -49,10 +49,21 @@ class Guide:
         assert [each.stdout.readline() for each in servers] == [self.up.output] * len(hosts)
         return servers
 
-    def wait_until_replicated(self):
-        deadline = time.monotonic() + DEADLINE_S
-        while self.run(self.check)[0]:
-            assert time.monotonic() < deadline
+    def replicated_status(self):
+        """Return the status if each partition has three replicas in sync.
+
+        The check alone accepts a topic that was created with two and has yet to get its third.
+        """
+        code, output = self.run(self.check, " --json")
+        if code != 0:
+            return None
+        status = json.loads(output)
+        counts = {len(one["replicas"]) - len(one.get("adding", ())) for one in partitions(status)}
+        return status if counts == {3} else None
+
+
+def partitions(status):
+    return [one for each in status["brokers"] for one in each["partitions"]]
 
 
 def captured(tap):
@@ -64,10 +75,7 @@ def captured(tap):
 
 
 @pytest.mark.needs("root")
-@pytest.mark.parametrize(
-    "brokers",
-    [3, 6],
-)
+@pytest.mark.parametrize("brokers", [3, 6])
 def test_no_flushed_sample_is_lost_with_a_host(tmp_path, brokers):
     with network(4) as hosts:
         guide, (first, _, third, client) = Guide(hosts, tmp_path), hosts
@@ -112,11 +120,10 @@ def test_no_flushed_sample_is_lost_with_a_host(tmp_path, brokers):
             shutil.rmtree(tmp_path / first.address / "orderwire-data")
             first.restore()
             servers[0] = guide.serve([first], "")[0]
-            guide.wait_until_replicated()
+            status = Poller().blocking(guide.replicated_status, "a partition lacks a replica")
             await_traffic()
-            status = json.loads(guide.run(guide.check, " --json")[1])
             assert len(status["brokers"]) == brokers
-            for partition in (one for each in status["brokers"] for one in each["partitions"]):
+            for partition in partitions(status):
                 assert sorted(node % 3 for node in partition["replicas"]) == [0, 1, 2], partition
 
             third.drop()  # the replaced host is now needed for ZooKeeper's quorum and for the ISR
