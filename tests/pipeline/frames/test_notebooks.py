@@ -12,6 +12,8 @@ from orderwire.pipeline import Lake, TopicSource, ingest_table
 
 pytestmark = pytest.mark.spark
 
+JVM_OPTIONS = ("SPARK_SUBMIT_OPTS", "SPARK_LAUNCHER_OPTS")
+"""They only make the JVM start faster."""
 NOTEBOOK = """
 import sys
 from orderwire.pipeline import Lake, TopicSource, ingest_table
@@ -37,6 +39,7 @@ def in_this_session(request, servers, topic, lake):
 def in_a_new_session(_, servers, topic, lake):
     path = [each for each in os.get_exec_path() if not each.startswith(sys.prefix)]
     clean = {name: value for name, value in os.environ.items() if "SPARK_" not in name}
+    clean |= {name: os.environ[name] for name in JVM_OPTIONS}
     done = subprocess.run(
         [sys.executable, "-c", NOTEBOOK, servers, topic, lake],
         env=clean | {"PATH": os.pathsep.join(path), "SPARK_LOCAL_IP": "127.0.0.1"},
