@@ -1,6 +1,8 @@
 """The file of costs: its format, and what a refresh changes."""
 
+import pytest
 from selection.costs import Costs, core_seconds
+from selection.rules import SelectionError
 
 FUNCTION = "tests/test_a.py::test_it"
 
@@ -9,6 +11,13 @@ def test_any_case_id_survives_the_file(tmp_path):
     costs = Costs({FUNCTION: 0.001, f'{FUNCTION}[a::b "c" \\ é = #]': 120.0}, passed="abc")
     costs.write(tmp_path / "costs.toml")
     assert Costs.read(tmp_path / "costs.toml") == costs
+
+
+@pytest.mark.parametrize("line", ["<<<<<<< HEAD", 'test_it = "x"', "test_it = -1", "test_it = nan"])
+def test_a_damaged_file_is_refused_with_its_remedy(tmp_path, line):
+    (tmp_path / "costs.toml").write_text(f'["tests/test_a.py"]\n{line}\n')
+    with pytest.raises(SelectionError, match=r"costs\.toml is damaged.*Restore it with git"):
+        Costs.read(tmp_path / "costs.toml")
 
 
 def test_waiting_costs_a_worker_and_a_serial_test_costs_the_machine():

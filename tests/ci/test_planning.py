@@ -1,6 +1,7 @@
 """A plan has everything that is required, keeps its budget, and gives every case its turn."""
 
 import pytest
+import released
 from selection import planning
 from selection.cases import Case, Fixture, function_of
 from selection.changes import SAME_FOLDER, SAME_PACKAGE, UNRELATED, Changes
@@ -138,3 +139,8 @@ def test_a_rule_without_a_test_is_refused():
     rules = Rules(required={"logins": ["test_a.py::test_login[tls]", "test_a.py::test_renamed"]})
     with pytest.raises(SelectionError, match=r"no test matches 'test_a\.py::test_renamed'"):
         rules.check([Case("tests/test_a.py::test_login[tls]")])
+
+
+def test_the_rules_name_the_last_release():
+    (pattern,) = Rules.read().required["the last release's data"]
+    assert pattern.endswith(released.RELEASES[-1])

@@ -32,6 +32,18 @@ def test_power_cut():
         Path("runs/cut").touch()
         os.kill(os.getpid(), signal.SIGKILL)
 """
+KILLER = """
+import os
+
+def test_before(): pass
+
+def test_killer():
+    with open("runs/kills", "a") as file:
+        file.write("1")
+    os._exit(0)
+
+def test_later(): pass
+"""
 BUSY = """
 import subprocess, sys, pytest
 
@@ -57,9 +69,9 @@ def test_a_killed_run_resumes_retries_nothing_and_prints_how_to_repeat_a_failure
     project.selection("run", "serial", "runs")
     report = project.selection("report", "runs")
     assert report.returncode == 1
-    assert f"1 cases of `serial` have no result, as {FILE}::test_power_cut" in report.stdout
+    assert f"pytest {FILE}::test_power_cut\n  `serial` ended with 1 cases not run" in report.stdout
 
-    project.selection("run", "serial", "runs")
+    assert project.selection("run", "serial", "runs").returncode == 1
     started = (project.results / "started").read_text().splitlines()
     assert started == ["test_fails[it's a b]", "test_passes", "test_power_cut", "test_power_cut"]
     report = project.selection("report", "runs")
@@ -75,6 +87,17 @@ def test_a_killed_run_resumes_retries_nothing_and_prints_how_to_repeat_a_failure
     assert "3 of 3 functions ran" in report.stdout
 
 
+def test_a_case_that_kills_its_worker_fails_alone_and_runs_once(tmp_path):
+    project = Project(tmp_path, {FILE: KILLER})
+    project.commit({})
+    project.plan("all")
+    project.selection("run", "readme", "runs", "--", "-n1")
+    report = project.selection("report", "runs").stdout
+    assert f"{FILE}::test_killer\n  its worker died" in report
+    assert "2 passed, 1 failed, 0 skipped" in report
+    assert (project.results / "kills").read_text() == "1"
+
+
 def test_a_run_reports_what_its_budget_and_its_time_left_out(tmp_path):
     names = {"cheap": 0.1, "optional": 5, "huge": 99_999}
     tests = "".join(f"@pytest.mark.serial\ndef test_{name}(): pass\n" for name in names)
@@ -87,7 +110,7 @@ def test_a_run_reports_what_its_budget_and_its_time_left_out(tmp_path):
     report = project.selection("report", "runs")
     assert report.returncode == 0
     assert report.stdout.splitlines() == [
-        f"left out: {FILE}: test_huge test_optional",
+        f"left out: {FILE}: test_huge, test_optional",
         "1 of 3 functions ran (33.3%), with 1 of 3 cases.",
         "1 planned cases were left out because the time was up.",
         "1 passed, 0 failed, 0 skipped",

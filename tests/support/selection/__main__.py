@@ -7,6 +7,8 @@
 
 import os
 import shlex
+import signal
+import subprocess
 import sys
 from collections import Counter, defaultdict
 from pathlib import Path
@@ -16,7 +18,7 @@ import click
 import msgspec
 
 from selection import journal, planning
-from selection.cases import ROOT, Case, by_function, file_of, function_of
+from selection.cases import ROOT, Case, by_function, function_of
 from selection.changes import Changes, product_digest
 from selection.costs import CORES, WORKERS, Costs
 from selection.planning import Plan, Planned
@@ -24,6 +26,8 @@ from selection.plugin import TIME_IS_UP
 from selection.rules import Rules, SelectionError
 
 FOLDER = click.argument("folder", type=click.Path(exists=True, path_type=Path))
+LISTED_MAX = 20
+"""How many cases without a result the report names for each part."""
 ARGUMENTS = {
     planning.PARALLEL: ["-n", str(WORKERS), "--durations", "20"],
     planning.SERIAL: ["-n", "0", "--durations", "10"],
@@ -78,19 +82,23 @@ def plan(scope: str, folder: Path) -> None:
 @FOLDER
 @click.argument("arguments", nargs=-1)
 def run(part: str, folder: Path, arguments: tuple[str, ...]) -> None:
-    """Run the cases of a part that have no result yet."""
+    """Run the cases of a part that have no result yet. An earlier failure still counts."""
     rules = Rules.read()
     if part not in _parts(rules):
         raise SelectionError(f"There is no part {part!r}. Use one of {', '.join(_parts(rules))}.")
-    results = journal.read(folder / f"{part}.journal")
-    if all(planned.id in results for planned in _planned(folder, part)):
-        print("This part has nothing left to run.")
-        return
-    command = [*_command(part, rules), f"--journal={folder / part}.journal"]
+    path = folder / f"{part}.journal"
+    command = [*_command(part, rules), f"--journal={path}"]
     if part != planning.README:  # which must choose its cases as it does for a user
         command += [f"--part={folder / part}.json", *ARGUMENTS.get(part, ["-n", str(WORKERS)])]
-    os.environ.pop("PYTHONPATH", None)  # it serves only to find this package
-    os.execvp("env", ["env", *command, *arguments])
+    status = 0
+    if {planned.id for planned in _planned(folder, part)} - journal.read(path).keys():
+        os.environ.pop("PYTHONPATH", None)  # it serves only to find this package
+        signal.signal(signal.SIGINT, lambda *_: None)  # pytest gets it too, and stops its servers
+        status = subprocess.call(["env", *command, *arguments])
+    else:
+        print("This part has nothing left to run.")
+    has_failed = any(result.outcome == journal.FAILED for result in journal.read(path).values())
+    sys.exit(1 if status or has_failed else 0)
 
 
 @main.command()
@@ -104,7 +112,8 @@ def report(folder: Path, parts: tuple[str, ...]) -> None:
         results = journal.read(folder / f"{part}.journal")
         missing = [each.id for each in _planned(folder, part) if each.id not in results]
         if missing:
-            problems.append(f"{len(missing)} cases of `{part}` have no result, as {missing[0]}")
+            command = shlex.join([*_command(part, rules), *missing[:LISTED_MAX]])
+            problems.append(f"{command}\n  `{part}` ended with {len(missing)} cases not run")
         for result in results.values():
             if result.message.endswith(TIME_IS_UP):
                 outcomes[TIME_IS_UP] += 1
@@ -181,13 +190,17 @@ def _print_reasons(chosen: Plan) -> None:
 
 def _print_left_out(cases: list[Case], ran: set[str]) -> None:
     functions = by_function(cases)
-    left_out = functions.keys() - set(map(function_of, ran))
-    files = defaultdict(list)
-    for function in sorted(left_out):
-        files[file_of(function)].append(function.partition("::")[2])
+    files, count = defaultdict(list), 0
+    for function, own in sorted(functions.items()):
+        file, _, name = function.partition("::")
+        absent = sum(case.id not in ran for case in own)
+        count += absent < len(own)
+        if absent == len(own):
+            files[file].append(name)
+        elif absent:
+            files[file].append(f"{name} ({absent} of {len(own)} cases)")
     for file, names in files.items():
-        print(f"left out: {file}: {' '.join(names)}")
-    count = len(functions) - len(left_out)
+        print(f"left out: {file}: {', '.join(names)}")
     print(
         f"{count} of {len(functions)} functions ran ({count / len(functions):.1%}), "
         f"with {len(ran)} of {len(cases)} cases."

@@ -13,8 +13,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean, median
+from typing import Annotated
+
+import msgspec
 
 from selection.cases import TESTS, file_of, function_of
+from selection.rules import SelectionError
 
 PATH = TESTS / "costs.toml"
 CORES = 2
@@ -27,6 +31,7 @@ NOISE_S = 0.1
 """Two costs are equal if they differ by less than this ratio or by less than this time."""
 REFERENCES_MIN = 20
 """How many known costs of a second or more must be measured again to compare two machines."""
+_Seconds = Annotated[float, msgspec.Meta(ge=0)]
 _HEADER = "# Core-seconds per case, from `.ci/run costs`. See tests/support/selection/costs.py.\n"
 
 
@@ -46,10 +51,19 @@ class Costs:
 
     @classmethod
     def read(cls, path: Path = PATH) -> "Costs":
-        tables = tomllib.loads(path.read_text()) if path.exists() else {}
-        costs = cls(passed=tables.pop("passed", ""))
-        for file, entries in tables.items():
-            costs.seconds.update({f"{file}::{name}": cost for name, cost in entries.items()})
+        costs, file = cls(), ""
+        try:
+            tables = tomllib.loads(path.read_text(encoding="utf-8-sig")) if path.exists() else {}
+            costs.passed = msgspec.convert(tables.pop("passed", ""), str)
+            for file, table in tables.items():
+                entries = msgspec.convert(table, dict[str, _Seconds])
+                costs.seconds.update({f"{file}::{name}": cost for name, cost in entries.items()})
+        except ValueError as error:
+            place = f", at [{file!r}]" if file else ""
+            raise SelectionError(
+                f"{path} is damaged{place}: {error}. Restore it with git (either side of a "
+                "conflict will do), and run `.ci/run costs`."
+            ) from None
         return costs
 
     def write(self, path: Path = PATH) -> None:

@@ -8,12 +8,13 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from xdist.workermanage import WorkerController
 
 from selection import journal
 from selection.cases import ROOT, Case, Fixture, file_of
 from selection.costs import Costs
 from selection.planning import OPTIONAL, Plan, Planned
-from selection.rules import Rules
+from selection.rules import Rules, SelectionError
 
 NEEDS = {
     "root": "root, for namespaces and mounts, with iproute2, nftables and ethtool",
@@ -42,6 +43,8 @@ NEEDS = {
 TIME_IS_UP = "the run's time is up"
 _PART = pytest.StashKey[dict[str, Planned]]()
 _PATHS = pytest.StashKey[set[Path]]()
+_FILES = pytest.StashKey[tuple[Costs, Rules]]()
+_DONE = pytest.StashKey[list[str]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -54,12 +57,23 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    try:
+        config.stash[_FILES] = Costs.read(), Rules.read()
+    except SelectionError as error:
+        raise pytest.UsageError(str(error)) from None
+    config.stash[_DONE] = _done(config)
     if config.option.journal:
         config.pluginmanager.register(journal.Recorder(config.option.journal.resolve()))
     if config.option.part:
         part = msgspec.json.decode(config.option.part.read_bytes(), type=list[Planned])
         config.stash[_PART] = {planned.id: planned for planned in part}
         config.stash[_PATHS] = {ROOT / file_of(planned.id) for planned in part}
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: WorkerController) -> None:
+    """Give each worker the same list, so that a dead one's successor collects the same cases."""
+    node.workerinput["done"] = node.config.stash[_DONE]
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -77,9 +91,7 @@ def named_paths(config: pytest.Config) -> set[Path]:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]):
     yield  # pytest applies -m and -k
-    wanted = _wanted(config, items)
-    if config.option.journal:
-        wanted -= journal.read(config.option.journal).keys()
+    wanted = _wanted(config, items).difference(config.stash[_DONE])
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in wanted])
     items[:] = [item for item in items if item.nodeid in wanted]
     if config.option.write_cases:
@@ -94,12 +106,19 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.skip(TIME_IS_UP)
 
 
+def _done(config: pytest.Config) -> list[str]:
+    """Return the cases that had a result when this run began."""
+    if hasattr(config, "workerinput"):
+        return config.workerinput["done"]
+    return list(journal.read(config.option.journal)) if config.option.journal else []
+
+
 def _wanted(config: pytest.Config, items: list[pytest.Function]) -> set[str]:
     if _PART in config.stash:
         return set(config.stash[_PART])
     if config.option.cases == "all":
         return {item.nodeid for item in items}
-    plan = Plan([_case(item) for item in items], Costs.read(), Rules.read())
+    plan = Plan([_case(item) for item in items], *config.stash[_FILES])
     plan.add_readme()
     wanted = {planned.id for planned in plan.chosen.values()}
     if config.option.cases is None:

@@ -37,7 +37,11 @@ class Rules(msgspec.Struct, forbid_unknown_fields=True):
 
     @classmethod
     def read(cls, path: Path = PATH) -> "Rules":
-        return msgspec.toml.decode(path.read_bytes(), type=cls) if path.exists() else cls()
+        text = path.read_text(encoding="utf-8-sig") if path.exists() else ""
+        try:
+            return msgspec.toml.decode(text, type=cls)
+        except msgspec.DecodeError as error:
+            raise SelectionError(f"{path} is not valid: {error}. Correct it.") from None
 
     def check(self, cases: Sequence[Case]) -> None:
         """Refuse a pattern without a test, so that a renamed test cannot leave CI unnoticed."""

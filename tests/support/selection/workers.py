@@ -73,6 +73,16 @@ class _Scheduler(LoadFileScheduling):
         self.workqueue.move_to_end(next_unit(self.workqueue, node, self._owners), last=False)
         super()._assign_work_unit(node)
 
+    def remove_node(self, node: WorkerController) -> str | None:
+        """Return the case during which a worker died, if any. xdist would run it again."""
+        units = self.assigned_work[node].values()
+        pending = [(unit, case) for unit in units for case, is_done in unit.items() if not is_done]
+        if pending:
+            unit, fatal = pending[0]
+            unit[fatal] = True
+        super().remove_node(node)
+        return fatal if pending else None
+
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> _Scheduler:
     return _Scheduler(config, log)
