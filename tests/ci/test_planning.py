@@ -43,7 +43,7 @@ def test_the_commit_determines_a_rotation_that_fills_the_budget_and_reaches_ever
 
 
 def test_the_readme_keeps_its_budget_and_ci_runs_the_other_cheap_functions():
-    costs = {f"tests/test_a.py::test_{n}": 0.1 + n / 2_000 for n in range(1_000)}
+    costs = {f"tests/test_a.py::test_{n}": 0.2 + n / 4_000 for n in range(1_000)}
     special = [Case("tests/test_b.py::test_go", needs=("go",))]
     special += [Case("tests/test_b.py::test_alone", is_serial=True)]
     plan = budgeted(COSTLY | costs | {case.id: 0.01 for case in special}, special)

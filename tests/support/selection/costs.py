@@ -24,8 +24,8 @@ PATH = TESTS / "costs.toml"
 CORES = 2
 WORKERS = 5
 """More than there are cores, because many tests wait for timers."""
-UNMEASURED_S = 0.5
-"""The assumed cost of a case of a new function."""
+UNMEASURED_S = 0.1
+"""The assumed cost of a case of a new function. It is low, so that the README's command has it."""
 NOISE_RATIO = 1.5
 NOISE_S = 0.1
 """Two costs are equal if they differ by less than this ratio or by less than this time."""

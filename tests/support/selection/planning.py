@@ -19,12 +19,12 @@ from selection.costs import Costs
 from selection.rules import Rules, SelectionError, matching
 
 # All of these are in core-seconds.
-CHEAP_S = 1.0
+CHEAP_S = 0.5
 """Every run takes as many cases of each function as fit in this."""
 SHARE_S = 5.0
 """A chosen function runs as many cases as fit in this, and at least one."""
-README_S = 280.0
-BUDGET_S = 1_700.0
+README_S = 260.0
+BUDGET_S = 1_750.0
 """For the tests of `.ci/run`. Installing, checking and collecting take the rest of its time."""
 UNMEASURED_MAX = 200
 """With more functions of unknown cost, the budget would mean little."""
