@@ -17,7 +17,7 @@ from mutants.broken_bounded_twins import BOUNDED_MUTANTS, TwoHopsHoldTooShort
 from mutants.broken_twins import LET_THROUGH_BY_STAMP, Mutant
 from protocol_harness.judging import broken
 from protocol_harness.small_scope import small_scope
-from sweeps import IS_SWEEP, scaled, swept
+from sweeps import IS_SWEEP, scaled
 
 from orderwire.kernel import Indicate, Instant, ProcessId, Send, destinations, ms, probes, us
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
@@ -78,8 +78,8 @@ def run(case: str, seed: int | Random, how: dict[str, Any]) -> tuple[Schedule, R
 def test_every_guarantee_holds(case: str, mode: str) -> None:
     for seed in range(RUNS):
         run(case, seed, MODES[mode])
-    for seed in swept(range(RUNS) if case == EXACT and mode == next(iter(MODES)) else []):
-        run(case, seed, {"lifetime": False})
+        if IS_SWEEP and (case, mode) == (EXACT, "exact clocks"):
+            run(case, seed, {"lifetime": False})
 
 
 @pytest.mark.parametrize("seeds", [range(RUNS)])

@@ -203,6 +203,7 @@ def stop(hosts):
     assert [reap(host.process, DEADLINE_S) for host in hosts] == [0] * len(hosts)
 
 
+@pytest.mark.needs("systemd")
 def test_the_systemd_unit_is_valid(tmp_path):
     unit = TEMPLATE.read_text()
     path = tmp_path / "orderwire@broker.service"

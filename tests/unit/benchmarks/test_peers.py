@@ -47,6 +47,7 @@ def test_a_missing_peer_is_reported(command: str, peer: str, program: str, tmp_p
     assert result["ratios"] == {}
 
 
+@pytest.mark.needs("root")
 @pytest.mark.usefixtures("network")
 def test_everyday_cases_that_need_no_other_library_complete() -> None:
     rows = run("everyday.py encrypted-1k log-replay --quick --delay-ms=1")
@@ -54,6 +55,7 @@ def test_everyday_cases_that_need_no_other_library_complete() -> None:
     assert all(row["ours"] > 0 and row["theirs"] > 0 for row in rows.values())
 
 
+@pytest.mark.needs("root")
 @pytest.mark.usefixtures("network")
 def test_a_robot_case_completes_without_peers() -> None:
     row = run("robot.py scan --quick --peers")["scan"]
@@ -62,6 +64,7 @@ def test_a_robot_case_completes_without_peers() -> None:
     assert row["ratios"] == {}
 
 
+@pytest.mark.needs("root")
 @pytest.mark.usefixtures("network")
 def test_hosts_have_no_route_out_and_are_deleted(testbed: ModuleType) -> None:
     with testbed.testbed(1) as bed:

@@ -43,6 +43,7 @@ def test_a_doubled_row_does_not_hide_a_lost_one(plant):
 
 
 @pytest.mark.parametrize("system", ["script", "ours", "spark"])
+@pytest.mark.needs("mosquitto", "root")
 def test_every_reading_arrives(plant, system):
     if problem := importlib.import_module("peers.prerequisites").missing_network():
         pytest.skip(problem)

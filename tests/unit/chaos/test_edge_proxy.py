@@ -55,6 +55,7 @@ async def through_proxy(servers):
         await servers.stop()
 
 
+@pytest.mark.needs("root")
 def test_removed_records_are_acknowledged_and_leave_no_hole_in_the_offsets(tmp_path):
     if problem := obstacle():
         pytest.skip(problem)
