@@ -6,9 +6,11 @@ the entry names. All other code reads them through this module, and names no sys
 A *latched* message stays valid until it is replaced. There are two forms:
 
 - A *retained* message is its topic's only one. A server holds it, so it outlives its publisher.
-- Otherwise each publisher has its own, which it sends again to a bridge that has restarted.
+- Otherwise each publisher has its own, which it sends again to a bridge that has restarted. They
+  end when the publisher leaves.
 """
 
+import re
 from collections.abc import Mapping
 from typing import TypeAlias
 
@@ -32,8 +34,8 @@ SUPERSEDED = b"superseded"
 
 Such a value may come from a server that has crashed, so it replaces no current value.
 """
-_EXPIRING = "rosout"
-"""ROS 2's log is transient-local, but its messages have a lifespan of seconds."""
+LATCHED_DEPTH_MAX = 256
+"""The most latched messages of one publisher that a window needs, however deep its history is."""
 _WRITER_BYTES_MAX = 64
 
 
@@ -138,6 +140,22 @@ def publisher_of(headers: Headers) -> bytes:
     return b""
 
 
+def number_of(headers: Headers) -> int | None:
+    """Return the publisher's number of a sample, if it has a valid one."""
+    for name in number_headers():
+        if re.fullmatch(rb"[^:]*:[0-9]{1,18}", value := headers.get(name) or b""):
+            return int(value.partition(b":")[2])
+    return None
+
+
+def published_ns(headers: Headers) -> int | None:
+    """Return when a sample was published, by its publisher's clock, if it has a valid time."""
+    for name in time_headers():
+        if re.fullmatch(TIME_PATTERN.encode(), value := headers.get(name) or b""):
+            return int(value)
+    return None
+
+
 def is_retained(headers: Headers) -> bool:
     """Return whether a sample is latched for its whole topic."""
     for system in SYSTEMS:
@@ -158,9 +176,14 @@ def is_latched(key: bytes | None, headers: Headers) -> bool:
     return is_retained(headers) or is_latched_by_publisher(key, headers)
 
 
+def is_expiring(topic: str) -> bool:
+    """Return whether this is ROS 2's log, which is latched but has a lifespan of seconds."""
+    return topic.rpartition("/")[2] == "rosout"
+
+
 def latched_writer(topic: str, key: bytes | None, headers: Headers) -> str | None:
     """Return the publisher's id or `RETAINED`, if later windows need this sample."""
-    if not is_latched(key, headers) or topic.rpartition("/")[2] == _EXPIRING:
+    if not is_latched(key, headers) or is_expiring(topic):
         return None
     if key is None or is_retained(headers):
         return RETAINED

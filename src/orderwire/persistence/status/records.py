@@ -32,6 +32,8 @@ SERVER_QUEUE = "server_queue"
 """Reason of a `Drop`: an MQTT server has dropped queued messages."""
 SESSION_LOST = "session_lost"
 """Reason of a `Drop`: an MQTT server has dropped the whole session."""
+FORGOTTEN_WRITERS = ""
+"""Writer of a `WriterPresence`: it spans the periods of all unlisted writers."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _Signed = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
@@ -191,8 +193,25 @@ class RingStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bytes_max: _Count
 
 
+class WriterPresence(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A period in which a latched DDS writer gave its last samples to each new subscriber."""
+
+    writer: _Name
+    """Its GUID, or `FORGOTTEN_WRITERS`."""
+    depth: _Count
+    """How many of its last samples a window may need."""
+    since_ns: _Signed
+    until_ns: _Signed | None = None
+    """`None` while it is present."""
+
+    def shifted(self, by_ns: int) -> "WriterPresence":
+        """Return the period on a clock that is ahead by this much."""
+        until_ns = None if self.until_ns is None else self.until_ns + by_ns
+        return WriterPresence(self.writer, self.depth, self.since_ns + by_ns, until_ns)
+
+
 class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Some of a run's streams, drops, kept intervals or windows."""
+    """Some of a run's streams, drops, kept intervals, windows or latched writers."""
 
     run: _Count
     serial: _Count
@@ -206,6 +225,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     windows: tuple[WindowStatus, ...] = ()
     assumptions: tuple[_Name, ...] = ()
     """Names from the module `assumptions`. Page 0 has them."""
+    writers: tuple[WriterPresence, ...] = ()
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):

@@ -29,6 +29,7 @@ from orderwire.persistence.status.records import (
     RingStatus,
     StreamStatus,
     WindowStatus,
+    WriterPresence,
 )
 
 MISSED_HEARTBEATS = 2
@@ -166,6 +167,10 @@ class Run(msgspec.Struct):
     def windows(self) -> list[WindowStatus]:
         """Return the run's unfinished windows and the latest finished ones."""
         return [window for page in self.pages.values() for window in page.windows]
+
+    def writers(self) -> list[WriterPresence]:
+        """Return when the run's latched writers were present. Release 0.7.0 lists none."""
+        return [period for page in self.pages.values() for period in page.writers]
 
     @property
     def assumptions(self) -> tuple[str, ...]:

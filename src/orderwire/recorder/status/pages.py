@@ -99,4 +99,5 @@ class Snapshot(msgspec.Struct, frozen=True):
             replace(each, start_ns=each.start_ns + origin_ns, end_ns=each.end_ns + origin_ns)
             for each in page.drops
         )
-        return replace(page, streams=streams, drops=drops)
+        writers = tuple(each.shifted(origin_ns) for each in page.writers)
+        return replace(page, streams=streams, drops=drops, writers=writers)

@@ -26,11 +26,13 @@ from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
 from orderwire.recorder.status.drops import DropLog
 from orderwire.recorder.status.pages import PAGE_ENTRIES, Snapshot
 from orderwire.recorder.status.streams import StreamTable, Totals
+from orderwire.recorder.status.writers import WriterTable
 from orderwire.recorder.wall_time import WallTime
 
 _GENERATED_NAME = re.compile(r"^cli-\d+|[0-9a-f]{8}")
 _ORIGIN_STEP_NS = 100 * NS_PER_MS
 """A smaller adjustment of the clock is not worth sending all pages again."""
+_FIRST_WRITERS_PAGE = PAGES_MAX // 2
 
 
 class BridgeRole(NamedTuple):
@@ -56,6 +58,7 @@ class RunStatus:
         self.started_ns = self._changed_ns = self.now_ns()
         self.drops = DropLog()
         self.streams = StreamTable(self.drops, is_bridge=role is not None)
+        self.writers = WriterTable()
         self.accounted_ns: Callable[[], int] = self.now_ns
         """Returns the time before which all input has been written or reported as dropped."""
         self.continuity = self._reported_continuity = Continuity()
@@ -152,6 +155,9 @@ class RunStatus:
         for index, drops in self.drops.slots.take_changes():
             number = 2 * index + 2
             pages[number] = Page(self.id, serial, number, drops=drops)
+        for index, writers in self.writers.slots.take_changes():
+            number = _FIRST_WRITERS_PAGE + index
+            pages[number] = Page(self.id, serial, number, writers=writers)
         has_changed = (
             self.continuity != self._reported_continuity
             or totals != self._totals
