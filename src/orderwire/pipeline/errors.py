@@ -73,6 +73,10 @@ class CorruptLogError(ReadStuckError):
     """The brokers refuse to serve offsets until the log is repaired."""
 
 
+class DecompressionError(PipelineError):
+    """A batch of the log cannot be decompressed. Waiting does not change that."""
+
+
 class SparkMemoryError(PipelineError):
     """Spark's JVM ran out of memory."""
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 from msgspec.structs import asdict
 
 from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.persistence.decompression import COMPRESSED_PAYLOAD_BYTES_MAX
 from orderwire.persistence.durability import Persistent
 from orderwire.persistence.enrolled import check_writer
 from orderwire.persistence.names import kafka_name
@@ -326,6 +327,8 @@ class Stream:
             record = self._records[sequence - self._released - 1]
             if record.sequence > corrected_through:
                 return True
+            if self.compression_ratio < 1 and len(record.data) > COMPRESSED_PAYLOAD_BYTES_MAX:
+                break  # it gets another producer once this one has no records in flight
             if sequence > self._encoded or not self._is_traced:  # else the trace has its checksum
                 record.correction_ns = correction_ns
             timestamp = (record.stamp + correction_ns) // _NS_PER_MS + offset_ms

@@ -15,6 +15,7 @@ from confluent_kafka import (
 )
 
 from orderwire.kernel import LocalProtocolError
+from orderwire.persistence.decompression import with_read_limits
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
 from orderwire.persistence.shared_topics import SharedName
 from orderwire.web.client import REQUEST_S, Client
@@ -181,7 +182,7 @@ def opened(
         "queued.max.messages.kbytes": 4_096,
         "isolation.level": isolation,
     }
-    client = Client(Consumer, {**settings, **reading})
+    client = Client(Consumer, with_read_limits({**settings, **reading}))
     try:
         yield Log(client)
     except KafkaException as error:

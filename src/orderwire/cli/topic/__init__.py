@@ -25,6 +25,7 @@ from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_cont
 from orderwire.cli.topic.retention import AGE_KEYS, warn_of_restore
 from orderwire.kernel import NS_PER_MS, OrderwireError
 from orderwire.kernel.sizes import size_text
+from orderwire.persistence.decompression import with_read_limits
 from orderwire.persistence.names import ALIASES_TOPIC, any_name, kafka_name
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.shared_topics import SharedName
@@ -58,11 +59,12 @@ class Servers(msgspec.Struct, frozen=True):
 
     def client(self, kind: Callable[[dict[str, Any]], C], **settings: Any) -> C:
         """Create a librdkafka client. Raises click.UsageError."""
-        from confluent_kafka import KafkaException
+        from confluent_kafka import Consumer, KafkaException
 
-        ours = {"bootstrap.servers": self.bootstrap, "log_level": 0}
+        ours: dict[str, Any] = {"bootstrap.servers": self.bootstrap, "log_level": 0}
+        settings = ours | self.more | settings
         try:
-            return kind(ours | self.more | settings)
+            return kind(with_read_limits(settings) if kind is Consumer else settings)
         except KafkaException as error:
             raise click.UsageError(f"--client-config: {error.args[0].str()}") from None
 

@@ -37,6 +37,7 @@ from orderwire.participant.persistent.positions import Commit, PositionStore
 from orderwire.participant.persistent.resuming import Resumption
 from orderwire.participant.persistent.runs import decode_runs
 from orderwire.participant.persistent.schemas import SchemaResolver
+from orderwire.persistence.decompression import describe_failure
 from orderwire.persistence.epochs import Verdict
 from orderwire.persistence.journal import Journal
 from orderwire.persistence.lost_offsets import RepairPendingError
@@ -64,6 +65,8 @@ PARTITION_BYTES_MAX = 16 << 20
 QUEUED_BYTES_MAX = 128 << 20
 """Many partitions share this instead, down to `_PARTITION_BYTES_MIN` each."""
 _PARTITION_BYTES_MIN = 1 << 20
+_FETCH_BYTES = 64 << 10
+"""Of one partition, before decompression. It is half the usual, because a reader copies records."""
 REFRESH_S = 1.0
 """Interval between searches for new topics and partitions."""
 CREATION_SEARCHES = 10
@@ -162,6 +165,7 @@ class Tail:
                 "fetch.wait.max.ms": 100,
                 "fetch.error.backoff.ms": 100,
                 "fetch.queue.backoff.ms": 5,
+                "max.partition.fetch.bytes": _FETCH_BYTES,
                 "queued.min.messages": 16_384,
                 "queued.max.messages.kbytes": 16_384,
             },
@@ -317,6 +321,8 @@ class Tail:
                     self._out_of_range.add(key)
                 elif error.name() == "INVALID_MSG":  # Kafka's CORRUPT_MESSAGE
                     self._report_unreadable(key, fetched)
+                elif error.name() == "_BAD_COMPRESSION":
+                    raise PersistenceError(describe_failure(message))
                 else:
                     self._report(error)
                 continue

@@ -19,10 +19,12 @@ from confluent_kafka import TopicPartition as ClientPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType  # type: ignore[attr-defined]
 from msgspec.structs import replace
 
+from orderwire.persistence.decompression import describe_failure, with_read_limits
 from orderwire.pipeline.errors import (
     BrokerLoginError,
     BrokerUnavailableError,
     CorruptLogError,
+    DecompressionError,
     OptionError,
     PipelineError,
     TopicAccessError,
@@ -80,7 +82,14 @@ _NO_TOPIC_ID = "A" * 22
 """The zero UUID in base64: brokers without topic ids report it."""
 _REJECTED = (KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE)
 _CORRUPT = KafkaError.INVALID_MSG
-_RANGE_ENDS = (KafkaError._PARTITION_EOF, KafkaError._UNKNOWN_PARTITION, _CORRUPT, *_REJECTED)
+_UNPACKING = KafkaError._BAD_COMPRESSION
+_RANGE_ENDS = (
+    KafkaError._PARTITION_EOF,
+    KafkaError._UNKNOWN_PARTITION,
+    _CORRUPT,
+    _UNPACKING,
+    *_REJECTED,
+)
 
 _INTERNAL_TOPICS = {"__consumer_offsets", "__share_group_state", "__transaction_state"}
 
@@ -160,6 +169,12 @@ def _check_epoch(record: Polled, end: int, epoch_max: int | None) -> None:
         raise replaced(TopicPartition(record.topic(), record.partition()), why)
 
 
+def _check_decompression(event: Polled, wanted: OffsetRange | None) -> None:
+    """Raise DecompressionError, unless the batch that has failed follows the range."""
+    if wanted is not None and event.offset() < wanted.end:
+        raise DecompressionError(describe_failure(event))
+
+
 class KafkaClient:
     """A consumer that joins no group, and reads metadata, watermarks and offset ranges."""
 
@@ -177,7 +192,7 @@ class KafkaClient:
             {"group.id": f"orderwire-source-{os.getpid()}"} | _DEFAULTS | given | FIXED_SETTINGS
         )
         try:
-            self._consumer = Consumer({**settings, "error_cb": self._record_error})
+            self._consumer = Consumer(with_read_limits(settings) | {"error_cb": self._record_error})
         except (KafkaException, ValueError, TypeError) as error:
             raise OptionError(f"the Kafka client rejected its options: {error}") from None
         self._servers = given.get("bootstrap.servers", "")
@@ -261,10 +276,15 @@ class KafkaClient:
                 got = cast("Polled | None", consumer.poll(POLL_SECONDS_MAX))
                 error = None if got is None else got.error()
                 code = error and error.code()
+                if got is not None and code == _UNPACKING:
+                    its_range = left.get(TopicPartition(got.topic(), got.partition()))
+                    _check_decompression(got, its_range)
                 if got is None or code not in (None, *_RANGE_ENDS):
                     first = next(iter(left.values()))
                     if error and code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                         raise metadata_error(first.topic, self._servers, error)
+                    if error:
+                        self._record_error(error)
                     if time.monotonic() - progress > limits.stuck_ms / 1000:
                         raise stuck(first, first.start, limits, f"last error: {self._last_error}")
                     continue
@@ -373,6 +393,9 @@ class KafkaClient:
                                 "broker from a backup, or accept the loss with `orderwire log "
                                 "repair`"
                             )
+                    elif code == _UNPACKING:
+                        _check_decompression(event, wanted)
+                        position = max(position, event.offset())
                     elif code in _REJECTED:
                         # librdkafka has no code of its own for a truncation found by leader epoch.
                         if "truncation" in error.str() and limits.fail_on_data_loss:

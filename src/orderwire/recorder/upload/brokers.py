@@ -10,6 +10,7 @@ from orderwire.aio.net.renewal import Watched, files_of
 from orderwire.aio.net.tls import Credentials
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.extras import advice
+from orderwire.persistence.decompression import with_read_limits
 
 _LOG = logging.getLogger(__name__)
 
@@ -161,20 +162,19 @@ class Brokers:
     ) -> Any:
         """Create a producer, consumer or admin client. `broker_config` overrides `defaults`."""
         try:
-            return kind(
-                {
-                    "bootstrap.servers": self.servers,
-                    "allow.auto.create.topics": False,
-                    "reconnect.backoff.max.ms": 500,
-                    "socket.keepalive.enable": True,
-                    "socket.nagle.disable": True,
-                    "log_level": 0,
-                    "error_cb": self.report,
-                    **defaults,
-                    **self.files.usable(self._config),
-                    **(fixed or {}),
-                }
-            )
+            settings = {
+                "bootstrap.servers": self.servers,
+                "allow.auto.create.topics": False,
+                "reconnect.backoff.max.ms": 500,
+                "socket.keepalive.enable": True,
+                "socket.nagle.disable": True,
+                "log_level": 0,
+                "error_cb": self.report,
+                **defaults,
+                **self.files.usable(self._config),
+                **(fixed or {}),
+            }
+            return kind(with_read_limits(settings) if kind is kafka().Consumer else settings)
         except (kafka().KafkaException, TypeError, ValueError) as error:
             raise LocalProtocolError(f"invalid broker_config: {error}") from None
 
