@@ -217,7 +217,7 @@ class Run(msgspec.Struct):
         ]
 
     def _reported_drops(self) -> list[Drop]:
-        listed = [drop for page in self.pages.values() for drop in page.drops]
+        listed = _with_ends([drop for page in self.pages.values() for drop in page.drops])
         listed.sort(key=lambda drop: (drop.before, -(drop.count or 0)))
         counted: dict[tuple[str, str, int], int] = {}
         drops = []
@@ -238,6 +238,24 @@ class Run(msgspec.Struct):
     def undercounts(self, drop: Drop) -> bool:
         """Return whether a count is a lower bound."""
         return drop.is_lower_bound or is_unmarked_lower_bound(self.identity.kind, drop.reason)
+
+
+def _with_ends(drops: list[Drop]) -> list[Drop]:
+    """Join each disconnection that is marked as ongoing with the entry that continues it.
+
+    After a lost MQTT session, releases up to 0.7.0 record the reconnection in a second entry, and
+    leave the first one open.
+    """
+    outages = [each for each in drops if each.reason == DISCONNECTED and not each.topic]
+    if not any(each.ongoing for each in outages):
+        return drops
+    joined: list[Drop] = []
+    for drop in sorted(outages, key=lambda each: (each.start_ns, each.end_ns)):
+        if joined and joined[-1].ongoing and drop.start_ns <= joined[-1].end_ns < drop.end_ns:
+            joined[-1] = replace(drop, start_ns=joined[-1].start_ns)
+        else:
+            joined.append(drop)
+    return joined + [each for each in drops if each.reason != DISCONNECTED or each.topic]
 
 
 class Uncovered(NamedTuple):
