@@ -138,7 +138,7 @@ def command(
         check_output(path, overwrite=overwrite)
         replace = overwrite or path.exists()  # an empty placeholder has passed the check
         with ExitStack() as files:  # closed after the participant, whose callbacks write to it
-            async with joined(participant, stop):
+            async with joined(participant, stop, records=True):
                 # Opened only now, so that a failure to join leaves an earlier recording intact.
                 recorder = _open_recorder(path, order or Fifo(), robot, overwrite=replace)
                 files.enter_context(recorder)
