@@ -44,7 +44,7 @@ class DropLog:
         self._startups = _Entries(self.slots, STARTUP_SERIES_MAX)
 
     def add(self, drop: Drop) -> None:
-        """Include a drop. It ends the series' ongoing one, if they overlap."""
+        """Include a drop. An ongoing one lasts until it is added again with its end."""
         if drop.is_startup:
             self._startups.add(drop)
             if self._startups.repeats > STARTUP_REPEATS_MAX:
@@ -56,7 +56,10 @@ class DropLog:
 
 
 class _Entries:
-    """The drops of each series, in the order in which they were added."""
+    """The drops of each series, in the order in which they were added.
+
+    An ongoing entry absorbs the further drops of its series, so it is always the last one.
+    """
 
     def __init__(self, slots: Slots[Drop], series_max: int) -> None:
         self.slots = slots
@@ -64,6 +67,8 @@ class _Entries:
         self._series_max = series_max
         self._series: dict[_Series, list[int]] = {}
         self._series_counts: Counter[bool] = Counter()
+        self._ongoing_since_ns: dict[_Series, int] = {}
+        """The start of each ongoing drop. Its entry may begin earlier."""
 
     @property
     def repeats(self) -> int:
@@ -80,10 +85,16 @@ class _Entries:
             else:
                 series = series._replace(topic="")
                 drop = replace(drop, topic="")
+        if drop.ongoing:
+            self._ongoing_since_ns[series] = drop.start_ns
+        elif self._ongoing_since_ns.get(series) == drop.start_ns:
+            del self._ongoing_since_ns[series]
+        elif series in self._ongoing_since_ns:
+            drop = replace(drop, ongoing=True)
         slots = self._series.setdefault(series, [])
         if slots:
             last = self.slots[slots[-1]]
-            if drop.start_ns <= last.end_ns + JOIN_NS and last.start_ns <= drop.end_ns + JOIN_NS:
+            if _reaches(last, drop) and _reaches(drop, last):
                 self.slots[slots[-1]] = _joined(last, drop)
                 return
             drop = replace(drop, before=last.before + (last.count or 0))
@@ -109,6 +120,11 @@ class _Entries:
             if len(has_grown) == pairs:
                 break
         self.size -= len(has_grown)
+
+
+def _reaches(drop: Drop, other: Drop) -> bool:
+    """Return whether a drop lasts until about the start of another, or longer."""
+    return drop.ongoing or other.start_ns <= drop.end_ns + JOIN_NS
 
 
 def _joined(earlier: Drop, later: Drop) -> Drop:
