@@ -38,9 +38,13 @@ class Measured(Protocol):
 
 
 def serve_metrics(
-    address: str, participant: Measured, readers: Iterable[Reader]
+    address: str, participant: Measured, readers: Iterable[Reader], *, records: bool = False
 ) -> tuple[str, Callable[[], None]]:
-    """Start the endpoint. Returns its address and a blocking function that stops it."""
+    """Start the endpoint. Returns its address and a blocking function that stops it.
+
+    An unavailable address raises OSError, unless the participant `records`, or has a log or a
+    spool. It is then retried in the background.
+    """
     from orderwire.aio.monitoring.monitor import Monitor  # needs prometheus-client
 
     def failure() -> list[str]:
@@ -58,7 +62,8 @@ def serve_metrics(
     def unready() -> list[str]:
         return [] if participant.spool is None else participant.unready()
 
-    monitor = Monitor(address, lambda: participant._brokers.certificates)
+    waits = records or participant.spool is not None or bool(participant._brokers.servers)
+    monitor = Monitor(address, lambda: participant._brokers.certificates, waits=waits)
     monitor.attach(Source(metrics, unready, unhealthy=failure))
     return monitor.address, monitor.close
 

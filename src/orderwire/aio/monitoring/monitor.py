@@ -23,9 +23,10 @@ import msgspec
 
 from orderwire.aio.monitoring.children import FAMILIES_PATH
 from orderwire.aio.monitoring.families import Family, Probe, Source, by, gauge
-from orderwire.aio.net.addresses import is_loopback, join_address, split_address
+from orderwire.aio.net.addresses import is_assigned, is_loopback, join_address, split_address
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.renewal import Watched
+from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.extras import optional_imports, release
 
 with optional_imports():
@@ -37,6 +38,11 @@ _LOG = logging.getLogger(__name__)
 
 LOOP_TIMEOUT_S = 5.0
 """An event loop that takes longer to respond is unhealthy."""
+RETRY_S = 1.0
+"""The pause between two attempts to bind an unavailable address."""
+_LOOKUP_S = 1.0
+"""A start waits no longer for the lookup of a name."""
+_NAME = re.compile(r"(?![\d.]+$)[\w-]{1,63}(\.[\w-]{1,63})*\.?")
 _CLIENT_TIMEOUT_S = 5.0
 _CLIENTS_MAX = 16
 _SAMPLES_PER_SLICE = 32
@@ -49,25 +55,79 @@ _T = TypeVar("_T")
 class Monitor:
     """Listens until `close`. It reports "starting" until a source is attached."""
 
-    def __init__(self, address: str, tls: Callable[[], Sequence[Watched]] = tuple) -> None:
+    def __init__(
+        self, address: str, tls: Callable[[], Sequence[Watched]] = tuple, *, waits: bool = False
+    ) -> None:
         """`tls` returns the certificates to report on.
 
-        Raises LocalProtocolError for a malformed address and OSError for an unusable one.
+        Raises LocalProtocolError for a malformed address, and OSError for an unavailable one. If it
+        `waits`, it logs a warning instead, and listens as soon as that is possible.
         """
         self._tls = tls
-        host, port = split_address(address)
+        self._host, self._port = split_address(address)
+        is_numeric = _check_host(self._host, address)
+        self.address = address
+        """Once it listens, this has the bound port."""
         self._attached: tuple[asyncio.AbstractEventLoop, Source] | None = None
         self._scraping = threading.Lock()
         self._process = ProcessCollector(registry=None)
         self._build = gauge("build_info", "Release.", [({"version": release()}, 1)])
-        try:
-            self._server = _Server(host, port, self._respond)
-        except OSError as error:
-            raise OSError(f"cannot serve HTTP on {address}: {error.strerror}") from None
-        self.address = join_address(host, self._server.server_address[1])
-        if not is_loopback(host):
+        self._server: _Server | None = None
+        self._replacing = threading.Lock()
+        self._closed = threading.Event()
+        if waits:
+            tried = threading.Event()
+            threading.Thread(
+                target=self._keep_listening, args=[tried], name="orderwire-http-retry", daemon=True
+            ).start()
+            tried.wait(None if is_numeric else _LOOKUP_S)
+        else:
+            self._listen()
+        if not is_loopback(self._host):
             _LOG.warning("%s serves metrics without TLS or a login; firewall it", self.address)
-        threading.Thread(target=self._server.serve, name="orderwire-http", daemon=True).start()
+
+    @property
+    def is_listening(self) -> bool:
+        """False while it waits for its address."""
+        return self._server is not None
+
+    def _listen(self) -> None:
+        """Bind the address, in place of an earlier socket. Looking up a name may take long."""
+        try:
+            server = _Server(self._host, self._port, self._respond)
+        except OSError as error:
+            raise OSError(f"cannot serve HTTP on {self.address}: {error.strerror}") from None
+        with self._replacing:
+            if self._closed.is_set():
+                server.server_close()
+                return
+            if self._server is not None:
+                self._server.stop()
+            self._port = server.server_address[1]
+            self.address = join_address(self._host, self._port)
+            threading.Thread(target=server.serve, name="orderwire-http", daemon=True).start()
+            self._server = server
+
+    def _keep_listening(self, tried: threading.Event) -> None:
+        """Retry until `close`, and log each change.
+
+        A socket works again when its address returns, but a name may move to another address.
+        """
+        problem = ""
+        while not self._closed.is_set():
+            try:
+                if self._server is None or not is_assigned(str(self._server.server_address[0])):
+                    self._listen()
+                if problem:
+                    _LOG.warning("serving metrics on http://%s/metrics", self.address)
+                problem = ""
+            except OSError as error:
+                if str(error) != problem:
+                    _LOG.warning("%s; continuing without it, and retrying", error)
+                problem = str(error)
+            finally:
+                tried.set()
+            self._closed.wait(RETRY_S)
 
     def attach(self, source: Source) -> None:
         """Report on a component of the running event loop."""
@@ -75,7 +135,10 @@ class Monitor:
 
     def close(self) -> None:
         """Stop listening."""
-        self._server.stop()
+        with self._replacing:
+            self._closed.set()
+            if self._server is not None:
+                self._server.stop()
 
     def _respond(self, path: str) -> tuple[HTTPStatus, str, bytes]:
         try:
@@ -161,6 +224,18 @@ class Monitor:
             return future.result(LOOP_TIMEOUT_S)
         finally:
             future.cancel()
+
+
+def _check_host(host: str, address: str) -> bool:
+    """Return whether a host is an IP address. Raises LocalProtocolError unless it can be a name."""
+    with contextlib.suppress(OSError, ValueError):  # the interface after % may not exist yet
+        socket.getaddrinfo(host.partition("%")[0], None, flags=socket.AI_NUMERICHOST)
+        return True
+    if not _NAME.fullmatch(host):
+        raise LocalProtocolError(
+            f"address {address!r} has no valid host, expected HOST:PORT, as in 127.0.0.1:9100"
+        )
+    return False
 
 
 class _Snapshot(Collector):

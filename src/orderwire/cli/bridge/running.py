@@ -69,9 +69,10 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
             if joining.http is not None:
                 from orderwire.aio.monitoring.monitor import Monitor
 
-                monitor = Monitor(joining.http, bridge.certificates)
+                monitor = Monitor(joining.http, bridge.certificates, waits=True)
                 monitor.attach(Source(bridge.metrics, unready=bridge.unready))
-                progress(f"serving metrics on http://{monitor.address}/metrics")
+                if monitor.is_listening:
+                    progress(f"serving metrics on http://{monitor.address}/metrics")
         try:
             await bridge.run()
         finally:

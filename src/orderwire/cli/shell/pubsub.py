@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from orderwire._moved import keep_released_names
 from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.participant import Participant, Reader, Writer
+from orderwire.participant.metrics import serve_metrics
 from orderwire.participant.subscriber.commands import opened
 from orderwire.participant.subscriber.following import ORDERS_MAX as ORDERS_MAX
 from orderwire.persistence.names import kafka_name, topic_name
@@ -19,10 +20,19 @@ SILENT_WAIT_S = 1.0
 
 
 @contextlib.asynccontextmanager
-async def joined(participant: Participant, stop: asyncio.Event) -> AsyncIterator[Participant]:
-    """Like `opened`, and print the address of the participant's metrics."""
-    async with opened(participant, stop):
-        if participant.http is not None:
+async def joined(
+    participant: Participant, stop: asyncio.Event, *, records: bool = False
+) -> AsyncIterator[Participant]:
+    """Like `opened`, and print the address of the participant's metrics.
+
+    A command that `records` continues while that address is unavailable.
+    """
+    address, participant.http = participant.http, None
+    async with opened(participant, stop), contextlib.AsyncExitStack() as stack:
+        if address is not None:
+            readers = participant._readers
+            participant.http, close = serve_metrics(address, participant, readers, records=records)
+            stack.push_async_callback(asyncio.to_thread, close)
             progress(f"serving metrics on http://{participant.http}/metrics")
         yield participant
 
