@@ -187,6 +187,11 @@ class PersistentEndpoints:
             writer.store_first()
         return writer
 
+    def log_schema(self, durability: Persistent, key: str, schema: Schema) -> "asyncio.Task[str]":
+        """See `Appender.log_schema`. `start_status` must have been called."""
+        assert self._appender is not None
+        return self._appender.log_schema(durability, key, schema)
+
     def carry_over(self, writer: PersistentWriter) -> None:
         """Keep the last values of a writer that is about to close, for its stream's next one."""
         keeper = writer._keeper

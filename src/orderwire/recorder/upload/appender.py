@@ -10,7 +10,7 @@ import secrets
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from orderwire._moved import keep_released_names
 from orderwire.kernel import LocalProtocolError, MembershipLostError, PersistenceError
@@ -33,6 +33,7 @@ from orderwire.recorder.wall_time import WallTime
 from orderwire.schemas import Schema
 
 _LOG = logging.getLogger(__name__)
+_T = TypeVar("_T")
 
 BUFFER_SAMPLES_MAX = 32_768
 BUFFER_BYTES_MAX = 64 << 20
@@ -193,7 +194,7 @@ class Appender:
         self._producer(RECORD_BYTES_DEFAULT)
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._preparing: set[asyncio.Task[None]] = set()
+        self._preparing: set[asyncio.Task[Any]] = set()
         self._lane_client_id = f"orderwire-{secrets.token_hex(4)}"
         """Brokers send all clients of one host that have the same id to one replication lane."""
         self._following: asyncio.Task[None] | None = None
@@ -219,10 +220,20 @@ class Appender:
         self._spawn(self._prepare(stream, self._latest.get(stream.topic)))
         self._latest[stream.topic] = stream
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
         task = self._loop.create_task(work)
         self._preparing.add(task)
         task.add_done_callback(self._preparing.discard)
+        return task
+
+    def log_schema(self, durability: Persistent, key: str, schema: Schema) -> "asyncio.Task[str]":
+        """Append a schema that no stream needs. The task returns why that is impossible, if it is.
+
+        Closing cancels the task.
+        """
+        topic = schemas_topic(durability.kafka_topic or "")
+        kept = Persistent(retention_ms=-1, replicas=durability.replicas)
+        return self._spawn(self._publish(topic, kept, key, encode_schema(schema)))
 
     async def _watch_certificates(self) -> None:
         """Replace the clients once they fail with TLS files that have been renewed since."""
