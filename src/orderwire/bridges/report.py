@@ -202,6 +202,8 @@ class Report:
         self._begin_problem(name, problem, since_s or time.monotonic())
 
     def _begin_problem(self, name: str, problem: _Problem, since_s: float) -> None:
+        if not problem.interruption:  # it may replace one that has interrupted the recording
+            self._end_problem(name)
         self._problems[name] = problem
         if problem.interruption:
             self.recording.interrupt(problem.interruption, since_s)
