@@ -239,14 +239,3 @@ def test_restarts_of_an_mqtt_bridge_with_an_overflow_and_a_shutdown(stack, tmp_p
     intervals = [(each.run.id, each.excuse) for each in source.uncovered()]
     assert intervals == [(first.id, "trusted_session"), (second.id, None), (third.id, None)]
     assert third.heartbeat.continuity.at_shutdown
-
-
-def test_messages_that_an_adapter_holds_are_not_covered_until_they_are_stored():
-    status = Status()
-    recording = status.report.recording
-    recording.hold("writer")
-    held_ns = status.now_ns()
-    recording.stored_s = time.monotonic() + 60
-    assert status.accounted_ns() < held_ns
-    recording.release("writer")
-    assert status.accounted_ns() > held_ns

@@ -6,18 +6,30 @@ message is still logged, and the status reports a `trigger_storm` for the time t
 
 A message gets its stamp when it leaves the bridge's backlog. A window is therefore extended when
 its trigger has waited there, or a kept message that arrived in time.
+
+A condition can fire after its message has arrived: when it has held for long enough, or when the
+definition of its type arrives. Its window still begins `--before` that message.
 """
 
 import asyncio
 import math
-import time
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from orderwire.aio.net.clock import GroupClock
 from orderwire.bridges.report import Report
 from orderwire.bridges.triggers.limits import Shares, Storms
-from orderwire.bridges.triggers.rules import Check, ConditionRule, Firing, TopicRule, Trigger
+from orderwire.bridges.triggers.rules import (
+    Check,
+    ConditionRule,
+    FilterRule,
+    Firing,
+    TopicRule,
+    Trigger,
+    Undefined,
+)
 from orderwire.bridges.triggers.syntax import Condition
+from orderwire.bridges.triggers.waiting import Waiting
 from orderwire.kernel import NS_PER_S, BufferFullError, LocalProtocolError, MessageTooLargeError
 from orderwire.kernel.intervals import Interval, difference, union
 from orderwire.kernel.patterns import Patterns
@@ -26,6 +38,7 @@ from orderwire.participant.store_first import Recorder
 from orderwire.persistence.bridged import latched_writer, publisher_of
 from orderwire.persistence.durability import Persistent
 from orderwire.persistence.names import shared_name, split_key
+from orderwire.persistence.records import TYPE_HASH_HEADER
 from orderwire.persistence.samples import Envelope
 from orderwire.persistence.status.records import OVERWRITTEN, TRIGGER_STORM, Drop
 from orderwire.recorder.ring.ledger import Window, offset_ns
@@ -40,6 +53,8 @@ STORM_NS = 600 * NS_PER_S
 """A trigger whose windows have overlapped for this long is refused until it pauses."""
 HOLD_S = 1.0
 """How long a trigger message waits at most until its window is on disk."""
+TIMER_MIN_S = 0.01
+"""The shortest interval in which hold times are checked without a message."""
 _DESCRIBE_THE_ROBOT = ("tf_static", "robot_description")
 """No wildcard keeps them, because live viewers and the tables need them outside windows too."""
 
@@ -51,6 +66,8 @@ class Triggers(NamedTuple):
     before_ns: int
     after_ns: int
     conditions: tuple[Condition, ...] = ()
+    filters: tuple[Condition, ...] = ()
+    """The values of `--upload-on` that are conditions."""
 
 
 class Accepted(NamedTuple):
@@ -64,13 +81,18 @@ class TriggerState:
     """The triggers' rules and limits, which persist when the bridge joins again."""
 
     def __init__(self, triggers: Triggers, report: Report) -> None:
-        self.rules: list[TopicRule | ConditionRule] = [
+        states = [ConditionRule(each, report) for each in dict.fromkeys(triggers.conditions)]
+        self.rules: list[TopicRule | FilterRule] = [
             *map(TopicRule, triggers.patterns),
-            *(ConditionRule(each, report) for each in dict.fromkeys(triggers.conditions)),
+            *(FilterRule(each, report) for each in dict.fromkeys(triggers.filters)),
+            *states,
         ]
+        self.held = [each for each in states if each.hold_ns]
+        self.waiting = Waiting(report)
+        self.now_ns = GroupClock().monotonic_ns
         self.storms = Storms(triggers.before_ns + triggers.after_ns, STORM_NS)
         has_one_topic = len(triggers.patterns) == 1 and "*" not in triggers.patterns[0]
-        self.shares = Shares(is_single=has_one_topic and not triggers.conditions)
+        self.shares = Shares(is_single=has_one_topic and len(self.rules) == 1)
 
 
 class BlackBox:
@@ -100,12 +122,17 @@ class BlackBox:
         self._window: Window | None = None
         """That of the last trigger that was accepted."""
         self._last_accepted: Accepted | None = None
+        self._open_until_ns = 0
+        """When its window ends, as a `Moment.running_ns`."""
         self._opened_at = -math.inf
         self._refused: list[Interval] = []
         """The stamps that refused triggers asked for, while another window may still get them."""
         self._refused_timeline = ring.now().timeline
         ring.on_loss = self._count_loss
         ring.on_checkpoint = self._follow_ring
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due_ns = math.inf
+        self._set_timer()
 
     def kept_topic(self, name: str, topic: Topic) -> KeptTopic | None:
         """Return the `KeptTopic` for `keep`, or `None` if the topic with this name is not kept.
@@ -135,7 +162,6 @@ class BlackBox:
         by_schema.pop(topic.template.schema, None)
         if not by_schema:
             self._topics.pop(name, None)
-            self.ring.end_topic(name)
 
     def keep(self, topic: KeptTopic, envelope: Envelope) -> bool:
         """Write a message to the ring, or count it as dropped. Return False if it has to wait."""
@@ -175,23 +201,70 @@ class BlackBox:
     ) -> list[Accepted]:
         """Open a window if this message fires a trigger. Return the triggers that were accepted."""
         publisher = publisher_of(headers)
+        state = self._state
+        now_ns = state.now_ns()
         accepted = []
         for check in checks:
-            if (firing := check(publisher, data)) is None:
-                continue
+            if isinstance(check, Undefined) and (identity := headers.get(TYPE_HASH_HEADER)):
+                if state.waiting.add(identity.decode(), check, publisher, data, now_ns):
+                    self._set_timer()
+            elif firings := check(publisher, data, now_ns):
+                accepted += self._fire(firings, now_ns)
+        for rule in state.held:
+            if rule.due_ns < self._timer_due_ns:
+                self._set_timer()
+        return accepted
+
+    def evaluate_waiting(self, identity: str, schema: Schema) -> None:
+        """Judge the messages that have awaited the definition with this type hash or ticket."""
+        self._fire(self._state.waiting.evaluate(identity, schema), self._state.now_ns())
+        self._advance()
+
+    def _set_timer(self) -> None:
+        state = self._state
+        due_ns = min([state.waiting.due_ns, *(each.due_ns for each in state.held)])
+        if due_ns < self._timer_due_ns:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_due_ns = due_ns
+            delay_s = max(TIMER_MIN_S, (due_ns - state.now_ns()) / NS_PER_S)
+            self._timer = self._loop.call_later(delay_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer_due_ns = math.inf
+        self._advance()
+
+    def _advance(self) -> None:
+        """Fire the conditions that have held for long enough."""
+        state = self._state
+        now_ns = state.now_ns()
+        state.waiting.advance(now_ns)
+        self._fire([each for rule in state.held for each in rule.advance(now_ns)], now_ns)
+        self._set_timer()
+
+    def _fire(self, firings: Sequence[Firing], now_ns: int) -> list[Accepted]:
+        """Request or refuse the windows of firings, which may lie in the past."""
+        now = self._now()
+        accepted = []
+        for firing, count in _joined(firings, self._before_ns + self._after_ns):
+            age_ns = now_ns - firing.began_ns
+            arrival = Moment(now.timeline, now.stamp - age_ns, now.running_ns - age_ns)
+            end = now.stamp - (now_ns - firing.fired_ns) + self._after_ns
             if refusal := self._refusal(firing):
-                self._refuse(firing.trigger, refusal)
-            else:
-                self._report.events["in", "trigger"] += 1
-                self._last_accepted = Accepted(firing.trigger, self._now())
-                self._request(self._last_accepted, self._last_accepted.arrival, is_trigger=True)
-                accepted.append(self._last_accepted)
+                self._report.events["in", "trigger_refused"] += count
+                self._refuse(firing.trigger, refusal, arrival.stamp - self._before_ns, end)
+                continue
+            self._report.events["in", "trigger"] += count
+            accepted.append(Accepted(firing.trigger, arrival))
+            self._request(accepted[-1], now, end, is_trigger=True)
+            if (until_ns := now.running_ns + end - now.stamp) >= self._open_until_ns:
+                self._last_accepted = accepted[-1]
+                self._open_until_ns = until_ns
         return accepted
 
     def open_trigger(self) -> Accepted | None:
         """Return the trigger that requests a kept message which arrives now, if there is one."""
-        last = self._last_accepted
-        if last is not None and self._now().running_ns > last.arrival.running_ns + self._after_ns:
+        if self._last_accepted is not None and self._now().running_ns > self._open_until_ns:
             self._last_accepted = None
         return self._last_accepted
 
@@ -200,39 +273,39 @@ class BlackBox:
 
         If that message is the trigger itself, the window also includes `--after`.
         """
-        self._request(accepted, self._now(), is_trigger=is_trigger)
+        now = self._now()
+        end = now.stamp + self._after_ns if is_trigger else now.stamp
+        self._request(accepted, now, end, is_trigger=is_trigger)
 
-    def _request(self, accepted: Accepted, now: Moment, *, is_trigger: bool) -> None:
+    def _request(self, accepted: Accepted, now: Moment, end: int, *, is_trigger: bool) -> None:
         trigger, arrival = accepted
         timeline, stamp, _ = now
         start = arrival.stamp - self._before_ns
         if arrival.timeline != timeline:
             start = stamp - (now.running_ns - arrival.running_ns) - self._before_ns
-        end = stamp + self._after_ns if is_trigger else stamp
         last = self._window
         if last is not None and last.start <= start and end <= last.end:
             return
-        added_ns = end - self._first_uncovered(start)
+        added_ns = sum(until - since for since, until in self._uncovered(start, end))
         self._refused = difference(self._refused, [(start, end)])
         if last is not None and last.start <= start <= last.end and stamp < last.end + LINGER_NS:
             last.end = max(last.end, end)
             self.ring.add_window(last, is_urgent=False)
         else:
-            last = self._window = Window(new_id(), start, end, is_trigger=True, timeline=timeline)
+            last = Window(new_id(), start, end, is_trigger=True, timeline=timeline)
+            if self._window is None or end >= self._window.end:
+                self._window = last
             if is_trigger:
                 self._opened_at = self._loop.time()
             self.ring.add_window(last, is_urgent=is_trigger)
         self._state.shares.add(trigger, last.id, added_ns)
 
-    def _refuse(self, trigger: Trigger, refusal: str) -> None:
-        self._report.events["in", "trigger_refused"] += 1
+    def _refuse(self, trigger: Trigger, refusal: str, start: int, end: int) -> None:
         self._report.warn(
             f"ignoring triggers of {trigger.rule} that fire too often, because "
             f"{refusal}; `orderwire fleet fetch` can still get their windows from the ring"
         )
-        stamp = self._now().stamp
-        start = self._first_uncovered(stamp - self._before_ns)
-        self._refused = union([*self._refused, (start, stamp + self._after_ns)])
+        self._refused = union([*self._refused, *self._uncovered(start, end)])
 
     def _now(self) -> Moment:
         """Read the ring's clocks. After a clock step, earlier stamps are no longer comparable."""
@@ -243,11 +316,13 @@ class BlackBox:
             self._window = None
         return now
 
-    def _first_uncovered(self, start: int) -> int:
-        return start if self._window is None else max(start, self._window.end + 1)
+    def _uncovered(self, start: int, end: int) -> list[Interval]:
+        """Return the parts of a time that the last window lacks."""
+        last = self._window
+        return difference([(start, end)], [] if last is None else [(last.start, last.end)])
 
     def _refusal(self, firing: Firing) -> str:
-        if storm := self._state.storms.refusal(firing, time.monotonic_ns()):
+        if storm := self._state.storms.refusal(firing, firing.fired_ns):
             return storm
         if self._state.shares.is_exhausted(firing.trigger, self.ring.load):
             return "their share of the ring waits for its upload"
@@ -256,6 +331,11 @@ class BlackBox:
         return ""
 
     def _follow_ring(self, is_closing: bool) -> None:
+        if is_closing:
+            self._timer_due_ns = -math.inf
+            if self._timer is not None:
+                self._timer.cancel()
+            self._state.waiting.close()
         self._state.shares.keep_only(self.ring.unfinished)
         self._report_refused(None if is_closing else self.ring.now().stamp - self._before_ns)
 
@@ -282,6 +362,25 @@ class BlackBox:
             self._report.gap(text, reason=None)
         else:
             self._report.drop("in", loss.reason, text, loss.count, is_in_status=True)
+
+
+def _joined(firings: Sequence[Firing], window_ns: int) -> list[tuple[Firing, int]]:
+    """Join each trigger's firings whose windows overlap, and count them.
+
+    A window that has ended cannot grow, so each past firing would take one of its own.
+    """
+    joined: list[tuple[Firing, int]] = []
+    for firing in sorted(firings, key=lambda each: (each.trigger, each.began_ns)):
+        last, count = joined[-1] if joined else (firing, 0)
+        if (
+            count
+            and last.trigger == firing.trigger
+            and firing.began_ns <= last.fired_ns + window_ns
+        ):
+            joined[-1] = last._replace(fired_ns=firing.fired_ns), count + 1
+        else:
+            joined.append((firing, 1))
+    return sorted(joined, key=lambda each: each[0].began_ns)
 
 
 def _stream_name(name: str, topic: Topic, kafka_topic: str | None) -> str:

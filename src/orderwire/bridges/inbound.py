@@ -66,6 +66,8 @@ _SMALL_BYTES_MAX = SMALL_RECORD_BYTES_MAX * 3 // 4
 """Leaves space for a record's headers."""
 DRAIN_SLICE_S = 0.1
 """After writing the backlog for this long, the event loop runs its other tasks."""
+DEFINITIONS_S = 2.0
+"""How long a stopping bridge waits for the log to take its late definitions."""
 _HOLD_PAUSE_S = 0.02
 _SHORTCUT_HEADER_BYTES_MAX = 1_024
 
@@ -199,6 +201,7 @@ class Inbound:
         """Closed channels whose waiting messages may open a writer again."""
         self._dequeued = 0
         self._extensions: deque[_Extension] = deque()
+        self._definitions: set[asyncio.Task[str]] = set()
         self._flushed_at = 0.0
         self._log_accepts = False
         """Whether any message has been stored, so that a refusal is specific to its topic."""
@@ -223,6 +226,10 @@ class Inbound:
             channel.kept = self._black_box.kept_topic(channel.name, channel.topic)
             channel.checks = self._black_box.checks(channel.name, schema)
         return channel
+
+    def live_channel(self, logged: Channel, depth: int) -> Channel:
+        """Return a channel that has last values of a persistent topic only for live readers."""
+        return Channel(replace(logged.topic, name=logged.name, durability=TransientLocal(depth)))
 
     def _new_channel(self, name: str, durability: Durability, schema: Schema | None) -> Channel:
         if not self.shares_log:
@@ -338,6 +345,26 @@ class Inbound:
                 self._extend_later(accepted, is_trigger=False)
         if channel.checks and channel.kept is not None:  # only now, so that its window has it
             self._watch(channel, data, headers)
+
+    def repeat(self, channel: Channel, data: bytes, key: bytes, headers: dict[str, bytes]) -> None:
+        """Deliver a message again, to a channel that is not logged. It fires no trigger."""
+        if self._prefix:
+            headers = headers | self._prefix_header
+        if self.backlog or not self._write(channel, data, key, headers, keep=True, again=True):
+            self.backlog.append((channel, data, key, headers, True))
+
+    def log_definition(self, identity: str, schema: Schema) -> asyncio.Task[str]:
+        """Log a definition that earlier messages await. The task returns any refusal."""
+        assert isinstance(self.durability, Persistent)
+        task = self.participant._persistent.log_schema(self.durability, identity, schema)
+        self._definitions.add(task)
+        task.add_done_callback(self._definitions.discard)
+        return task
+
+    def evaluate_waiting(self, identity: str, schema: Schema) -> None:
+        """Apply the triggers' conditions to the messages that have awaited this definition."""
+        if self._black_box is not None:
+            self._black_box.evaluate_waiting(identity, schema)
 
     def _watch(self, channel: Channel, data: bytes, headers: dict[str, bytes] | None) -> None:
         assert self._black_box is not None
@@ -523,6 +550,11 @@ class Inbound:
         elif channel.shared is None:
             self._closing.add(channel)
 
+    def close_latched(self, channel: Channel) -> None:
+        """Like `close`, for the writer that a latched topic has in a shared Kafka topic."""
+        if own := self._shared.get((f"{channel.name}/**", channel.topic.schema)):
+            self.close(own)
+
     def _finish_closing(self) -> None:
         in_use = {channel for channel, *_ in self.backlog}
         in_use.update(self._holding, (each.channel for each in self._unflushed))
@@ -599,6 +631,8 @@ class Inbound:
                 with self._report.waiting("kept messages wait for the disk", receives=True):
                     await self._black_box.ring.flush()
             self._report.recording.stored_s = self._flushed_at
+            if self._definitions and self._report.recording.ended_s is not None:
+                await asyncio.wait(self._definitions, timeout=DEFINITIONS_S)
             if self._closing:
                 self._finish_closing()
 

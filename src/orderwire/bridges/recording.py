@@ -49,9 +49,11 @@ class Recording:
         self._has_connected = False
         self.stored_s = self._began_s
         """The messages that were written before this time are stored, or reported as dropped."""
-        self._held_since_s: dict[object, float] = {}
-        self._released: list[tuple[float, float]] = []
-        """The start and end of the holds whose messages may not be stored yet."""
+
+    @property
+    def run(self) -> RunStatus | None:
+        """The status of the present run."""
+        return self._run
 
     def begin(self, run: RunStatus, prefix: str) -> None:
         """Report to a new run's status. The source is not connected yet."""
@@ -147,16 +149,6 @@ class Recording:
             drop = Drop(topic, reason, start_ns, now_ns, count, is_lower_bound=is_lower_bound)
             self._run.drops.add(drop)
 
-    def hold(self, owner: object) -> None:
-        """Record that the adapter keeps messages in memory. The run covers no later time yet."""
-        if self._run is not None:
-            self._held_since_s[owner] = time.monotonic()
-
-    def release(self, owner: object) -> None:
-        """Record that the messages of a `hold` are being written."""
-        if (since_s := self._held_since_s.pop(owner, None)) is not None:
-            self._released.append((since_s, time.monotonic()))
-
     def connected(self) -> None:
         """Record that the source's messages arrive from now on."""
         if self._run is not None and not (self._has_connected or DISCONNECTED in self._outages):
@@ -200,10 +192,6 @@ class Recording:
             if not self.is_starting:
                 self.interrupt(DISCONNECTED, self._began_s)
             return self._run_time_ns(self._began_s)
-        self._released = [(since, end) for since, end in self._released if end >= self.stored_s]
-        held_s = [*self._held_since_s.values(), *(since for since, _ in self._released)]
-        if held_s:
-            return self._run_time_ns(min(self.stored_s, *held_s) - self.delay_s)
         if self.ended_s is not None and self.stored_s >= self.ended_s:
             return self._run_time_ns(self.ended_s)
         return self._run_time_ns(self.stored_s - self.delay_s)

@@ -18,6 +18,8 @@ TYPE_HASH_HEADER = "dds-type"
 """Name of the header with a ROS 2 writer's `RIHS01_` type hash, if the record has no definition."""
 TYPE_VERIFIED = b"="
 """The value of that header if the record's definition has the writer's type hash."""
+TYPE_TICKET = "?"
+"""With 32 random hexadecimal digits, it stands in for the hash of a writer that has none."""
 SPARKPLUG_SEQ_HEADER = "sparkplug-seq"
 """Name of the header that holds the `seq` of a Sparkplug B message, in decimal."""
 SCHEMA_RECORDS = 1_000

@@ -1,9 +1,16 @@
-"""Schemas in the log: each record refers to one by its id, and a compacted topic defines them."""
+"""Schemas in the log: each record refers to one by its id, and a compacted topic defines them.
+
+A bridge stores a sample before it has the definition of its type. That record's schema has only a
+name, and its `TYPE_HASH_HEADER` says which definition it awaits. Any logged definition with that
+hash serves. A ticket is the key under which the bridge logs the definition.
+"""
 
 import contextlib
+import math
 import re
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Literal
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -11,14 +18,19 @@ from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.names import kafka_name
-from orderwire.persistence.records import ARRAY_SCHEMA, SCHEMA_HEADER
+from orderwire.persistence.records import ARRAY_SCHEMA, SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_TICKET
 from orderwire.schemas import Schema, SchemaError
+from orderwire.schemas.type_hashes import TYPE_HASH
+from orderwire.schemas.verification import definition_hash
 
 SCHEMAS_TOPIC = "_orderwire_schemas"
-"""Key: `Schema.id`; value: the result of `encode_schema`."""
+"""Key: `Schema.id` or a ticket; value: the result of `encode_schema`."""
 ARRAY = Schema("numpy.ndarray", "npy")
 READ_S = 10.0
 """Maximum wait for the next response while reading the schemas."""
+RECHECK_S = 2.0
+RECHECK_RATIO = 20
+"""A missing definition is looked up again after this time, or this multiple of the last reading."""
 _POLL_S = 0.1
 _UNREQUESTED_BYTES_MAX = 16 << 20
 """Limit on the schemas of enrolled sources that are cached before a record needs them."""
@@ -27,6 +39,26 @@ REFERENCE_PREFIX = b'{"$id":"urn:orderwire:1:'
 ID_DIGITS = 32
 _REFERENCE = re.compile(re.escape(REFERENCE_PREFIX) + rb'([0-9a-f]{%d})"' % ID_DIGITS)
 _decode = msgspec.msgpack.Decoder(tuple[Literal[1], Schema]).decode
+AWAITED_PATTERN = rf"{TYPE_HASH}|{re.escape(TYPE_TICKET)}[0-9a-f]{{32}}"
+"""The values of `TYPE_HASH_HEADER` that identify a definition which may be logged later."""
+_AWAITED = re.compile(AWAITED_PATTERN.encode())
+
+
+class Awaited(NamedTuple):
+    """The definition that a record lacks."""
+
+    name: str
+    identity: str
+    """A type hash or a ticket."""
+
+
+def awaited_by(schema: Schema | None, type_header: bytes | None) -> Awaited | None:
+    """Return what a record with this schema and this `TYPE_HASH_HEADER` awaits, if anything."""
+    if schema is None or schema.schema_encoding or schema.encoding != "cdr":
+        return None
+    if not type_header or not _AWAITED.fullmatch(type_header):
+        return None
+    return Awaited(schema.name, type_header.decode())
 
 
 def schemas_topic(kafka_topic: str) -> str:
@@ -71,14 +103,45 @@ class LogSchemas:
         self.known: dict[str, Schema] = {}
         self.missing: set[str] = set()
         """Writers store a schema before its records, so these are not looked up again."""
+        self.late: dict[Awaited, Schema] = {}
+        self.undefined: set[Awaited] = set()
+        """These are not looked up again before `forget_undefined`."""
+        self._recheck_at = -math.inf
         self._unrequested_bytes = 0
 
     def of(self, headers: Iterable[tuple[str, bytes | None]] | None) -> Schema | None:
         """Return the schema of a record with these headers. Raises `SchemaError`."""
-        return self.of_header(next((v for k, v in headers or () if k == SCHEMA_HEADER), None))
+        values = dict(reversed(list(headers or ())))
+        schema = self.of_header(values.get(SCHEMA_HEADER))
+        return schema and self.defined(schema, values.get(TYPE_HASH_HEADER))
+
+    def defined(self, schema: Schema, type_header: bytes | None) -> Schema:
+        """Return the definition that a record awaits, or else its own schema.
+
+        Raises:
+            SchemaError: The brokers did not respond.
+        """
+        if (awaited := awaited_by(schema, type_header)) is None:
+            return schema
+        self.load_late([awaited])
+        return self.late.get(awaited, schema)
+
+    def load_late(self, awaited: Iterable[Awaited]) -> None:
+        """Add these definitions to `late` or `undefined`. Raises `SchemaError`."""
+        wanted = {each for each in awaited if each not in self.late} - self.undefined
+        if wanted:
+            began_s = time.monotonic()
+            self.load((), wanted)
+            now_s = time.monotonic()
+            self._recheck_at = now_s + max(RECHECK_S, RECHECK_RATIO * (now_s - began_s))
+
+    def forget_undefined(self) -> None:
+        """Let `load_late` look for the missing definitions again, unless it has just done so."""
+        if time.monotonic() >= self._recheck_at:
+            self.undefined.clear()
 
     def of_header(self, value: bytes | None) -> Schema | None:
-        """Like `of`, for the value of `SCHEMA_HEADER`."""
+        """Return the schema that a value of `SCHEMA_HEADER` refers to; see also `defined`."""
         if not value:
             return None
         if (schema_id := reference_of(value)) is not None:
@@ -103,12 +166,13 @@ class LogSchemas:
             self.load([schema_id])
         return self.known.get(schema_id)
 
-    def load(self, schema_ids: Iterable[str]) -> None:
+    def load(self, schema_ids: Iterable[str], awaited: Collection[Awaited] = ()) -> None:
         """Read the schemas topics until these schemas are known. Raises `SchemaError`."""
         with optional_imports():
             import confluent_kafka as kafka
 
         wanted = set(schema_ids)
+        late = set(awaited)
         fixed = {
             "group.id": "orderwire",
             "enable.auto.commit": False,
@@ -125,17 +189,19 @@ class LogSchemas:
         try:
             topics = set(filter(is_schemas_topic, consumer.list_topics(timeout=READ_S).topics))
             consumer.assign([kafka.TopicPartition(t, 0, kafka.OFFSET_BEGINNING) for t in topics])
-            self._read(consumer, topics, wanted)
+            self._read(consumer, topics, wanted, late)
         except kafka.KafkaException as failure:
             raise SchemaError(f"cannot read {SCHEMAS_TOPIC}: {failure.args[0].str()}") from None
         finally:
             consumer.close()
         self.missing |= wanted - self.known.keys()
+        self.undefined |= late
 
-    def _read(self, consumer: Any, unread: set[str], wanted: set[str]) -> None:
+    def _read(self, consumer: Any, unread: set[str], wanted: set[str], late: set[Awaited]) -> None:
+        """Read until the `wanted` ids are known and `late` is empty, or to the end."""
         waited_s = 0.0
         problem = "timed out"
-        while unread and not wanted <= self.known.keys():
+        while unread and (late or not wanted <= self.known.keys()):
             if (waited_s := waited_s + _POLL_S) > READ_S:
                 raise SchemaError(f"cannot read {min(unread)}: {problem}")
             if (record := consumer.poll(_POLL_S)) is None:
@@ -143,7 +209,10 @@ class LogSchemas:
             if (error := record.error()) is None:
                 waited_s = 0.0
                 with contextlib.suppress(*UNREADABLE):
-                    self._add(record.topic(), record.value() or b"", wanted)
+                    value = record.value() or b""
+                    schema = _decode(value)[1]
+                    self._add(record.topic(), schema, len(value), wanted)
+                    self._add_late(record.key() or b"", schema, late)
             elif record.topic() in unread and (
                 error.name() == "_PARTITION_EOF" or _is_absent(error)
             ):
@@ -152,14 +221,32 @@ class LogSchemas:
             else:
                 problem = error.str()
 
-    def _add(self, topic: str, value: bytes, wanted: set[str]) -> None:
-        schema = _decode(value)[1]
+    def _add(self, topic: str, schema: Schema, size: int, wanted: set[str]) -> None:
         schema_id = schema.id  # not the key, which any client can write
         if topic != SCHEMAS_TOPIC and schema_id not in wanted and schema_id not in self.known:
-            self._unrequested_bytes += len(value)
+            self._unrequested_bytes += size
             if self._unrequested_bytes > _UNREQUESTED_BYTES_MAX:
                 return
         self.known[schema_id] = schema
+
+    def _add_late(self, key: bytes, schema: Schema, late: set[Awaited]) -> None:
+        if schema.encoding != "cdr" or not schema.schema_encoding:
+            return
+        for each in [each for each in late if each.name == schema.name]:
+            if each.identity.startswith(TYPE_TICKET):
+                fits = key == each.identity.encode()
+            else:
+                fits = _hash_of(schema) == each.identity
+            if fits:
+                self.late[each] = schema
+                late.remove(each)
+
+
+def _hash_of(schema: Schema) -> str | None:
+    try:
+        return definition_hash(schema)
+    except ImportError:  # without rosbags, no definition would decode anything
+        return None
 
 
 def _is_absent(error: Any) -> bool:

@@ -13,6 +13,11 @@ IDLE_MAX = 1_024
 """Channels that stay open without a writer, so that a restarted node continues their streams."""
 
 
+def history_depth(writer: Endpoint) -> int:
+    """Return how many samples per key a latched writer has for late readers."""
+    return DEPTH_MAX if writer.depth < 1 else min(writer.depth, DEPTH_MAX)
+
+
 class Channels:
     """Assigns a channel to each DDS writer.
 
@@ -30,8 +35,7 @@ class Channels:
     def acquire(self, name: str, writer: Endpoint, schema: Schema) -> Channel:
         """Return the channel for a writer of the topic with this name in Orderwire."""
         if writer.profile.durable and not self._inbound.persistent:
-            depth = DEPTH_MAX if writer.depth < 1 else min(writer.depth, DEPTH_MAX)
-            return self._inbound.channel(name, TransientLocal(depth), schema)
+            return self._inbound.channel(name, TransientLocal(history_depth(writer)), schema)
         channels = self._by_topic.setdefault(name, {})
         if (channel := channels.get(schema)) is None:
             channel = channels[schema] = self._inbound.channel(name, Volatile(), schema)
@@ -40,21 +44,27 @@ class Channels:
         self._idle.pop(channel, None)
         return channel
 
-    def release(self, channel: Channel) -> None:
-        """Record that a writer no longer uses its channel."""
+    def release(self, channel: Channel, *, is_replaced: bool = False) -> None:
+        """Record that a writer no longer uses its channel.
+
+        `is_replaced`: another channel has its last values, so late readers must not get these.
+        """
         if channel not in self._keys:
             self._inbound.close(channel)
             return
         self._writers[channel] -= 1
         if not self._writers[channel]:
             self._idle[channel] = None
+            if is_replaced:
+                self._close(channel)
+                self._inbound.close_latched(channel)
         if len(self._idle) > IDLE_MAX:
             self._close(next(iter(self._idle)))
 
     def has_rows(self, name: str) -> bool:
         """Return whether a topic's samples become rows of a table.
 
-        Kept samples may stay on the robot, and those of an unknown type are dead letters.
+        Kept samples may stay on the robot, and those of an unknown type may stay dead letters.
         """
         channels = self._by_topic.get(name, {})
         return any(schema.schema_encoding and not each.kept for schema, each in channels.items())

@@ -19,11 +19,13 @@ from msgspec.structs import replace
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.dds.backlog import Shares
 from orderwire.bridges.dds.channels import DEPTH_MAX as DEPTH_MAX
-from orderwire.bridges.dds.channels import Channels
+from orderwire.bridges.dds.channels import Channels, history_depth
 from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint, Node, Profile, policy_name
+from orderwire.bridges.dds.definitions.last_values import LastValues
 from orderwire.bridges.dds.definitions.lookups import Lookups
 from orderwire.bridges.dds.graph import NodeGraph, TopicRole
 from orderwire.bridges.dds.known_topics import KnownTopics
+from orderwire.bridges.dds.latched import LatchedWriters
 from orderwire.bridges.dds.losses import Losses
 from orderwire.bridges.dds.merge import Merge
 from orderwire.bridges.dds.naming import Naming
@@ -90,7 +92,11 @@ class Incoming:
         self._channels = Channels(inbound)
         self._limit = TopicLimit(report)
         self._starts = NodeStarts()
-        self.lookups = Lookups(node, naming, report, is_recording=inbound.persistent)
+        self.lookups = Lookups(node, naming, report)
+        self._last_values = LastValues()
+        if known.directory is not None:
+            naming.learned.open(known.directory)
+        self._latched = LatchedWriters(node, report.recording)
         self.is_trimming = False
         """Whether `trim` has more readers to delete."""
         self.urgent_at = 0.0
@@ -109,6 +115,7 @@ class Incoming:
         self._inbound = inbound
         self._channels = Channels(inbound)
         for source in self._sources.values():
+            source.live_copy = None
             self._acquire_channel(source)
 
     def _selected(self, dds_topic: str) -> str | None:
@@ -157,6 +164,7 @@ class Incoming:
         for names in self._ros_nodes.take():
             self._graph.assign(names)
         self._graph.expire(time.monotonic())
+        self._latched.update(self._sources.values())
 
     def _follow(self, endpoint: Endpoint) -> None:
         source = self._sources.get(endpoint.handle)
@@ -198,12 +206,14 @@ class Incoming:
         self._losses.add_writer(source)
         if not definition.is_known:
             self.lookups.add(source)
+            if source.key and definition.header and channel.kept is None:
+                self._last_values.open(source)
 
-    def _change_channel(self, source: Source) -> None:
+    def _change_channel(self, source: Source, *, is_replaced: bool = False) -> None:
         """Give a writer's further samples the present schema of its `definition`."""
         before = source.channel
         self._acquire_channel(source)
-        self._channels.release(before)
+        self._channels.release(before, is_replaced=is_replaced)
 
     def _acquire_channel(self, source: Source) -> None:
         schema = source.definition.schema
@@ -305,26 +315,41 @@ class Incoming:
 
     def release(self, now_s: float) -> None:
         """Write the samples that are due. `now_s` is infinite if the bridge is stopping."""
+        if now_s >= self.lookups.due_s:
+            self._attach_definitions(is_stopping=now_s == math.inf)
         self._write(self.merge.release(now_s), now_s + ROUND_S)
         self._report.events["in", "late"] += self.merge.late
         self.merge.late = 0
-        if now_s >= self.lookups.due_s:
-            for source, held in self.lookups.poll(is_stopping=now_s == math.inf):
-                if source.definition.is_known:
-                    self._apply_definition(source, held)
-                elif source.key and not self._inbound.persistent:
-                    self.lookups.remove(source)  # another channel would lack its last values
-                self._report.events["in", "late"] += len(held)
-                self._write(held, now_s + ROUND_S)
 
-    def _apply_definition(self, source: Source, held: list[Merged]) -> None:
-        """Use the definition that a lookup has found."""
-        for _, data, *_ in held:
-            if not source.definition.is_settled:
-                source.definition.check(data)
+    def _attach_definitions(self, *, is_stopping: bool) -> None:
+        """Pass the definitions that have arrived to the log, the triggers and their writers."""
+        definitions, defined = self.lookups.poll(is_stopping=is_stopping)
+        for identity, schema in definitions.items():
+            self._naming.learned.add(identity, schema)
+            self._inbound.evaluate_waiting(identity, schema)
+        self._naming.learned.store(self._inbound)
+        for source in defined:
+            self._apply_definition(source)
+
+    def _apply_definition(self, source: Source) -> None:
+        """Give a writer's further samples its new definition, and deliver its last values again."""
+        definition = source.definition
+        values = self._last_values.take(source)
+        for value in values:
+            if not definition.is_settled:
+                definition.check(value.data)
         source.plain = False
-        self._change_channel(source)
+        self._change_channel(source, is_replaced=bool(values))
         self._graph.invalidate()
+        channel = source.channel
+        if values and self._inbound.persistent:
+            depth = history_depth(source.endpoint)
+            channel = source.live_copy = self._inbound.live_channel(channel, depth)
+        for _, data, key, earlier in values:
+            headers = {name: each for name, each in earlier.items() if name != TYPE_HASH_HEADER}
+            if definition.header:
+                headers[TYPE_HASH_HEADER] = definition.header
+            self._inbound.repeat(channel, data, key, headers)
 
     def _write(self, samples: list[Merged], until_s: float) -> None:
         write = self._inbound.write
@@ -336,9 +361,6 @@ class Incoming:
         try:
             for sample in due:
                 source, data, key, timestamp, sequence = sample
-                if source.is_waiting:
-                    self.lookups.hold(sample)
-                    continue
                 source.released = sequence
                 if not backlog or self._reserve(source.channel.name, len(data)):
                     defer = time.monotonic() > until_s
@@ -354,10 +376,29 @@ class Incoming:
                             shortcut = None  # this header may be large
                     if shortcut is None or not write_directly(shortcut, data, headers):
                         write(source.channel, data, key, headers, defer=defer)
+                        if key:
+                            self._note_last_value(source, data, key, headers)
         except BaseException:
             text = "samples were still being merged"
             self._report.drop("in", "stopped", text, 1 + length_hint(due))
             raise
+
+    def _note_last_value(
+        self, source: Source, data: bytes, key: bytes, headers: dict[str, bytes]
+    ) -> None:
+        self._close_live_copy(source)
+        for each in self._last_values.add(source, data, key, headers):
+            self._report.warn(
+                f"the latched samples of {each.name!r} are too large to wait for their definition, "
+                "so live readers have them only as bytes; give it with --types"
+            )
+            if not self._inbound.persistent:
+                self.lookups.remove(each)  # another channel would lack its last values
+
+    def _close_live_copy(self, source: Source) -> None:
+        if source.live_copy is not None:
+            self._inbound.close(source.live_copy)
+            source.live_copy = None
 
     def _reserve(self, topic: str, size: int) -> bool:
         """Return whether a sample may join the backlog, and otherwise count it as dropped."""
@@ -392,6 +433,7 @@ class Incoming:
 
         `linger_s` is infinite if the bridge is stopping.
         """
+        self._latched.update(self._sources.values())
         for handle, source in list(self._sources.items()):
             if source.endpoint.has_lifespan and not self._is_own_bridge(source.endpoint):
                 self.urgent_at = now_s
@@ -402,7 +444,8 @@ class Incoming:
                 has_ended = now_s > source.left_at + MATCH_S or linger_s == math.inf
                 if has_ended and not source.is_accounted:
                     self._account_for_end(source, source.left_at - source.found_at, now_s)
-                if now_s > source.left_at + FORGET_S + linger_s and not source.is_waiting:
+                is_expected = source in self.lookups.expected
+                if now_s > source.left_at + FORGET_S + linger_s and not is_expected:
                     self._forget(handle, source)
             elif source.check_at < now_s:
                 self._check_match(source)
@@ -474,6 +517,8 @@ class Incoming:
     def _forget(self, handle: int, source: Source) -> None:
         del self._sources[handle]
         self.lookups.remove(source)
+        self._last_values.take(source)
+        self._close_live_copy(source)
         self._channels.release(source.channel)
         self._readers.release(source.reader)
 

@@ -67,6 +67,11 @@ class KnownTopics:
         """The topics with their writers' QoS, oldest first."""
         return list(self._profiles.values())
 
+    @property
+    def directory(self) -> Path | None:
+        """Where the bridge keeps its state, after `open`."""
+        return self._path and self._path.parent
+
     def __contains__(self, profile: Profile) -> bool:
         return self._profiles.get(_key(profile)) == profile
 

@@ -3,13 +3,15 @@
 import contextlib
 import os
 import re
+import secrets
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from orderwire.bridges.dds.definitions.learned import Learned
 from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.names import topic_name
 from orderwire.bridges.report import Report
-from orderwire.persistence.records import TYPE_VERIFIED
+from orderwire.persistence.records import TYPE_TICKET, TYPE_VERIFIED
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.choice import Choice
 
@@ -52,7 +54,7 @@ class WriterType:
         schema (Schema): The best guess so far.
         is_known (bool): Whether `schema` has a definition.
         is_settled (bool): Whether further samples need no `check`.
-        header (bytes): The value of `TYPE_HASH_HEADER`. It is empty without a type hash.
+        header (bytes): The value of `TYPE_HASH_HEADER`. It is empty without a hash or ticket.
     """
 
     def __init__(
@@ -105,6 +107,9 @@ class Naming:
         self.types = Ros2Types(paths)
         self.types.schema("std_msgs/msg/Header")  # loads the standard types before samples arrive
         self._verified: dict[TypeId, Schema] = {}
+        self.learned = Learned(report)
+        self.missing: dict[TypeId, None] = {}
+        """The type hashes that writers have had, and that have no definition yet. Oldest first."""
 
     def topic(self, dds_topic: str) -> str | None:
         """Return the Orderwire name, or None if the topic is hidden."""
@@ -133,7 +138,10 @@ class Naming:
     def writer_type(self, dds_topic: str, type_name: str, type_hash: str) -> WriterType:
         """Choose a writer's definition by its type hash, or prepare to do so by its samples."""
         wanted = _type_id(type_name, type_hash)
-        return WriterType(dds_topic, wanted, self.definitions(wanted), self._report)
+        chosen = WriterType(dds_topic, wanted, self.definitions(wanted), self._report)
+        if self.has_files and not (chosen.is_known or chosen.header):  # a search may find its file
+            chosen.header = f"{TYPE_TICKET}{secrets.token_hex(16)}".encode()
+        return chosen
 
     def definitions(self, wanted: TypeId) -> list[Schema]:
         """Return the candidate definitions of a new writer's type.
@@ -153,6 +161,9 @@ class Naming:
             elif exact := self.types.with_hash(wanted.name, wanted.type_hash):
                 self.learn(wanted, exact)
                 found = [exact]
+        if not found and (earlier := self.learned.get(wanted.type_hash)):
+            self.learn(wanted, earlier)
+            found = [earlier]
         return found
 
     def learn(self, described: TypeId, schema: Schema) -> None:

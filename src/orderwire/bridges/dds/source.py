@@ -65,8 +65,8 @@ class Source:
         self.is_of_starting_node = False
         self.start_ends_at: float | None = None
         """When such a writer must have matched. `None` once that has been checked."""
-        self.is_waiting = False
-        """Whether its samples are held until the definition of its type arrives."""
+        self.live_copy: Channel | None = None
+        """Has its logged last values with their late definition, until it sends another."""
         self.check_at = self.found_at + MATCH_S
         self.was_unmatched = False
         """Whether a check has found that its reader does not match it."""

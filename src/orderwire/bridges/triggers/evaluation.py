@@ -4,10 +4,12 @@ import codecs
 import json
 import math
 import struct
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
+from orderwire.bridges.triggers.items import ITEMS_MAX, ItemId, Reading, is_diagnostic, name_of
 from orderwire.bridges.triggers.syntax import COMPARISONS, EVERY_ITEM, Condition, Scalar, Step
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.fields import FieldType
@@ -28,16 +30,18 @@ class CdrEvaluator:
         self._name = schema.name
         self._decode = _view_decoder(schema)
 
-    def matches(self, payload: bytes) -> int | None:
-        """Return how many of a payload's values match; see `_count`. Raises `SchemaError`."""
+    def read(self, payload: bytes) -> Reading | None:
+        """Return which of a payload's items match; see `_reading`. Raises `SchemaError`."""
         try:
             message = self._decode(payload)
         except Exception:  # the library raises anything from `AssertionError` to `struct.error`
             raise SchemaError(f"they do not decode as {self._name}") from None
         if self._is_numeric_array:
-            return sum(map(self._has_match, _select(message, self._path[:-1])))
-        values = _select(message, self._path)
-        return _count(values, self._path, self._compare, self._literal)
+            return _reading(_select(message, self._path[:-1]), self._has_match)
+        return _reading(_select(message, self._path), self._matches)
+
+    def _matches(self, value: Any) -> bool | None:
+        return bool(self._compare(value, self._literal)) if value == value else None
 
     def _has_match(self, array: Any) -> bool:
         is_number = array == array
@@ -55,16 +59,21 @@ class JsonEvaluator:
         self._compare = COMPARISONS[condition.comparison]
         self._path = condition.path
 
-    def matches(self, payload: bytes) -> int | None:
-        """Return how many of a payload's values match; see `_count`. Raises `SchemaError`."""
+    def read(self, payload: bytes) -> Reading | None:
+        """Return which of a payload's items match; see `_reading`. Raises `SchemaError`."""
         if not payload:  # it clears a retained message
-            return 0
-        values = _select(self._decode(payload), self._path)
+            return Reading()
+        selected = _select(self._decode(payload), self._path)
         expected = _json_kind(self._literal)
-        fitting = [each for each in values if each is None or _json_kind(each) == expected]
-        if values and not fitting:
+        values = [each.value for each in selected.values]
+        if values and not any(each is None or _json_kind(each) == expected for each in values):
             raise SchemaError(f"the path leads to {_json_kind(values[0])} instead of {expected}")
-        return _count(fitting, self._path, self._compare, self._literal)
+        return _reading(selected, self._matches)
+
+    def _matches(self, value: Any) -> bool | None:
+        if value != value or _json_kind(value) != _json_kind(self._literal):
+            return None
+        return bool(self._compare(value, self._literal))
 
     def _decode(self, payload: bytes) -> Any:
         text = payload.removeprefix(codecs.BOM_UTF8).decode(errors="replace").strip()
@@ -80,11 +89,44 @@ class _Absent:
     """A placeholder for a value that a JSON message lacks."""
 
 
-def _select(message: Any, path: Sequence[Step]) -> list[Any]:
-    values = [message]
-    for step in path:
-        values = [child for value in values for child in _children(value, step)]
-    return values
+class _Value(NamedTuple):
+    """A value on the path, with the names of the items that contain it."""
+
+    value: Any
+    names: tuple[str, ...] = ()
+
+
+class _Selected(NamedTuple):
+    """The values at the end of a path."""
+
+    values: list[_Value]
+    listed: set[int]
+    """See `Reading`, as for the next field."""
+    is_diagnostic: bool
+    are_scalars: bool
+    """Whether the last step takes the items of an array of scalars."""
+
+
+def _select(message: Any, path: Sequence[Step]) -> _Selected:
+    values = [_Value(message)]
+    outer = None
+    for at, step in enumerate(path):
+        if step is EVERY_ITEM and at + 1 < len(path):
+            values = [
+                _Value(child, (*names, name_of(child, path[at + 1])))
+                for value, names in values
+                for child in _children(value, step)
+            ]
+            outer = values if outer is None else outer
+        else:
+            values = [_Value(each, names) for it, names in values for each in _children(it, step)]
+    outer = [_Value(message)] if outer is None else outer
+    return _Selected(
+        values,
+        listed={hash(each.names[:1]) for each in outer},
+        is_diagnostic=any(is_diagnostic(each.value) for each in outer[:1]),
+        are_scalars=bool(path) and path[-1] is EVERY_ITEM,
+    )
 
 
 def _children(value: Any, step: Step) -> Any:
@@ -99,18 +141,29 @@ def _children(value: Any, step: Step) -> Any:
     return [value[step]] if -len(value) <= step < len(value) else []
 
 
-def _count(
-    values: list[Any], path: Sequence[Step], compare: Callable[[Any, Any], Any], literal: Scalar
-) -> int | None:
-    """Return how many values match, or `None` if there are only NaN and null.
+def _reading(selected: _Selected, matches: Callable[[Any], bool | None]) -> Reading | None:
+    """Return which items match, or `None` if there are only NaN and null.
 
-    The items of an array of scalars, such as the ranges of a scan, count as one.
+    The values of an array of scalars, such as the ranges of a scan, count as one item.
     """
-    known = [each for each in values if each is not None and each == each]
-    if values and not known:
+    ranks: Counter[tuple[str, ...]] = Counter()
+    reading = Reading(listed=selected.listed, is_diagnostic=selected.is_diagnostic)
+    known = set[int]()
+    places = []
+    for place, (value, names) in enumerate(selected.values):
+        result = matches(value)
+        (reading.unknown if result is None else known).add(hash(names))
+        if result and not (selected.are_scalars and ranks[names]):
+            reading.matching.append(ItemId(hash(names[:1]), hash(names), ranks[names]))
+            ranks[names] += 1
+            if not (selected.are_scalars or any(names)):
+                places.append(place)
+    if selected.values and not known:
         return None
-    count = sum(bool(compare(each, literal)) for each in known)
-    return min(count, 1) if path and path[-1] is EVERY_ITEM else count
+    reading.unknown -= known
+    reading.places = frozenset(places[:ITEMS_MAX])
+    reading.length = len(selected.values)
+    return reading
 
 
 def _json_kind(value: Any) -> str:

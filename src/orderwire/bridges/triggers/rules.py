@@ -1,18 +1,25 @@
-"""Decides which messages fire a trigger. A rule lives as long as the bridge's process."""
+"""Decides which messages fire a trigger. A rule lives as long as the bridge's process.
 
+Times are nanoseconds on a monotonic clock.
+"""
+
+import math
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Sequence
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, Protocol
 
 from orderwire.bridges.report import Report
 from orderwire.bridges.triggers.evaluation import CdrEvaluator, JsonEvaluator
+from orderwire.bridges.triggers.items import ITEMS_MAX, Items, Reading
 from orderwire.bridges.triggers.syntax import Condition
 from orderwire.kernel.patterns import Pattern
 from orderwire.schemas import Schema, SchemaError
 
 PUBLISHERS_MAX = 16_384
 """Per rule. Beyond this, the publisher whose last message is the oldest counts as new again."""
+ENTRIES_MAX = 131_072
+"""The same for the items that a rule remembers of all its publishers."""
 
 
 class Trigger(NamedTuple):
@@ -25,94 +32,189 @@ class Trigger(NamedTuple):
 
 
 class Firing(NamedTuple):
-    """A message that asks for a window."""
+    """An event that asks for a window."""
 
     trigger: Trigger
     is_first_message: bool
+    began_ns: int = 0
+    """When its message arrived."""
+    fired_ns: int = 0
+    """When its condition had held for long enough."""
 
 
-Check: TypeAlias = Callable[[bytes, bytes], Firing | None]
-"""Takes the publisher and the payload of each message of one topic and type."""
+class Check(Protocol):
+    """Judges the messages of one topic and type."""
+
+    def __call__(self, publisher: bytes, payload: bytes, now_ns: int = 0, /) -> Sequence[Firing]:
+        """Return what has fired, given a message and its time of arrival."""
 
 
-class _LastMatches:
-    """How many values matched in each publisher's last message."""
+class _Seen:
+    """The triggers that have fired most recently."""
 
     def __init__(self) -> None:
-        self._counts: OrderedDict[Trigger, int] = OrderedDict()
+        self._triggers: OrderedDict[Trigger, bool] = OrderedDict()
 
-    def exchange(self, trigger: Trigger, count: int) -> int | None:
-        before = self._counts.pop(trigger, None)
-        self._counts[trigger] = count
-        if len(self._counts) > PUBLISHERS_MAX:
-            self._counts.popitem(last=False)
-        return before
+    def fire(self, trigger: Trigger, now_ns: int) -> Sequence[Firing]:
+        is_first = self._triggers.pop(trigger, True)
+        self._triggers[trigger] = False
+        if len(self._triggers) > PUBLISHERS_MAX:
+            self._triggers.popitem(last=False)
+        return [Firing(trigger, is_first, now_ns, now_ns)]
 
 
 class TopicRule:
-    """`--upload-on` fires for every message."""
+    """`--upload-on` with a topic fires for every message."""
 
     def __init__(self, pattern: str) -> None:
         self.pattern = Pattern(pattern)
         self._name = f"--upload-on {pattern!r}"
-        self._last = _LastMatches()
+        self._seen = _Seen()
 
     def check_for(self, topic: str, schema: Schema | None) -> Check:
         """Return the check for a topic that matches `pattern`."""
         return partial(self._check, Trigger(self._name, topic))
 
-    def _check(self, trigger: Trigger, publisher: bytes, payload: bytes) -> Firing:
-        return Firing(trigger, self._last.exchange(trigger, 1) is None)
+    def _check(
+        self, trigger: Trigger, publisher: bytes, payload: bytes, now_ns: int = 0
+    ) -> Sequence[Firing]:
+        return self._seen.fire(trigger, now_ns)
 
 
-class ConditionRule:
-    """`--upload-when` fires if more values match than in the publisher's previous message.
+class Undefined(NamedTuple):
+    """The check of a type without a definition. A message can wait for one; see `Waiting`."""
 
-    An action's status lists its earlier goals too, so a second aborted goal must count as a change.
-    """
+    rule: "FilterRule"
+    topic: str
+    type_name: str
+
+    def __call__(self, publisher: bytes, payload: bytes, now_ns: int = 0) -> Sequence[Firing]:
+        """Count a message as unevaluated."""
+        return self.rule.fail(self._reason, publisher, payload)
+
+    def report(self) -> None:
+        """Report that the rule cannot trigger."""
+        self.rule.report_misfit(self._reason)
+
+    @property
+    def _reason(self) -> str:
+        return f"{self.type_name} has no definition; give it with --types"
+
+
+class FilterRule:
+    """`--upload-on` with a condition fires for every message that matches."""
+
+    _OPTION = "--upload-on"
 
     def __init__(self, condition: Condition, report: Report) -> None:
         self.pattern = Pattern(condition.topic)
+        self.name = f"{self._OPTION} {condition.text!r}"
         self._condition = condition
         self._report = report
-        self._name = f"--upload-when {condition.text!r}"
-        self._last = _LastMatches()
+        self._seen = _Seen()
 
     def check_for(self, topic: str, schema: Schema | None) -> Check:
         """Return the check for a topic that matches `pattern`. A wrong path is reported at once."""
         if schema is None or schema.encoding == "json":
             return partial(self._check, topic, JsonEvaluator(self._condition))
-        if not schema.schema_encoding:  # a definition may still arrive before the first message
-            return partial(self._fail, f"{schema.name} has no definition; give it with --types")
+        if not schema.schema_encoding:
+            return Undefined(self, topic, schema.name)
         try:
             evaluator = CdrEvaluator(self._condition, schema)
         except SchemaError as error:
-            self._report_misfit(str(error))
-            return partial(self._fail, str(error))
-        self._report.set_problem(self._name, None)
+            self.report_misfit(str(error))
+            return partial(self.fail, str(error))
+        self._report.set_problem(self.name, None)
         return partial(self._check, topic, evaluator)
 
     def _check(
-        self, topic: str, evaluator: CdrEvaluator | JsonEvaluator, publisher: bytes, payload: bytes
-    ) -> Firing | None:
+        self,
+        topic: str,
+        evaluator: CdrEvaluator | JsonEvaluator,
+        publisher: bytes,
+        payload: bytes,
+        now_ns: int = 0,
+    ) -> Sequence[Firing]:
         try:
-            count = evaluator.matches(payload)
+            reading = evaluator.read(payload)
         except SchemaError as error:
             self._report.events["in", "unevaluated"] += 1
-            self._report.warn(f"{self._name} ignores some messages, because {error}")
-            return None
-        if count is None:
-            return None
-        trigger = Trigger(self._name, topic, publisher)
-        before = self._last.exchange(trigger, count)
-        return Firing(trigger, before is None) if count > (before or 0) else None
+            self._report.warn(f"{self.name} ignores some messages, because {error}")
+            return ()
+        if reading is None:
+            return ()
+        return self._judge(Trigger(self.name, topic, publisher), reading, now_ns)
 
-    def _fail(self, reason: str, publisher: bytes, payload: bytes) -> None:
+    def _judge(self, trigger: Trigger, reading: Reading, now_ns: int) -> Sequence[Firing]:
+        return self._seen.fire(trigger, now_ns) if reading.matching else ()
+
+    def fail(
+        self, reason: str, publisher: bytes, payload: bytes, now_ns: int = 0
+    ) -> Sequence[Firing]:
+        """Count a message whose type the condition does not fit."""
         self._report.events["in", "unevaluated"] += 1
-        self._report_misfit(reason)
+        self.report_misfit(reason)
+        return ()
 
-    def _report_misfit(self, reason: str) -> None:
-        self._report.warn(f"error in {self._name}: {reason}. Recording continues")
+    def report_misfit(self, reason: str) -> None:
+        """Report that the condition does not fit a type."""
+        self._report.warn(f"error in {self.name}: {reason}. Recording continues")
         if "*" not in self._condition.topic:  # a pattern may also match unrelated types
-            text = f"{self._name} does not fit the type of its topic, and cannot trigger"
-            self._report.set_problem(self._name, text, receives=True)
+            text = f"{self.name} does not fit the type of its topic, and cannot trigger"
+            self._report.set_problem(self.name, text, receives=True)
+
+
+class ConditionRule(FilterRule):
+    """`--upload-when` fires if an item newly matches, and has done so for its hold time.
+
+    Attributes:
+        due_ns (float): `advance` has no work before this time.
+        hold_ns (int): See `Condition.hold_ns`.
+    """
+
+    _OPTION = "--upload-when"
+
+    def __init__(self, condition: Condition, report: Report) -> None:
+        super().__init__(condition, report)
+        self.due_ns = math.inf
+        self.hold_ns = condition.hold_ns
+        self._publishers: OrderedDict[Trigger, tuple[int, Items]] = OrderedDict()
+        """With the time of each one's first message."""
+        self._entries = 0
+        self._holding: dict[Trigger, float] = {}
+        """The publishers with an item that waits for the hold time, and when that ends."""
+
+    def advance(self, now_ns: int) -> list[Firing]:
+        """Return the conditions that have held for long enough without a further message."""
+        firings = []
+        for trigger in [each for each, due_ns in self._holding.items() if due_ns <= now_ns]:
+            first_ns, items = self._publishers[trigger]
+            self._entries -= items.size
+            spans = sorted(set(items.advance(now_ns)))
+            firings += [Firing(trigger, each.began_ns == first_ns, *each) for each in spans]
+            self._follow(trigger, items)
+        self.due_ns = min(self._holding.values(), default=math.inf)
+        return firings
+
+    def _judge(self, trigger: Trigger, reading: Reading, now_ns: int) -> Sequence[Firing]:
+        if len(reading.matching) > ITEMS_MAX:
+            self._report.warn(f"{self.name} follows only {ITEMS_MAX} matching items of a message")
+        first_ns, items = self._publishers.pop(trigger, (now_ns, Items(self.hold_ns)))
+        self._publishers[trigger] = first_ns, items
+        self._entries -= items.size
+        spans = items.update(reading, now_ns)
+        self._follow(trigger, items)
+        while len(self._publishers) > PUBLISHERS_MAX or self._entries > ENTRIES_MAX:
+            oldest, (_, forgotten) = self._publishers.popitem(last=False)
+            self._entries -= forgotten.size
+            self._holding.pop(oldest, None)
+        return [Firing(trigger, each.began_ns == first_ns, *each) for each in spans]
+
+    def _follow(self, trigger: Trigger, items: Items) -> None:
+        """Account for a change of a publisher's items."""
+        self._entries += items.size
+        if self.hold_ns and (due_ns := items.due_ns) < math.inf:
+            self._holding[trigger] = due_ns
+            self.due_ns = min(self.due_ns, due_ns)
+        else:
+            self._holding.pop(trigger, None)

@@ -70,12 +70,13 @@ class Flow(msgspec.Struct, frozen=True, kw_only=True):
         """Return a copy with the topics of `--keep` and its triggers in Orderwire's notation."""
         try:
             keep = Selection([*map(translate, self.keeping.keep)]).patterns
-            upload_on = Selection([*map(translate, self.keeping.upload_on)]).patterns
+            topics = Selection([*map(translate, self.keeping.trigger_topics)]).patterns
         except LocalProtocolError as error:
             raise click.BadParameter(str(error), param_hint="--keep or --upload-on") from None
-        upload_when = tuple(_translated(each, translate) for each in self.keeping.upload_when)
+        filters = _translated(self.keeping.filters, translate, "--upload-on")
+        upload_when = _translated(self.keeping.upload_when, translate, "--upload-when")
         keeping = msgspec.structs.replace(
-            self.keeping, keep=keep, upload_on=upload_on, upload_when=upload_when
+            self.keeping, keep=keep, upload_on=(*topics, *filters), upload_when=upload_when
         )
         return msgspec.structs.replace(self, keeping=keeping)
 
@@ -86,8 +87,9 @@ class Flow(msgspec.Struct, frozen=True, kw_only=True):
         """
         excluded = [*map(translate, self.excluded)]
         incoming = [*map(translate, self.patterns_in)]
-        watched = [each.topic for each in self.keeping.upload_when]
-        for pattern in map(translate, (*self.keeping.keep, *self.keeping.upload_on, *watched)):
+        keeping = self.keeping
+        watched = [each.topic for each in (*keeping.filters, *keeping.upload_when)]
+        for pattern in map(translate, (*keeping.keep, *keeping.trigger_topics, *watched)):
             if all(Selection((), excluded).excludes(name) for name in instances(pattern)):
                 raise click.UsageError(
                     f"--exclude leaves out {pattern!r} of --keep, --upload-on or --upload-when; "
@@ -101,12 +103,14 @@ class Flow(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def _translated(condition: Condition, translate: Callable[[str], str]) -> Condition:
+def _translated(
+    conditions: tuple[Condition, ...], translate: Callable[[str], str], option: str
+) -> tuple[Condition, ...]:
     try:
-        (topic,) = Selection([translate(condition.topic)]).patterns
+        topics = [Selection([translate(each.topic)]).patterns[0] for each in conditions]
     except LocalProtocolError as error:
-        raise click.BadParameter(str(error), param_hint="--upload-when") from None
-    return condition._replace(topic=topic)
+        raise click.BadParameter(str(error), param_hint=option) from None
+    return tuple(each._replace(topic=topic) for each, topic in zip(conditions, topics, strict=True))
 
 
 def _prefix(_context: click.Context, _option: click.Parameter, text: str | None) -> str:

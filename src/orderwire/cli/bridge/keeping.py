@@ -1,12 +1,14 @@
 """The options of a bridge's black box, and its upload limit."""
 
 import math
+import re
 from collections.abc import Callable
 
 import click
 import msgspec
 
 from orderwire.bridges.triggers.syntax import Condition, parse_condition
+from orderwire.cli.shell.output import progress
 from orderwire.kernel import NS_PER_S, LocalProtocolError
 
 KEEP_MIB_DEFAULT = 10_240
@@ -15,6 +17,8 @@ AFTER_S_DEFAULT = 5.0
 SECONDS_MAX = 86_400
 UPLOAD_KBIT_MIN = 32
 """Status records and probes need a part of this."""
+_COMPARISON = re.compile(r"[=<>]")
+_SPACED_COMPARISON = re.compile(r"\s[=!<>]|[=<>]\s")
 
 
 class Keeping(msgspec.Struct, frozen=True, kw_only=True):
@@ -22,7 +26,7 @@ class Keeping(msgspec.Struct, frozen=True, kw_only=True):
 
     keep: tuple[str, ...] = ()
     keep_mib: int | None = None
-    upload_on: tuple[str, ...] = ()
+    upload_on: tuple[str | Condition, ...] = ()
     upload_when: tuple[Condition, ...] = ()
     before: float | None = None
     after: float | None = None
@@ -32,6 +36,16 @@ class Keeping(msgspec.Struct, frozen=True, kw_only=True):
     def needs_spool(self) -> bool:
         """Whether these options require a spool."""
         return bool(self.keep or self.upload_kbit)
+
+    @property
+    def trigger_topics(self) -> tuple[str, ...]:
+        """The values of `--upload-on` that are topics or patterns."""
+        return tuple(each for each in self.upload_on if isinstance(each, str))
+
+    @property
+    def filters(self) -> tuple[Condition, ...]:
+        """Those that are conditions."""
+        return tuple(each for each in self.upload_on if isinstance(each, Condition))
 
     @property
     def ring_bytes(self) -> int:
@@ -75,6 +89,42 @@ def _conditions(
     return tuple(conditions)
 
 
+def _topics_or_filters(
+    context: click.Context, _option: click.Parameter, texts: tuple[str, ...]
+) -> tuple[str | Condition, ...]:
+    return tuple(_topic_or_filter(each, context.command.name) for each in texts)
+
+
+def _topic_or_filter(text: str, system: str | None) -> str | Condition:
+    """Tell a condition from a topic, whose name may have a comparison's signs except in ROS 2.
+
+    Only an MQTT topic can also have spaces.
+    """
+    if not _COMPARISON.search(text):
+        return text
+    is_meant = system == "ros2" or _SPACED_COMPARISON.search(text)
+    try:
+        condition = parse_condition(text)
+    except LocalProtocolError as error:
+        if is_meant and system != "mqtt":
+            raise click.BadParameter(f"{text!r}: {error}") from None
+        if is_meant:
+            progress(f"warning: --upload-on {text!r} is taken as a topic, not a condition: {error}")
+        return text
+    if condition.hold_ns:
+        raise click.BadParameter(
+            f"{text!r}: it fires for each message, so it takes no 'for'; use --upload-when for a "
+            "state that must hold"
+        )
+    if is_meant:
+        return condition
+    progress(
+        f"warning: --upload-on {text!r} is taken as a topic; for a condition, put spaces around "
+        f"{condition.comparison}"
+    )
+    return text
+
+
 _OPTIONS = (
     click.option(
         "--keep",
@@ -93,7 +143,9 @@ _OPTIONS = (
         "--upload-on",
         multiple=True,
         metavar="TOPIC",
-        help="Upload the kept topics around each message of this topic or pattern. Repeatable.",
+        callback=_topics_or_filters,
+        help="Upload the kept topics around each message of this topic or pattern, or around "
+        "each one that matches a condition such as '/rosout.level >= 40'. Repeatable.",
     ),
     click.option(
         "--upload-when",
@@ -101,8 +153,8 @@ _OPTIONS = (
         metavar="CONDITION",
         callback=_conditions,
         help="Upload them around each message with which a condition becomes true for its "
-        "publisher, such as '/e_stop.data == true' or '/diagnostics.status[:].level >= 2'. "
-        "Repeatable.",
+        "publisher or for an item of a list, such as '/diagnostics.status[:].level >= 2'. With "
+        "'for 2s' at its end, it must hold that long. Repeatable.",
     ),
     click.option(
         "--before",

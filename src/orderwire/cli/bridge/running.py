@@ -167,12 +167,13 @@ def _settings(kind: str, joining: Joining, flow: Flow, adapter: Adapter) -> Brid
         ring_bytes=keeping.ring_bytes,
         upload_bytes_per_s=keeping.upload_kbit and keeping.upload_kbit * 1_000 / 8,
     )
-    triggers = tuple(prefix + each for each in keeping.upload_on)
+    triggers = tuple(prefix + each for each in keeping.trigger_topics)
+    filters = tuple(each._replace(topic=prefix + each.topic) for each in keeping.filters)
     conditions = tuple(each._replace(topic=prefix + each.topic) for each in keeping.upload_when)
     is_persistent = flow.durability == "persistent"
     return BridgeSettings(
         role=role,
-        triggers=Triggers(triggers, *keeping.window_ns, conditions),
+        triggers=Triggers(triggers, *keeping.window_ns, conditions, filters),
         order=joining.chosen_order() or Fifo(),
         durability=flow.persistent() if is_persistent else DURABILITIES.get(flow.durability or ""),
         prefix=flow.prefix,

@@ -8,7 +8,14 @@ from typing import Any
 from msgspec.structs import force_setattr
 
 from orderwire.participant.samples import Sample
-from orderwire.persistence.schemas import SCHEMAS_TOPIC, LogSchemas, reference_of
+from orderwire.persistence.records import TYPE_HASH_HEADER
+from orderwire.persistence.schemas import (
+    SCHEMAS_TOPIC,
+    Awaited,
+    LogSchemas,
+    awaited_by,
+    reference_of,
+)
 from orderwire.recorder.upload.brokers import Brokers, kafka
 from orderwire.schemas import Schema
 
@@ -39,21 +46,33 @@ class SchemaResolver:
                 if self._log.needs_request(schema_id):
                     self.pending.setdefault(schema_id, []).append(sample)
                 return
+            if awaited := _awaited(sample, schema):
+                force_setattr(sample, "schema", self._log.late.get(awaited, schema))
+                if awaited not in self._log.late and awaited not in self._log.undefined:
+                    self.pending.setdefault(schema_id, []).append(sample)
+                return
             self._header, self._schema = header, schema
         force_setattr(sample, "schema", self._schema)
 
     def request(self) -> None:
         """Start reading the pending schemas."""
         if self.pending:
-            self._call(self._log.load, list(self.pending)).add_done_callback(self._loaded)
+            pending = {schema_id: list(samples) for schema_id, samples in self.pending.items()}
+            self._call(self._load, pending).add_done_callback(self._loaded)
+
+    def _load(self, pending: dict[str, list[Sample]]) -> None:
+        log = self._log
+        if unknown := pending.keys() - log.known.keys():
+            log.load(unknown)
+        pairs = ((each, log.known.get(name)) for name in pending for each in pending[name])
+        log.load_late(filter(None, (_awaited(*pair) for pair in pairs)))
 
     def _loaded(self, done: "asyncio.Future[Any]") -> None:
         error = None if done.cancelled() else done.exception()
         pending, self.pending = self.pending, {}
         for schema_id, samples in pending.items():
             if (schema := self._log.known.get(schema_id)) is not None:
-                for sample in samples:
-                    force_setattr(sample, "schema", schema)
+                self._attach_loaded(samples, schema, done.get_loop())
                 continue
             self._log.missing.add(schema_id)
             done.get_loop().call_later(RECHECK_S, self._log.missing.discard, schema_id)
@@ -65,3 +84,21 @@ class SchemaResolver:
                     schema_id,
                     error or f"{SCHEMAS_TOPIC} lacks it, or this client may not read that topic",
                 )
+
+    def _attach_loaded(
+        self, samples: list[Sample], schema: Schema, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        undefined = set()
+        for sample in samples:
+            awaited = _awaited(sample, schema)
+            late = self._log.late.get(awaited) if awaited else schema
+            force_setattr(sample, "schema", late or schema)
+            if awaited and late is None:
+                undefined.add(awaited)
+        if undefined:
+            self._log.undefined |= undefined
+            loop.call_later(RECHECK_S, self._log.undefined.difference_update, undefined)
+
+
+def _awaited(sample: Sample, schema: Schema | None) -> Awaited | None:
+    return awaited_by(schema, sample.headers.get(TYPE_HASH_HEADER))

@@ -75,6 +75,9 @@ class Destination(ABC):
     def land(self, batch: Batch) -> None:
         """Turn a batch into rows, and commit it through the planner. It may have no ranges."""
 
+    def retry_defined(self) -> None:  # noqa: B027 (a raw table has no dead letters)
+        """Decode the dead letters whose definitions have reached the log since."""
+
     @abstractmethod
     def tables(self) -> list[tuple[Lake, str]]:
         """Return the tables to maintain."""
@@ -236,6 +239,9 @@ class Loop:
         due = [feed for feed in feeds if feed.trigger is None or feed.trigger.is_due()]
         for feed in due:
             self._land_backlog(feed, feeds)
+        for feed in feeds:
+            if not self.options.stop.is_set():
+                feed.destination.retry_defined()
         if not self._lag:
             self._caught_up_at = polled_at
         self._after_step(feeds, is_behind=bool(due) and self._lag > 0)

@@ -1,103 +1,103 @@
-"""Holds a writer's samples while the definition of its type may still arrive.
+"""Searches for the definitions that writers lack, while their samples pass as bytes.
 
-The nodes and the files are searched at the same time. If neither has the definition soon, the
-samples pass as bytes with their type hash, so that an ingest can decode them later. The search
-continues for as long as the writer exists.
+Such samples have their writer's type hash or ticket in a header, by which readers of the log find
+the definition later. The nodes and the files are searched at the same time. The search for a type
+hash outlasts its writer, because its samples are stored and another node may describe the type.
 """
 
 import math
 import time
-from collections.abc import Iterator
 
 from orderwire.bridges.dds.cyclone import Node
 from orderwire.bridges.dds.definitions.files import FileSearch
 from orderwire.bridges.dds.definitions.service import TypeService
 from orderwire.bridges.dds.naming import Naming, TypeId, type_id
-from orderwire.bridges.dds.source import Merged, Source
+from orderwire.bridges.dds.source import Source
 from orderwire.bridges.report import Report
+from orderwire.schemas import Schema
 
 SERVICE_DISCOVERY_S = 2.0
 """How long after a writer its node's service may be discovered."""
-RECORDING_WAIT_S = 20.0
-"""How long a recording waits for a node that is not spinning yet. Live readers do not."""
-HELD_BYTES_MAX = 32 << 20
+PATIENCE_S = 20.0
+"""How long a node may take to start spinning, before the bridge warns of its type."""
+MISSING_MAX = 1_024
+"""Types that are searched for even after their writers have left."""
 STEP_S = 0.05
-"""The interval of the searches while samples are held."""
+"""The interval of the searches while a definition is expected."""
 IDLE_STEP_S = 1.0
-"""The same while none are held."""
-_SAMPLE_BYTES = 256
-"""Charged per sample, so that the limit also bounds the memory of many small ones."""
+"""The same while none is."""
 
 
 class Lookups:
-    """Searches for the writers' missing type definitions, and holds their samples meanwhile."""
+    """Searches for the writers' missing type definitions."""
 
-    def __init__(self, node: Node, naming: Naming, report: Report, *, is_recording: bool) -> None:
+    def __init__(self, node: Node, naming: Naming, report: Report) -> None:
         self.service = TypeService(node, report)
         self.due_s = 0.0
         """When `poll` next has work."""
         self._files = FileSearch(naming)
         self._naming = naming
-        self._report = report
-        self._wait_s = RECORDING_WAIT_S if is_recording else SERVICE_DISCOVERY_S
         self._unknown: dict[Source, TypeId] = {}
-        self._held: dict[Source, list[Merged]] = {}
-        """Has the writers whose `is_waiting` is set."""
-        self._held_bytes = 0
+        self.expected: set[Source] = set()
+        """The writers whose definitions may arrive soon. The bridge has warned of the others."""
 
     def add(self, source: Source) -> None:
         """Search for the definition of a new writer."""
-        self._unknown[source] = type_id(source.endpoint.profile)
-        self._held[source] = []
-        source.is_waiting = True
+        wanted = self._unknown[source] = type_id(source.endpoint.profile)
+        self.expected.add(source)
         self.due_s = 0.0
+        if wanted.type_hash:
+            missing = self._naming.missing
+            missing[wanted] = missing.pop(wanted, None)
+            if len(missing) > MISSING_MAX:
+                del missing[next(iter(missing))]
 
     def remove(self, source: Source) -> None:
-        """End the search for a writer that is not waiting."""
+        """Forget a writer, or leave it without a definition."""
         self._unknown.pop(source, None)
-
-    def hold(self, sample: Merged) -> None:
-        """Keep a sample of a waiting writer."""
-        source, data, *_ = sample
-        if not self._held[source]:
-            self._report.recording.hold(source)
-        self._held[source].append(sample)
-        self._held_bytes += len(data) + _SAMPLE_BYTES
-        if self._held_bytes > HELD_BYTES_MAX:
-            self.due_s = 0.0
+        self.expected.discard(source)
 
     def discard(self) -> int:
-        """Drop the held samples, and return their number."""
-        return sum(len(self._release(each)) for each in list(self._held))
+        return 0
 
     def take_responses(self) -> None:
         """Learn the definitions that the nodes have sent."""
-        for described, schema in self.service.take(self._unknown.values()).items():
+        for described, schema in self.service.take(self._wanted()).items():
             self._naming.learn(described, schema)
             self.due_s = 0.0
 
-    def poll(self, *, is_stopping: bool) -> Iterator[tuple[Source, list[Merged]]]:
-        """Yield the writers that have got a `definition` or stopped waiting, with their samples."""
+    def poll(self, *, is_stopping: bool) -> tuple[dict[str, Schema], list[Source]]:
+        """Return the new definitions by hash or ticket, and the writers that have got one."""
         now_s = time.monotonic()
         found = self._search(now_s)
-        for source, wanted in list(self._unknown.items()):
-            if wanted in found:
-                del self._unknown[source]
-                profile = source.endpoint.profile
-                source.definition = self._naming.writer_type(
-                    profile.topic, profile.type_name, profile.type_hash
-                )
-                yield source, self._release(source)
-            elif source.is_waiting and (is_stopping or not self._may_arrive(source, now_s)):
-                yield source, self._release(source)
-        while self._held_bytes > HELD_BYTES_MAX:
-            largest = max(self._held, key=lambda each: _size(self._held[each]))
-            yield largest, self._release(largest)
-        self.due_s = now_s + (STEP_S if self._held else IDLE_STEP_S)
+        definitions = {}
+        for each in found:
+            self._naming.missing.pop(each, None)
+            if each.type_hash:
+                definitions[each.type_hash] = self._naming.definitions(each)[0]
+        defined = [source for source, wanted in self._unknown.items() if wanted in found]
+        for source in defined:
+            self.remove(source)
+            identity = source.definition.header.decode()
+            profile = source.endpoint.profile
+            source.definition = self._naming.writer_type(
+                profile.topic, profile.type_name, profile.type_hash
+            )
+            if identity:
+                definitions[identity] = source.definition.schema
+        for source in list(self.expected):
+            if is_stopping or not self._may_arrive(source, now_s):
+                self.expected.remove(source)
+                self._naming.warn_of_bytes(source.endpoint.profile)
+        self.due_s = now_s + (STEP_S if self.expected else IDLE_STEP_S)
+        return definitions, defined
+
+    def _wanted(self) -> set[TypeId]:
+        return {*self._unknown.values(), *self._naming.missing}
 
     def _search(self, now_s: float) -> set[TypeId]:
         """Continue the searches of the files and the nodes, and return the types now known."""
-        wanted = set(self._unknown.values())
+        wanted = self._wanted()
         newest_s = max((each.found_at for each in self._unknown), default=-math.inf)
         if wanted and self._files.poll(newest_s, now_s):
             found = {each for each in wanted if self._naming.definitions(each)}
@@ -110,19 +110,5 @@ class Lookups:
         wanted = self._unknown[source]
         age_s = now_s - source.found_at
         if wanted in self.service.requested or self._files.covered_s < source.found_at:
-            return age_s < self._wait_s
+            return age_s < PATIENCE_S
         return bool(wanted.type_hash) and age_s < SERVICE_DISCOVERY_S
-
-    def _release(self, source: Source) -> list[Merged]:
-        source.is_waiting = False
-        if not source.definition.is_known:
-            self._naming.warn_of_bytes(source.endpoint.profile)
-        samples = self._held.pop(source, [])
-        if samples:
-            self._held_bytes -= _size(samples)
-            self._report.recording.release(source)
-        return samples
-
-
-def _size(samples: list[Merged]) -> int:
-    return sum(len(data) + _SAMPLE_BYTES for _, data, *_ in samples)

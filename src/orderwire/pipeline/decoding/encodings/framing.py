@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 
 from orderwire.kernel import RemoteProtocolError
 from orderwire.kernel.wire import VARINT_BYTES_MAX, read_varint
+from orderwire.persistence.records import TYPE_TICKET
 from orderwire.persistence.schemas import reference_of
 from orderwire.pipeline.decoding.encodings.columns import Reader
 from orderwire.pipeline.decoding.encodings.payloads import TEXT, TYPES_ADVICE, Group
@@ -115,7 +116,7 @@ class Grouper:
             )
             return Group(reader_of(inline), rows)
         reference = Reference("log", name, type_hash=type_hash)
-        if type_hash:
+        if type_hash and not type_hash.startswith(TYPE_TICKET):
             return self._group(reference, rows, fit=Fit.VERIFIED)
         group = self._group(reference, rows)
         if isinstance(schema := self.schemas.get(reference), str):  # JSON needs no definition
@@ -123,7 +124,8 @@ class Grouper:
         if not isinstance(schema, Schema) or schema.encoding != "cdr":
             return group
         if isinstance(group.reader, str):
-            return Group(f"{group.reader}; {TYPES_ADVICE}", rows)
+            ticket = f" (ticket {type_hash})" if type_hash else ""
+            return Group(f"{group.reader}{ticket}; {TYPES_ADVICE}", rows)
         definitions = [schema]
         while isinstance(other := self.schemas.get(reference.fallback(len(definitions))), Schema):
             definitions.append(other)

@@ -3,15 +3,20 @@
 import copy
 import json
 import logging
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.text import decode_text
-from orderwire.persistence.records import TYPE_VERIFIED
-from orderwire.persistence.schemas import LogSchemas
+from orderwire.persistence.records import (
+    SCHEMA_HEADER,
+    TYPE_HASH_HEADER,
+    TYPE_TICKET,
+    TYPE_VERIFIED,
+)
+from orderwire.persistence.schemas import Awaited, LogSchemas, awaited_by
 from orderwire.pipeline.decoding.encodings.framing import Framing, Reference
 from orderwire.pipeline.decoding.encodings.keys import defaults_of
 from orderwire.pipeline.decoding.encodings.readers import reader_of
@@ -43,6 +48,7 @@ class SchemaSources:
     ) -> None:
         self.known: dict[Reference, Schema | str] = {}
         self._log = LogSchemas(client)
+        self._has_log = bool(client)
         self._unframed = unframed
         self._decode_keys = decode_keys
         values = _by_id(value_files)
@@ -143,7 +149,25 @@ class SchemaSources:
 
     def forget_failures(self) -> None:
         """Look unknown ids up again; a registry may have them by now."""
-        self.known = {key: each for key, each in self.known.items() if isinstance(each, Schema)}
+        self.known = {
+            key: each
+            for key, each in self.known.items()
+            if isinstance(each, Schema) and not awaited_by(each, key.type_hash.encode())
+        }
+        self._log.forget_undefined()
+
+    def awaited_by(self, headers: Mapping[str, bytes | None]) -> Awaited | None:
+        """Return which definition a record with these headers awaits. Raises SchemaLookupError."""
+        with _reading_log():
+            logged = self._log.of_header(headers.get(SCHEMA_HEADER))
+        return awaited_by(logged, headers.get(TYPE_HASH_HEADER))
+
+    def arrived(self, awaited: Collection[Awaited]) -> set[Awaited]:
+        """Return which of these definitions the log has by now. Raises SchemaLookupError."""
+        self._log.forget_undefined()
+        with _reading_log():
+            self._log.load_late(awaited)
+        return self._log.late.keys() & awaited
 
     def look_up(self, references: Iterable[Reference]) -> None:
         """Look up these references, and add the results to `known`.
@@ -153,10 +177,11 @@ class SchemaSources:
         ordered = sorted(references, key=lambda each: (len(each.text), each.text))
         ids = [each.id for each in ordered if isinstance(each.id, str)]
         if unknown := list(filter(self._log.needs_request, ids)):
-            try:
+            with _reading_log():
                 self._log.load(unknown)
-            except SchemaError as error:
-                raise SchemaLogUnavailableError(f"{error}; no record was skipped") from None
+        if self._has_log:
+            with _reading_log():
+                self._log.load_late(filter(None, map(self._awaited, ordered)))
         for reference in ordered:
             try:
                 self.known[reference] = schema = self._find(reference)
@@ -167,6 +192,10 @@ class SchemaSources:
                 with suppress(SchemaError):  # the keys are then not decoded
                     self.key_defaults = defaults_of(reader_of(schema)) | self.key_defaults
 
+    def _awaited(self, reference: Reference) -> Awaited | None:
+        logged = self._log.known.get(reference.id) if isinstance(reference.id, str) else None
+        return awaited_by(logged, reference.type_hash.encode())
+
     def _find(self, reference: Reference) -> Schema:
         place, key, topic, type_hash = reference
         if isinstance(key, str):
@@ -175,7 +204,9 @@ class SchemaSources:
                 raise SchemaError(f"the log has no definition of schema {key}")
             if found.encoding != "cdr" or type_hash.encode() == TYPE_VERIFIED:
                 return found
-            if type_hash:
+            if awaited := self._awaited(reference):
+                found = self._log.late.get(awaited, found)
+            if type_hash and not type_hash.startswith(TYPE_TICKET):
                 return self._types.with_hash(found, type_hash)
             preferred, *fallbacks = self._types.candidates(found) or [found]
             for number, other in enumerate(fallbacks, 1):
@@ -198,6 +229,14 @@ class SchemaSources:
             )
         self._guessed.add(reference)
         return files[None]
+
+
+@contextmanager
+def _reading_log() -> Iterator[None]:
+    try:
+        yield
+    except SchemaError as error:
+        raise SchemaLogUnavailableError(f"{error}; no record was skipped") from None
 
 
 def _by_id(files: SchemaFiles | None) -> dict[int | None, Path]:

@@ -5,6 +5,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_VERIFIED
+from orderwire.persistence.schemas import AWAITED_PATTERN
 from orderwire.pipeline.decoding.encodings.framing import Framing, Grouper, type_columns
 from orderwire.pipeline.decoding.encodings.keys import key_columns
 from orderwire.pipeline.decoding.encodings.payloads import Group
@@ -14,9 +15,8 @@ from orderwire.pipeline.decoding.name_columns import header_arrays, topic_keys
 from orderwire.pipeline.decoding.records import header_values
 from orderwire.pipeline.decoding.source_columns import header_texts
 from orderwire.pipeline.log.arrow import UNREADABLE_HEADERS
-from orderwire.schemas.type_hashes import TYPE_HASH
 
-_TYPE_HASH_VALUE = f"^({TYPE_VERIFIED.decode()}|{TYPE_HASH})$"
+_TYPE_HASH_VALUE = f"^({TYPE_VERIFIED.decode()}|{AWAITED_PATTERN})$"
 
 
 class BySchema(PayloadFormat):

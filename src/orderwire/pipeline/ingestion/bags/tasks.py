@@ -137,7 +137,8 @@ def _divide(file: BagFile, share: Share, finished: set[str], planned: set[str]) 
                 report.planned |= expected
             new = [] if digest in finished else part
             for at, (each, more) in enumerate(new, offset << INDEX_BITS):
-                times = min(each.log_time, _TIME_MAX), min(each.publish_time, _TIME_MAX)
+                stamp_ns = more.stamp_ns or each.publish_time
+                times = min(each.log_time, _TIME_MAX), min(stamp_ns, _TIME_MAX)
                 pairs = list(more.headers.items()) if more.headers else None
                 rows[each.channel_id].append(
                     (offset, at, *times, more.source, more.key, pairs, each.data)

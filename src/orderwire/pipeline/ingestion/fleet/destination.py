@@ -21,6 +21,7 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 
 from orderwire.persistence.enrolled import owner_of
+from orderwire.persistence.schemas import Awaited
 from orderwire.pipeline.decoding import assembly
 from orderwire.pipeline.errors import DataLossError, LakeError, OptionError
 from orderwire.pipeline.ingestion.bags.ingest import ROUND_BYTES_PER_CORE, TASK_BYTES_MAX
@@ -117,6 +118,24 @@ class Fleet(Destination):
         retries = {table: table.retry(plans, self.planner.shared) for table in tables}
         self._commit_tables({table: each for table, each in retries.items() if each.retried})
         self.retry = False
+
+    def retry_defined(self) -> None:
+        """See `Destination.retry_defined`."""
+        planner = self.planner
+        tables = {name: table for name, table in self._tables.items() if name != REFUSED}
+        awaited = set[Awaited]()
+        for name, table in tables.items():
+            awaited |= table.late.awaited(planner.totals.rows[name + SUFFIX])
+        if not (arrived := self.schemas.arrived(awaited)):
+            return
+        keeps_types = any(map(owner_of, planner.journal.topics))
+        changes = {}
+        for table in tables.values():
+            if topics := table.late.take_topics(arrived, planner.states):
+                changes[table] = table.retry(topics, planner.shared)._replace(
+                    keeps_types=keeps_types
+                )
+        self._commit_tables({table: each for table, each in changes.items() if each.retried})
 
     def admit(self, starts: Offsets, ends: Offsets) -> Offsets:
         """See `Destination.admit`."""

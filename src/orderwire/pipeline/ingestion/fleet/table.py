@@ -22,6 +22,7 @@ from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.inputs import Input, letters_of
 from orderwire.pipeline.ingestion.typed.landing import StagedRows, add_to_totals, check_table_name
+from orderwire.pipeline.ingestion.typed.late_definitions import LateDefinitions
 from orderwire.pipeline.ingestion.typed.task import Stored
 from orderwire.pipeline.journal import fleet_files, fleet_migration
 from orderwire.pipeline.journal.fleet_layout import held_batch
@@ -68,6 +69,7 @@ class FleetTable:
         self._declared = declared
         self._totals = totals
         self._trim_headers = trim_headers
+        self.late = LateDefinitions(landing)
         lake = landing.lake
         accept = recovery.accept_deleted_rows
         check_table_name(lake, landing.table)

@@ -29,6 +29,7 @@ from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.debezium.mirror import Mirror, advise_format, mirror_of
 from orderwire.pipeline.ingestion.typed.inputs import Input, letters_of
 from orderwire.pipeline.ingestion.typed.landing import Landing, StagedRows, add_to_totals
+from orderwire.pipeline.ingestion.typed.late_definitions import LateDefinitions
 from orderwire.pipeline.ingestion.typed.latest.choice import Chooser, admit_by_time
 from orderwire.pipeline.ingestion.typed.target import Target
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS, DecodeTask, Part
@@ -102,6 +103,7 @@ class TypedTable(Landing, Destination):
     def open(self, planner: Planner) -> None:
         """See `Destination.open`. It also applies new declarations."""
         self.planner = planner
+        self._late = LateDefinitions(self)
         self._open_target()
         journal = planner.journal
         accept = planner.recovery.accept_deleted_rows
@@ -126,6 +128,16 @@ class TypedTable(Landing, Destination):
         if self.retry and (files := dead_letters.files_by_topic(self.lake, self.table, plans)):
             self._commit(planner.plan({}), files)
         self.retry = False
+
+    def retry_defined(self) -> None:
+        """See `Destination.retry_defined`."""
+        if self.target.upsert and self.options.transform is not None:
+            return  # the table does not show whether a dead letter is outdated
+        planner = self.planner
+        arrived = self.sources.arrived(self._late.awaited(planner.totals.rows[self.dead_table]))
+        topics = self._late.take_topics(arrived, planner.states)
+        if topics and (files := dead_letters.files_by_topic(self.lake, self.table, topics)):
+            self._commit(planner.plan({}), files)
 
     def admit(self, starts: Offsets, ends: Offsets) -> Offsets:
         """See `Destination.admit`."""
