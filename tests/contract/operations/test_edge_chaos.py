@@ -11,7 +11,9 @@ from released import check_out
 from orderwire.chaos.edge.plan import (
     COVERAGE_FAULTS,
     FAULTS,
+    INCIDENT_FAULTS,
     MQTT_STOP_FAULTS,
+    ROBOT_FAULTS,
     SILENT_FAULTS,
     VIEWER_FAULTS,
     WINDOW_FAULTS,
@@ -24,7 +26,10 @@ pytestmark = [pytest.mark.serial, pytest.mark.network, pytest.mark.needs("mosqui
 SILENT = [f"--fault={kind}" for kind in SILENT_FAULTS]
 COVERAGE = [f"--fault={kind}" for kind in COVERAGE_FAULTS]
 OTHERS = SILENT_FAULTS + COVERAGE_FAULTS + WINDOW_FAULTS + VIEWER_FAULTS + MQTT_STOP_FAULTS
+OTHERS += ("lose-sessions", *ROBOT_FAULTS, *INCIDENT_FAULTS)
 REPORTED = [f"--fault={kind}" for kind in FAULTS if kind not in OTHERS]
+MOVING = {"change-address", "small-buffers", "respawn-driver", "lose-sessions"}
+BOOTING = {"boot-offline", "busy-node", "second-failure"}
 
 
 def valid_round(folder, *options):
@@ -106,6 +111,20 @@ def valid_round(folder, *options):
             ["lost_by_mosquitto", "unknown_gaps"],
             {"trusted_stops": 0},
             id="an MQTT server that loses a stop's messages",
+        ),
+        pytest.param(
+            ["--seed=110", *(f"--fault={kind}" for kind in MOVING)],
+            MOVING,
+            ["got_without_address", "lost_by_mosquitto"],
+            {"saved_windows": 1},
+            id="another address, small buffers, a driver that respawns and lost sessions",
+        ),
+        pytest.param(
+            ["--seed=9", *(f"--fault={kind}" for kind in BOOTING)],
+            BOOTING,
+            ["got_without_address", "rows_of_windows"],
+            {"saved_windows": 3, "lost_in_gaps": 0},
+            id="no network at boot, a node that never spins and a second failure",
         ),
     ],
 )

@@ -134,7 +134,8 @@ def test_a_wrong_report_is_rejected(name):
 @pytest.mark.parametrize(("start", "end"), [(0, 100), (-math.inf, math.inf)])
 def test_calling_everything_unknown_is_rejected(start, end):
     everything = Gap("p", "p/**", start, end, "unknown", None)
-    assert broken(faulty(), [everything, RIGHT["dead letter"]]) == {"missed", "unknown"}
+    rules = {"missed", "unknown"} | ({"open"} if end < math.inf else set())
+    assert broken(faulty(), [everything, RIGHT["dead letter"]]) == rules
     assert broken(site(()), [everything]) == {"unknown"}
 
 

@@ -1,8 +1,8 @@
 """Injects faults on the path from DDS and MQTT devices, through bridges and the log, to tables.
 
 A *site* is a robot or a plant, with its own network namespace and bridge. `plan` derives a round's
-faults from the seed, and `rounds` executes it. `checker`, `gap_checker` and `window_checker` define
-the rules. The values of `--fault` are:
+faults from the seed, and `rounds` executes it. `checker`, `gap_checker`, `window_checker` and
+`reference_checker` define the rules. The values of `--fault` are:
 
 - `cut-uplink`: A site is cut off for up to 16 s.
 - `full-spool`: A site is cut off, and publishes large messages until its spool is full.
@@ -45,13 +45,24 @@ the rules. The values of `--fault` are:
 - `mqtt-short-queue`: The server queues far fewer than `--mqtt-queue`, as HiveMQ does by default.
 - `mqtt-trusted`: Mosquitto has the plant guide's settings, and the bridge `--mqtt-trust-session`.
   The server restarts in order, and the messages of the stop have QoS 0.
+- `lose-sessions`: Mosquitto restarts without its sessions, while the bridge runs.
+- `lose-address`, `change-address`: The robot's interface has no address for 3 to 16 s, and then
+  gets the same or another one. Its bridge may be stopped, killed or suspended meanwhile.
+- `boot-offline`: The robot starts without the address on which its bridge is to serve metrics.
+- `small-buffers`: The bridge has Linux's default receive buffers, and a node publishes best-effort
+  frames of 3 MB.
 - `trigger`: A further robot keeps its camera in a ring of 2 MiB, and raises up to three alarms. A
   flood of frames then overwrites the ring.
 - `fetch`: `fleet fetch` requests half of a window of that robot, and then all of it. Three in ten
   come after the window was overwritten.
+- `respawn-driver`: That robot's driver with a kept, latched topic is stopped or killed twice before
+  an alarm.
+- `busy-node`: An alarm has a type whose node never answers the request for its definition.
+- `second-failure`: In the diagnostics, the motor fails while the GPS recovers or stays broken.
 - `delete-rows`: `deltalake` deletes up to 20 of each topic's first, middle or last rows. This
   happens at the end of the run, after the ingest has stopped.
 
 Triggers and fetches are added to a round's other faults. During most, the robot is cut off, and its
-bridge is stopped, killed, rebooted, or gets a corrupt file in its ring.
+bridge is stopped, killed, rebooted, or gets a corrupt file in its ring. During three in ten of
+that robot's other faults, it has no address.
 """

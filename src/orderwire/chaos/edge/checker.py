@@ -6,7 +6,8 @@ violation names one of these rules:
 - `silent-loss`: Each published message is in a table or in its bridge's counts. A DDS bridge whose
   saved counts are corrupt reports its restart as a gap. A bridge need not count a deleted spool,
   removed or rolled-back records, the overflow of a short queue, the 4 s before a kill of Mosquitto,
-  or what a lossy server drops during a stop; the lake must report them.
+  large best-effort frames, or what a server loses with a session or during a stop; the lake must
+  report them.
 - `false-report`: No more are counted than are missing, except that a killed DDS bridge's last 4 s
   may be counted too.
 - `needless-loss`: Only images, oversized, deleted or removed messages, and DDS samples from around
@@ -62,7 +63,7 @@ def _some(ids: Iterable[str]) -> str:
 
 def silent_loss(site: Site) -> Iterator[str]:
     """Every published message is in a table, or is counted in its bridge's totals."""
-    expected = [each for each in site.missing if each["fate"] != "window"]
+    expected = [each for each in site.missing if each["fate"] not in ("window", "frame")]
     missing = [each["id"] for each in expected if not site.is_lost_unseen(each)]
     if len(missing) > site.reported + _uncountable(site):
         yield f"{site.reported} messages are reported, but missing are {_some(missing)}"
@@ -121,12 +122,15 @@ def needless_loss(site: Site) -> Iterator[str]:
 
 
 def _dds_may_lose(site: Site, message: Event) -> bool:
-    """Return whether a message is an image, or from around the end or the start of a bridge.
+    """Return whether a message is an image, or from around the end or the start of a bridge."""
+    return message["topic"] not in _DEEP_TOPICS or is_near_downtime(site, message)
+
+
+def is_near_downtime(site: Site, message: Event) -> bool:
+    """Return whether a DDS message is from around the end or the start of a bridge.
 
     A writer also drops a suspended bridge once its lease has expired, until they match again.
     """
-    if message["topic"] not in _DEEP_TOPICS:
-        return True
     at = message["at"]
     if any(it["began"] - CLOCK_S < at < it["at"] + BRIDGE_SAVE_S for it in site.of["suspended"]):
         return True

@@ -1,7 +1,8 @@
 """A robot on Cyclone DDS or a plant on MQTT, as a process that knows nothing of Orderwire's API.
 
 It publishes numbered messages, listens to its own topics, and polls its bridge's HTTP port. The
-arguments are the site, the round's folder and a DDS domain. Each line of input is a command:
+arguments are the site, the round's folder, a DDS domain and that port's address. Each line of input
+is a command:
 
 | Command | Publishes |
 |---|---|
@@ -27,19 +28,18 @@ import threading
 import time
 import zlib
 from abc import ABC, abstractmethod
-from collections import defaultdict
-from dataclasses import dataclass
+from collections import Counter
 from pathlib import Path
 from random import Random
 from typing import Any
 
+from orderwire.chaos.edge import ros
 from orderwire.chaos.edge.host_clock import open_clock
 from orderwire.chaos.edge.plan import (
     ALARM,
     BLACK_BOX,
     CAMERA,
     EVENTS,
-    HTTP,
     MQTT_PORT,
     PLANT,
     REFUSED,
@@ -72,18 +72,19 @@ _SERIES = {
 }
 
 
-class Device(ABC):
+class Publisher:
     """A simulated publisher, which records each message before it is published."""
 
     def __init__(self, site: str, folder: Path) -> None:
         self.site = site
         self.journal = Journal(folder, site)
-        self._round = folder.name
-        self._numbers: dict[str, itertools.count[int]] = defaultdict(itertools.count)
+        self.round_name = folder.name
+        self.numbers: Counter[str] = Counter()
 
     def message(self, topic: str, filling: str, fate: str = "row") -> tuple[str, str]:
         """Return the id and the text of a topic's next message."""
-        name = f"{self._round}/{self.site} {topic} {next(self._numbers[topic])}"
+        name = f"{self.round_name}/{self.site} {topic} {self.numbers[topic]}"
+        self.numbers[topic] += 1
         text = f"{name} {filling}"
         content = {"crc": zlib.crc32(text.encode()), "bytes": len(text)}
         self.journal.record(
@@ -94,6 +95,10 @@ class Device(ABC):
     def undecodable(self, topic: str, value: bytes) -> None:
         """Record a message that must become a dead letter."""
         self.journal.record("undecodable", topic=topic, crc=zlib.crc32(value))
+
+
+class Device(Publisher, ABC):
+    """The publisher of a site's regular messages."""
 
     @abstractmethod
     def reaches_bridge(self) -> bool:
@@ -107,11 +112,11 @@ class Device(ABC):
     def poison(self) -> None:
         """Send messages that must not stop the others."""
 
-    def listen(self) -> None:  # noqa: B027
+    def listen(self) -> None:
         """Record the messages that have come back."""
 
 
-def _is_matched(writer: Any) -> bool:
+def is_matched(writer: Any) -> bool:
     """Return whether a DDS writer has matched any reader.
 
     Listing the matches instead would raise IndexError if a reader matched during the call.
@@ -127,18 +132,9 @@ class Robot(Device):
 
         super().__init__(site, folder)
 
-        def declare(name: str, **fields: object) -> Any:
-            return dataclass(idl.make_idl_struct("Message", name, fields))
-
-        string = "std_msgs::msg::dds_::String_"
-        int32 = idl.types.int32
-        # A string has the layout of a sequence of octets that ends in NUL, and is encoded faster.
-        header = {"sec": int32, "nanosec": int32, "frame_id": str}
-        self._types = dict.fromkeys(TOPICS[site], declare(string, data=str)) | {
-            CAMERA: declare(
-                "sensor_msgs::msg::dds_::CompressedImage_", **header, format=str, data=str
-            ),
-            _BROKEN: declare(string, data=idl.types.uint64),
+        self._types = dict.fromkeys(TOPICS[site], ros.declare(ros.STRING, data=str)) | {
+            CAMERA: ros.image_type(),
+            _BROKEN: ros.declare(ros.STRING, data=idl.types.uint64),
         }
         if site == BLACK_BOX:
             self._types[ALARM] = self._types["odom"]
@@ -161,7 +157,7 @@ class Robot(Device):
 
     def reaches_bridge(self) -> bool:
         """See `Device.reaches_bridge`."""
-        return all(_is_matched(each) for each in self._writers.values())
+        return all(is_matched(each) for each in self._writers.values())
 
     def publish(self, topic: str, filling: str) -> None:
         """See `Device.publish`."""
@@ -175,7 +171,7 @@ class Robot(Device):
 
     def poison(self) -> None:
         """Send a string whose length exceeds its sample."""
-        sample = self._types[_BROKEN](0xFFFF_FFF0 + (zlib.crc32(self._round.encode()) << 32))
+        sample = self._types[_BROKEN](0xFFFF_FFF0 + (zlib.crc32(self.round_name.encode()) << 32))
         self.undecodable(_BROKEN, sample.serialize())
         self._write(_BROKEN, sample)
 
@@ -190,7 +186,7 @@ class Robot(Device):
         heard = 0
         while heard < _MATCHED_EVENTS:
             self.publish(EVENTS, "")
-            heard += _is_matched(writer)
+            heard += is_matched(writer)
             time.sleep(TICK_S)
 
     def _write(self, topic: str, sample: object) -> None:
@@ -248,7 +244,7 @@ class Plant(Device):
     def poison(self) -> None:
         """Send a byte order mark, an oversized property, invalid JSON, and to a refused topic."""
         topic = TOPICS[PLANT][0]
-        value = b"\xff{" + self._round.encode()
+        value = b"\xff{" + self.round_name.encode()
         self.publish(topic, filling="", site_name="\ufeffHall 1")
         self.publish(topic, filling="", site_name="x" * 20_000, fate="dropped")
         self.undecodable(topic, value)
@@ -262,8 +258,8 @@ class Plant(Device):
             self.journal.record("acknowledged", id=name)
 
 
-def _get(path: str) -> tuple[int, str]:
-    connection = http.client.HTTPConnection(HTTP, timeout=30)
+def _get(address: str, path: str) -> tuple[int, str]:
+    connection = http.client.HTTPConnection(address, timeout=30)
     try:
         connection.request("GET", path)
         response = connection.getresponse()
@@ -272,7 +268,7 @@ def _get(path: str) -> tuple[int, str]:
         connection.close()
 
 
-def _watch_bridge(journal: Journal) -> None:
+def _watch_bridge(address: str, journal: Journal) -> None:
     def total(series: str) -> int:
         found = re.findall(rf"^orderwire_{series}\S* (\S+)$", metrics, re.M)
         return int(sum(map(float, found)))
@@ -280,8 +276,8 @@ def _watch_bridge(journal: Journal) -> None:
     while True:
         began = time.monotonic()
         try:
-            status, text = _get("/readyz")
-            _, metrics = _get("/metrics")
+            status, text = _get(address, "/readyz")
+            _, metrics = _get(address, "/metrics")
         except (OSError, http.client.HTTPException):
             status = 0
             text = ""
@@ -342,7 +338,7 @@ def main() -> None:
         commands.extend(line.strip() for line in sys.stdin)
         commands.append("exit")
 
-    for work, arguments in (read_commands, ()), (_watch_bridge, [device.journal]):
+    for work, arguments in (read_commands, ()), (_watch_bridge, [sys.argv[4], device.journal]):
         threading.Thread(target=work, args=arguments, daemon=True).start()
     mode = "idle"
     for tick in itertools.count():

@@ -1,4 +1,4 @@
-"""The faults of a round. Those of one link or of one site's processes do not overlap."""
+"""The faults of a round. They overlap, except those of one link or of one site's processes."""
 
 import asyncio
 import signal
@@ -7,11 +7,12 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 
-from orderwire.chaos.edge import window_faults
+from orderwire.chaos.edge import incident_faults, robot_faults, window_faults
 from orderwire.chaos.edge.clock_faults import ClockFault
 from orderwire.chaos.edge.damage import corrupt
 from orderwire.chaos.edge.deployment import INGEST_S, Deployment
 from orderwire.chaos.edge.plan import (
+    ADDRESS_FAULTS,
     LINK_FAULTS,
     MEASURING_FAULTS,
     MQTT_STOP_FAULTS,
@@ -21,24 +22,26 @@ from orderwire.chaos.edge.plan import (
     VIEWER_FAULTS,
 )
 from orderwire.chaos.edge.silent_faults import Removal, delete_spool
-from orderwire.chaos.edge.sites import NOTICE_S, Sites, StuckError
+from orderwire.chaos.edge.sites import LONG_CUT_S, NOTICE_S, Sites, StuckError
 from orderwire.chaos.edge.viewer_faults import slow_viewer
 from orderwire.chaos.pubsub.plan import SERVER, Fault
 from orderwire.kernel import stream
 
-LONG_CUT_S = 8.0
-"""A longer cut lasts until /readyz fails, or for `NOTICE_S`."""
 _UPLOADS = {(250, 300_000): 4, (1_000, 1_500_000): 3, (4_000, 6_000_000): 2, (250, 2_200_000): 1}
 """Weights of an uplink's kbit/s with a sample's bytes. The last outlasts a Kafka request's 60 s."""
 _STALL_MIN_S = 4.0
 _MQTT_STOP_MIN_S = 5.0
 _SENDING_IN_STOP = {"mqtt-expiry": "expiring", "mqtt-trusted": "qos0"}
+_SERVER_DOWN_MIN_S = 3.0
+_RESUMED_S = 5.0
+"""A gap that stays open for this long after a reconnection exceeds the checker's margin."""
 _FLEET_SAMPLES = 10
 _FLEET_SAMPLE_BYTES = 500_000
 _USES = {
-    **dict.fromkeys((*LINK_FAULTS, "remove-records"), ("link",)),
+    **dict.fromkeys((*LINK_FAULTS, *ADDRESS_FAULTS, "remove-records"), ("link",)),
     **dict.fromkeys(("wrong-clock", "corrupt-spool", *MEASURING_FAULTS), ("link", "processes")),
     **dict.fromkeys(("delete-spool", "new-publisher", *MQTT_STOP_FAULTS), ("link", "processes")),
+    **dict.fromkeys(("lose-sessions", "small-buffers"), ("link", "processes")),
     **dict.fromkeys(("step-clock", "kill-broker", "kill-ingest"), ()),
 }
 """The parts of its site that a fault needs for itself, if not just the processes."""
@@ -201,6 +204,20 @@ async def _kill_mosquitto(sites: Sites, fault: Fault) -> None:
     sites.start_mosquitto()
 
 
+async def _lose_sessions(sites: Sites, fault: Fault) -> None:
+    """Restart Mosquitto without its sessions, while the bridge and the device keep running."""
+    await sites.catch_up(PLANT)
+    began = time.monotonic()
+    await sites.stop_mosquitto(signal.SIGTERM)
+    (sites.folder / "mosquitto.db").unlink()
+    await asyncio.sleep(fault.seconds / 4 + _SERVER_DOWN_MIN_S)
+    sites.start_mosquitto()
+    await sites.connected(PLANT)
+    sites.journal.record("sessions-lost", process=PLANT, began=began)
+    await sites.save_sessions()
+    await asyncio.sleep(_RESUMED_S)
+
+
 async def _stop_mqtt_bridge(sites: Sites, fault: Fault) -> None:
     """Stop the plant's bridge in order, and do what makes this round's server lose messages."""
     if fault.kind == "mqtt-retained":
@@ -254,6 +271,13 @@ _FAULTS: dict[str, Callable[[Sites, Fault], Awaitable[None]]] = {
     "delete-spool": delete_spool,
     "slow-uplink": _slow_uplink,
     "busy-fleet": _busy_fleet,
+    "lose-sessions": _lose_sessions,
+    **dict.fromkeys(("lose-address", "change-address"), robot_faults.lose_address),
+    "boot-offline": lambda sites, fault: sites.catch_up(fault.member),  # the round began with it
+    "small-buffers": robot_faults.film,
+    "respawn-driver": incident_faults.respawn_driver,
+    "busy-node": incident_faults.busy_node,
+    "second-failure": incident_faults.second_failure,
     "trigger": window_faults.trigger,
     "fetch": window_faults.fetch,
 }

@@ -22,7 +22,10 @@ the missing messages to their counts. A violation names one of these rules:
 - `gap-unknown`: An `unknown` gap contains a message that a short queue has dropped, or lies within
   a downtime of the bridge or of Mosquitto, a stall, or the backlog of a deleted or corrupt spool.
   After a kill or a spool fault, the gap may begin one status interval earlier, and last until a
-  DDS topic's next sample if that comes within 10 s of the restart. The margin is 3 s.
+  DDS topic's next sample if that comes within 10 s of the restart. The margin is 3 s. A killed
+  node's lease and the time of large best-effort frames may be unknown too, and so may the topic of
+  those frames. A lost address excuses nothing.
+- `gap-open`: No `unknown` gap lasts until a bridge stops, if recording resumed over 3 s before.
 - `gap-trust`: The stop of an `mqtt-` fault is `unknown`, even if nothing is missing. With a trusted
   server it is no gap, but a listed assumption. No other site has such an assumption.
 - `gap-pending`: Nothing is `pending` once the spools are empty and the log is ingested.
@@ -63,6 +66,8 @@ _STALL_S = 3.0
 """/readyz reports a stall after this long."""
 _START_S = 10.0
 """A DDS bridge extends the downtime before it by at most this much."""
+_NO_INTERRUPTIONS = "server_queue", "overwritten"
+"""The gaps with these reasons have rules of their own."""
 _SHOWN_MAX = 4
 
 
@@ -342,14 +347,35 @@ def needless_unknown(case: Comparison) -> Iterator[str]:
     def is_needed(gap: Gap) -> bool:
         if gap.reason == "server_queue":  # nothing shows the bridge when the queue became full
             return gap in overflows or case.lies_in(gap, stops_with_loss)
-        return case.lies_in_downtime(gap)
+        return _is_of_lost_frames(case, gap) or case.lies_in_downtime(gap)
 
     if needless := [case.show_gap(gap) for gap in case.of["unknown"] if not is_needed(gap)]:
         yield f"the bridge was recording during {_some(needless)}"
 
 
+def _is_of_lost_frames(case: Comparison, gap: Gap) -> bool:
+    """Return whether a gap concerns only a topic whose large frames have not all arrived."""
+    lost = (each["topic"] for each in case.site.missing if each["fate"] == "frame")
+    return any(gap.topic == f"{case.site.prefix}/{topic}" for topic in lost)
+
+
+def left_open(case: Comparison) -> Iterator[str]:
+    """A gap ends when recording resumes, however soon the bridge stops after that."""
+    blind = list(_blind_times(case))
+    gaps = [gap for gap in case.of["unknown"] if gap.reason not in _NO_INTERRUPTIONS]
+    for stop in (each["began"] for each in case.site.of["exited"]):
+        resumed = max((end for start, end in blind if start < stop), default=math.inf)
+        for gap in gaps if resumed + MARGIN_S < stop else ():
+            start, end = gap.start - case.wall_offset, gap.end - case.wall_offset
+            spans = any(start - it < resumed and stop <= end - it for it in case.clock_errors)
+            is_on_one_clock = end - start < _DELAY_S  # `gap-unknown` bounds the others
+            if spans and is_on_one_clock and not _is_of_lost_frames(case, gap):
+                since = case.show_time(resumed + case.wall_offset)
+                yield f"recording resumed at {since}, but there is {case.show_gap(gap)}"
+
+
 def _blind_times(case: Comparison) -> Iterator[tuple[float, float]]:
-    """Yield when a bridge was down, stalled or disconnected, or its spool was hit."""
+    """Yield when a bridge was down, stalled, disconnected or unsure, or its spool was hit."""
     site = case.site
     for each in site.of["exited"]:
         yield each["began"], site.reconnection(each["at"])
@@ -357,8 +383,10 @@ def _blind_times(case: Comparison) -> Iterator[tuple[float, float]]:
         yield each["at"] - STATUS_S, _recovery(site, each["at"])
     for each in site.of["spool-deleted"] + site.of["damage"]:
         yield each["began"] - STATUS_S, _recovery(site, each["at"])
-    for each in site.of["suspended"]:
+    for each in site.of["suspended"] + site.of["sessions-lost"] + site.of["filmed"]:
         yield each["began"], each["at"]
+    for each in site.of["vanished"]:
+        yield each["at"], each["until"]
     for each in site.of["status"]:
         if "are not acknowledged" in each.get("text", ""):
             yield each["began"] - _STALL_S, each["at"]
@@ -454,6 +482,7 @@ RULES: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "gap-stopped": false_stop,
     "gap-vague": vague_loss,
     "gap-unknown": needless_unknown,
+    "gap-open": left_open,
     "gap-trust": misplaced_trust,
     "gap-pending": still_pending,
     "gap-dead-letters": dead_letters,
@@ -496,7 +525,9 @@ def check_lake(gaps: list[Gap], sources: set[str], status: int | None) -> list[t
 def explain(site: Site, gaps: list[Gap]) -> list[str]:
     """Describe a site's faults, missing messages and gaps on one time scale."""
     case = Comparison(site, gaps)
+    kinds: tuple[str, ...]
     kinds = "fault", "killed", "exited", "clock", "correction", "damage", "spool-deleted"
+    kinds += "sessions-lost", "address", "filmed", "vanished", "incident"
     details = "kind", "fault", "what", "error_s", "when", "how", "file"
     lines = []
     for event in sorted((e for kind in kinds for e in site.of[kind]), key=lambda e: e["at"]):

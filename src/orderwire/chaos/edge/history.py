@@ -2,8 +2,8 @@
 
 An event is a JSON object with a `kind`, a time `at` on the monotonic clock, and its site as
 `process`. A message's id is the first three words of its text, of which the last is its number.
-Its fate is `row`, `dropped`, or `window` for a kept frame or its trigger. An event with `began`
-ends an interval. `wall_ns` is the true time.
+Its fate is `row`, `dropped`, `window` for a kept message or its trigger, or `frame` if it is large
+and sent with best effort. An event with `began` ends an interval. `wall_ns` is the true time.
 
 | Kind | Fields |
 |---|---|
@@ -33,6 +33,13 @@ ends an interval. `wall_ns` is the true time.
 | `slow-viewer` | `began`: this `viewer` took no samples; `is_frozen`, `reads_log` |
 | `viewed`, `viewer-lost` | `viewer`; the `id` that it has taken, or the `count` of an `on_drop` |
 | `viewer-excluded` | The `viewer`'s reader has raised `MembershipLostError` |
+| `sessions-lost` | `began`: Mosquitto lost its sessions, and the bridge has reconnected |
+| `address` | `began`: the host had no address, and has had one again for some seconds |
+| `filmed` | `began`: a node published large frames to a bridge with small buffers |
+| `vanished` | A node was killed, and its lease lasts `until` then |
+| `received`, `joined` | `id` and `crc` that the subscriber got; `ids` that a late one got |
+| `incident` | A message between `start_ns` and `end_ns` must open a window |
+| `saved` | A file from `start_ns` to `end_ns`: `messages`, `undefined`, `error`, `is_latched` |
 """
 
 import re
@@ -104,15 +111,25 @@ class Tables:
         return dict(rows)
 
 
+def text_of(data: Any) -> str:
+    """Return a message's text, given a string or the bytes of an image."""
+    if isinstance(data, str):
+        return data
+    return bytes(data).decode(errors="replace").removesuffix("\0")
+
+
+def id_of(text: str) -> str:
+    """Return the id of the message with this text."""
+    return " ".join(text.split(" ", 3)[:3])
+
+
 def _row(stored: dict[str, Any], table: str) -> Row:
     if "reason" in stored:
         return Row(zlib.crc32(stored["value"]))
-    text = stored.get("data") or ""
-    text = text if isinstance(text, str) else text.decode(errors="replace").removesuffix("\0")
+    text = text_of(stored.get("data") or (stored.get("header") or {}).get("frame_id") or "")
     names = stored["_robot"], stored["_topic_name"], str(stored["_stream"])
-    message = " ".join(text.split(" ", 3)[:3])
     numbers = stored["_stamp_ns"], stored["_timestamp_ms"], stored["_offset"]
-    return Row(zlib.crc32(text.encode()), message, *names, *numbers, table, stored["_sequence"])
+    return Row(zlib.crc32(text.encode()), id_of(text), *names, *numbers, table, stored["_sequence"])
 
 
 class Site:
@@ -239,6 +256,8 @@ class Site:
     def server_may_lack(self, message: Event) -> bool:
         """Return whether Mosquitto may have confirmed a message, and then not kept it."""
         if any(start < message["at"] < end for start, end in self.lossy_downtimes):
+            return True
+        if any(e["began"] - CLOCK_S < message["at"] < e["at"] for e in self.of["sessions-lost"]):
             return True
         confirmed = (e["at"] for e in self.of["acknowledged"] if e["id"] == message.get("id"))
         at = next(confirmed, message["at"])

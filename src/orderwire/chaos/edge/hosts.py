@@ -44,14 +44,14 @@ class Host:
         self._clock.synchronised = synchronised
         self._journal.record("clock", process=self.site, error_s=error_s)
 
-    def environment(self) -> dict[str, str]:
-        """Return the variables of the site's processes."""
+    def environment(self, cyclone: str = "") -> dict[str, str]:
+        """Return the variables of a process of the site, with this configuration of Cyclone."""
         return {
             "XDG_STATE_HOME": str(self.home),
             "XDG_RUNTIME_DIR": str(self._runtime),
             "ORDERWIRE_RUNTIME_DIR": str(self._runtime),
             "STATE_DIRECTORY": "",
-            "CYCLONEDDS_URI": "",
+            "CYCLONEDDS_URI": cyclone,
         }
 
     def orderwire(self, python: str) -> list[str]:

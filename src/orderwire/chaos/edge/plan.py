@@ -15,7 +15,7 @@ SITES = ROBOT, PLANT
 NEIGHBOUR = "neighbour"
 """The second robot, in rounds with the fault `busy-fleet`."""
 BLACK_BOX = "blackbox"
-"""A robot whose camera is kept in a ring, in rounds with `WINDOW_FAULTS`."""
+"""A robot whose camera is kept in a ring, in rounds with window faults or incidents."""
 ALARM = "alarm"
 """That robot's trigger topic."""
 WINDOW_S = 3.0
@@ -23,6 +23,11 @@ WINDOW_S = 3.0
 CAMERA = "camera/image"
 REFUSED = "line/9/temp"
 EVENTS = "camera/events"
+RAW = "camera/raw"
+CALIBRATION = "calibration"
+WATCHDOG = "watchdog"
+DIAGNOSTICS = "diagnostics"
+"""The topics of further nodes: large frames, a latched and kept topic, and two more triggers."""
 TOPICS = {
     ROBOT: (CAMERA, "odom", "cmd_vel"),
     NEIGHBOUR: (CAMERA, "odom"),
@@ -30,7 +35,7 @@ TOPICS = {
     PLANT: ("line/1/temp", "line/2/temp"),
 }
 """A site's first topic has its large messages."""
-HTTP = "127.0.0.1:9464"
+HTTP_PORT = 9464
 MQTT_PORT = 1883
 """Each site has its own network namespace."""
 MESSAGE_ID = re.compile(rb"round-\d+/(\w+) \S+ \d+")
@@ -47,6 +52,9 @@ LOSSLESS_FAULTS = ("cut-uplink", "kill-broker", "kill-ingest", "step-clock")
 COVERAGE_FAULTS = ("stall-bridge", "restart-bridge", "upgrade", "new-publisher", "restore-log")
 """They show whether the lake's account reaches from the publisher to the table."""
 WINDOW_FAULTS = ("trigger", "fetch")
+ADDRESS_FAULTS = ("lose-address", "change-address", "boot-offline")
+ROBOT_FAULTS = (*ADDRESS_FAULTS, "small-buffers")
+INCIDENT_FAULTS = ("respawn-driver", "busy-node", "second-failure")
 MQTT_STOP_FAULTS = (
     "mqtt-acl",
     "mqtt-per-listener",
@@ -67,7 +75,9 @@ HOSTS = {
     "new-publisher": (ROBOT,),
     "restore-log": (SERVER,),
     **dict.fromkeys(MQTT_STOP_FAULTS, (PLANT,)),
-    **dict.fromkeys(WINDOW_FAULTS, (BLACK_BOX,)),
+    "lose-sessions": (PLANT,),
+    **dict.fromkeys(ROBOT_FAULTS, (ROBOT,)),
+    **dict.fromkeys((*INCIDENT_FAULTS, *WINDOW_FAULTS), (BLACK_BOX,)),
 }
 FAULTS = tuple(HOSTS)
 FAULTS_PER_ROUND = 4
@@ -78,7 +88,13 @@ _CONFLICTING_GROUPS = [
     (CLOCK_FAULTS, CLOCK_FAULTS),
     (["kill-broker"], MEASURING_FAULTS),
     # A spool that is small enough to fill cannot hold the large samples.
-    (["full-spool"], ["slow-uplink", *VIEWER_FAULTS]),
+    (["full-spool"], ["slow-uplink", "small-buffers", *VIEWER_FAULTS]),
+    # The limits on the time of large samples hold only with large buffers.
+    (["small-buffers"], ["slow-uplink", *VIEWER_FAULTS]),
+    # The proxy and the metrics keep the address that the site had at first.
+    (["change-address"], ["remove-records", "boot-offline"]),
+    # The bridge's metrics are needed while its address is gone.
+    (["lose-address"], ["boot-offline"]),
     # The checker needs the bridge's timestamps to decide what Mosquitto may repeat.
     (["kill-mosquitto"], CLOCK_FAULTS),
     # The first group has a short MQTT queue, which the second would fill or empty.
@@ -87,11 +103,12 @@ _CONFLICTING_GROUPS = [
         ["full-spool", "slow-uplink", "delete-spool", "poison", "kill-mosquitto", *VIEWER_FAULTS],
     ),
     # DDS discovery has the true time, because C libraries do not get the simulated clock.
-    (["new-publisher"], CLOCK_FAULTS),
+    (["new-publisher", "small-buffers"], CLOCK_FAULTS),
     # Release 0.5.0 does not report what these cost.
     (["upgrade"], ["stall-bridge", "new-publisher", *VIEWER_FAULTS, *MQTT_STOP_FAULTS]),
+    (["upgrade"], ["lose-sessions", *ROBOT_FAULTS]),
     # A server has one set-up, and the limits on what a kill costs hold only for the default one.
-    (MQTT_STOP_FAULTS, [*MQTT_STOP_FAULTS, "kill-mosquitto"]),
+    (MQTT_STOP_FAULTS, [*MQTT_STOP_FAULTS, "kill-mosquitto", "lose-sessions"]),
     # A short queue does not deserve trust.
     (["mqtt-trusted"], ["stall-bridge"]),
 ]
@@ -136,7 +153,11 @@ class Plan(msgspec.Struct, frozen=True):
     def sites(self) -> tuple[str, ...]:
         """The sites that take part."""
         neighbours = [NEIGHBOUR] if self.having("busy-fleet") else []
-        return *SITES, *neighbours, *self.having(*WINDOW_FAULTS)
+        return *SITES, *neighbours, *self.having(*WINDOW_FAULTS, *INCIDENT_FAULTS)
+
+    def has_subscriber(self, site: str) -> bool:
+        """Return whether a site has an ordinary subscriber, and nodes on all its interfaces."""
+        return site in self.having(*ADDRESS_FAULTS, *INCIDENT_FAULTS)
 
     @property
     def kafka_prefixes(self) -> tuple[str, str]:

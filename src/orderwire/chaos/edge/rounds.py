@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire.chaos.edge import checker, gap_checker, window_checker
+from orderwire.chaos.edge import checker, gap_checker, reference_checker, window_checker
 from orderwire.chaos.edge.clock_faults import ClockFault
 from orderwire.chaos.edge.deployment import INGEST_S, Deployment
 from orderwire.chaos.edge.faults import inject
@@ -17,6 +17,8 @@ from orderwire.chaos.edge.gap_checker import Gap
 from orderwire.chaos.edge.history import DEAD_LETTERS, Event, Row, Site
 from orderwire.chaos.edge.log import Log
 from orderwire.chaos.edge.plan import CAMERA, CLOCK_FAULTS, Plan
+from orderwire.chaos.edge.robot_faults import boot_offline
+from orderwire.chaos.edge.saved_windows import save_windows
 from orderwire.chaos.edge.silent_faults import Removal
 from orderwire.chaos.edge.sites import Sites, StuckError
 from orderwire.chaos.pubsub.checker import Violation
@@ -86,10 +88,13 @@ class Round:
         await self._log.stop_following()
 
     async def _start(self, site: str) -> None:
-        self._sites.start_device(site)
-        self._sites.start_bridge(site)
-        await self._sites.ready(site)
-        await self._sites.command(site, "start")
+        if fault := self._plan.having("boot-offline").get(site):
+            await boot_offline(self._sites, fault)
+        else:
+            self._sites.start_device(site)
+            self._sites.start_bridge(site)
+            await self._sites.ready(site)
+            await self._sites.start_publishing(site)
         await self._sites.forwards(site)
 
     async def _finish(self, site: str) -> None:
@@ -112,6 +117,9 @@ class Round:
                 starts = await self._log.starts_after_retention()
                 for site in plan.sites:
                     self._sites.journal.record("retention", process=site, starts=starts)
+        if not self._violations:
+            with self._recovering():
+                await save_windows(self._sites)
         with self._recovering():
             await self._wait_for_tables()
         found = self._survey()
@@ -120,6 +128,7 @@ class Round:
                 await self._wait_for_gaps()
                 self._check_gaps(found)
         self._violations += [Violation(*each) for each in checker.check(found, self._rows)]
+        self._violations += [Violation(*each) for each in reference_checker.check(found)]
         if self._violations:
             self.diagnosis = keep_evidence(
                 self._folder, found, self._rows, self._gaps, self._violations
@@ -235,6 +244,10 @@ def _counts(sites: list[Site]) -> dict[str, int]:
         "missed_by_viewers": sum(e["count"] for each in sites for e in each.of["viewer-lost"]),
         "excluded_viewers": sum(len(each.of["viewer-excluded"]) for each in sites),
         "rows_of_windows": sum(CAMERA in key for it in sites if it.has_ring for key in it.copies),
+        "got_by_subscribers": sum(len(each.of["received"]) for each in sites),
+        "got_without_address": sum(len(reference_checker.got_offline(each)) for each in sites),
+        "large_frames_lost": sum(e["fate"] == "frame" for each in sites for e in each.missing),
+        "saved_windows": sum(len(each.of["saved"]) for each in sites),
         "rounds_without_loss": int(not any(each.missing for each in sites)),
     }
 

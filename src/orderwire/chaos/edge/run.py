@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from orderwire.chaos.edge import checker, window_checker
+from orderwire.chaos.edge import checker, reference_checker, window_checker
 from orderwire.chaos.edge.closing import Closing
 from orderwire.chaos.edge.deployment import Deployment
 from orderwire.chaos.edge.plan import FAULTS, TOPICS, Plan, draw
@@ -19,7 +19,7 @@ from orderwire.chaos.pubsub.run import Result, Settings, describe
 from orderwire.chaos.pubsub.servers import Servers
 from orderwire.chaos.status import ChaosFailed
 
-RULES = (*checker.RULES, *window_checker.RULES, "recovery")
+RULES = (*checker.RULES, *window_checker.RULES, *reference_checker.RULES, "recovery")
 _UP_OPTIONS = ["--broker-option=--topic-config=segment.ms=3000"]
 """Retention deletes whole segments, so in a long one a right timestamp would hide wrong ones."""
 

@@ -1,6 +1,7 @@
 """The processes of a round: at each site a device and its bridge, and Mosquitto at the plant."""
 
 import asyncio
+import json
 import signal
 import subprocess
 import sys
@@ -11,28 +12,36 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from orderwire.aio.child_process import kill_group, reap
-from orderwire.chaos.edge import mosquitto
+from orderwire.aio.child_process import kill_group, log_tail, reap
+from orderwire.aio.launch.service import ORDERWIRE
+from orderwire.chaos.edge import mosquitto, ros
 from orderwire.chaos.edge.hosts import Host
 from orderwire.chaos.edge.plan import (
     ALARM,
     BLACK_BOX,
+    CALIBRATION,
     CAMERA,
-    HTTP,
+    DIAGNOSTICS,
+    HTTP_PORT,
+    INCIDENT_FAULTS,
     NEIGHBOUR,
     PLANT,
     ROBOT,
     TOPICS,
+    WATCHDOG,
     WINDOW_S,
     Plan,
 )
 from orderwire.chaos.pubsub.journal import Journal, Journals
 from orderwire.chaos.pubsub.network import program
+from orderwire.chaos.pubsub.plan import SERVER
 from orderwire.chaos.pubsub.servers import Servers, until
 
 WAIT_S = 60.0
 NOTICE_S = 25.0
 """Time for a bridge to notice an outage or a full spool."""
+LONG_CUT_S = 8.0
+"""A longer cut lasts until /readyz fails, or for `NOTICE_S`."""
 BRIDGE_PYTHON = sys.executable
 _SOME_MESSAGES = 60
 _QUIET_S = 1.0
@@ -78,14 +87,20 @@ class Sites:
         self._started: list[Process] = []
 
     def _spawn(
-        self, site: str, what: str, command: list[str], on: str = "", **options: Any
+        self,
+        site: str,
+        what: str,
+        command: list[str],
+        on: str = "",
+        cyclone: str = "",
+        **options: Any,
     ) -> Process:
         """Start a process on its site's host, or `on` another."""
         self._starts[site, what] += 1
         log = self.folder / f"{site}-{what}-{self._starts[site, what]}.log"
         host = self.hosts[site]
         process: Process = self.servers.spawn(
-            on or host.name, command, log, more=host.environment(), **options
+            on or host.name, command, log, more=host.environment(cyclone), **options
         )
         self._running[site, what] = process, log
         self._started.append(process)
@@ -98,9 +113,38 @@ class Sites:
 
     def start_device(self, site: str) -> None:
         """Start a device, which waits for commands."""
-        module = [sys.executable, "-P", "-m", "orderwire.chaos.edge.device"]
-        command = [*module, site, str(self.folder), str(self.hosts[site].dds_domain)]
-        self._spawn(site, "device", command, stdin=subprocess.PIPE, bufsize=0)
+        self._start_publisher(site, "device", "device", self._http(site))
+
+    def start_node(self, site: str, name: str) -> None:
+        """Start a further node of a robot, which waits for commands."""
+        self._start_publisher(site, name, "node")
+
+    def _start_publisher(self, site: str, name: str, module: str, *more: str) -> None:
+        command = [sys.executable, "-P", "-m", f"orderwire.chaos.edge.{module}"]
+        command += [site, str(self.folder), str(self.hosts[site].dds_domain), *more]
+        cyclone = ros.ON_ALL_INTERFACES if self.plan.has_subscriber(site) else ""
+        self._spawn(site, name, command, cyclone=cyclone, stdin=subprocess.PIPE, bufsize=0)
+
+    async def stop_node(self, site: str, name: str, *, kill: bool = False) -> None:
+        """Let a node leave DDS in order, or kill it."""
+        process, _ = self._running.pop((site, name))
+        if not kill:
+            assert process.stdin is not None
+            process.stdin.close()
+            await self.wait(lambda: process.poll() is not None, f"the {name} does not stop")
+        reap(process)
+
+    async def start_publishing(self, site: str) -> None:
+        """Start a device's messages once they reach the bridge, and only then any subscriber."""
+        await self.command(site, "start")
+        if self.plan.has_subscriber(site):
+            self.start_node(site, "subscriber")
+            await self.command(site, "subscribe", "subscriber")
+
+    def _http(self, site: str) -> str:
+        host = self.hosts[site]
+        is_on_wire = site in self.plan.having("boot-offline")
+        return f"{host.network.addresses[host.name] if is_on_wire else '127.0.0.1'}:{HTTP_PORT}"
 
     def start_mosquitto(self) -> None:
         """Start the plant's server."""
@@ -111,11 +155,15 @@ class Sites:
         """End the server with a signal, and start it. The device pauses, so it repeats nothing."""
         await self.command(PLANT, "idle")
         await asyncio.sleep(_QUIET_S)
+        await self.stop_mosquitto(how)
+        self.start_mosquitto()
+        await self.command(PLANT, "start")
+
+    async def stop_mosquitto(self, how: signal.Signals) -> None:
+        """End the server with a signal."""
         process, _ = self._running[PLANT, "mosquitto"]
         process.send_signal(how)
         await self.wait(lambda: process.poll() is not None, "Mosquitto does not stop")
-        self.start_mosquitto()
-        await self.command(PLANT, "start")
 
     async def save_sessions(self) -> None:
         """Wait until a kill of Mosquitto would leave the bridge's session."""
@@ -133,7 +181,7 @@ class Sites:
         if site == PLANT:
             options = ["mqtt", *mosquitto.bridge_options(plan), "--out=line/#"]
         options += [f"--in={each}" for each in _PATTERNS[site][site in self.changed]]
-        options += ["--durability=persistent", f"--prefix={prefix}", f"--http={HTTP}"]
+        options += ["--durability=persistent", f"--prefix={prefix}", f"--http={self._http(site)}"]
         if site in plan.standalone:
             options.append(f"--brokers={self.servers.brokers}")
         else:
@@ -143,13 +191,17 @@ class Sites:
         if site == BLACK_BOX:
             options += [f"--keep=/{CAMERA}", "--keep-mib=2", "--upload-kbit=2000"]
             options += [f"--upload-on=/{ALARM}", f"--before={WINDOW_S}", f"--after={WINDOW_S}"]
+        if site in plan.having(*INCIDENT_FAULTS):
+            options += [f"--keep=/{CALIBRATION}", f"--upload-on=/{WATCHDOG}"]
+            options.append(f"--upload-when=/{DIAGNOSTICS}.status[:].level >= 2")
         if site in plan.having("full-spool"):
             options.append(f"--spool-mib={_SMALL_SPOOL_MIB[site]}")
         if site not in plan.having("busy-fleet"):  # a position asks for the whole Kafka topic
             options.append(f"--position={prefix.replace('/', '-')}")
         self.journal.record("started", process=site)
         python = self.pythons.get(site, BRIDGE_PYTHON)
-        self._spawn(site, "bridge", [*host.orderwire(python), "bridge", *options])
+        cyclone = ros.DEFAULT_BUFFERS if site in plan.having("small-buffers") else ""
+        self._spawn(site, "bridge", [*host.orderwire(python), "bridge", *options], cyclone=cyclone)
 
     @asynccontextmanager
     async def bridge_down(self, site: str, *, kill: bool = False) -> AsyncIterator[None]:
@@ -160,7 +212,7 @@ class Sites:
             await self.stop_bridge(site)
         yield
         self.start_bridge(site)
-        await self._connected(site)
+        await self.connected(site)
 
     async def suspend_bridge(self, site: str, seconds: float) -> None:
         """Keep a bridge's process from running."""
@@ -176,18 +228,39 @@ class Sites:
         if not await until(condition, WAIT_S, pause_s=0.1):
             raise StuckError(problem)
 
-    def _of(self, site: str, kind: str) -> list[dict[str, Any]]:
+    def of(self, site: str, kind: str) -> list[dict[str, Any]]:
+        """Return a site's events of one kind."""
         return [e for e in self.events() if e["kind"] == kind and e["process"] == site]
 
-    async def command(self, site: str, command: str) -> None:
-        """Send a command to a device, and wait until it is done."""
+    async def command(self, site: str, command: str, to: str = "device") -> None:
+        """Send a command to a device or to another node, and wait until it is done."""
         async with self._commanding[site]:
-            count = len(self._of(site, "done"))
-            pipe = self._running[site, "device"][0].stdin
+            count = len(self.of(site, "done"))
+            pipe = self._running[site, to][0].stdin
             assert pipe is not None
             pipe.write(f"{command}\n".encode())
             problem = f"the {site} cannot {command}"
-            await self.wait(lambda: len(self._of(site, "done")) > count, problem)
+            await self.wait(lambda: len(self.of(site, "done")) > count, problem)
+
+    async def operate(self, arguments: list[str], problem: str) -> Any:
+        """Run an operator's command, again while the broker is down, and return its JSON."""
+        command = [*ORDERWIRE, *arguments, "--json", f"--address={self.servers.brokers}"]
+        log, output = self.folder / "operator.log", self.folder / "operator.json"
+        deadline = time.monotonic() + 2 * WAIT_S
+
+        async def run() -> None:
+            with output.open("wb") as file:
+                process = self.servers.spawn(SERVER, command, log, stdout=file)
+            try:
+                await until(lambda: process.poll() is not None, deadline - time.monotonic())
+            finally:
+                reap(process)
+
+        while time.monotonic() < deadline:
+            await run()
+            if text := output.read_text():
+                return json.loads(text)
+        raise StuckError(f"{problem}: {log_tail(log)[-300:]}")
 
     async def status(
         self, site: str, holds: Callable[[dict[str, Any]], object], seconds: float = WAIT_S
@@ -197,7 +270,7 @@ class Sites:
         found = list[dict[str, Any]]()
 
         def arrived() -> bool:
-            found.extend(e for e in self._of(site, "status") if e["began"] > now and holds(e))
+            found.extend(e for e in self.of(site, "status") if e["began"] > now and holds(e))
             return bool(found)
 
         return found[0] if await until(arrived, seconds, pause_s=0.1) else None
@@ -207,7 +280,7 @@ class Sites:
     ) -> dict[str, Any]:
         if found := await self.status(site, lambda each: each["status"] and holds(each)):
             return found
-        raise StuckError(f"the {site}'s bridge does not work: {self._of(site, 'status')[-1:]}")
+        raise StuckError(f"the {site}'s bridge does not work: {self.of(site, 'status')[-1:]}")
 
     async def ready(self, site: str) -> None:
         """Wait until a bridge's /readyz passes."""
@@ -237,9 +310,9 @@ class Sites:
         """Return whether each topic's latest message, or a later one, reaches the log in time."""
 
         def latest(*kinds: str) -> dict[str, int]:
-            rejected = {each["id"] for each in self._of(site, "rejected")}
+            rejected = {each["id"] for each in self.of(site, "rejected")}
             numbers = dict.fromkeys(TOPICS[site], -1)
-            for name in {each["id"] for kind in kinds for each in self._of(site, kind)} - rejected:
+            for name in {each["id"] for kind in kinds for each in self.of(site, kind)} - rejected:
                 _, topic, number = name.split()
                 numbers[topic] = max(int(number), numbers.get(topic, -1))
             return numbers
@@ -256,10 +329,10 @@ class Sites:
         """Wait until a site's present backlog is in the log."""
         if not await self.logs_within(site, WAIT_S):
             raise StuckError(
-                f"the {site}'s messages are not logged: {self._of(site, 'status')[-1:]}"
+                f"the {site}'s messages are not logged: {self.of(site, 'status')[-1:]}"
             )
 
-    async def _connected(self, site: str) -> None:
+    async def connected(self, site: str) -> None:
         """Wait until a bridge has reached its device's side."""
         await self._require(site, lambda each: each["connected"])
 

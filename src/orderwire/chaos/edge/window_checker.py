@@ -1,7 +1,7 @@
 """The rules for a site with a ring. Like `gap_checker`, it shares no code with what it checks.
 
-A window comes from a fetch, or from an alarm that has a row. The ordinary rules apply to the site
-too, except those that expect a row for every frame.
+A window comes from a fetch, an incident, or an alarm that has a row. The ordinary rules apply to
+the site too, except those that expect a row for every frame.
 
 - `window-unrequested`: A kept frame has a row only within a window, and with the time of its
   publication plus at most 3 s.
@@ -10,7 +10,8 @@ too, except those that expect a row for every frame.
 - `window-lost`: Each `lost` or `unknown` gap has one of these reasons, within its bounds:
   `overwritten` lies in a fetch that came too late, a reason of corruption begins before the ring
   was corrupted, and a reason of a restart lies in a downtime of the bridge. DDS may lose frames
-  in a downtime or outside all windows, where the camera floods it.
+  in a downtime or outside all windows, where the camera floods it. A killed node's lease may be
+  `unknown`.
 
 For the robot with a ring, `gap-missed` also accepts a `kept` or `overwritten` interval for a frame
 outside all windows, and requires no exact counts. Its frames and alarms are exempt from
@@ -22,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator
 from orderwire.chaos.edge import gap_checker
 from orderwire.chaos.edge.gap_checker import MARGIN_S, Comparison, Gap
 from orderwire.chaos.edge.history import CLOCK_S, Site
-from orderwire.chaos.edge.plan import ALARM, CAMERA, WINDOW_S
+from orderwire.chaos.edge.plan import ALARM, CALIBRATION, CAMERA, WINDOW_S
 
 _UNREQUESTED = "kept", "overwritten"
 _CORRUPTION = "spool_corrupt", "ring_unreadable"
@@ -47,6 +48,10 @@ def _fetches(site: Site, *, is_late: bool) -> list[tuple[float, float]]:
 
 def _certain_windows(site: Site) -> list[tuple[float, float]]:
     triggered = [(row - WINDOW_S, sent + WINDOW_S) for sent, row in _alarms(site) if row]
+    for each in site.of["incident"]:
+        triggered.append(
+            (each["end_ns"] / 1e9 + CLOCK_S - WINDOW_S, each["start_ns"] / 1e9 + WINDOW_S)
+        )
     return triggered + _fetches(site, is_late=False) + _fetches(site, is_late=True)
 
 
@@ -68,8 +73,9 @@ def unaccounted(case: Comparison) -> Iterator[str]:
             gap.start - MARGIN_S <= sent <= gap.end + _ROUNDING_S
             for state in _UNREQUESTED
             for gap in case.of[state]
+            if gap.names(f"{case.site.prefix}/{message.sent['topic']}")
         )
-        if message.sent["topic"] != CAMERA or is_requested or not is_listed:
+        if message.sent["topic"] not in (CAMERA, CALIBRATION) or is_requested or not is_listed:
             outside.append(message)
     if outside:
         yield f"missing, but in no gap: {'; '.join(case.show_messages(outside))}"
@@ -80,6 +86,10 @@ def unrequested_upload(case: Comparison) -> Iterator[str]:
     site = case.site
     possible = _certain_windows(site) + [
         (sent - WINDOW_S, (row or sent + MARGIN_S) + WINDOW_S) for sent, row in _alarms(site)
+    ]
+    possible += [
+        (each["start_ns"] / 1e9 - WINDOW_S, each["end_ns"] / 1e9 + CLOCK_S + WINDOW_S)
+        for each in site.of["incident"]
     ]
     for key, time in _frames(site).items():
         if not any(start - _ROUNDING_S <= time <= end + _ROUNDING_S for start, end in possible):
@@ -95,7 +105,7 @@ def falsely_unrequested(case: Comparison) -> Iterator[str]:
     rows = [(time, time) for time in _frames(case.site).values()]
     for state, others in (("kept", rows + _certain_windows(case.site)), ("overwritten", rows)):
         for gap in case.of[state]:
-            if any(
+            if gap.names(f"{case.site.prefix}/{CAMERA}") and any(
                 gap.start + _ROUNDING_S < end and start < gap.end - _ROUNDING_S
                 for start, end in others
             ):
@@ -106,6 +116,7 @@ def lost_in_ring(case: Comparison) -> Iterator[str]:
     """Only a late fetch, corruption or a restart costs requested frames, and only in its time."""
     late = _fetches(case.site, is_late=True)
     windows = _certain_windows(case.site)
+    leases = [(e["at"] - MARGIN_S, e["until"] + MARGIN_S) for e in case.site.of["vanished"]]
     for gap in case.of["lost"] + case.of["unknown"]:
         if gap.reason == "overwritten":
             is_explained = any(
@@ -121,7 +132,7 @@ def lost_in_ring(case: Comparison) -> Iterator[str]:
             is_explained = not is_requested or case.lies_in_downtime(gap)
         else:
             is_explained = gap.reason in _RESTART and case.lies_in_downtime(gap)
-        if not is_explained:
+        if not (is_explained or (gap.state == "unknown" and case.lies_in(gap, leases))):
             yield case.show_gap(gap)
 
 

@@ -1,36 +1,32 @@
 """Triggers and fetches at the black box's site, amid outages, kills, reboots and corruption."""
 
 import asyncio
-import json
 import time
 from contextlib import AbstractContextManager, nullcontext
 from random import Random
 
-from orderwire.aio.child_process import reap
-from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.chaos.edge.damage import corrupt
 from orderwire.chaos.edge.plan import ALARM, BLACK_BOX, WINDOW_S
-from orderwire.chaos.edge.sites import WAIT_S, Sites, StuckError
-from orderwire.chaos.pubsub.plan import SERVER, Fault
-from orderwire.chaos.pubsub.servers import until
+from orderwire.chaos.edge.sites import Sites, StuckError
+from orderwire.chaos.pubsub.plan import Fault
 from orderwire.kernel import NS_PER_MS, stream
 
 _INTERRUPTIONS = ("none", "stop", "kill", "reboot", "corrupt")
 _TURN_FRAMES = 60
 """This many frames of a flood overwrite everything that is not pinned."""
-_SETTLE_S = WINDOW_S + 1.5
+SETTLE_S = WINDOW_S + 1.5
 
 
 async def trigger(sites: Sites, fault: Fault) -> None:
     """Raise overlapping alarms, interrupt the bridge at once, and turn the ring."""
     rng = stream(fault.seed, "trigger")
-    await asyncio.sleep(_SETTLE_S)
+    await asyncio.sleep(SETTLE_S)
     with _maybe_cut_off(sites, rng):
         for _ in range(rng.choice([1, 2, 3])):
             await sites.command(BLACK_BOX, ALARM)
             await asyncio.sleep(fault.seconds / 4)
         await _interrupt(sites, rng)
-        await asyncio.sleep(_SETTLE_S)
+        await asyncio.sleep(SETTLE_S)
         await _wrap_ring(sites)
     if rng.random() < 0.5:  # during the upload
         await sites.ready(BLACK_BOX)
@@ -89,23 +85,8 @@ async def _wrap_ring(sites: Sites) -> None:
 
 
 async def _request(sites: Sites, start_ns: int, end_ns: int, option: str) -> bool:
-    """Run `fleet fetch`, again while the broker is down. Return whether the window is complete."""
-    command = [*ORDERWIRE, "fleet", "fetch", sites.plan.prefix(BLACK_BOX), option, "--json"]
-    command += [f"--start={start_ns // NS_PER_MS}", f"--end={end_ns // NS_PER_MS}"]
-    command.append(f"--address={sites.servers.brokers}")
-    log, output = sites.folder / "fetch.log", sites.folder / "fetch.json"
-    deadline = time.monotonic() + 2 * WAIT_S
-
-    async def run() -> None:
-        with output.open("wb") as file:
-            process = sites.servers.spawn(SERVER, command, log, stdout=file)
-        try:
-            await until(lambda: process.poll() is not None, deadline - time.monotonic())
-        finally:
-            reap(process)
-
-    while time.monotonic() < deadline:
-        await run()
-        if text := output.read_text():
-            return bool(json.loads(text)["complete"])
-    raise StuckError(f"`fleet fetch` does not finish at the blackbox: {log.read_text()[-300:]}")
+    """Run `fleet fetch`, and return whether the window is complete."""
+    arguments = ["fleet", "fetch", sites.plan.prefix(BLACK_BOX), option]
+    arguments += [f"--start={start_ns // NS_PER_MS}", f"--end={end_ns // NS_PER_MS}"]
+    result = await sites.operate(arguments, "`fleet fetch` does not finish at the blackbox")
+    return bool(result["complete"])

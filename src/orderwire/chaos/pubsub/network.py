@@ -10,6 +10,8 @@ from orderwire.chaos.namespaces import program as program  # a released name
 from orderwire.chaos.status import ChaosFailed
 
 _PROGRAMS = ("unshare", "nsenter", "ip", "nft", "tc")
+_OTHER_HALF = 0x80
+"""The hosts begin in the lower half of their network."""
 
 
 def obstacle() -> str | None:
@@ -61,6 +63,18 @@ class Network:
         """Return the bytes that an isolated host has sent and received."""
         (link,) = json.loads(self._hosts[host].run("ip -json -stats link show wire"))
         return int(link["stats64"]["rx"]["bytes"] + link["stats64"]["tx"]["bytes"])
+
+    @contextmanager
+    def without_address(self, host: str, *, moves: bool = False) -> Iterator[None]:
+        """Remove an isolated host's address and routes. If it `moves`, it gets another one."""
+        self._hosts[host].run(f"ip address delete {self.addresses[host]}/24 dev wire")
+        try:
+            yield
+        finally:
+            if moves:
+                network, _, number = self.addresses[host].rpartition(".")
+                self.addresses[host] = f"{network}.{int(number) ^ _OTHER_HALF}"
+            self._hosts[host].run(f"ip address add {self.addresses[host]}/24 dev wire")
 
     @contextmanager
     def dropping(self, host: str, rules: Sequence[str]) -> Iterator[None]:
