@@ -49,6 +49,8 @@ class Recording:
         self._has_connected = False
         self.stored_s = self._began_s
         """The messages that were written before this time are stored, or reported as dropped."""
+        self.doubted_s = math.inf
+        """Since when the source may have been out of reach. The run covers no later time yet."""
 
     @property
     def run(self) -> RunStatus | None:
@@ -192,6 +194,8 @@ class Recording:
             if not self.is_starting:
                 self.interrupt(DISCONNECTED, self._began_s)
             return self._run_time_ns(self._began_s)
+        if self.doubted_s < self.stored_s:
+            return self._run_time_ns(self.doubted_s - self.delay_s)
         if self.ended_s is not None and self.stored_s >= self.ended_s:
             return self._run_time_ns(self.ended_s)
         return self._run_time_ns(self.stored_s - self.delay_s)

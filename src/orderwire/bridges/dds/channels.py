@@ -31,6 +31,8 @@ class Channels:
         self._writers: Counter[Channel] = Counter()
         self._idle: dict[Channel, None] = {}
         """Longest first."""
+        self._replaced: set[Channel] = set()
+        """These are closed when their last writer goes."""
 
     def acquire(self, name: str, writer: Endpoint, schema: Schema) -> Channel:
         """Return the channel for a writer of the topic with this name in Orderwire."""
@@ -53,9 +55,12 @@ class Channels:
             self._inbound.close(channel)
             return
         self._writers[channel] -= 1
+        if is_replaced:
+            self._replaced.add(channel)
         if not self._writers[channel]:
             self._idle[channel] = None
-            if is_replaced:
+            if channel in self._replaced:
+                self._replaced.remove(channel)
                 self._close(channel)
                 self._inbound.close_latched(channel)
         if len(self._idle) > IDLE_MAX:

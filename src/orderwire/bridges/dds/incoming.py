@@ -11,7 +11,7 @@ same way, because samples that stayed in the readers would make each round longe
 
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from operator import attrgetter, length_hint
 
 from msgspec.structs import replace
@@ -219,6 +219,11 @@ class Incoming:
         schema = source.definition.schema
         source.channel = self._channels.acquire(source.name, source.endpoint, schema)
         source.shortcut = self._inbound.shortcut(source.channel, {})
+
+    @property
+    def sources(self) -> Collection[Source]:
+        """The writers that are read, and those that have just left."""
+        return self._sources.values()
 
     @property
     def can_pause(self) -> bool:
