@@ -1,6 +1,7 @@
 """Latched DDS messages, from a bridge's input through its ring and the log into a saved window."""
 
 import asyncio
+import secrets
 import time
 from contextlib import asynccontextmanager
 
@@ -16,6 +17,7 @@ from orderwire.bridges.triggers.syntax import parse_condition
 from orderwire.incidents import latched, scan
 from orderwire.incidents.excerpt import Request, read_window
 from orderwire.persistence.bridged import DDS
+from orderwire.recorder.status import writers
 from orderwire.recorder.status.run import BridgeRole
 from orderwire.schemas import Schema
 
@@ -42,6 +44,7 @@ class Robot:
         self.durability, self.report = Persistent(**durability), Report()
         self.triggers = Triggers((), 0, 10**12, (parse_condition(f"{name}/stop == true"),))
         self.state = TriggerState(self.triggers, self.report)
+        self.present = {}
 
     @asynccontextmanager
     async def joined(self):
@@ -62,9 +65,16 @@ class Robot:
         await self.inbound.participant.ring().sync()
         await self.inbound.participant.flush()
 
-    def write(self, topic, data, writer=b"a", *, is_latched=False, schema=None):
+    def discover(self, *leaving, **depths):
+        """Tell the status of latched writers that have left, and of new ones with their depths."""
+        run = self.report.recording.run
+        self.present |= {name: writers.Seen(it, run.now_ns()) for name, it in depths.items()}
+        self.present = {name: it for name, it in self.present.items() if name not in leaving}
+        run.writers.update(self.present, run.now_ns())
+
+    def write(self, topic, data, writer=b"a", *, is_latched=False, schema=None, number=None):
         channel = self.inbound.channel(topic, Volatile(), schema)
-        headers = {DDS.number_header: b"%s:%d" % (writer, time.monotonic_ns())}
+        headers = {DDS.number_header: b"%s:%d" % (writer, number or time.monotonic_ns())}
         self.inbound.write(channel, data, writer if is_latched else None, headers)
         return channel
 
@@ -75,10 +85,17 @@ class Robot:
         await self.upload()
         await asyncio.sleep(0.01)  # the brokers' time index has milliseconds
 
-    def saved(self, start_ns, pattern="**"):
+    async def open_window(self):
+        """Return a time within a new window of the ring."""
+        await self.pass_time()
+        self.write("stop", b"true")
+        await self.pass_time()
+        return time.time_ns()
+
+    def saved(self, start_ns, pattern="**", warnings=0):
         request = Request([f"{self.name}/{pattern}"], start_ns)
         with read_window({"bootstrap.servers": self.log}, request, print) as excerpt:
-            assert not excerpt.warnings
+            assert len(excerpt.warnings) == warnings, excerpt.warnings
             return [each.data.strip() for each in excerpt.latched], list(excerpt.samples)
 
 
@@ -106,6 +123,83 @@ def test_a_window_has_the_kept_calibration_and_one_costmap(tmp_path, log, name, 
     assert earlier == [b"left", b"right", b"29"]
     assert [each.data for each in samples] == [b"frame"]
     assert len(robot.saved(0, "kept/*")[1]) == 4
+
+
+TRANSFORMS = Schema.from_ros2("tf2_msgs/msg/TFMessage")
+all_layouts = pytest.mark.parametrize(
+    ("folder", "is_shared"), [("kept", False), ("kept", True), ("sent", False), ("sent", True)]
+)
+
+
+@pytest.fixture
+def robot(tmp_path, log, is_shared):
+    name = f"r{secrets.token_hex(4)}"
+    return Robot(log, tmp_path, name, **({"kafka_topic": name} if is_shared else {}))
+
+
+def transforms(*frames, parent="base"):
+    listed = [{"child_frame_id": each, "header": {"frame_id": parent}} for each in frames]
+    return TRANSFORMS.encode({"transforms": listed})
+
+
+@all_layouts
+def test_a_window_has_what_a_late_subscriber_would_get(robot, folder):
+    def latch(topic, data, writer, **options):
+        robot.write(f"{folder}/{topic}", data, writer.encode(), is_latched=True, **options)
+
+    frames = transforms("a"), transforms("b"), transforms("c"), transforms("a", "c", parent="new")
+
+    async def run():
+        async with robot.joined():
+            robot.discover(stopped=1, other=1, deep=3, relay=256, leaves=1)
+            for writer in "stopped", "other", "leaves":
+                latch("lens", writer.encode(), writer)
+            for number in range(5):
+                robot.discover(f"run{number - 1}", **{f"run{number}": 1})
+                latch("lens", b"run%d" % number, f"run{number}")
+            for number in 1, 2, 3, 4, 5, 3, 4, 5:  # it has matched the bridge twice
+                latch("marks", b"mark%d" % number, "deep", number=number)
+                await robot.pass_time()
+            for data in frames:
+                latch("frames", data, "relay", schema=TRANSFORMS)
+            robot.discover("stopped")
+            start_ns = await robot.open_window()
+            robot.discover("leaves")
+            latch("marks", b"mark6", "deep", number=6)
+            await robot.pass_time()
+            later_ns = time.time_ns()
+            latch("marks", b"mark7", "deep", number=7)
+        return start_ns, later_ns
+
+    start_ns, later_ns = asyncio.run(run())
+    marks, newest = [b"mark3", b"mark4", b"mark5", b"mark6"], [frames[1], frames[3]]
+    assert robot.saved(start_ns)[0] == [b"other", b"leaves", b"run4", *marks[:3], *newest]
+    assert robot.saved(later_ns)[0] == [b"other", b"run4", *marks[1:3], *newest, marks[3]]
+    if folder == "kept":
+        uploaded = [each.data for each in robot.saved(0, "kept/lens")[1]]
+        assert uploaded == [b"other", b"leaves", b"run4"]
+
+
+@pytest.mark.parametrize("is_shared", [True])
+def test_forgotten_departures_grow_neither_the_status_nor_a_window(robot, monkeypatch):
+    monkeypatch.setattr(writers, "DEPARTED_MAX", 2)
+
+    async def run():
+        async with robot.joined():
+            robot.discover(other=1)
+            robot.write("lens", b"other", b"other", is_latched=True)
+            times_ns = []
+            for number in range(8):
+                robot.discover(f"run{number - 1}", **{f"run{number}": 1})
+                robot.write("lens", b"%d" % number, b"run%d" % number, is_latched=True)
+                await robot.pass_time()
+                times_ns.append(time.time_ns())
+            assert len(robot.report.recording.run.writers.slots) == 5
+        return times_ns
+
+    times_ns = asyncio.run(run())
+    assert robot.saved(times_ns[7])[0] == [b"other", b"7"]
+    assert robot.saved(times_ns[3], warnings=1)[0] == [b"other", b"3"]
 
 
 def test_latched_topics_beyond_those_with_their_own_writer_are_found(tmp_path, log, monkeypatch):
@@ -147,8 +241,10 @@ def test_closed_topics_make_room_and_two_definitions_coexist(tmp_path, log, monk
 
     async def run():
         async with robot.joined():
+            robot.discover(a=1)
             for number in range(5):
                 robot.inbound.close(robot.write(f"kept/{number}", b"gone", is_latched=True))
+            robot.discover("a")
             robot.write("stop", b"true")
             for schema in schemas * 2:
                 for topic in "kept/state", "state":

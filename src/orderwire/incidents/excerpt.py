@@ -200,6 +200,11 @@ def _warnings(scan: Scan, latched: LatchedSearch, unreadable: Mapping[str, str])
             f"only part of the Kafka topic {unfinished[0]} was searched for latched samples "
             "before the window, so some may be missing or outdated; --scan-all searches all of it"
         )
+    if latched.uncertain:
+        warnings.append(
+            f"the bridge has forgotten when the writers of {min(latched.uncertain)} were present, "
+            "so the file has only the newest of their latched messages"
+        )
     if scan.without_status:
         warnings.append(
             f"writers of the Kafka topic {min(scan.without_status)} log no status, so a "

@@ -10,18 +10,19 @@ Both steps have a budget, so a sample can be missed. That causes a warning only 
 which some latched sample was found.
 
 A ring uploads a latched sample when the first window needs it, which no time index shows. The
-status of such an upload has its offsets.
+status of such an upload has its offsets. `presence` decides whose samples still apply.
 """
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import chain
 
 import msgspec
 
+from orderwire.incidents.presence import UNCERTAIN, Holder, Presence
 from orderwire.incidents.reading import header_of, offsets_at
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.intervals import Interval, union
@@ -109,12 +110,36 @@ class _Stream(msgspec.Struct):
 
 
 class _Upload(msgspec.Struct):
-    """The last stream before the window in which a ring has uploaded a latched writer's samples."""
+    """A stream in which a ring has uploaded some of a latched writer's last samples."""
 
     source: str
     topic: str
     status: StreamStatus
-    is_found: bool = False
+    wanted: int
+    """How many of its last samples before the window are needed."""
+    last: int
+    """The number of the last of them, as far as it is known."""
+    found: dict[int, tuple[int, int]] = {}
+    """The partitions and offsets of the needed ones, by sequence number."""
+
+    @property
+    def missing(self) -> int:
+        return min(self.wanted, self.last) - len(self.found)
+
+    def add(self, sequence: int, record: Polled) -> None:
+        for displaced in range(self.last, min(sequence, self.last + self.wanted)):
+            self.found.pop(displaced - self.wanted + 1, None)
+        self.last = max(self.last, sequence)
+        if sequence > self.last - self.wanted:
+            self.found[sequence] = record.partition(), record.offset()
+
+    def places(self, step: int) -> list[tuple[int, Interval]]:
+        """Return the partitions and offsets at which to look for the missing samples."""
+        assert self.status.latched is not None
+        if self.last in self.found:
+            partition, offset = self.found[min(self.found)]
+            return [(partition, (offset - step, offset - 1))]
+        return [(partition, (at, at + step - 1)) for partition, at in self.status.latched.offsets]
 
 
 class LatchedSearch:
@@ -133,6 +158,10 @@ class LatchedSearch:
         self._streams: dict[int, _Stream] = {}
         """By id, the bridges' selected streams that began before the window."""
         self._uploads: dict[int, _Upload] = {}
+        self._presence: dict[int, Presence] = {}
+        """By stream, that of its source."""
+        self.uncertain: set[str] = set()
+        """Topics with a latched sample whose writer may have left before the window."""
         self._outdated: set[int] = set()
         """The streams of runs whose latched samples no longer apply when the window starts."""
         self._with_latched: set[str] = set()
@@ -144,6 +173,9 @@ class LatchedSearch:
         """The time of the record that was read last."""
         self._budget = _Budget(LOCATED_RECORDS, LOCATED_BYTES)
         for source in sources:
+            runs = [each for each in source.runs if not self._is_outdated(source, each)]
+            presence = Presence(chain.from_iterable(map(Run.writers, runs)), start_ns)
+            self._presence |= dict.fromkeys(source.streams(), presence)
             self._add_streams(source)
             self._add_uploads(source)
 
@@ -174,7 +206,7 @@ class LatchedSearch:
                 successor = source.successors.get(run.id)
                 end_ns = successor.heartbeat.started_ns if successor else self._start_ns
                 outdated_ns[run.identity.spool] = end_ns
-        newest: dict[tuple[str, str], _Upload] = {}
+        by_writer: dict[tuple[str, str], dict[int, StreamStatus]] = defaultdict(dict)
         for run in source.runs:
             for status in (statuses[each.id] for each in run.streams()):
                 if status.latched is None:
@@ -182,11 +214,32 @@ class LatchedSearch:
                 topic = _topic_of(status)
                 if status.first_ns < outdated_ns.get(run.identity.spool, 0):
                     self._outdated.add(status.id)
-                elif status.last_ns < self._start_ns and self._matches(topic):
-                    known = newest.get((topic, status.latched.writer))
-                    if known is None or known.status.last_ns < status.last_ns:
-                        newest[topic, status.latched.writer] = _Upload(source.name, topic, status)
-        self._uploads |= {each.status.id: each for each in newest.values()}
+                elif status.first_ns < self._start_ns and self._matches(topic):
+                    by_writer[topic, status.latched.writer][status.id] = status
+        for (topic, writer), uploads in by_writer.items():
+            self._add_last_uploads(source.name, topic, writer, uploads.values())
+
+    def _add_last_uploads(
+        self, source: str, topic: str, writer: str, uploads: Iterable[StreamStatus]
+    ) -> None:
+        """Record those of a writer's uploads that may have its history.
+
+        Of one that reaches into the window, the scan finds the last earlier sample.
+        """
+        newest_first = sorted(uploads, key=lambda each: each.last_ns, reverse=True)
+        holder = self.holder(newest_first[0].id, writer, newest_first[0].first_ns)
+        wanted = 0 if holder is None else holder.depth
+        for status in newest_first:
+            if wanted < 1:
+                return
+            last = status.last if status.last_ns < self._start_ns else 0
+            self._uploads[status.id] = _Upload(source, topic, status, wanted, last)
+            wanted -= last
+
+    def holder(self, stream: int, writer: str, stamp: int) -> Holder | None:
+        """As `Presence.holder`, for a sample of this stream at the start of the window."""
+        presence = self._presence.get(stream)
+        return Holder(writer) if presence is None else presence.holder(writer, stamp)
 
     def _is_outdated(self, source: Source, run: Run) -> bool:
         """Return whether a run's latched samples no longer apply at the start of the window.
@@ -213,7 +266,7 @@ class LatchedSearch:
         writer = latched_writer(name, key, dict(record.headers() or ()))
         is_wanted = writer is not None and self._matches(name)
         if (upload := self._uploads.get(header.stream)) is not None:
-            upload.is_found |= header.sequence >= upload.status.last
+            upload.add(header.sequence, record)
         if is_wanted:
             self._with_latched.add(record.topic())
         if (stream := self._streams.get(header.stream)) is not None:
@@ -224,7 +277,11 @@ class LatchedSearch:
             limit = SPARSE_SAMPLES_MAX * (SPARSE_WRITERS_MAX if stream.has_latched else 1)
             if header.sequence <= limit and record.partition() == PARTITION:
                 stream.offsets[header.sequence] = record.offset()
-        return is_wanted
+        if writer is None or not is_wanted:
+            return False
+        if (holder := self.holder(header.stream, writer, header.stamp)) is UNCERTAIN:
+            self.uncertain.add(name)
+        return holder is not None
 
     def records(self, bounds: Bounds, floors: Mapping[TopicPartition, int]) -> Iterator[Polled]:
         """Yield further records with a latched sample for the window, in any order.
@@ -252,10 +309,10 @@ class LatchedSearch:
                 start_ns=each.status.first_ns,
                 end_ns=self._start_ns,
                 state="pending",
-                count=1,
+                count=each.missing,
             )
             for each in self._uploads.values()
-            if not each.is_found and each.status.acknowledged < each.status.held
+            if each.missing and each.status.acknowledged < each.status.held
         ]
 
     def unfinished(self) -> list[str]:
@@ -270,9 +327,7 @@ class LatchedSearch:
 
     def _missing_uploads(self) -> list[_Upload]:
         uploads = self._uploads.values()
-        return [
-            it for it in uploads if not it.is_found and it.status.acknowledged >= it.status.held
-        ]
+        return [it for it in uploads if it.missing and it.status.acknowledged >= it.status.held]
 
     def _read_uploads(self) -> Iterator[Polled]:
         """Read the missing uploads, in growing ranges from their reported offsets.
@@ -280,19 +335,21 @@ class LatchedSearch:
         The offsets are exact unless the bridge has crashed.
         """
         step = _STEP_MIN
-        while step <= _STEP_MAX and not self._budget.is_spent:
+        while (uploads := self._missing_uploads()) and not self._budget.is_spent:
+            missing = sum(each.missing for each in uploads)
             wanted: dict[TopicPartition, list[Interval]] = defaultdict(list)
-            for upload in self._missing_uploads():
-                assert upload.status.latched is not None
-                for partition, offset in upload.status.latched.offsets:
+            for upload in uploads:
+                for partition, (first, last) in upload.places(step):
                     where = TopicPartition(upload.status.kafka_topic, partition)
                     if where in self._bounds:
                         low, high = self._bounds[where]
-                        wanted[where].append((max(low, offset), min(high, offset + step) - 1))
+                        wanted[where].append((max(low, first), min(high - 1, last)))
             for where, intervals in wanted.items():
                 for first, last in union(intervals):
                     yield from self._read([OffsetRange(*where, first, last + 1)], self._budget)
-            step *= 4
+            if step == _STEP_MAX and sum(each.missing for each in uploads) >= missing:
+                return
+            step = min(4 * step, _STEP_MAX)
 
     def _has_several_values(self, stream: _Stream) -> bool:
         """Return whether a stream may hold several latched values.

@@ -20,9 +20,9 @@ from orderwire.incidents.topics import Selection
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.participant.persistent.decoding import entries_of
 from orderwire.participant.samples import Sample
-from orderwire.persistence.bridged import is_latched
+from orderwire.persistence.bridged import is_latched, latched_writer
 from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge, MergeLimits
-from orderwire.persistence.records import RecordHeader
+from orderwire.persistence.records import SCHEMA_HEADER, RecordHeader
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.status.records import StreamStatus
 from orderwire.pipeline.account.window import Window
@@ -64,7 +64,8 @@ class _Schemas:
 
     def attach(self, sample: Sample, header: bytes) -> None:
         if self._span.has(sample.stamp) or self._is_earlier_value(sample):
-            force_setattr(sample, "schema", self._log.of_header(header))
+            headers = sample.headers.items()
+            force_setattr(sample, "schema", self._log.of([(SCHEMA_HEADER, header), *headers]))
             if sample.schema is None:
                 self.lacking.add(sample.topic)
 
@@ -245,7 +246,7 @@ class Scan:
                 self._add_latched(record)
         for entry in self._decode(where.topic, near):
             if entry.offset in latched_offsets:
-                self._stage.add_latched(entry)
+                self._stage_latched(entry)
             if entry.sample is not None and not self._span.has(entry.sample.stamp):
                 entry.sample = None
             self.samples += entry.sample is not None
@@ -256,7 +257,16 @@ class Scan:
 
     def _add_latched(self, record: Polled) -> None:
         for entry in self._decode(record.topic(), [record]):
-            self._stage.add_latched(entry)
+            self._stage_latched(entry)
+
+    def _stage_latched(self, entry: Entry) -> None:
+        if (sample := entry.sample) is None:
+            return
+        writer = latched_writer(sample.topic, sample.key, sample.headers)
+        if writer is None:
+            return
+        if (holder := self._latched.holder(entry.stream, writer, sample.stamp)) is not None:
+            self._stage.add_latched(entry, holder)
 
     def _decode(self, log: str, records: Sequence[Polled]) -> list[Entry]:
         """Decode records of one partition. That consumes their headers."""

@@ -7,9 +7,11 @@ from itertools import count
 
 import msgspec
 
+from orderwire.bags.transforms import child_frames
+from orderwire.incidents.presence import Holder
 from orderwire.kernel import Instant
 from orderwire.participant.samples import Sample
-from orderwire.persistence.bridged import is_retained
+from orderwire.persistence.bridged import number_of
 from orderwire.persistence.merge import Entry, Merge, MergeLimits, Partition
 from orderwire.persistence.records import PARTITION, Cause
 from orderwire.pipeline.log.offsets import TopicPartition
@@ -25,13 +27,25 @@ CREATE TABLE entries (part INT, position INT, data BLOB, PRIMARY KEY (part, posi
 WITHOUT ROWID;
 CREATE TABLE timed (time INT, stream INT, sequence INT, data BLOB, UNIQUE (time, stream, sequence));
 CREATE TABLE latched (
-    topic TEXT, writer BLOB, time INT, sequence INT, data BLOB, UNIQUE (topic, writer)
+    topic TEXT, writer TEXT, slot BLOB, time INT, sequence INT, data BLOB,
+    UNIQUE (topic, writer, slot)
 );
+CREATE INDEX histories ON latched (topic, writer, time, sequence);
 """
 _KEEP_LAST = """
-INSERT INTO latched VALUES (?, ?, ?, ?, ?) ON CONFLICT (topic, writer)
+INSERT INTO latched VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (topic, writer, slot)
 DO UPDATE SET time = excluded.time, sequence = excluded.sequence, data = excluded.data
 WHERE (excluded.time, excluded.sequence) > (time, sequence)
+"""
+_TRIM_HISTORY = """
+DELETE FROM latched WHERE rowid IN (
+    SELECT rowid FROM latched WHERE topic = ? AND writer = ?
+    ORDER BY time DESC, sequence DESC LIMIT -1 OFFSET ?
+)
+"""
+_NEWEST_FIRST = """
+SELECT rowid, topic, writer, slot FROM latched WHERE data IS NOT NULL
+ORDER BY time DESC, sequence DESC, rowid DESC
 """
 
 
@@ -91,26 +105,42 @@ class Stage:
             row = sample.stamp, entry.stream, entry.sequence, self._pack(entry, sample)
             self._database.execute("INSERT OR IGNORE INTO timed VALUES (?, ?, ?, ?)", row)
 
-    def add_latched(self, entry: Entry) -> None:
-        """Store a sample from before the window, if it is its publisher's or its topic's last."""
-        if (sample := entry.sample) is None:
-            return
-        writer = b"" if is_retained(sample.headers) else sample.key
+    def add_latched(self, entry: Entry, holder: Holder) -> None:
+        """Store a sample from before the window, unless later ones of its holder displace it.
+
+        Transforms displace those with the same child frames, whatever the holder's depth is.
+        """
+        sample = entry.sample
+        assert sample is not None
+        frames = child_frames(sample.schema, sample.data)
+        number = number_of(sample.headers) if holder.depth > 1 else None
+        slot = _encode(number if frames is None else frames)  # a writer may send its history again
         data = self._pack(entry, sample) if sample.data else None  # which clears a retained value
-        row = sample.topic, writer, sample.stamp, entry.sequence, data
-        self._database.execute(_KEEP_LAST, row)
+        owner = sample.topic, holder.writer
+        self._database.execute(_KEEP_LAST, (*owner, slot, sample.stamp, entry.sequence, data))
+        if frames is None:
+            self._database.execute(_TRIM_HISTORY, (*owner, holder.depth))
 
     def latched(self, start_ns: int) -> Iterator[Sample]:
         """Yield the stored samples from before the window, oldest first.
 
         They count as delivered in the nanoseconds before the window.
         """
-        query = "SELECT rowid FROM latched WHERE data IS NOT NULL ORDER BY time, sequence"
-        rows = self._database.execute(query).fetchall()
-        for time_ns, row in enumerate(rows, start_ns - len(rows)):
-            found = self._database.execute("SELECT data FROM latched WHERE rowid = ?", row)
+        rows = list(self._latched_rows())
+        for time_ns, row in enumerate(reversed(rows), start_ns - len(rows)):
+            found = self._database.execute("SELECT data FROM latched WHERE rowid = ?", (row,))
             sample = self._unpack(found.fetchone()[0])
             yield msgspec.structs.replace(sample, delivered=Instant(time_ns))
+
+    def _latched_rows(self) -> Iterator[int]:
+        """Yield them newest first, except transforms whose writer has replaced all their frames."""
+        replaced: dict[tuple[str, str], set[str]] = {}
+        for row, topic, writer, slot in self._database.execute(_NEWEST_FIRST):
+            if isinstance(frames := msgspec.msgpack.decode(slot), list):
+                if (topic, writer) in replaced and replaced[topic, writer].issuperset(frames):
+                    continue
+                replaced.setdefault((topic, writer), set()).update(frames)
+            yield row
 
     def samples(self) -> Iterator[Sample]:
         """Yield each sample once, with its record time and its number in its stream."""

@@ -1,4 +1,4 @@
-"""Each window of a ring brings every latched writer's last sample, once, or reports its loss."""
+"""Each window of a ring brings every latched writer's last samples, once, or reports its loss."""
 
 import errno
 import os
@@ -12,6 +12,7 @@ from spool_harness.ring import LIMIT, Camera, time_of
 from spool_harness.store import files_of, restore
 
 from orderwire.persistence.bridged import RETAINED
+from orderwire.persistence.status.records import WriterPresence
 from orderwire.recorder.ring import files, windows
 from orderwire.recorder.ring.ledger import read_ledger
 
@@ -75,11 +76,32 @@ def test_a_new_process_ends_the_samples_of_dds_writers_only(tmp_path, session, e
         assert sorted(expected + camera.upload()) == [1, 2, 150]
 
 
-def test_a_topic_that_has_ended_is_in_no_later_window(tmp_path):
+def present(writer, depth=1, since=0, until=None):
+    return WriterPresence(writer, depth, time_of(since), until and time_of(until))
+
+
+def test_a_respawning_driver_grows_neither_the_ring_nor_the_upload(tmp_path):
+    with Camera(tmp_path) as camera:
+        writers = [present("other")]
+        latch(camera, "other")
+        for number in range(20):
+            last = latch(camera, str(number), size=10_000)
+            writers.append(present(str(number), until=last + 0.5 if number < 19 else None))
+        camera.store.set_writers(writers)
+        camera.request(4.2, 4.3)
+        assert sorted(camera.upload()) == [1, 4]
+        camera.record(200)
+        assert sum(each.stat().st_size for each in tmp_path.glob("*-[1-9].db")) < 20_000
+        assert (earlier_values(camera), camera.losses) == ([last], [])
+
+
+def test_a_writer_that_is_back_counts_again(tmp_path):
     with Camera(tmp_path) as camera:
         latch(camera, "a")
-        camera.store.end_topics({"calibration": time_of(1)})
+        camera.store.set_writers([present("a", until=1.5)])
         assert earlier_values(camera) == []
+        camera.store.set_writers([present("a", since=camera.second)])
+        assert earlier_values(camera) == [1]
 
 
 def test_a_restarting_node_displaces_only_its_own_samples_which_are_reported(tmp_path):
@@ -111,20 +133,24 @@ def test_a_failed_copy_is_reported_and_recording_continues(tmp_path, monkeypatch
 def test_random_windows_and_kills_upload_exactly_the_valid_samples(tmp_path, seed):
     rng, ring = Random(seed), tmp_path / "ring"
     rates = {"costmap": 0.9, "plan": 0.3, "map": 0.05, "calibration": 0.02}
+    depths = {writer: rng.choice([1, 3, 5]) if seed % 2 else 1 for writer in rates}
     written = {writer: [] for writer in rates}
+    size_max = 20_000 // max(depths.values())
     wanted, uploaded, second = set(), [], 0
     for run in range(3):
         with Camera(ring, second) as camera:
+            camera.store.set_writers([present(*each) for each in depths.items()])
             for _ in range(40):
                 for writer, rate in rates.items():
                     if rng.random() < rate:
-                        written[writer].append(latch(camera, writer, size=rng.randrange(20_000)))
+                        written[writer].append(latch(camera, writer, size=rng.randrange(size_max)))
                 camera.record(3)
                 if rng.random() < 0.1:
                     start = max(1, camera.second - rng.randrange(40))
                     camera.request(start, start)
-                    earlier = ([it for it in own if it < start] for own in written.values())
-                    wanted.update([start], *(each[-1:] for each in earlier))
+                    wanted.add(start)
+                    for writer, own in written.items():
+                        wanted.update([it for it in own if it < start][-depths[writer] :])
                 if rng.random() < 0.05:
                     uploaded += camera.upload()
                 assert sum(each.stat().st_size for each in ring.iterdir()) <= LIMIT

@@ -16,7 +16,7 @@ Terms, in addition to those of `orderwire.recorder`:
   is its entry in the ledger, which outlasts the samples.
 - A *transfer* is a range of one kept stream, uploaded as a new stream whose numbers start at 1.
 - A segment is *pinned* while a transfer waits for its samples. It is not overwritten then.
-- A *latched* writer's last sample stays valid until the next one, as a calibration does. Such a
+- A *latched* writer's last samples stay valid while it is present, as a calibration does. Such a
   sample is *spared* if it is copied before its segment is overwritten.
 - A *checkpoint* brings the ledger on disk up to date.
 """

@@ -8,7 +8,7 @@ If some of its samples must stay, they are first copied to its next revision.
 import contextlib
 import logging
 from bisect import bisect_left, bisect_right
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -123,16 +123,22 @@ class KeptStream:
         last = segment.spans[self.state.id].last
         return bisect_left(self.parts, last, key=lambda each: each.span.last)
 
-    def stamp_before(self, stamp: int) -> int:
-        """Return the stamp of the last sample before `stamp`.
+    def stamp_before(self, stamp: int, count: int = 1) -> int:
+        """Return the stamp of the oldest of the last `count` samples before `stamp`.
 
-        The ring must have a sample of the stream that is earlier than `stamp`.
+        The ring must have a sample of the stream that is earlier than `stamp`. If it has fewer
+        than `count`, the result is that of its first.
         """
-        part = self.parts[bisect_left(self.parts, stamp, key=lambda each: each.opening_stamp) - 1]
-        if part.span.stamp < stamp:
-            return part.span.stamp
-        earlier = (its for _, its in part.segment.stamps(self.state.id) if its < stamp)
-        return max(earlier, default=part.opening_stamp)
+        end = bisect_left(self.parts, stamp, key=lambda each: each.opening_stamp)
+        for part in reversed(self.parts[:end]):
+            if count == 1 and part.span.stamp < stamp:
+                return part.span.stamp
+            earlier = [its for _, its in part.segment.stamps(self.state.id) if its < stamp]
+            earlier = earlier or [part.opening_stamp]
+            if count <= len(earlier):
+                return earlier[-count]
+            count -= len(earlier)
+        return self.parts[0].opening_stamp
 
     def first_from(self, stamp: int) -> int:
         """Return the sequence number of the first sample that may be at or after `stamp`.
@@ -332,11 +338,11 @@ class RingFiles:
         for stream_id in segment.spans:
             self.streams[stream_id].remove(segment, None)
 
-    def shrink(self, segment: FrameSegment, stream_ids: Sequence[int]) -> None:
-        """Overwrite a sealed segment, except for the last sample of each of these streams."""
-        if len(stream_ids) == sum(each.last - each.first + 1 for each in segment.spans.values()):
+    def shrink(self, segment: FrameSegment, counts: Mapping[int, int]) -> None:
+        """Overwrite a sealed segment, except for this many last samples of each given stream."""
+        if sum(counts.values()) == sum(it.last - it.first + 1 for it in segment.spans.values()):
             return
-        additions = [last for each in stream_ids for last in self._last_sample(segment, each)]
+        additions = [last for each in counts.items() for last in self._last_samples(segment, *each)]
         if not additions:
             self.remove(segment)
             return
@@ -356,17 +362,23 @@ class RingFiles:
         for stream_id in segment.spans:
             self.streams[stream_id].remove(segment, remainders.get(stream_id))
 
-    def _last_sample(
-        self, segment: FrameSegment, stream_id: int
+    def _last_samples(
+        self, segment: FrameSegment, stream_id: int, count: int
     ) -> Iterator[tuple[KeptState, Chunk]]:
-        """Yield a stream's last sample in a segment as `commit` takes it, unless it is corrupt."""
+        """Yield a stream's last samples in a segment as `commit` takes them, if they are intact."""
         stream = self.streams[stream_id]
         _, span, _, preceding_stamp = stream.part_in(segment)
-        if span.first < span.last:
-            preceding_stamp = stream.stamp_before(span.stamp)
-        state = replace(stream.state, opening_stamp=span.stamp, preceding_stamp=preceding_stamp)
-        for kept, causes, record_bytes in segment.samples(stream_id, span.last - 1):
-            yield state, Chunk(kept.sequence, [kept], [causes], [record_bytes])
+        intact = list(segment.samples(stream_id, span.last - count))
+        while intact and intact[0][0].sequence + len(intact) <= span.last:
+            del intact[0]
+        if not intact:
+            return
+        samples, causes, sizes = map(list, zip(*intact, strict=True))
+        opening_stamp = samples[0].stamp
+        if span.first < samples[0].sequence:
+            preceding_stamp = stream.stamp_before(opening_stamp)
+        state = replace(stream.state, opening_stamp=opening_stamp, preceding_stamp=preceding_stamp)
+        yield state, Chunk(span.last, samples, causes, sizes)
 
     def commit(self, additions: Sequence[tuple[KeptState, Chunk]]) -> None:
         """Append one chunk per given stream to the active segment.

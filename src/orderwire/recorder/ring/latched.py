@@ -1,33 +1,37 @@
 """Tracks how long latched samples are valid, and spares them when their segment is overwritten.
 
-Each latched writer has a kept stream of its own, so the sample that is valid at some time is that
-stream's last one before it. Of an overwritten segment, only a stream's last sample can still be
-valid at a time that the ring has. It stays in a small copy of the segment until it is uploaded.
+Each latched writer has a kept stream of its own, so the samples that are valid at some time are
+that stream's last ones before it, as many as the writer's depth. Of an overwritten segment, only a
+stream's last samples can still be valid at a time that the ring has. They stay in a small copy of
+the segment until they are uploaded, or the ring has no time left at which their writer was present.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from orderwire.kernel.intervals import difference
 from orderwire.persistence.bridged import RETAINED
+from orderwire.persistence.status.records import WriterPresence
 from orderwire.recorder.ring.files import KeptStream, Part, RingFiles
 from orderwire.recorder.ring.ledger import History, Latch, Ledger, offset_ns
 from orderwire.recorder.spool.segment import FrameSegment
 
 SHARE_MAX = 0.25
 SAMPLES_MAX = 8_192
-"""Limits of the spared samples that no window has asked for. The first is a share of the ring."""
+"""Limits of the spared parts that no window has asked for. The first is a share of the ring."""
 _STATE_BYTES = 800
 
 
 class Spared(NamedTuple):
-    """A stream's last sample in a segment that is to be overwritten."""
+    """A stream's last samples in a segment that is to be overwritten."""
 
     history: History
     segment: FrameSegment
+    samples: int
     size: int
     is_waiting: bool
-    """Whether a transfer has yet to upload it."""
+    """Whether a transfer has yet to upload the last one."""
 
 
 class LatchedStreams:
@@ -38,27 +42,42 @@ class LatchedStreams:
         self._files = files
 
     def follow(self, stream_ids: Sequence[int]) -> None:
-        """Account for new samples. A writer's new stream ends its earlier one."""
+        """Account for new samples."""
         latches = self._ledger.latches
-        has_new = False
         for stream_id in stream_ids:
             state = self._files.streams[stream_id].state
             if state.latched_writer is None:
                 continue
             if (latch := latches.get(stream_id)) is None:
                 latches[stream_id] = Latch(state.latched_writer, state.session)
-                has_new = True
             elif latch.end is not None and latch.end < self._ledger.streams[stream_id].last_stamp:
                 latch.end = None
-        if has_new:
-            self._end_replaced()
+
+    def follow_writers(self, writers: Mapping[str, WriterPresence], session: int) -> bool:
+        """Apply the depths and departures of a session's writers. Return whether any is new."""
+        latches = self._ledger.latches
+        before = [(each.end, each.depth) for each in latches.values()]
+        for stream_id, latch in latches.items():
+            if latch.session != session or (period := writers.get(latch.writer)) is None:
+                continue
+            history = self._ledger.streams[stream_id]
+            latch.depth = period.depth
+            if latch.end is not None and latch.end + offset_ns(history.timeline) < period.since_ns:
+                latch.end = None  # it is back
+            if period.until_ns is not None:
+                self._end(history, period.until_ns)
+        self._end_replaced()
+        return before != [(each.end, each.depth) for each in latches.values()]
 
     def _end_replaced(self) -> None:
-        newest: dict[tuple[str, str], History] = {}
+        """End a writer's earlier streams once its newer one has a whole history."""
+        earlier: dict[tuple[str, str], list[History]] = defaultdict(list)
         for history, latch in self._current():
-            if (earlier := newest.get((history.name, latch.writer))) is not None:
-                self._end(earlier, history.first_stamp + offset_ns(history.timeline))
-            newest[history.name, latch.writer] = history
+            streams = earlier[history.name, latch.writer]
+            stamp = history.first_stamp if latch.depth == 1 else history.last_stamp
+            while streams and history.last >= latch.depth:
+                self._end(streams.pop(), stamp + offset_ns(history.timeline))
+            streams.append(history)
 
     def end_other_sessions(self, session: int, now_ns: int) -> None:
         """End the streams of the latched DDS writers that an earlier process has received.
@@ -73,20 +92,15 @@ class LatchedStreams:
             if latch.writer != RETAINED and latch.session != session:
                 self._end(history, last_ns[history.timeline.boot])
 
-    def end_topics(self, times_ns: Mapping[str, int]) -> None:
-        """End the streams of topics whose writers had all left at these record times."""
-        for history, _ in self._current():
-            if history.name in times_ns and _last_ns(history) <= times_ns[history.name]:
-                self._end(history, times_ns[history.name])
-
     def _current(self) -> Iterator[tuple[History, Latch]]:
         for stream_id, latch in self._ledger.latches.items():
             if latch.end is None:
                 yield self._ledger.streams[stream_id], latch
 
     def _end(self, history: History, time_ns: int) -> None:
-        stamp = time_ns - offset_ns(history.timeline)
-        self._ledger.latches[history.id].end = max(stamp, history.last_stamp)
+        latch = self._ledger.latches[history.id]
+        end = max(time_ns - offset_ns(history.timeline), history.last_stamp)
+        latch.end = end if latch.end is None else min(latch.end, end)
 
     def spared(self, victims: Sequence[FrameSegment]) -> list[Spared]:
         """Return the latched samples that must outlast `victims`, which are sorted oldest first."""
@@ -116,37 +130,41 @@ class LatchedStreams:
                 stream = self._files.streams[stream_id]
                 part = stream.part_in(segment)
                 is_waiting = (stream_id, span.last) in waiting
-                if is_waiting or self._may_be_requested(history, part, overwritten_ns):
-                    yield Spared(history, segment, _size_of_last(stream, part), is_waiting)
+                if count := max(self._still_valid(history, part, overwritten_ns), is_waiting):
+                    size = _size_of_last(stream, part, count)
+                    yield Spared(history, segment, count, size, is_waiting)
 
-    def _may_be_requested(self, history: History, part: Part, after_ns: int) -> bool:
-        """Return whether a window that starts after this time may need a part's last sample."""
+    def _still_valid(self, history: History, part: Part, after_ns: int) -> int:
+        """Return how many of a part's last samples a window after this time may need."""
         span = part.span
-        if history.is_requested(span.stamp):
-            return False
-        end = self._ledger.latches[history.id].end
-        if span.last < history.last:
-            following = self._files.streams[history.id].parts_with(
-                range(span.last + 1, span.last + 2)
-            )
-            if not following:
-                return False
-            end = following[0].opening_stamp
-        return end is None or end + offset_ns(history.timeline) > after_ns
+        latch = self._ledger.latches[history.id]
+        after = after_ns - offset_ns(history.timeline)
+        if latch.end is not None and latch.end <= after:
+            return 0
+        stream = self._files.streams[history.id]
+        newest = max(span.last, stream.last_until(after))
+        for extent in self._files.overwritten(history):
+            if extent.end <= after:
+                newest = max(newest, extent.last)
+        count = min(span.last - newest + latch.depth, span.last - span.first + 1)
+        if count < 1:
+            return 0
+        stamps = stream.stamp_before(span.stamp + 1, count), span.stamp
+        return count if difference([stamps], history.requested) else 0
 
 
 def _last_ns(history: History) -> int:
     return history.last_stamp + offset_ns(history.timeline)
 
 
-def _size_of_last(stream: KeptStream, part: Part) -> int:
-    """Estimate the bytes needed to spare a part's last sample.
+def _size_of_last(stream: KeptStream, part: Part, count: int) -> int:
+    """Estimate the bytes needed to spare this many of a part's last samples.
 
     Both files of a segment have the stream's state.
     """
     schema = stream.state.schema
     state_bytes = _STATE_BYTES + (len(schema.definition) if schema else 0)
-    return part.span.size_after(part.span.last - 1) + 2 * state_bytes
+    return part.span.size_after(part.span.last - count) + 2 * state_bytes
 
 
 def _by_priority(oldest_first: list[Spared]) -> list[Spared]:

@@ -52,7 +52,9 @@ class Latch(msgspec.Struct, array_like=True):
     writer: str
     session: int
     end: int | None = None
-    """The stamp after which the stream's last sample is no longer valid."""
+    """The stamp after which the stream's last samples are no longer valid."""
+    depth: int = 1
+    """How many of its samples are valid at once."""
 
 
 class Window(msgspec.Struct, array_like=True):

@@ -150,7 +150,7 @@ class Ring(Storage):
         self._entries: list[Entry] = []
         self._unstored_bytes = 0
         self._windows: dict[int, Window] = {}
-        self._ended_ns: dict[str, int] = {}
+        self._writers_revision = 0
         self._backlogs: dict[int, Backlog] = {}
         self._started: set[int] = set()
         self._problems: dict[str, str] = {}
@@ -233,11 +233,6 @@ class Ring(Storage):
         if len(self._entries) == 1 or self._unstored_bytes >= UNSTORED_BYTES:
             self.wake()
 
-    def end_topic(self, name: str) -> None:
-        """Let no later window include the topic's latched samples so far."""
-        now = self.now()
-        self._ended_ns[name] = now.stamp + offset_ns(now.timeline)
-
     def add_window(self, window: Window, *, is_urgent: bool) -> None:
         """Queue a new window, or the later end of a known one."""
         self._windows[window.id] = replace(window)
@@ -295,18 +290,18 @@ class Ring(Storage):
         self._entries = []
         self._windows = {}
         self._is_awaited = False
-        ended_ns = self._ended_ns
-        self._ended_ns = {}
         if has_checkpoint := bool(windows) or self._is_closing or began >= self._checkpoint_at:
             self._checkpoint_at = began + CHECKPOINT_S
         if windows or self.position != self._given_position:
             self._given_position = self.position
             await self.call(self._store.add_windows, windows, self.position)
+        if (writers := self._status.writers).revision != self._writers_revision:
+            self._writers_revision = writers.revision
+            by_ns = -self._status.monotonic_ns(0)
+            await self.call(self._store.set_writers, [it.shifted(by_ns) for it in writers.latest()])
         if entries:
             self._store_at = began + self._sync_s
             await self._append(entries, now)
-        if ended_ns:
-            await self.call(self._store.end_topics, ended_ns)
         if has_checkpoint:
             await self._checkpoint(now)
             self.checkpointed_at = began

@@ -16,7 +16,13 @@ from msgspec.structs import asdict, replace
 
 from orderwire.kernel import Instant
 from orderwire.persistence.samples import Envelope, Kept
-from orderwire.persistence.status.records import Drop, KeptInterval, RingStatus, WindowStatus
+from orderwire.persistence.status.records import (
+    Drop,
+    KeptInterval,
+    RingStatus,
+    WindowStatus,
+    WriterPresence,
+)
 from orderwire.recorder.ring.files import KeptState, RingFiles
 from orderwire.recorder.ring.latched import LatchedStreams, Spared
 from orderwire.recorder.ring.ledger import (
@@ -109,11 +115,14 @@ class RingStore:
         self._current: dict[int, int] = {}
         """By the id of a template, the stream that its samples continue."""
         self._uploads: dict[int, Upload] = {}
+        self._session = 0
+        self._writers: dict[str, WriterPresence] = {}
         self._shown_losses = 0
         self._is_changed = True
 
     def open(self, now_ns: int, session: int = 0) -> RequestPosition:
         """Lock the ring, and read the ledger and the segments that earlier processes have left."""
+        self._session = session
         stored = read_ledger(self.directory)
         is_whole = self._files.open()
         ledger = self._ledger = stored or Ledger()
@@ -126,6 +135,7 @@ class RingStore:
             if stored is None:  # any of its samples may have been waiting for an upload
                 self._add_unreadable(history, history.first_stamp, history.last_stamp)
         self._latched.follow(list(self._files.streams))
+        self._follow_writers()
         self._latched.end_other_sessions(session, now_ns)
         if not is_whole:
             ledger.losses += [
@@ -155,10 +165,12 @@ class RingStore:
         self._ledger.position = position
         self._is_changed = True
 
-    def end_topics(self, times_ns: Mapping[str, int]) -> None:
-        """See `LatchedStreams.end_topics`."""
-        self._latched.end_topics(times_ns)
-        self._is_changed = True
+    def set_writers(self, periods: Sequence[WriterPresence]) -> None:
+        """Accept the last period of each of this session's latched writers, in record times."""
+        self._writers = {each.writer: each for each in periods}
+
+    def _follow_writers(self) -> None:
+        self._is_changed |= self._latched.follow_writers(self._writers, self._session)
 
     def append(self, entries: Sequence[Entry], now: Moment) -> list[Refused]:
         """Store samples, and return the refused ones with the reasons. It does not raise."""
@@ -195,6 +207,7 @@ class RingStore:
             return True
         for window in self._windows.open_windows():
             self._windows.schedule(window)
+        self._follow_writers()
         victims = self._choose_victims(size)
         if victims is None:
             return False
@@ -226,7 +239,7 @@ class RingStore:
 
     def _overwrite(self, segment: FrameSegment, spared: list[Spared]) -> None:
         try:
-            self._files.shrink(segment, [each.history.id for each in spared])
+            self._files.shrink(segment, {each.history.id: each.samples for each in spared})
         except OSError:
             if any(each.is_waiting for each in spared):
                 raise
@@ -328,6 +341,7 @@ class RingStore:
             del ledger.losses[:done]
             self._shown_losses -= done
             self._is_changed = True
+        self._follow_writers()
         for window in self._windows.open_windows():
             has_ended = _has_ended(window, now)
             stored_ns = now.stamp + offset_ns(now.timeline)

@@ -6,6 +6,7 @@ overlapping triggers, repeated requests and the replay of an open window after a
 
 import math
 import secrets
+from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -106,41 +107,67 @@ class Windows:
                 history.requested = union([*history.requested, piece])
 
     def schedule_latched(self, window: Window, *, is_final: bool) -> None:
-        """Request each latched writer's last sample before a window that has started.
+        """Request each latched writer's last samples before a window that has started.
 
         This ignores the window's topics, because a camera's frames need its calibration.
         """
         start_ns = window.start + offset_ns(window.timeline)
-        for stream_id, latch in self._ledger.latches.items():
-            history = self._ledger.streams[stream_id]
+        for history, depth in reversed(list(self._valid_latched(window))):
             start = start_ns - offset_ns(history.timeline)
-            is_valid = history.first_stamp < start and (latch.end is None or start <= latch.end)
-            if not (is_valid and _is_comparable(window, history)):
-                continue
             window.has_match |= bool(window.topics) and _selects(window, history.name)
-            if not self._schedule_last(window, history, start) and is_final:
+            if not self._schedule_last(window, history, start, depth) and is_final:
                 end_ns = window.end + offset_ns(window.timeline)
                 self._ledger.losses.append(
                     Drop(history.name, OVERWRITTEN, start_ns, end_ns, count=None)
                 )
 
-    def _schedule_last(self, window: Window, history: History, before: int) -> bool:
-        """Schedule the upload of a stream's last sample before the stamp `before`.
+    def _valid_latched(self, window: Window) -> Iterator[tuple[History, int]]:
+        """Yield the streams with valid samples at a window's start, newest first, and their depths.
 
-        Return False if that sample was overwritten without an upload.
+        A writer's earlier stream supplies only what its later ones lack.
+        """
+        start_ns = window.start + offset_ns(window.timeline)
+        later: Counter[tuple[str, str]] = Counter()
+        for stream_id, latch in reversed(self._ledger.latches.items()):
+            history = self._ledger.streams[stream_id]
+            start = start_ns - offset_ns(history.timeline)
+            is_valid = history.first_stamp < start and (latch.end is None or start <= latch.end)
+            depth = latch.depth - later[history.name, latch.writer]
+            if not (is_valid and depth > 0 and _is_comparable(window, history)):
+                continue
+            yield history, depth
+            if history.last_stamp < start:
+                later[history.name, latch.writer] += history.last
+            elif latch.depth > 1 and (stream := self._files.streams.get(stream_id)):
+                later[history.name, latch.writer] += stream.last_until(start - 1)
+
+    def _schedule_last(self, window: Window, history: History, before: int, depth: int) -> bool:
+        """Schedule the upload of a stream's last `depth` samples before the stamp `before`.
+
+        Return False if one of them was overwritten without an upload.
         """
         end = min(before - 1, history.last_stamp)
         stream = self._files.streams.get(history.id)
-        present = [it.start for it in stream.present() if it.start <= end] if stream else []
-        gone = [each.end for each in self._files.overwritten(history) if each.start <= end]
-        if gone and (not present or present[-1] < gone[-1]):
-            return history.is_requested(min(end, gone[-1]))
-        assert stream is not None
-        stamp = stream.stamp_before(before)
-        if not history.is_requested(stamp):
-            self._add_transfers(window, history, stamp, end)
-            history.requested = union([*history.requested, (stamp, end)])
-        return True
+        present = [each for each in stream.present() if each.start <= end] if stream else []
+        gone = [each for each in self._files.overwritten(history) if each.start <= end]
+        found = 0
+        is_whole = True
+        for extent in sorted(present + gone, reverse=True):
+            until = min(end, extent.end)
+            if extent in gone:
+                is_whole &= history.is_requested(until)
+                found += extent.last - extent.first + 1
+            else:
+                assert stream is not None
+                count = min(depth - found, stream.last_until(until) - extent.first + 1)
+                stamps = stream.stamp_before(until + 1, count), until
+                for piece in difference([stamps], history.requested):
+                    self._add_transfers(window, history, *piece)
+                    history.requested = union([*history.requested, piece])
+                found += count
+            if found >= depth:
+                break
+        return is_whole
 
     def can_grow(self, transfer: Transfer) -> bool:
         """Return whether a transfer may get further samples."""

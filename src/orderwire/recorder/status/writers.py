@@ -6,11 +6,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.records import FORGOTTEN_WRITERS, WriterPresence
 from orderwire.recorder.status.pages import Slots
 
 DEPARTED_MAX = 1_024
 """Older departures are merged into the one entry `FORGOTTEN_WRITERS`."""
+_JITTER_NS = 10 * NS_PER_MS
+"""Two conversions of one time between clocks may differ by this much."""
 
 
 class Seen(NamedTuple):
@@ -43,7 +46,7 @@ class WriterTable:
                 self._begin(writer, seen.depth, seen.found_ns)
             elif writer not in self._present and seen.left_ns is None:
                 self._begin(writer, seen.depth, now_ns)
-            if writer in self._present and seen.left_ns is not None:
+            if seen.left_ns is not None:
                 self._end(writer, seen.left_ns)
 
     def latest(self) -> list[WriterPresence]:
@@ -56,11 +59,16 @@ class WriterTable:
         self.revision += 1
 
     def _end(self, writer: str, until_ns: int) -> None:
+        """End a writer's last period, or move its end to an earlier time."""
         slot = self._latest[writer]
-        self.slots[slot] = replace(self.slots[slot], until_ns=until_ns)
-        self._present.remove(writer)
-        self._departed.append(slot)
+        period = self.slots[slot]
+        if period.until_ns is not None and period.until_ns <= until_ns + _JITTER_NS:
+            return
+        self.slots[slot] = replace(period, until_ns=max(period.since_ns, until_ns))
         self.revision += 1
+        if writer in self._present:
+            self._present.remove(writer)
+            self._departed.append(slot)
         if len(self._departed) > DEPARTED_MAX:
             self._forget(self._departed.popleft())
 
