@@ -49,6 +49,8 @@ class Details(msgspec.Struct, array_like=True, gc=False):
     key: bytes | None = None
     headers: dict[str, bytes] | None = None
     lifetime_ns: int | None = None
+    stamp_ns: int | None = None
+    """Its own timestamp, if the publish time is that of a bridged system's publisher."""
 
 
 NO_DETAILS = Details()

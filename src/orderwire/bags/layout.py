@@ -15,7 +15,8 @@ import msgspec
 
 from orderwire.kernel import OrderwireError
 from orderwire.kernel.extras import optional_imports
-from orderwire.schemas import Schema
+from orderwire.kernel.parsing import UNREADABLE
+from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.type_hashes import is_type_hash
 
 MAGIC = b"\x89MCAP0\r\n"
@@ -32,6 +33,8 @@ TYPE_HASH = "topic_type_hash"
 """Key of a ROS 2 channel's metadata since Iron."""
 ROBOT = "orderwire.robot"
 """Key of a channel's metadata: the prefix that `record --robot` has removed from its topic."""
+ORIGINAL_SCHEMA = "orderwire.schema"
+"""Key of a channel's metadata: the `Schema` as JSON, if it was rewritten for other libraries."""
 ROS2_START = MAGIC + struct.pack("<BQI4sI9s", 1, 21, 4, b"ros2", 9, b"orderwire")
 MIXED_START = MAGIC + struct.pack("<BQII13s", 1, 21, 0, 13, b"orderwire    ")
 """The second replaces the first if a recording has chunks when its first non-CDR topic appears."""
@@ -108,6 +111,9 @@ class Definitions(msgspec.Struct):
             schema = Schema(record.name, encoding, record.encoding, bytes(record.data))
         elif encoding:
             schema = Schema("", encoding)
+        if original := channel.metadata.get(ORIGINAL_SCHEMA):
+            with suppress(SchemaError, *UNREADABLE):
+                schema = msgspec.json.decode(original, type=Schema)
         return Channel(channel.topic, schema, channel.metadata)
 
 

@@ -1,15 +1,21 @@
 """Writes samples to an MCAP file.
 
 MCAP has no fields for a sample's source, key and headers, so an attachment before each chunk holds
-them. CDR topics get ROS 2's names and QoS profiles, which makes the file a ROS 2 bag. If the
-process is killed, the file lacks its summary and the messages since the last `flush`.
+them. CDR topics get ROS 2's names and QoS profiles, which makes the file a ROS 2 bag. Their
+definitions are rewritten if other libraries need that, and the channel then keeps the original. If
+the process is killed, the file lacks its summary and the messages since the last `flush`.
 """
 
+import re
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache
 from typing import Any, BinaryIO
 
+import msgspec
+
 from orderwire.bags.blocks import DETAILS_TYPE, Details, encode_details
-from orderwire.bags.layout import DETAILS_NAME, MIXED_START, QOS, BagError
+from orderwire.bags.layout import DETAILS_NAME, MIXED_START, ORIGINAL_SCHEMA, QOS, BagError
 from orderwire.kernel.extras import optional_imports
 from orderwire.schemas import Schema
 
@@ -33,6 +39,15 @@ _OFFERED = """\
 """Keep last, reliable and automatic, as the numbers that every version of rosbag2 reads."""
 _LATCHED = _OFFERED.format(depth=1, durability=1)
 _VOLATILE = _OFFERED.format(depth=10, durability=2)
+_INCLUDE = re.compile(rb'^#include "[^"\n]*"\n', re.MULTILINE)
+
+
+@lru_cache(1_024)
+def without_includes(schema: Schema) -> Schema:
+    """Return IDL without the `#include` lines that release 0.7.0 logs, and rosbags refuses."""
+    if schema.schema_encoding != "ros2idl":
+        return schema
+    return msgspec.structs.replace(schema, definition=_INCLUDE.sub(b"", schema.definition))
 
 
 class McapWriter:
@@ -55,6 +70,9 @@ class McapWriter:
         self._writer.start("ros2", "orderwire")
         self._writer.flush()
         self._schemas: dict[Schema, int] = {}
+        self.stored: dict[Schema, Schema] = {}
+        """What the file has for each given schema."""
+        self._ros2_types: Any = None
         self._channels = 0
         self._details: dict[int, Details] = {}
         """Those of the buffered messages, by log time, which is unique in the file."""
@@ -71,10 +89,13 @@ class McapWriter:
         number = 0
         if schema is not None and schema != Schema("", schema.encoding):
             if schema not in self._schemas:
+                stored = self.stored[schema] = self._portable(schema)
                 self._schemas[schema] = self._writer.register_schema(
-                    schema.name, schema.schema_encoding, schema.definition
+                    stored.name, stored.schema_encoding, stored.definition
                 )
             number = self._schemas[schema]
+            if self.stored[schema] != schema:
+                metadata = {**metadata, ORIGINAL_SCHEMA: msgspec.json.encode(schema).decode()}
         encoding = "" if schema is None else schema.encoding
         if encoding == "cdr":
             topic = "/" + topic.removeprefix("/")
@@ -82,6 +103,15 @@ class McapWriter:
         elif self._ros2:
             self._clear_profile()
         return int(self._writer.register_channel(topic, encoding, number, dict(metadata)))
+
+    def _portable(self, schema: Schema) -> Schema:
+        if schema.encoding == "cdr" and schema.schema_encoding in ("ros2msg", "ros2idl"):
+            with suppress(ModuleNotFoundError):
+                from orderwire.schemas.ros2_portable import PortableTypes  # imports rosbags
+
+                self._ros2_types = self._ros2_types or PortableTypes()
+                schema = self._ros2_types.schema(schema)
+        return schema
 
     def _clear_profile(self) -> None:
         end = self._file.tell()

@@ -86,9 +86,14 @@ def layout(name: str, schema_encoding: str, definition: bytes) -> dict[str, Fiel
     return {generated: fields for generated, (_, fields) in store.fielddefs.items()}
 
 
+def used_types(name: str, schema_encoding: str, definition: bytes) -> dict[str, Fields]:
+    """Return the fields of a type, followed by those of all that it uses, by their own names."""
+    return _Builder(_parsed(name, schema_encoding, definition), Strings()).used_types()
+
+
 def type_hash(name: str, schema_encoding: str, definition: bytes) -> str:
     """Return the `RIHS01_` hash of a definition."""
-    return hash_of(_Builder(_parsed(name, schema_encoding, definition), Strings()).used_types())
+    return hash_of(used_types(name, schema_encoding, definition))
 
 
 def _parsed(name: str, schema_encoding: str, definition: bytes) -> _Parsed:

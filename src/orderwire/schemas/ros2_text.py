@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from rosbags.interfaces import Nodetype
 
-from orderwire.schemas.definitions import EMPTY, SEPARATOR, Fields, element, references
+from orderwire.schemas.definitions import EMPTY, SEPARATOR, Fields, element
 from orderwire.schemas.schema import Schema
 
 _ONLY_IN_IDL = ("char", "wchar", "float128")
@@ -60,11 +60,9 @@ def msg_text(name: str, fields: Fields) -> str | None:
 
 
 def _idl(name: str, fields: Fields) -> str:
-    """Write one type as IDL that needs no include files, typedefs or constants."""
+    """Write one type as IDL without typedefs or constants. rosbags refuses `#include` lines."""
     *modules, struct = name.split("/")
-    used = dict.fromkeys(references(fields))
-    lines = [f'#include "{each}.idl"' for each in used]
-    lines += [*(f"module {each} {{" for each in modules), f"struct {struct} {{"]
+    lines = [*(f"module {each} {{" for each in modules), f"struct {struct} {{"]
     for field, description in fields or EMPTY:
         node, argument = element(description)
         if node == Nodetype.NAME:

@@ -128,7 +128,7 @@ def _report(file: str, request: Request, excerpt: Excerpt, saved: _Saved, *, as_
     if saved.displaced:
         warnings.append(
             f"{saved.displaced} samples follow later ones in replay order, as after a late upload, "
-            "so only their publish_time is exact. To play one robot, select it with --robot"
+            "so their log_time is too late. To play one robot, select it with --robot"
         )
     for robot in sorted({gap.source for gap in gaps if gap.state == "kept"}):
         warnings.append(

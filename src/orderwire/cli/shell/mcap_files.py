@@ -3,21 +3,25 @@
 import hashlib
 import re
 from collections import Counter, defaultdict
-from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
 from orderwire.bags.blocks import Details
-from orderwire.bags.layout import QOS, ROBOT, BagError, Channel
-from orderwire.bags.recorder import DURABILITY, ORDER, McapWriter
+from orderwire.bags.layout import QOS, ROBOT, TYPE_HASH, BagError, Channel
+from orderwire.bags.recorder import DURABILITY, ORDER, McapWriter, without_includes
+from orderwire.bags.transforms import child_frames, is_transforms
 from orderwire.bridges.adapter import is_last_value
 from orderwire.kernel import parsed
 from orderwire.kernel.extras import optional_imports
 from orderwire.participant import Fifo, Order, Sample, Topic, TransientLocal, Volatile
 from orderwire.participant.recording import decode_order
-from orderwire.schemas import Schema, SchemaError
+from orderwire.persistence.bridged import published_ns
+from orderwire.persistence.records import TYPE_HASH_HEADER
+from orderwire.schemas import Schema
+from orderwire.schemas.type_hashes import is_type_hash
 from orderwire.trace.sinks import Closing
 
 DEPTH_MAX = 1_024
@@ -25,7 +29,15 @@ SHARED_VALUES = 64
 """Messages kept of a latched topic whose publishers cannot be distinguished."""
 _LATCHED = re.compile(r"""durability['"]?: *['"]?(?:1|transient_local)\b""", re.IGNORECASE)
 _DEPTH = re.compile(r"""depth['"]?: *(\d{1,20})""")
-_TRANSFORMS = ("tf2_msgs/msg/TFMessage", "tf2_msgs/TFMessage", "tf/tfMessage")
+
+
+class _ChannelKey(NamedTuple):
+    topic: str
+    schema: Schema | None
+    order: Order | None
+    is_latched: bool
+    type_hash: str
+    """Of a ROS 2 type without a definition, so that a reader can look for one."""
 
 
 class McapRecorder(Closing):
@@ -41,7 +53,7 @@ class McapRecorder(Closing):
         self.samples = self.data_bytes = 0
         self._order = order
         self._robot = robot
-        self._channels: dict[tuple[str, Schema | None, Order | None, bool], int] = {}
+        self._channels: dict[_ChannelKey, int] = {}
         self._failure: Exception | None = None
         self._file = path.open("wb" if overwrite else "xb")
         self._writer = McapWriter(self._file)
@@ -50,17 +62,20 @@ class McapRecorder(Closing):
         """Buffer a sample. A reader only logs a callback's error, so `flush` raises it."""
         if self._failure is not None:
             return
-        key = sample.topic, sample.schema, order, is_latched or is_last_value(sample)
+        schema = sample.schema and without_includes(sample.schema)
+        is_latched = is_latched or is_last_value(sample)
+        key = _ChannelKey(sample.topic, schema, order, is_latched, _undefined_hash(sample))
         headers = dict(sample.headers) if sample.headers else None
         details = Details(sample.source, sample.key, headers, sample.lifetime_ns)
+        publish_ns: int = sample.stamp
+        if headers and (bridged_ns := published_ns(headers)):
+            details.stamp_ns = sample.stamp
+            publish_ns = bridged_ns
         try:
             if (channel := self._channels.get(key)) is None:
-                metadata = {ORDER: msgspec.json.encode(order or self._order).decode()}
-                metadata |= {DURABILITY: "transient-local"} if key[-1] else {}
-                metadata |= {ROBOT: self._robot} if self._robot else {}
-                channel = self._channels[key] = self._writer.add_channel(*key[:2], metadata)
+                channel = self._channels[key] = self._add_channel(key)
             self._writer.add(
-                channel, sample.data, sample.delivered, sample.stamp, sample.number, details
+                channel, sample.data, sample.delivered, publish_ns, sample.number, details
             )
         except (BagError, OSError) as error:
             self._failure = error
@@ -68,13 +83,27 @@ class McapRecorder(Closing):
         self.samples += 1
         self.data_bytes += len(sample.data)
 
+    def _add_channel(self, key: _ChannelKey) -> int:
+        metadata = {ORDER: msgspec.json.encode(key.order or self._order).decode()}
+        metadata |= {DURABILITY: "transient-local"} if key.is_latched else {}
+        metadata |= {ROBOT: self._robot} if self._robot else {}
+        metadata |= {TYPE_HASH: key.type_hash} if key.type_hash else {}
+        return self._writer.add_channel(key.topic, key.schema, metadata)
+
     def ros2_warnings(self) -> list[str]:
         """Describe what rosbag2 cannot play. It has one encoding, and one publisher per topic."""
         variants = defaultdict(set)
         others = set()
-        for topic, schema, _, is_latched in self._channels:
+        undefined = set()
+        renamed = {}
+        for topic, schema, _, is_latched, _ in self._channels:
             if schema is not None and schema.encoding == "cdr":
                 variants[topic].add((schema, is_latched))
+                stored = self._writer.stored.get(schema, schema)
+                if not stored.schema_encoding:
+                    undefined.add(topic)
+                elif not schema.name.endswith(stored.name.rpartition("/")[2]):
+                    renamed[topic] = stored.name
             else:
                 others.add(topic)
         warnings = [
@@ -83,10 +112,21 @@ class McapRecorder(Closing):
             for topic, own in variants.items()
             if len(own) > 1
         ]
+        warnings += [
+            f"/{topic} has a further version of a type, which the file calls {name}, so `ros2 bag "
+            "play` does not know it; save that topic separately"
+            for topic, name in renamed.items()
+            if len(variants[topic]) == 1
+        ]
+        if undefined:
+            warnings.append(
+                f"messages of /{min(undefined)} have no definition, so other programs need their "
+                "type's files; give the bridge --types"
+            )
         if variants and others:
             warnings.append(
-                "`ros2 bag play` refuses this file, because it also has topics without a ROS 2 "
-                f"type, such as {min(others)!r}; leave those out with --exclude"
+                "`ros2 bag play` refuses this file, as does rosbags, because it also has topics "
+                f"without a ROS 2 type, such as {min(others)!r}; leave those out with --exclude"
             )
         return warnings
 
@@ -104,6 +144,13 @@ class McapRecorder(Closing):
                     self._writer.finish()
             if self._failure is not None:
                 raise self._failure
+
+
+def _undefined_hash(sample: Sample) -> str:
+    if sample.schema is None or sample.schema.schema_encoding:
+        return ""
+    advertised = sample.headers.get(TYPE_HASH_HEADER, b"").decode(errors="replace")
+    return advertised if is_type_hash(advertised) else ""
 
 
 def topic_name(recorded: str) -> str:
@@ -137,10 +184,9 @@ class LastValueKeys:
         """Return the key for a message that has none."""
         if not (publishers := _latched_publishers(channel)):
             return None
-        if channel.schema and _is_tf(channel):
-            with suppress(SchemaError, ModuleNotFoundError, KeyError):
-                frames = {t["child_frame_id"] for t in channel.schema.decode(data)["transforms"]}
-                data = repr(sorted(frames)).encode()
+        if _is_tf(channel):
+            if (frames := child_frames(channel.schema, data)) is not None:
+                data = repr(frames).encode()
             return hashlib.sha256(data).hexdigest()[:32].encode()
         if publishers > 1:
             self._counts[channel.topic] += 1
@@ -149,7 +195,7 @@ class LastValueKeys:
 
 
 def _is_tf(channel: Channel) -> bool:
-    return channel.schema is not None and channel.schema.name in _TRANSFORMS
+    return is_transforms(channel.schema)
 
 
 @lru_cache(4_096)
