@@ -178,7 +178,7 @@ def upload_on(monkeypatch, tmp_path, system, value):
         monkeypatch.setattr(module, "run_bridge", lambda _, flow, create: flows.append(flow))
     (config := tmp_path / "bridge.toml").write_text(f"upload-on = [{json.dumps(value)}]")
     options = ["--keep=k", "--durability=persistent", f"--config={config}"]
-    server = ["127.0.0.1:1"] * (system == "mqtt")
+    server = ["--url=mqtt://127.0.0.1:1"] * (system == "mqtt")
     result = CliRunner().invoke(main, ["bridge", system, *server, *options])
     return result, flows and flows[0].keeping
 

@@ -6,6 +6,7 @@ hash serves. A ticket is the key under which the bridge logs the definition.
 """
 
 import contextlib
+import importlib
 import math
 import re
 import time
@@ -21,7 +22,6 @@ from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import ARRAY_SCHEMA, SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_TICKET
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.type_hashes import TYPE_HASH
-from orderwire.schemas.verification import definition_hash
 
 SCHEMAS_TOPIC = "_orderwire_schemas"
 """Key: `Schema.id` or a ticket; value: the result of `encode_schema`."""
@@ -243,10 +243,13 @@ class LogSchemas:
 
 
 def _hash_of(schema: Schema) -> str | None:
+    """Like a schema's codec, this loads rosbags on demand. Spark's tasks import this module."""
     try:
-        return definition_hash(schema)
+        verification = importlib.import_module("orderwire.schemas.verification")
+        type_hash: str | None = verification.definition_hash(schema)
     except ImportError:  # without rosbags, no definition would decode anything
         return None
+    return type_hash
 
 
 def _is_absent(error: Any) -> bool:

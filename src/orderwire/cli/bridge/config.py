@@ -14,7 +14,9 @@ _SYSTEM = "system"
 class BridgeCommand(ConfiguredCommand):
     """A subcommand of `orderwire bridge`."""
 
-    def __init__(self, *arguments: Any, **settings: Any) -> None:
+    def __init__(self, *arguments: Any, topic_signs: str = "", **settings: Any) -> None:
+        """`topic_signs`: which of a space, `=`, `<` and `>` the system allows in topic names."""
+        self.topic_signs = topic_signs
         flags = "--keep* --upload-on --upload-when --before --after --upload-kbit"
         sections = {"Black box and uplink": flags}
         settings["sections"] = sections | (settings.get("sections") or {})

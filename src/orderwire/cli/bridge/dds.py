@@ -26,6 +26,7 @@ def _command(name: str, summary: str, example: str) -> click.Command:
     @click.command(
         name,
         cls=BridgeCommand,
+        topic_signs="" if ros else "=<>",
         help=f"{summary}\n\n{_COMMON_HELP}",
         epilog=f"Example:  orderwire bridge {name} {example}",
     )

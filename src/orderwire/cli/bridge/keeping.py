@@ -8,6 +8,7 @@ import click
 import msgspec
 
 from orderwire.bridges.triggers.syntax import Condition, parse_condition
+from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.shell.output import progress
 from orderwire.kernel import NS_PER_S, LocalProtocolError
 
@@ -92,21 +93,19 @@ def _conditions(
 def _topics_or_filters(
     context: click.Context, _option: click.Parameter, texts: tuple[str, ...]
 ) -> tuple[str | Condition, ...]:
-    return tuple(_topic_or_filter(each, context.command.name) for each in texts)
+    assert isinstance(context.command, BridgeCommand)
+    return tuple(_topic_or_filter(each, context.command.topic_signs) for each in texts)
 
 
-def _topic_or_filter(text: str, system: str | None) -> str | Condition:
-    """Tell a condition from a topic, whose name may have a comparison's signs except in ROS 2.
-
-    Only an MQTT topic can also have spaces.
-    """
+def _topic_or_filter(text: str, topic_signs: str) -> str | Condition:
+    """Tell a condition from a topic, whose name may have the `topic_signs` of a comparison."""
     if not _COMPARISON.search(text):
         return text
-    is_meant = system == "ros2" or _SPACED_COMPARISON.search(text)
+    is_meant = not topic_signs or _SPACED_COMPARISON.search(text)
     try:
         condition = parse_condition(text)
     except LocalProtocolError as error:
-        if is_meant and system != "mqtt":
+        if is_meant and " " not in topic_signs:
             raise click.BadParameter(f"{text!r}: {error}") from None
         if is_meant:
             progress(f"warning: --upload-on {text!r} is taken as a topic, not a condition: {error}")

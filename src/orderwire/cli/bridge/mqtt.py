@@ -87,6 +87,7 @@ def _tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SS
 @click.command(
     "mqtt",
     cls=BridgeCommand,
+    topic_signs=" =<>",
     epilog="Example:  orderwire bridge mqtt --url mqtt://localhost --in 'plant/**'",
     sections={"MQTT security": "--username --password-file --mqtt-ca --mqtt-cert --mqtt-key"},
 )
