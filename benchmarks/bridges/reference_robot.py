@@ -1,15 +1,15 @@
-"""Record the reference robot at its full rate, and compare every row with what it published.
+"""Record the reference robot at its full rate through all its disruptions, and check the result.
 
-The robot's 25 rclpy nodes, its bridge and the server share this machine. The services have the
-fleet guide's settings, except for `upload-kbit`, which 2,000 messages per second nearly use up.
-The exit status is 1 if a row is missing, repeated or wrong, or if `lake gaps` fails.
-Needs root for the network namespace, and about 400 MB of disk space per minute.
+The robot's 25 rclpy nodes, a subscriber, the bridge and the server share this machine. The services
+have the fleet guide's settings, except for `upload-kbit`, which 2,000 messages per second nearly
+use up. The exit status is 1 if a rule of `robot_harness.verdict` is broken.
+Needs root for the network namespaces, and about 400 MB of disk space per minute.
 """
 
 import argparse
 import contextlib
-import json
 import os
+import statistics
 import sys
 import tempfile
 import threading
@@ -23,10 +23,10 @@ sys.path += [str(Path(__file__).parents[1]), str(Path(__file__).parents[2] / "te
 
 import harness
 from broker_harness.monitoring import Scrape
-from namespaces import network
-from robot_harness import checker, jazzy
-from robot_harness.deployment import BRIDGE_METRICS, SERVER_METRICS, Deployment, lake_gaps
-from robot_harness.robot import Robot
+from robot_harness import checker, health, layout, receipts
+from robot_harness.day import disruptions
+from robot_harness.deployment import SERVER_METRICS
+from robot_harness.verdict import RULES, Verdict
 
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
 
@@ -34,7 +34,9 @@ SAMPLE_S = 2
 PROGRESS_S = 60
 DRAIN_S = 1800
 MINUTES_MIN = 0.5
-"""A shorter run would end within the e-stop's window."""
+"""The disruptions need this long."""
+FRAME_BYTES = 320 * 240
+"""The frames are random, so they take this much of the link."""
 
 
 class Usage:
@@ -51,6 +53,12 @@ class Usage:
     def cpu_s(self):
         return sum(self._cpu_s.values()) - self._before_s
 
+    def quarters(self):
+        """Return the median memory in each quarter of the time, which shows whether it grows."""
+        size = len(self.mib)
+        parts = (self.mib[size * n // 4 : size * (n + 1) // 4] or self.mib for n in range(4))
+        return [round(statistics.median(each)) for each in parts]
+
     def sample(self):
         total = 0
         for process in list(self._processes):
@@ -65,7 +73,7 @@ class Usage:
         self.mib.append(total >> 20)
 
 
-def watch(usages, finished):
+def watch(site, usages, finished):
     start_s = time.monotonic()
     next_s = PROGRESS_S
     while not finished.wait(SAMPLE_S):
@@ -73,13 +81,13 @@ def watch(usages, finished):
             usage.sample()
         if time.monotonic() - start_s >= next_s:
             memory = ", ".join(f"{name} {usage.mib[-1]} MiB" for name, usage in usages.items())
-            print(f"{next_s:5} s: {memory}; {backlogs()}")
+            print(f"{next_s:5} s: {memory}; {backlogs(site)}")
             next_s += PROGRESS_S
 
 
-def backlogs():
+def backlogs(site):
     try:
-        bridge = Scrape(BRIDGE_METRICS)
+        bridge = site.scrape_bridge()
         server = Scrape(SERVER_METRICS)
     except (OSError, AssertionError) as error:
         return f"no metrics: {error}"
@@ -93,10 +101,10 @@ def backlogs():
 
 
 @contextlib.contextmanager
-def measured(usages):
+def measured(site, usages):
     """Print the usage during the block, even if it fails."""
     finished = threading.Event()
-    watcher = threading.Thread(target=watch, args=(usages, finished))
+    watcher = threading.Thread(target=watch, args=(site, usages, finished))
     start_s = time.monotonic()
     watcher.start()
     try:
@@ -105,78 +113,71 @@ def measured(usages):
         finished.set()
         watcher.join()
         seconds = time.monotonic() - start_s
-        print(f"\n| Over {seconds:.0f} s | CPU, % of a core | Start, MiB | Peak, MiB | End, MiB |")
+        print(f"\n| Over {seconds:.0f} s | CPU, % of a core | Start, MiB | Peak, MiB | Quarters |")
         print("|---|--:|--:|--:|--:|")
         for name, usage in usages.items():
             usage.sample()
-            memory = f"{usage.mib[0]} | {max(usage.mib)} | {usage.mib[-1]}"
+            memory = f"{usage.mib[0]} | {max(usage.mib)} | {usage.quarters()}"
             print(f"| {name} | {100 * usage.cpu_s / seconds:.0f} | {memory} |")
 
 
-def print_bridge_counts():
-    for family in Scrape(BRIDGE_METRICS).families:
-        if family.name in ("orderwire_bridge_messages", "orderwire_bridge_dropped_messages"):
-            counts = {
-                each.labels.get("event") or each.labels["reason"]: round(each.value)
-                for each in family.samples
-                if each.value
-            }
-            print(f"{family.name}: {counts}")
-
-
 def record(folder, seconds):
-    """Return the names of the robot's processes that did not end cleanly."""
-    jazzy.install_folder()  # its first use needs the package registry
-    with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
-        deployment = Deployment(stack, folder / "site", limits_upload=False)
-        (folder / "lake").symlink_to(deployment.lake)
-        robot = Robot(host, folder / "journal")
-        robot.start_base()
-        robot.start_rest()
-        start_s = time.monotonic()
+    with disruptions(folder, rate=1, limits_upload=False) as day:
+        day.boot_without_network()
+        day.boot()
+        site = day.site
         usages = {
-            "bridge": Usage([deployment.bridge.process]),
-            "server": Usage([deployment.server.process]),
-            "robot": Usage(robot.processes.values()),
+            "bridge": Usage([site.bridge.process]),
+            "server": Usage([site.server.process]),
+            "robot and subscriber": Usage(day.robot.processes.values()),
         }
-        with measured(usages):
-            robot.drive(seconds)
+        with measured(site, usages):
+            day.drive(seconds)
         end_s = time.monotonic()
-        robot.stop()
-        published = sum(each["count"] for each in checker.publishers(folder / "journal"))
-        print(f"\npublished: {published:,}, about {published / (end_s - start_s):,.0f} per second")
-        print_bridge_counts()
-        deployment.wait_for_upload(DRAIN_S)
-        print(f"uploaded {time.monotonic() - end_s:.0f} s after the end; {backlogs()}")
-        deployment.wait_for_ingest(DRAIN_S)
-        print(f"ingested {time.monotonic() - end_s:.0f} s after the end")
-        deployment.server.stop()  # first, so that the lake's account ends with a running bridge
-        robot.shut_down()
-    return robot.failed
+        day.finish(DRAIN_S)
+        print(f"\nuploaded and ingested {time.monotonic() - end_s:.0f} s after the end")
+
+
+def print_losses(verdict):
+    day = verdict.day
+    print(f"{'subscriber':>10} {sum(1 for _ in receipts.received(verdict.journal)):>10,}")
+    for name, counts in verdict.comparison._asdict().items():
+        topics = "" if name in ("published", "rows") else dict(counts.most_common(5)) or ""
+        print(f"{name:>10} {counts.total():>10,} {topics}")
+    reasons = Counter()
+    for gap in day.account["gaps"]:
+        unit = "intervals" if gap["count"] is None else "samples"
+        reasons[f"{gap['state']} {unit} ({gap['reason'][:20]})"] += gap["count"] or 1
+    print(f"lake gaps: {dict(reasons)}")
+    outages_s = [round((end_ns - start_ns) / 1e9) for start_ns, end_ns in day.outages[1:]]
+    recoveries_s = [round(each, 1) for each in health.recoveries_s(day)]
+    print(f"seconds without an address: {outages_s}; then until /readyz passed: {recoveries_s}")
+    print(f"failures: {len(checker.failures(verdict.journal))}; kills: {len(day.kills_ns)}")
+
+
+def print_link(verdict):
+    day = verdict.day
+    frame_bytes = FRAME_BYTES * verdict.comparison.rows[layout.FRAMES]
+    per_message = (day.link_bytes - frame_bytes) / day.link_messages
+    print(
+        f"link: {day.link_bytes:,} bytes, of which {frame_bytes:,} are the windows' frames; "
+        f"the rest is {per_message:.0f} for each of {day.link_messages:,} messages"
+    )
 
 
 def check(folder):
     """Print the comparison, and return whether the recording is right."""
-    journal = folder / "journal"
-    lake = (folder / "lake").resolve()
-    gaps = lake_gaps(lake)
-    account = json.loads(gaps.stdout)
-    reasons = Counter()
-    for gap in account["gaps"]:
-        unit = "intervals" if gap["count"] is None else "samples"
-        reasons[f"{gap['state']} {unit} ({gap['reason']})"] += gap["count"] or 1
-    dead_letters = sum(each["dead_letters"] for each in account["coverage"])
-    print(f"lake gaps: exit status {gaps.returncode}, {dict(reasons)}")
-    print(f"dead letters: {dead_letters}")
     settings = SessionSettings(quick=False, memory_mib=3072, shuffle_partitions=8)
     with spark_session(settings) as spark:
-        comparison = checker.compare(spark, journal, lake)
-    for name, counts in comparison._asdict().items():
-        topics = "" if name in ("published", "rows") else dict(counts.most_common(5)) or ""
-        print(f"{name:>10} {counts.total():>10,} {topics}")
-    unlisted = checker.unlisted_startups(comparison, account)
-    print(f"start-ups that the lake lists wrongly: {unlisted or 'none'}")
-    return not (comparison.faults() or unlisted or dead_letters or gaps.returncode)
+        verdict = Verdict(spark, folder)
+    print_losses(verdict)
+    print_link(verdict)
+    is_right = True
+    for rule, text in RULES.items():
+        faults = rule(verdict)
+        print(f"FAILED: {text}: {faults}" if faults else f"ok: {text}")
+        is_right &= not faults
+    return is_right
 
 
 def main():
@@ -187,21 +188,20 @@ def main():
     options = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
     if options.check:
-        if not (options.check / "journal").is_dir():
-            parser.error(f"{options.check} has no journal; pass the folder of an earlier run")
+        if not (options.check / "day.json").exists():
+            parser.error(f"{options.check} has no day.json; pass the folder of an earlier run")
         return check(options.check.resolve())
     if not options.minutes >= MINUTES_MIN:
         parser.error(f"--minutes must be at least {MINUTES_MIN}, got {options.minutes}")
     if options.folder and options.folder.exists():
         parser.error(f"{options.folder} exists; pass a new folder")
     if os.geteuid() != 0:
-        parser.error("the network namespace needs root")
+        parser.error("the network namespaces need root")
     folder = Path(options.folder or tempfile.mkdtemp(prefix="orderwire-robot-")).resolve()
     print(f"machine: {harness.machine()}")
     print(f"recording into {folder}, with the fleet guide's settings but without upload-kbit")
-    failed = record(folder, 60 * options.minutes)
-    print(f"processes of the robot that failed at their end: {failed or 'none'}")
-    return check(folder) and not failed
+    record(folder, 60 * options.minutes)
+    return check(folder)
 
 
 if __name__ == "__main__":

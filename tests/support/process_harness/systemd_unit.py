@@ -38,9 +38,9 @@ def service_settings(name, folder):
 
 
 class Unit:
-    """`orderwire@NAME`, whose file is `folder/NAME.toml`."""
+    """`orderwire@NAME`, whose file is `folder/NAME.toml`. `variables` stand for `Environment=`."""
 
-    def __init__(self, stack, folder, name):
+    def __init__(self, stack, folder, name, **variables):
         service = service_settings(name, folder)
         self.state = folder / service["StateDirectory"]
         self.journal = folder / f"{name}.journal"
@@ -48,7 +48,7 @@ class Unit:
         folders = {"STATE_DIRECTORY": self.state, "HOME": folder / "home", "TMPDIR": private}
         for each in folders.values():
             each.mkdir(parents=True, exist_ok=True)
-        env = folders | {"PATH": os.environ["PATH"], "ORDERWIRE_RUNTIME_DIR": private}
+        env = folders | {"PATH": os.environ["PATH"], "ORDERWIRE_RUNTIME_DIR": private} | variables
         sandbox = program("unshare"), "--mount", "--propagation=private", "sh", "-ec", SANDBOX
         command = [*sandbox, *service["ExecStart"].split()]
         with self.journal.open("w") as output:

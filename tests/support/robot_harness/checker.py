@@ -5,50 +5,83 @@ their fields give the same JSON.
 """
 
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from functools import reduce
 from typing import NamedTuple
 
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from deltalake import DeltaTable
 from pyspark.sql import DataFrame
 from pyspark.sql.types import StructType
-from robot_harness.layout import CALIBRATION, E_STOP
+from robot_harness import layout
 
 KEPT = "/camera/"
 BEFORE_NS = 10 * 10**9
 AFTER_NS = 5 * 10**9
 DELAY_NS = 2 * 10**9
 """A frame that is published this close to the window's end may reach the bridge after it."""
+LATE_NS = DELAY_NS + 3 * 10**9
+"""No message is stamped later than this, even if it waits for a heartbeat of Fast DDS."""
 CLOCKS_MS = 20
 """The tolerance between the clocks of a node and of the bridge."""
 PARAMETER_EVENTS = "/parameter_events"
+EARLY = {layout.EAGER, PARAMETER_EVENTS}
+"""Only these topics are published before their node has found the bridge."""
 FAULTS = ("missing", "repeated", "wrong", "unexpected")
+ERROR = 2
+ABORTED = 6
 
 _COUNT = """
-WITH messages AS (
+WITH pairs AS (
     SELECT topic, publisher, number,
         count_if(NOT is_row) AS published,
         count_if(is_row) AS rows,
         min(digest) != max(digest) AS differs,
         max(if(is_row, NULL, time_ns)) AS published_ns,
         max(if(is_row, time_ns, NULL)) AS received_ns,
-        startswith(topic, {kept}) AND topic != {calibration} AS is_kept
+        startswith(topic, {kept}) AS is_kept
     FROM {both} GROUP BY topic, publisher, number
+), valid AS (
+    SELECT *, topic IN ({calibration}, {depth_calibration}) AS is_latched,
+        lead(published_ns) OVER (PARTITION BY topic ORDER BY published_ns) AS replaced_ns
+    FROM pairs WHERE is_kept
+    UNION ALL SELECT *, false, NULL FROM pairs WHERE NOT is_kept
+), messages AS (
+    SELECT *,
+        NOT is_kept OR exists(windows, w -> published_ns <= w.due_to
+            AND (published_ns >= w.due_from OR is_latched AND replaced_ns IS NULL)) AS is_due,
+        NOT is_kept OR exists(windows, w -> published_ns <= w.end_ns AND (received_ns >= w.start_ns
+            OR is_latched AND coalesce(replaced_ns + {delay} >= w.start_ns, true))) AS is_wanted,
+        topic IN ({hd_frames}, {hd_exposure})
+            AND published_ns BETWEEN {filming_from} AND {filming_to} AS is_overrun
+    FROM valid CROSS JOIN (SELECT from_json({windows}, {window_type}) AS windows)
 ), writers AS (
     SELECT topic, sum(published) AS published, sum(rows) AS rows,
         count_if(rows = 0) AS absent,
-        count_if(rows = 0 AND is_kept AND published_ns NOT BETWEEN {due_from} AND {due_to}) AS kept,
+        count_if(rows = 0 AND NOT is_due) AS kept,
         if(is_kept, 0, coalesce(min(if(rows > 0, number, NULL)) - 1, 0)) AS startup,
         if(topic = {parameters} AND sum(rows) = 0, sum(published), 0) AS unseen,
+        count_if(rows = 0 AND is_due AND is_overrun) AS overrun,
+        count_if(rows = 0 AND topic = {alarm}) AS undefined,
         count_if(rows > 1) AS repeated,
         count_if(differs) AS wrong,
-        count_if(published = 0 OR is_kept AND rows > 0
-            AND (received_ns < {start} OR published_ns > {end})) AS unexpected
+        count_if(published = 0 OR rows > 0 AND NOT is_wanted) AS unexpected,
+        count_if(received_ns > published_ns + {late} AND NOT is_overrun
+            AND topic NOT IN ({parameters}, {eager})) AS late
     FROM messages GROUP BY topic, publisher, is_kept
 )
-SELECT *, absent - kept - startup - unseen AS missing FROM writers
+SELECT *, absent - kept - startup - unseen - overrun - undefined AS missing FROM writers
 """
+
+
+class Window(NamedTuple):
+    """The times whose kept messages may be uploaded, and within them those that must be."""
+
+    start_ns: int
+    end_ns: int
+    due_from: int
+    due_to: int
 
 
 class Comparison(NamedTuple):
@@ -57,20 +90,31 @@ class Comparison(NamedTuple):
     published: Counter
     rows: Counter
     kept: Counter
-    """Camera messages outside the e-stop's window, which stay on the robot."""
+    """Camera messages outside all windows, which stay on the robot."""
     startup: Counter
     """Messages before their writer's first row."""
     unseen: Counter
     """Parameter events of nodes that published no further one after discovering the bridge."""
+    overrun: Counter
+    """The 1080p camera's messages without a row, from the time in which it overran the buffers."""
+    undefined: Counter
+    """Alarms without a row. Nobody has the definition of their type."""
     missing: Counter
     """All other messages without a row."""
     repeated: Counter
     wrong: Counter
     unexpected: Counter
-    """Rows without a message, and camera rows outside the window."""
+    """Rows without a message, and camera rows outside all windows."""
+    late: Counter
+    """Rows that were stamped over `LATE_NS` after their publication, except the `EARLY`."""
+
+    def excused(self):
+        """Return the messages without a row for which there is a named reason."""
+        return self.kept + self.startup + self.unseen + self.overrun + self.undefined
 
     def faults(self):
-        return {name: dict(getattr(self, name)) for name in FAULTS if getattr(self, name)}
+        names = *FAULTS, "late"
+        return {name: dict(getattr(self, name)) for name in names if getattr(self, name)}
 
 
 def publishers(journal):
@@ -88,23 +132,89 @@ def other_tables(journal, lake):
     return tables - {table_name(each["topic"]) for each in publishers(journal)}
 
 
-def read_table(lake, topic):
-    return pq.read_table(DeltaTable(lake / table_name(topic)).file_uris())
+def _data_files(lake, topic):
+    """A topic with only dead letters has a table without any."""
+    path = lake / table_name(topic)
+    return DeltaTable(path).file_uris() if (path / "_delta_log").exists() else []
 
 
-def window(lake):
-    """Return the times that certainly belong to the e-stop's window, in nanoseconds."""
-    earliest_ns, latest_ns = _trigger_times(lake)
-    return latest_ns - BEFORE_NS, earliest_ns + AFTER_NS
+def read_table(lake, topic, columns=None):
+    return pq.read_table(_data_files(lake, topic), columns=columns)
 
 
-def _trigger_times(lake):
-    """The first `true` triggers after its publication, and is logged once the window is stored."""
-    rows = read_table(lake, E_STOP).select(["data", "_time", "_stamp_ns"]).sort_by("_stamp_ns")
-    pressed = next(row for row in rows.to_pylist() if row["data"])
-    earliest_ms = round(pressed["_time"].timestamp() * 1000) - CLOCKS_MS
-    latest_ms = pressed["_stamp_ns"] // 10**6 + CLOCKS_MS
-    return earliest_ms * 10**6, latest_ms * 10**6
+def journal_lines(journal, kind, topic):
+    """Return a topic's messages in the order of their publication."""
+    start = f'{{"topic":"{topic}",'
+    lines = []
+    for path in (journal / kind).glob("*.jsonl"):
+        with path.open() as file:
+            lines += [json.loads(line) for line in file if line.startswith(start)]
+    return sorted(lines, key=lambda line: line["time_ns"])
+
+
+def failures(journal):
+    """Return the messages that must each open a window."""
+
+    def first_failures(kind, topic, states):
+        failing = set()
+        for line in journal_lines(journal, kind, topic):
+            items = {(line["publisher"], name): fails for name, fails in states(line["message"])}
+            if any(fails and item not in failing for item, fails in items.items()):
+                yield line
+            failing = (failing - items.keys()) | {item for item, fails in items.items() if fails}
+
+    def diagnoses(message):
+        return [(each["name"], each["level"] >= ERROR) for each in message["status"]]
+
+    def goals(message):
+        found = message["status_list"]
+        return [(each["goal_info"]["goal_id"]["uuid"], each["status"] == ABORTED) for each in found]
+
+    return [
+        *journal_lines(journal, "Builtins", layout.ALARM),
+        *first_failures("Bool", layout.E_STOP, lambda message: message.items()),
+        *first_failures("DiagnosticArray", layout.DIAGNOSTICS, diagnoses),
+        *first_failures("GoalStatusArray", layout.STATUS, goals),
+    ]
+
+
+def windows(journal, lake, filming):
+    """Return the window of each failure, and the one that an operator has fetched."""
+    found = [Window(*filming, *filming)]
+    for line in failures(journal):
+        earliest_ns = line["time_ns"] - CLOCKS_MS * 10**6
+        latest_ns = _stamp_ns(lake, line) + CLOCKS_MS * 10**6
+        due_from = min(latest_ns, earliest_ns + DELAY_NS) - BEFORE_NS
+        due_to = earliest_ns + AFTER_NS - DELAY_NS
+        found.append(Window(earliest_ns - BEFORE_NS, latest_ns + AFTER_NS, due_from, due_to))
+    return found
+
+
+def _stamp_ns(lake, line):
+    """Return when the bridge got a message, or for one without a row the latest time allowed."""
+    stamps = []
+    if _data_files(lake, line["topic"]):
+        table = read_table(lake, line["topic"], ["_publisher", "_publisher_sequence", "_stamp_ns"])
+        is_it = pc.field("_publisher") == line["publisher"]
+        is_it &= pc.field("_publisher_sequence") == line["number"]
+        stamps = table.filter(is_it)["_stamp_ns"].to_pylist()
+    return min(stamps, default=line["time_ns"] + DELAY_NS)
+
+
+def unrecorded(received, lake):
+    """Count by topic what the subscriber got, and the tables lack.
+
+    rclpy does not name a message's writer, so the writers of a topic count together.
+    """
+    numbers = defaultdict(Counter)
+    for each in received:
+        numbers[each.topic][each.number] += 1
+    counts = Counter()
+    for topic, got in numbers.items():
+        if _data_files(lake, topic):
+            got.subtract(read_table(lake, topic, ["_publisher_sequence"])[0].to_pylist())
+        counts[topic] = (+got).total()
+    return +counts
 
 
 def unlisted_startups(comparison, account):
@@ -130,7 +240,7 @@ def unlisted_startups(comparison, account):
     }
 
 
-def compare(spark, journal, lake, only_type=None):
+def compare(spark, journal, lake, filming, only_type=None):
     """Compare all topics, or those of one type. The folder `lake` must have that name."""
     spark = spark.newSession()
     spark.conf.set("spark.sql.sources.parallelPartitionDiscovery.threshold", 10**6)
@@ -146,17 +256,23 @@ def compare(spark, journal, lake, only_type=None):
         frames.append(_messages(spark, journal / kind, columns))
         if files := [file for topic in topics for file in _files(lake, topic, columns)]:
             frames.append(_rows(spark, files, columns))
-    earliest_ns, latest_ns = _trigger_times(lake)
     writers = spark.sql(
         _COUNT,
         both=reduce(DataFrame.union, frames),
         kept=KEPT,
-        calibration=CALIBRATION,
+        calibration=layout.CALIBRATION,
+        depth_calibration=layout.DEPTH_CALIBRATION,
+        hd_frames=layout.HD_FRAMES,
+        hd_exposure=layout.HD_EXPOSURE,
+        alarm=layout.ALARM,
+        eager=layout.EAGER,
         parameters=PARAMETER_EVENTS,
-        start=earliest_ns - BEFORE_NS,
-        end=latest_ns + AFTER_NS,
-        due_from=min(latest_ns, earliest_ns + DELAY_NS) - BEFORE_NS,
-        due_to=earliest_ns + AFTER_NS - DELAY_NS,
+        filming_from=filming[0],
+        filming_to=filming[1],
+        delay=DELAY_NS,
+        late=LATE_NS,
+        windows=json.dumps([each._asdict() for each in windows(journal, lake, filming)]),
+        window_type=f"array<struct<{','.join(f'{name}:long' for name in Window._fields)}>>",
     )
     counts = {name: Counter() for name in Comparison._fields}
     for writer in writers.collect():
@@ -168,9 +284,9 @@ def compare(spark, journal, lake, only_type=None):
 
 
 def _files(lake, topic, columns):
-    path = lake / table_name(topic)
-    if not (path / "_delta_log").exists():
+    if not _data_files(lake, topic):
         return []
+    path = lake / table_name(topic)
     table = DeltaTable(path)
     schema = StructType.fromJson(json.loads(table.schema().to_json()))
     found = {each.name: each.dataType.simpleString() for each in schema if each.name[0] != "_"}

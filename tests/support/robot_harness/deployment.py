@@ -6,9 +6,10 @@ import resource
 import subprocess
 import sys
 import time
+from contextlib import nullcontext
 from datetime import UTC, datetime
 
-from broker_harness.monitoring import Scrape
+from broker_harness.monitoring import Scrape, get
 from polling import DEADLINE_S, Poller
 from process_harness.fleet_guide import commands, run
 from process_harness.systemd_unit import Unit
@@ -16,11 +17,14 @@ from process_harness.systemd_unit import Unit
 from orderwire.bridges.recording import START_S
 
 ROBOT = "fleet/r1"
-BROKER = "127.0.0.1:9092"
+LOCALHOST = "127.0.0.1"
+BROKER = f"{LOCALHOST}:9092"
 SERVER_METRICS = "127.0.0.1:9100"
 BRIDGE_METRICS = "127.0.0.1:9101"
 BRIDGE_BYTES_MAX = 2 << 30
 """In place of the unit's MemoryMax, which needs systemd."""
+_EMPTY_WINDOW_NS = 1_735_689_600 * 10**9, 1_735_689_601 * 10**9
+"""A window makes the ingest commit the records that would wait for five minutes."""
 
 
 def orderwire(*arguments):
@@ -36,13 +40,21 @@ def _remove_setting(file, key):
     file.write_text(re.sub(f"(?m)^{key} =.*", "", file.read_text()))
 
 
-class Deployment:
-    """Use it in the robot's network namespace. The services end with `stack`."""
+class Site:
+    """The server, and the settings of a bridge that has not started yet.
 
-    def __init__(self, stack, folder, *, limits_upload=True, ingests=True):
+    Use it in the server's network namespace. `hosts` are the server's and the robot's, if they
+    differ. The services end with `stack`.
+    """
+
+    def __init__(self, stack, folder, hosts=None, *, limits_upload=True, ingests=True):
+        self._stack = stack
+        self._folder = folder
+        self._on_robot = hosts[1].entered if hosts else nullcontext
+        address = hosts[0].address if hosts else LOCALHOST
         (folder / "keys").mkdir(parents=True)
-        _, credentials, await_ready = commands("Run the server permanently", folder)
-        enrol, _ = commands("Add a robot", folder)
+        _, credentials, await_ready = commands("Run the server permanently", folder, address)
+        enrol, *_ = commands("Add a robot", folder, address)
         if not limits_upload:
             _remove_setting(folder / "bridge.toml", "upload-kbit")
         if not ingests:
@@ -51,25 +63,48 @@ class Deployment:
         self.server = Unit(stack, folder, "up")
         run(await_ready)
         run(enrol)
-        self.bridge = Unit(stack, folder, "bridge")
-        resource.prlimit(self.bridge.process.pid, resource.RLIMIT_DATA, (BRIDGE_BYTES_MAX,) * 2)
+        self.bridge = None
+        self.bridge_metrics = BRIDGE_METRICS
         self.lake = self.server.state / "lake"
         self.login = folder / "admin.properties"
-        self._until(lambda: Scrape(SERVER_METRICS)("fleet_source_up", source=ROBOT), "no status")
+        self._access = "--address", f"{address}:9092", "--client-config", self.login
+
+    def configure_bridge(self, metrics, conditions):
+        """Move the bridge's metrics to another address, and add conditions to the guide's."""
+        file = self._folder / "bridge.toml"
+        text = file.read_text().replace(self.bridge_metrics, metrics)
+        added = "".join(f"{json.dumps(each)}, " for each in conditions)
+        file.write_text(text.replace("upload-when = [", f"upload-when = [{added}"))
+        self.bridge_metrics = metrics
+
+    def start_bridge(self, **variables):
+        with self._on_robot():
+            self.bridge = Unit(self._stack, self._folder, "bridge", **variables)
+        resource.prlimit(self.bridge.process.pid, resource.RLIMIT_DATA, (BRIDGE_BYTES_MAX,) * 2)
+        self.until(lambda: "connected to" in self.bridge.journal.read_text(), "no connection")
         time.sleep(START_S)  # until then, a missed sample postpones the start of the account
+
+    def scrape_bridge(self):
+        with self._on_robot():
+            return Scrape(self.bridge_metrics)
+
+    def probe_bridge(self):
+        """Return the status and text of /readyz; the status 0 if nothing listens."""
+        with self._on_robot():
+            return get(self.bridge_metrics, "/readyz")
 
     def wait_for_upload(self, seconds=DEADLINE_S):
         def is_empty():
-            scrape = Scrape(BRIDGE_METRICS)
+            scrape = self.scrape_bridge()
             names = "bridge_pending_messages", "bridge_unstored_messages", "spool_samples"
             return not any(map(scrape, names))
 
-        self._until(is_empty, "the bridge has a backlog", seconds)
+        self.until(is_empty, "the bridge has a backlog", seconds)
 
     def wait_for_ingest(self, seconds=DEADLINE_S):
         """Wait until the lake accounts for the time until now. Return the run of `lake gaps`."""
         now = datetime.now(UTC)
-        self._request_empty_window()
+        self.fetch(*_EMPTY_WINDOW_NS)
 
         def settled():
             done = lake_gaps(self.lake)
@@ -85,25 +120,31 @@ class Deployment:
             stored = scrape.values("ingest_rows_total") + scrape.values("ingest_dead_letters_total")
             return stored and not scrape("fleet_ingest_lag_records")
 
-        self._until(has_records, "the ingest lags", seconds)
-        return self._until(settled, "samples are pending", seconds)
+        self.until(has_records, "the ingest lags", seconds)
+        return self.until(settled, "samples are pending", seconds)
 
-    def _request_empty_window(self):
-        """A window makes the ingest commit the records that would wait for five minutes."""
-        window = "--start", "2025-01-01T00:00:00", "--end", "2025-01-01T00:00:01"
-        access = "--address", BROKER, "--client-config", self.login
-        done = orderwire("fleet", "fetch", ROBOT, "--no-wait", *window, *access)
+    def fetch(self, start_ns, end_ns):
+        window = "--start", start_ns // 10**6, "--end", end_ns // 10**6
+        done = orderwire("fleet", "fetch", ROBOT, "--no-wait", *window, *self._access)
         assert done.returncode == 0, done.stderr
 
     def record(self, file, start_ns, end_ns):
         window = "--start", start_ns // 10**6, "--end", end_ns // 10**6
-        access = "--address", BROKER, "--client-config", self.login
-        return orderwire("record", file, "--robot", ROBOT, *window, *access)
+        return orderwire("record", file, "--robot", ROBOT, "--json", *window, *self._access)
 
-    def _until(self, condition, what, seconds=DEADLINE_S):
+    def until(self, condition, what, seconds=DEADLINE_S):
         def checked():
             for unit in self.server, self.bridge:
                 assert unit.process.poll() is None, f"a service has ended: see {unit.journal}"
             return condition()
 
-        return Poller(seconds=seconds, interval_s=2).blocking(checked, what)
+        return Poller(seconds=seconds, interval_s=0.1, interval_max_s=2).blocking(checked, what)
+
+
+class Deployment(Site):
+    """A site whose bridge runs, in the robot's network namespace."""
+
+    def __init__(self, stack, folder, **options):
+        super().__init__(stack, folder, **options)
+        self.start_bridge()
+        self.until(lambda: Scrape(SERVER_METRICS)("fleet_source_up", source=ROBOT), "no status")

@@ -8,6 +8,7 @@ CAMERA_INFO = "sensor_msgs/msg/CameraInfo"
 CLOUD = "sensor_msgs/msg/PointCloud2"
 FLOAT = "std_msgs/msg/Float64"
 GRID = "nav_msgs/msg/OccupancyGrid"
+IMAGE = "sensor_msgs/msg/Image"
 MARKERS = "visualization_msgs/msg/MarkerArray"
 MOTOR = "robot_msgs/msg/MotorState"
 ODOMETRY = "nav_msgs/msg/Odometry"
@@ -21,8 +22,22 @@ TRANSFORMS = "tf2_msgs/msg/TFMessage"
 TWIST = "geometry_msgs/msg/Twist"
 
 ACTION = "/navigate_to_pose"
+FEEDBACK = f"{ACTION}/_action/feedback"
+STATUS = f"{ACTION}/_action/status"
 FEEDBACK_HERTZ = 1
+ABORTED_GOALS = 2
+ALARM = "/alarm"
+"""Its type is unknown to the bridge, and its node never spins, so nobody describes that type."""
 CALIBRATION = "/camera/calibration"
+DEPTH_CALIBRATION = "/camera/depth/calibration"
+DEPTH_SERVICE = "/depth_driver/enable"
+SERVICE_EVENTS = f"{DEPTH_SERVICE}/_service_event"
+DIAGNOSTICS = "/diagnostics"
+HD_FRAMES = "/camera/hd/image_raw"
+HD_FRAME_COUNT = 5
+HD_EXPOSURE = "/hd_camera/exposure"
+RELAYED = 4
+"""A publisher with the QoS `relay` keeps this many messages, and publishes them once."""
 E_STOP = "/e_stop"
 FRAMES = "/camera/image_raw"
 EAGER = "/gripper/position"
@@ -49,7 +64,7 @@ class NodeLayout(NamedTuple):
 def _node(*outputs, reads=""):
     shared = [
         Output("/bond", "robot_msgs/msg/Heartbeat", 10),
-        Output("/diagnostics", "diagnostic_msgs/msg/DiagnosticArray", 1),
+        Output(DIAGNOSTICS, "diagnostic_msgs/msg/DiagnosticArray", 1),
     ]
     own = [Output("~/state", STRING, 0, "latched"), Output("~/cycle_time", FLOAT, 2)]
     return NodeLayout([*shared, *outputs, *own], reads.split())
@@ -108,7 +123,7 @@ PROCESSES = {
     },
     "sensors": {
         "camera_driver": _node(
-            Output(FRAMES, "sensor_msgs/msg/Image", 15, "sensor"),
+            Output(FRAMES, IMAGE, 15, "sensor"),
             Output("/camera/camera_info", CAMERA_INFO, 15, "sensor"),
             Output(CALIBRATION, CAMERA_INFO, 0, "latched"),
             Output("/tf_static", TRANSFORMS, 0, "latched"),
@@ -168,6 +183,21 @@ PROCESSES = {
         ),
     },
 }
+ACCESSORIES = {
+    "depth_driver": NodeLayout(
+        [
+            Output(DEPTH_CALIBRATION, CAMERA_INFO, 0, "latched"),
+            Output("/tf_static", TRANSFORMS, 0, "relay"),
+            Output("~/state", STRING, 0, "latched"),
+            Output("~/temperature", TEMPERATURE, 2),
+        ],
+        [],
+    ),
+    "hd_camera": NodeLayout(
+        [Output(HD_EXPOSURE, FLOAT, 20), Output(HD_FRAMES, IMAGE, 0, "sensor")], []
+    ),
+}
+"""The nodes that only disruptions start. Each has its own process, and always the full rate."""
 OUTPUTS = [
     output for nodes in PROCESSES.values() for node in nodes.values() for output in node.outputs
 ]

@@ -7,7 +7,7 @@ reads all topics. `layout` lists the nodes, and `nodes.journal` records their ou
 import time
 
 from polling import DEADLINE_S
-from robot_harness import jazzy
+from robot_harness import jazzy, layout
 
 TOOL_INTERVAL_S = 60
 
@@ -24,26 +24,37 @@ class Robot:
         self._domain = domain
 
     def start_base(self):
-        self._start("base")
+        self.start("base")
 
-    def start_rest(self):
-        self._start("sensors", "navigation", "arm")
-        self._command("settle")
+    def start_rest(self, *others):
+        self.start("sensors", "navigation", "arm", *others)
+        self.command("settle")
 
     def drive(self, seconds):
         """Update the arm after a third of the time, and press the e-stop after two thirds."""
-        self._cruise(seconds / 3)
+        self.cruise(seconds / 3)
         self.update_arm()
-        self._cruise(seconds / 3)
-        self._command("press")
-        self._cruise(seconds / 3)
-        self._command("release")
+        self.cruise(seconds / 3)
+        self.command("press")
+        self.cruise(seconds / 3)
+        self.command("release")
 
     def update_arm(self):
         """Restart the arm's nodes with the second version of their message type."""
-        self._command("halt", ["arm"])
-        self._end("arm")
-        self._start("arm", version=2)
+        self.end("arm")
+        self.start("arm", version=2)
+
+    def end(self, *names):
+        self.command("halt", names)
+        self._end(*names)
+
+    def kill(self, name):
+        """End a process without a goodbye, once its journal is complete. Return the time."""
+        self.command("halt", [name])
+        process = self.processes.pop(name)
+        process.kill()
+        process.wait(DEADLINE_S)
+        return time.time_ns()
 
     def run_tool(self):
         tool = self._launch("tool", self._journal)
@@ -52,17 +63,17 @@ class Robot:
 
     def halt(self):
         """End all publishing."""
-        self._command("halt", list(self.processes))
+        self.command("halt", [name for name in self.processes if name != "subscriber"])
 
     def stop(self):
         """Halt, and end the nodes. The base stays, because an empty domain counts as a gap."""
         self.halt()
-        self._end(*(name for name in self.processes if name != "base"))
+        self._end(*(name for name in self.processes if name not in ("base", "subscriber")))
 
     def shut_down(self):
         self._end(*self.processes)
 
-    def _cruise(self, seconds):
+    def cruise(self, seconds):
         end_s = time.monotonic() + seconds
         while time.monotonic() < end_s:
             self.run_tool()
@@ -72,14 +83,20 @@ class Robot:
         python = ["env", f"ROS_DOMAIN_ID={self._domain}", *jazzy.python(version)]
         return self._host.start(*python, "-m", f"robot_harness.nodes.{module}", *arguments)
 
-    def _start(self, *names, version=1):
+    def start(self, *names, version=1):
+        """Start processes or accessories of the layout, the `subscriber` or the `watchdog`."""
         for name in names:
-            arguments = name, self._journal, self._rate
-            self.processes[name] = self._launch("process", *arguments, version=version)
+            if name in layout.PROCESSES:
+                arguments = "process", name, self._journal, self._rate
+            elif name in layout.ACCESSORIES:
+                arguments = "process", name, self._journal, 1
+            else:
+                arguments = name, self._journal
+            self.processes[name] = self._launch(*arguments, version=version)
         for name in names:
             self._expect(name, "ready")
 
-    def _command(self, command, names=("base",)):
+    def command(self, command, names=("base",)):
         for name in names:
             print(command, file=self.processes[name].stdin, flush=True)
         for name in names:

@@ -30,9 +30,9 @@ _encode = json.JSONEncoder(check_circular=False, separators=(",", ":")).encode
 
 def message_class(name):
     module, _, kind = name.replace("/", ".").rpartition(".")
-    if module.endswith(".action"):
-        action, _, part = kind.partition("_")
-        return getattr(getattr(importlib.import_module(module), action), part)
+    if "_" in kind:  # a part of an action or a service
+        whole = getattr(importlib.import_module(module), kind.partition("_")[0])
+        module = whole.__module__
     return getattr(importlib.import_module(module), kind)
 
 

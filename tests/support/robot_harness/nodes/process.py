@@ -1,8 +1,14 @@
 """One process of the robot. Arguments: NAME JOURNAL RATE, where 1 is the full rate.
 
 It prints `ready` once every publisher has published, and ends with its input. It confirms each of
-these input lines by repeating it: `press` and `release` work the e-stop, `settle` gives the
-steady topics the same rate as the others, and `halt` ends publishing and completes the journal.
+these input lines by repeating it:
+
+    press, release       work the e-stop
+    settle               give the steady topics the same rate as the others
+    diagnose gps=2 ...   publish one diagnostics message with these items and levels
+    abort                abort the goal and its retries
+    film                 publish the 1080p frames
+    halt                 end publishing, and complete the journal
 """
 
 import heapq
@@ -15,20 +21,20 @@ import traceback
 from pathlib import Path
 from random import Random
 
-import rclpy
+from diagnostic_msgs.msg import DiagnosticArray, DiagnosticStatus
 from polling import DEADLINE_S, Poller
 from rcl_interfaces.msg import Log
 from rclpy.duration import Duration
 from rclpy.executors import SingleThreadedExecutor
 from rclpy.serialization import serialize_message
 from robot_harness import layout
-from robot_harness.nodes import mission
-from robot_harness.nodes.journal import Journal, message_class
-from robot_harness.nodes.node import QOS, RobotNode, shut_down
-from robot_harness.nodes.values import Signal
+from robot_harness.nodes.journal import Journal, message_class, to_dict
+from robot_harness.nodes.mission import Mission
+from robot_harness.nodes.node import QOS, RobotNode, shut_down, start_ros
+from robot_harness.nodes.service import CalledService
+from robot_harness.nodes.values import Signal, hd_constants
 
-ACTIVATE_S = 1.0
-"""A node cannot see when the bridge has found its publishers, and earlier samples are `startup`."""
+FRAME_S = 0.1
 TICK_S = 0.005
 CATCH_UP_S = 0.05
 """A publisher that is later than this skips messages, as a ROS timer does."""
@@ -41,7 +47,11 @@ class Stream:
     def __init__(self, node, output, rate):
         kind = message_class(output.type)
         self.output = output
-        self.signal = Signal(kind, Random(f"{node.get_name()} {output.topic}"))
+        self._random = Random(f"{node.get_name()} {output.topic}")
+        if output.topic == layout.HD_FRAMES:
+            self.signal = Signal(kind, self._random, hd_constants())
+        else:
+            self.signal = Signal(kind, self._random)
         self.publisher = node.create_publisher(kind, output.topic, QOS[output.qos])
         self._log = node.journal.open(node, self.publisher.topic_name, kind)
         self.set_rate(1 if output.topic in layout.STEADY else rate)
@@ -51,6 +61,18 @@ class Stream:
 
     def set_rate(self, rate):
         self.period_s = 1 / (self.output.hertz * rate) if self.output.hertz else None
+
+    def start(self):
+        if self.output.qos == "relay":  # each message has other frames
+            for _ in range(layout.RELAYED):
+                self.signal = Signal(type(self.signal.message), self._random)
+                self.step()
+        elif self.output.topic != layout.HD_FRAMES:
+            self.step()
+
+    def publish(self, message):
+        self._log.add(to_dict(message), time.time_ns())
+        self.publisher.publish(message)
 
     def step(self):
         now_ns = time.time_ns()
@@ -68,13 +90,17 @@ class Process:
         self._nodes = {}
         self._streams = []
         self._rosout_logs = []
-        self._missions = []
+        self._activities = []
+        """What publishes through ROS itself: an action or a service."""
         self._executor = SingleThreadedExecutor()
-        for node_name, node_layout in layout.PROCESSES[name].items():
+        nodes = layout.PROCESSES.get(name) or {name: layout.ACCESSORIES[name]}
+        for node_name, node_layout in nodes.items():
             self._add(RobotNode(node_name, journal), node_layout)
         if server := self._nodes.get("bt_navigator"):
             client = self._nodes["waypoint_follower"]
-            self._missions.append(mission.Mission(server, client, Random(name)))
+            self._activities.append(Mission(server, client, Random(name)))
+        if driver := self._nodes.get("depth_driver"):
+            self._activities.append(CalledService(driver))
         self._spinner = threading.Thread(target=self._spin, daemon=True)
         self._is_spinning = True
         self._spinner.start()
@@ -98,21 +124,17 @@ class Process:
 
     def activate(self):
         topics = [each.publisher.topic_name for each in self._streams]
-        if self._missions:
-            topics += [mission.FEEDBACK, mission.STATUS]
-        any_node = next(iter(self._nodes.values()))
-        for topic in topics:
-            until(lambda topic=topic: any_node.sees_bridge(topic), f"no bridge reads {topic}")
-        time.sleep(ACTIVATE_S)
+        topics += [topic for each in self._activities for topic in each.topics]
+        next(iter(self._nodes.values())).wait_for_bridge(topics)
         for node in self._nodes.values():
             node.get_logger().info("Activating")
-            if self._missions:  # Nav2's servers declare their parameters when they are configured
+            if "bt_navigator" in self._nodes:  # Nav2's servers declare parameters at this point
                 node.declare_parameter("tolerance", 0.25)
         for stream in self._streams:
-            stream.step()
+            stream.start()
 
     def run(self):
-        tasks = [each for each in self._streams + self._missions if each.period_s]
+        tasks = [each for each in self._streams + self._activities if each.period_s]
         phases = Random(0)
         start_s = time.monotonic()
         queue = sorted(
@@ -130,20 +152,37 @@ class Process:
                 command = sys.stdin.readline().strip()
                 if command in ("halt", ""):
                     return
-                self._obey(command)
+                self._obey(*command.split())
                 print(command, flush=True)
 
-    def _obey(self, command):
-        for stream in self._streams:
-            if command == "settle":
-                stream.set_rate(self._rate)
-            elif stream.output.topic == layout.E_STOP:
+    def _obey(self, command, *arguments):
+        match command:
+            case "settle":
+                for stream in self._streams:
+                    stream.set_rate(self._rate)
+            case "press" | "release":
+                stream = self._stream(layout.E_STOP)
                 stream.signal.message.data = stream.signal.entry["data"] = command == "press"
                 stream.step()
+            case "diagnose":
+                levels = [each.split("=") for each in arguments]
+                items = [DiagnosticStatus(name=name, level=bytes([int(n)])) for name, n in levels]
+                self._stream(layout.DIAGNOSTICS).publish(DiagnosticArray(status=items))
+            case "abort":
+                self._activities[0].abort()
+            case "film":
+                for _ in range(layout.HD_FRAME_COUNT):
+                    self._stream(layout.HD_FRAMES).step()
+                    time.sleep(FRAME_S)
+            case _:
+                raise ValueError(command)
+
+    def _stream(self, topic):
+        return next(each for each in self._streams if each.output.topic == topic)
 
     def halt(self):
         """Return the topics whose messages a reader fails to acknowledge."""
-        until(lambda: all(each.finish() for each in self._missions), "the goal is unfinished")
+        until(lambda: all(each.finish() for each in self._activities), "a call is unfinished")
         until(lambda: all(log.count for log in self._rosout_logs), "a log line is missing")
         deadline_s = time.monotonic() + DEADLINE_S
         unacknowledged = []
@@ -160,7 +199,7 @@ class Process:
 
 
 def main(name, folder, rate):
-    rclpy.init(args=["--ros-args", "--disable-stdout-logs", "--disable-external-lib-logs"])
+    start_ros()
     journal = Journal(Path(folder))
     process = Process(name, journal, float(rate))
     process.activate()

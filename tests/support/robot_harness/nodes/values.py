@@ -30,6 +30,13 @@ CONSTANTS = {
 }
 
 
+def hd_constants():
+    """Return those of a black 1080p frame, which is large in DDS and small on the uplink."""
+    size = {"Image.height": 1080, "Image.width": 1920, "Image.step": 3 * 1920}
+    data = array.array("B", bytes(1080 * 3 * 1920))
+    return CONSTANTS | size | {"Image.encoding": "rgb8", "Image.data": data}
+
+
 class Signal:
     """One publisher's message and its journal entry, which `advance` changes together.
 
@@ -37,8 +44,9 @@ class Signal:
     arrays of a fixed size, such as covariances, differ only between publishers.
     """
 
-    def __init__(self, kind, random):
+    def __init__(self, kind, random, constants=CONSTANTS):
         self._random = random
+        self._constants = constants
         self._noisy = []
         self._times = []
         self.message = self._create(kind)
@@ -64,8 +72,8 @@ class Signal:
         return message
 
     def _value(self, slot, label):
-        if label in CONSTANTS:
-            return CONSTANTS[label]
+        if label in self._constants:
+            return self._constants[label]
         if isinstance(slot, idl.Array):
             diagonal = math.isqrt(slot.size) + 1
             return [0.0 if index % diagonal else self._single() for index in range(slot.size)]
@@ -89,7 +97,7 @@ class Signal:
             return
         for name, slot in fields(type(message)):
             value = getattr(message, name)
-            if f"{type(message).__name__}.{name}" in CONSTANTS:
+            if f"{type(message).__name__}.{name}" in self._constants:
                 continue
             if isinstance(slot, idl.NamespacedType):
                 self._find_changing(value, entry[name])
