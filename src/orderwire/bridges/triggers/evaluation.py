@@ -9,7 +9,15 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from orderwire.bridges.triggers.items import ITEMS_MAX, ItemId, Reading, is_diagnostic, name_of
+from orderwire.bridges.triggers.items import (
+    FALSE,
+    ITEMS_MAX,
+    TRUE,
+    ItemId,
+    Reading,
+    is_diagnostic,
+    name_of,
+)
 from orderwire.bridges.triggers.syntax import COMPARISONS, EVERY_ITEM, Condition, Scalar, Step
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.fields import FieldType
@@ -36,6 +44,8 @@ class CdrEvaluator:
             message = self._decode(payload)
         except Exception:  # the library raises anything from `AssertionError` to `struct.error`
             raise SchemaError(f"they do not decode as {self._name}") from None
+        if EVERY_ITEM not in self._path:
+            return _single_reading(_values_at(message, self._path), self._matches)
         if self._is_numeric_array:
             return _reading(_select(message, self._path[:-1]), self._has_match)
         return _reading(_select(message, self._path), self._matches)
@@ -56,22 +66,30 @@ class JsonEvaluator:
 
     def __init__(self, condition: Condition) -> None:
         self._literal = condition.literal
+        self._kind = _json_kind(condition.literal)
         self._compare = COMPARISONS[condition.comparison]
         self._path = condition.path
 
     def read(self, payload: bytes) -> Reading | None:
         """Return which of a payload's items match; see `_reading`. Raises `SchemaError`."""
         if not payload:  # it clears a retained message
-            return Reading()
-        selected = _select(self._decode(payload), self._path)
-        expected = _json_kind(self._literal)
-        values = [each.value for each in selected.values]
-        if values and not any(each is None or _json_kind(each) == expected for each in values):
-            raise SchemaError(f"the path leads to {_json_kind(values[0])} instead of {expected}")
+            return FALSE
+        message = self._decode(payload)
+        if EVERY_ITEM not in self._path:
+            values = _values_at(message, self._path)
+            self._check_kind(values)
+            return _single_reading(values, self._matches)
+        selected = _select(message, self._path)
+        self._check_kind([each.value for each in selected.values])
         return _reading(selected, self._matches)
 
+    def _check_kind(self, values: list[Any]) -> None:
+        expected = self._kind
+        if values and not any(each is None or _json_kind(each) == expected for each in values):
+            raise SchemaError(f"the path leads to {_json_kind(values[0])} instead of {expected}")
+
     def _matches(self, value: Any) -> bool | None:
-        if value != value or _json_kind(value) != _json_kind(self._literal):
+        if value != value or _json_kind(value) != self._kind:
             return None
         return bool(self._compare(value, self._literal))
 
@@ -87,6 +105,19 @@ class JsonEvaluator:
 
 class _Absent:
     """A placeholder for a value that a JSON message lacks."""
+
+
+def _values_at(message: Any, path: Sequence[Step]) -> list[Any]:
+    """Return the value at a path without `EVERY_ITEM`, or none if an index is beyond the end."""
+    values = [message]
+    for step in path:
+        values = _children(values[0], step) if values else []
+    return values
+
+
+def _single_reading(values: list[Any], matches: Callable[[Any], bool | None]) -> Reading | None:
+    result = matches(values[0]) if values else False
+    return None if result is None else TRUE if result else FALSE
 
 
 class _Value(NamedTuple):
@@ -120,7 +151,8 @@ def _select(message: Any, path: Sequence[Step]) -> _Selected:
             outer = values if outer is None else outer
         else:
             values = [_Value(each, names) for it, names in values for each in _children(it, step)]
-    outer = [_Value(message)] if outer is None else outer
+    if outer is None:  # the only list is an array of scalars
+        outer = [_Value(message)]
     return _Selected(
         values,
         listed={hash(each.names[:1]) for each in outer},

@@ -65,6 +65,11 @@ class Reading:
     """The number of values."""
 
 
+TRUE = Reading(matching=[ItemId(0, 0, 0)])
+FALSE = Reading()
+"""The readings of a path without a list. `Items` recognises their repetition at little cost."""
+
+
 class Span(NamedTuple):
     """When a condition became true, and when it had held for long enough."""
 
@@ -84,7 +89,7 @@ class _State:
 class Items:
     """The state of one condition for one publisher."""
 
-    __slots__ = ("_hold_ns", "_length", "_listed", "_places", "_states")
+    __slots__ = ("_hold_ns", "_last", "_length", "_listed", "_places", "_states")
 
     def __init__(self, hold_ns: int) -> None:
         self._hold_ns = hold_ns
@@ -92,6 +97,7 @@ class Items:
         self._listed: Collection[int] = ()
         self._places: frozenset[int] = frozenset()
         self._length = 0
+        self._last: Reading | None = None
 
     @property
     def size(self) -> int:
@@ -119,7 +125,10 @@ class Items:
 
     def update(self, reading: Reading, now_ns: int) -> list[Span]:
         """Apply a message. Return what has fired since the last call, once per moment."""
-        fired = self.advance(now_ns)
+        fired = self.advance(now_ns) if self._hold_ns else []
+        if reading is self._last:
+            return fired
+        self._last = reading if reading is TRUE or reading is FALSE else None
         matching = reading.matching[:ITEMS_MAX]
         self._end_others(reading, set(matching), now_ns)
         for item in matching:

@@ -199,8 +199,10 @@ class ConditionRule(FilterRule):
     def _judge(self, trigger: Trigger, reading: Reading, now_ns: int) -> Sequence[Firing]:
         if len(reading.matching) > ITEMS_MAX:
             self._report.warn(f"{self.name} follows only {ITEMS_MAX} matching items of a message")
-        first_ns, items = self._publishers.pop(trigger, (now_ns, Items(self.hold_ns)))
-        self._publishers[trigger] = first_ns, items
+        if trigger not in self._publishers:
+            self._publishers[trigger] = now_ns, Items(self.hold_ns)
+        self._publishers.move_to_end(trigger)
+        first_ns, items = self._publishers[trigger]
         self._entries -= items.size
         spans = items.update(reading, now_ns)
         self._follow(trigger, items)
