@@ -17,6 +17,7 @@ from orderwire.bridges.triggers.syntax import parse_condition
 from orderwire.incidents import latched, scan
 from orderwire.incidents.excerpt import Request, read_window
 from orderwire.persistence.bridged import DDS
+from orderwire.recorder.ring.ledger import read_ledger
 from orderwire.recorder.status import writers
 from orderwire.recorder.status.run import BridgeRole
 from orderwire.schemas import Schema
@@ -39,10 +40,10 @@ def as_in_a_long_log(monkeypatch):
 class Robot:
     """A window lasts from the moment at which `stop` becomes true."""
 
-    def __init__(self, log, spool, name, **durability):
+    def __init__(self, log, spool, name, after_ns=10**12, **durability):
         self.log, self.spool, self.name = log, spool, name
         self.durability, self.report = Persistent(**durability), Report()
-        self.triggers = Triggers((), 0, 10**12, (parse_condition(f"{name}/stop == true"),))
+        self.triggers = Triggers((), 0, after_ns, (parse_condition(f"{name}/stop == true"),))
         self.state = TriggerState(self.triggers, self.report)
         self.present = {}
 
@@ -200,6 +201,27 @@ def test_forgotten_departures_grow_neither_the_status_nor_a_window(robot, monkey
     times_ns = asyncio.run(run())
     assert robot.saved(times_ns[7])[0] == [b"other", b"7"]
     assert robot.saved(times_ns[3], warnings=1)[0] == [b"other", b"3"]
+
+
+def test_an_upload_stays_in_the_ledger_until_a_status_in_the_log_lists_it(tmp_path, log):
+    robot = Robot(log, tmp_path, "unlisted", after_ns=1)
+
+    async def run():
+        async with robot.joined():
+            robot.write("kept/lens", b"wide", is_latched=True)
+            await robot.open_window()
+            ring, status = robot.inbound.participant.ring(), robot.report.recording.run
+            (stream,) = read_ledger(tmp_path / "ring").transfers
+            with pytest.MonkeyPatch.context() as patch:
+                never = property(lambda _: 0, lambda *_: None)
+                patch.setattr(type(status), "logged_serial", never, raising=False)
+                while ring.unfinished:
+                    await ring.sync()
+                await ring.sync()
+                assert list(read_ledger(tmp_path / "ring").transfers) == [stream]
+        assert not read_ledger(tmp_path / "ring").transfers
+
+    asyncio.run(run())
 
 
 def test_latched_topics_beyond_those_with_their_own_writer_are_found(tmp_path, log, monkeypatch):

@@ -153,6 +153,8 @@ class Ring(Storage):
         self._writers_revision = 0
         self._backlogs: dict[int, Backlog] = {}
         self._started: set[int] = set()
+        self._end_serials: dict[int, int] = {}
+        """By finished upload, the serial number of the first heartbeat that has its end."""
         self._problems: dict[str, str] = {}
         self._losses_serial = 0
         self._store_at = self._checkpoint_at = self._load_at = 0.0
@@ -185,7 +187,7 @@ class Ring(Storage):
     async def close(self) -> None:
         """Release the files, after `finish` and the run's last status."""
         try:
-            if self._task is not None and self._losses_serial:
+            if self._task is not None and (self._losses_serial or self._end_serials):
                 await self._checkpoint(self.now())
         finally:
             closing = self.call(self._store.close)
@@ -329,10 +331,18 @@ class Ring(Storage):
         updated = self.to_update
         self.to_update = {}
         progress = {each.source.id: _progress_of(each) for each in updated}
-        is_logged = self._status.logged_serial >= self._losses_serial
+        logged = self._status.logged_serial
+        is_logged = logged >= self._losses_serial
+        unlisted = frozenset(
+            each for each in self._backlogs if self._end_serials.get(each, math.inf) > logged
+        )
         try:
             view: View = await self.call(
-                self._store.checkpoint, now, progress, has_logged_losses=is_logged
+                self._store.checkpoint,
+                now,
+                progress,
+                has_logged_losses=is_logged,
+                unlisted=unlisted,
             )
         except Exception as error:
             self._set_problem("checkpoint", self._store.describe_error(error))
@@ -359,6 +369,7 @@ class Ring(Storage):
             finished.may_grow = False
             finished.stop()
             self._started.discard(transfer_id)
+            self._end_serials.pop(transfer_id, None)
         for transfer_id, (found, start, may_grow) in view.uploads.items():
             if (backlog := self._backlogs.get(transfer_id)) is None:
                 backlog = Backlog.inherited(found, self._appender.incoming, self._wall)
@@ -373,6 +384,11 @@ class Ring(Storage):
             source.written = source.ordered = source.acknowledged = found.last
             source.stamp = Instant(found.stamp)
             backlog.may_grow = may_grow
+            if backlog.is_finished:
+                backlog.stop()
+                self._end_serials.setdefault(transfer_id, self._status.next_serial)
+            else:
+                self._end_serials.pop(transfer_id, None)
 
     def _start_uploads(self) -> None:
         """Upload each topic's windows in turn, so that the first is whole as early as possible."""

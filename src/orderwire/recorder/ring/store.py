@@ -117,6 +117,7 @@ class RingStore:
         self._uploads: dict[int, Upload] = {}
         self._session = 0
         self._writers: dict[str, WriterPresence] = {}
+        self._unlisted = frozenset[int]()
         self._shown_losses = 0
         self._is_changed = True
 
@@ -325,11 +326,17 @@ class RingStore:
                 transfer.progress = replace(transfer.progress, timeline=timeline)
 
     def checkpoint(
-        self, now: Moment, progress: Mapping[int, Progress], *, has_logged_losses: bool
+        self,
+        now: Moment,
+        progress: Mapping[int, Progress],
+        *,
+        has_logged_losses: bool,
+        unlisted: frozenset[int] = frozenset(),
     ) -> View:
         """Bring the ledger on disk up to date.
 
-        `has_logged_losses`: the log has a status with the losses of all earlier views.
+        `has_logged_losses`: the log has a status with the losses of all earlier views. It has
+        none with the end of the `unlisted` uploads.
         """
         ledger = self._ledger
         self._is_changed |= not self._files.check_presence()
@@ -353,8 +360,10 @@ class RingStore:
             window.is_open = not has_ended
             self._is_changed |= has_ended or window.has_match
         uploads = dict(self._describe_uploads(now.timeline.boot))
+        self._is_changed |= not self._unlisted <= unlisted
+        self._unlisted = unlisted
         if self._is_changed:
-            self._windows.trim()
+            self._windows.trim(unlisted)
             self._current = {key: it for key, it in self._current.items() if it in ledger.streams}
             self._save()
         self._uploads = uploads

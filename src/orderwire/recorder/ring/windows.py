@@ -7,7 +7,7 @@ overlapping triggers, repeated requests and the replay of an open window after a
 import math
 import secrets
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import NamedTuple
 
 from orderwire.kernel import NS_PER_S
@@ -230,14 +230,15 @@ class Windows:
             if transfer.stream not in self._ledger.latches or transfer.waiting[0] != part.span.last
         }
 
-    def trim(self) -> None:
+    def trim(self, unlisted: Container[int]) -> None:
         """Forget finished transfers, and the oldest finished windows and overwritten streams.
 
+        The `unlisted` transfers stay, so that the run after a crash can put them into its status.
         The oldest overwritten intervals of each stream's `requested` are forgotten too.
         """
         ledger = self._ledger
         for transfer in list(ledger.transfers.values()):
-            if not (transfer.waiting or self.can_grow(transfer)):
+            if not (transfer.waiting or self.can_grow(transfer) or transfer.id in unlisted):
                 del ledger.transfers[transfer.id]
         finished = [each for each in self.statuses() if not (each.is_open or each.waiting)]
         for is_trigger in (False, True):
