@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import asdict
 
@@ -13,6 +13,9 @@ from orderwire.participant.reader import Reader
 from orderwire.participant.samples import Counters
 from orderwire.persistence.durability import SpoolStatus
 from orderwire.recorder.upload.brokers import Brokers
+
+if TYPE_CHECKING:
+    from orderwire.aio.monitoring.monitor import Monitor
 
 
 class Measured(Protocol):
@@ -38,9 +41,17 @@ class Measured(Protocol):
 
 
 def serve_metrics(
-    address: str, participant: Measured, readers: Iterable[Reader], *, records: bool = False
+    address: str, participant: Measured, readers: Iterable[Reader]
 ) -> tuple[str, Callable[[], None]]:
-    """Start the endpoint. Returns its address and a blocking function that stops it.
+    """Start the endpoint. Returns its address and a blocking function that stops it."""
+    monitor = start_monitor(address, participant, readers)
+    return monitor.address, monitor.close
+
+
+def start_monitor(
+    address: str, participant: Measured, readers: Iterable[Reader], *, records: bool = False
+) -> "Monitor":
+    """Start a participant's endpoint.
 
     An unavailable address raises OSError, unless the participant `records`, or has a log or a
     spool. It is then retried in the background.
@@ -65,7 +76,7 @@ def serve_metrics(
     waits = records or participant.spool is not None or bool(participant._brokers.servers)
     monitor = Monitor(address, lambda: participant._brokers.certificates, waits=waits)
     monitor.attach(Source(metrics, unready, unhealthy=failure))
-    return monitor.address, monitor.close
+    return monitor
 
 
 def spool_families(spool: SpoolStatus | None) -> list[Family]:

@@ -29,6 +29,7 @@ def waiting(folder, *arguments, prefix=()):
             until(lambda: "retrying" in log.read_text() or process.poll() is not None)
             assert "cannot serve HTTP" in log.read_text()
             assert process.poll() is None, log.read_text()
+            assert "serving metrics" not in log.read_text()
             yield
             process.terminate()
             assert process.wait(DEADLINE_S) == 0, log.read_text()

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from orderwire._moved import keep_released_names
 from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.participant import Participant, Reader, Writer
-from orderwire.participant.metrics import serve_metrics
+from orderwire.participant.metrics import start_monitor
 from orderwire.participant.subscriber.commands import opened
 from orderwire.participant.subscriber.following import ORDERS_MAX as ORDERS_MAX
 from orderwire.persistence.names import kafka_name, topic_name
@@ -30,10 +30,11 @@ async def joined(
     address, participant.http = participant.http, None
     async with opened(participant, stop), contextlib.AsyncExitStack() as stack:
         if address is not None:
-            readers = participant._readers
-            participant.http, close = serve_metrics(address, participant, readers, records=records)
-            stack.push_async_callback(asyncio.to_thread, close)
-            progress(f"serving metrics on http://{participant.http}/metrics")
+            monitor = start_monitor(address, participant, participant._readers, records=records)
+            stack.push_async_callback(asyncio.to_thread, monitor.close)
+            participant.http = monitor.address
+            if monitor.is_listening:
+                progress(f"serving metrics on http://{participant.http}/metrics")
         yield participant
 
 
