@@ -137,6 +137,16 @@ def test_wide_strings_are_read_as_their_code_units(file):
     assert schemas_of(file) == [schema]
 
 
+def test_the_spare_bytes_of_a_serialized_message_are_left_out(file):
+    schema = message("float64[] position\nfloat64[] effort\n")
+    exact = schema.encode({"position": [1.5]})
+    payloads = exact + b"junk", exact, exact + b"another version", b"\0\1\0\0\xff"
+    save(file, *(sample(topic, schema, it) for topic, it in zip("aabb", payloads, strict=True)))
+    value = schema.name, {"position": [1.5], "effort": []}
+    assert by_rosbags(file, "/a") == by_mcap(file, "/a") == [value] * 2
+    assert [each.data for each in open_bag(file).messages()] == [exact, *payloads[1:]]
+
+
 def test_two_versions_of_a_type_or_of_its_part_are_both_read(file):
     old, new = (message("Part p\n", Part=each) for each in ("int8 x\n", "string x\n"))
     other = message("Part q\n", "cart/msg/Other", Part="string x\n")

@@ -7,7 +7,7 @@ the process is killed, the file lacks its summary and the messages since the las
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, BinaryIO
@@ -73,7 +73,9 @@ class McapWriter:
         self.stored: dict[Schema, Schema] = {}
         """What the file has for each given schema."""
         self._ros2_types: Any = None
-        self._channels = 0
+        self._trimmers: dict[Schema | None, Callable[[bytes], bytes] | None] = {}
+        self._channels: dict[int, Callable[[bytes], bytes] | None] = {}
+        """By id, what removes the spare bytes of its payloads."""
         self._details: dict[int, Details] = {}
         """Those of the buffered messages, by log time, which is unique in the file."""
         self._bytes = self._time_ns = 0
@@ -81,11 +83,10 @@ class McapWriter:
 
     def add_channel(self, topic: str, schema: Schema | None, metadata: Mapping[str, str]) -> int:
         """Return the id of a new channel. A CDR topic gets its ROS 2 name. Raises BagError."""
-        if self._channels == CHANNELS_MAX:
+        if len(self._channels) == CHANNELS_MAX:
             raise BagError(
                 f"an MCAP file holds at most {CHANNELS_MAX} channels; record fewer topics"
             )
-        self._channels += 1
         number = 0
         if schema is not None and schema != Schema("", schema.encoding):
             if schema not in self._schemas:
@@ -102,14 +103,17 @@ class McapWriter:
             metadata = {QOS: _LATCHED if DURABILITY in metadata else _VOLATILE, **metadata}
         elif self._ros2:
             self._clear_profile()
-        return int(self._writer.register_channel(topic, encoding, number, dict(metadata)))
+        channel = int(self._writer.register_channel(topic, encoding, number, dict(metadata)))
+        self._channels[channel] = self._trimmers.get(schema)
+        return channel
 
     def _portable(self, schema: Schema) -> Schema:
         if schema.encoding == "cdr" and schema.schema_encoding in ("ros2msg", "ros2idl"):
             with suppress(ModuleNotFoundError):
-                from orderwire.schemas.ros2_portable import PortableTypes  # imports rosbags
+                from orderwire.schemas import ros2_portable  # imports rosbags
 
-                self._ros2_types = self._ros2_types or PortableTypes()
+                self._ros2_types = self._ros2_types or ros2_portable.PortableTypes()
+                self._trimmers[schema] = ros2_portable.trimmer(schema)
                 schema = self._ros2_types.schema(schema)
         return schema
 
@@ -129,6 +133,8 @@ class McapWriter:
         self, channel: int, data: bytes, log_ns: int, publish_ns: int, number: int, details: Details
     ) -> None:
         """Buffer a message."""
+        if trim := self._channels[channel]:
+            data = trim(data)
         self._time_ns = time_ns = max(self._time_ns + 1, log_ns)
         self._writer.add_message(channel, time_ns, data, max(0, publish_ns), max(0, number) % 2**32)
         self._details[time_ns] = details

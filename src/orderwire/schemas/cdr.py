@@ -7,6 +7,7 @@ text here: types and fields get generated names, and all else is a number or a k
 from base64 import b64decode
 from collections.abc import Callable, Mapping
 from functools import cache, partial
+from itertools import chain
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -15,7 +16,14 @@ from rosbags.interfaces import Nodetype
 from rosbags.typesys import Stores, get_typestore
 
 from orderwire.schemas import wide_strings
-from orderwire.schemas.cdr_payloads import ROOT, STRING, WSTRING, Payloads, Strings
+from orderwire.schemas.cdr_payloads import (
+    ROOT,
+    STRING,
+    WSTRING,
+    Payloads,
+    Strings,
+    without_spare_bytes,
+)
 from orderwire.schemas.definitions import Fields, element, full_name, parse_idl, parse_msg, sections
 from orderwire.schemas.fields import Codec, FieldType, Fit, SchemaError, bounded
 from orderwire.schemas.ros2_hash import hash_of
@@ -78,6 +86,17 @@ def view_decoder(name: str, schema_encoding: str, definition: bytes) -> Callable
     parsed = _parsed(name, schema_encoding, definition)
     read = Payloads(lambda strings: _compiled(parsed, strings, keeps_views=True).store).read
     return lambda payload: read(payload, Fit.VERIFIED)[0]
+
+
+def trimmer(name: str, schema_encoding: str, definition: bytes) -> Callable[[bytes], bytes] | None:
+    """Return a function that removes a payload's spare bytes, if the type can have any."""
+    builder = _compiled(_parsed(name, schema_encoding, definition), Strings(), keeps_views=True)
+    for _, description in chain.from_iterable(builder.used_types().values()):
+        node, argument = element(description)
+        kind = argument[0] if node == Nodetype.BASE else ""
+        if kind == "wstring" or (description[0] == Nodetype.SEQUENCE and kind.endswith("64")):
+            return partial(without_spare_bytes, builder.store)
+    return None
 
 
 def layout(name: str, schema_encoding: str, definition: bytes) -> dict[str, Fields]:

@@ -94,18 +94,38 @@ class Payloads:
             yield Strings(wide_strings.REPAIRED_ROS, to_text), fit
 
 
-def _read(store: Any, payload: bytes, fit: Fit) -> tuple[Any, bool]:
+def without_spare_bytes(store: Any, payload: bytes) -> bytes:
+    """Return a payload without the bytes that ROS 2 has left after its last field."""
+    try:
+        message, body, end = _deserialized(store, payload)
+    except Exception:  # rosbags raises many kinds, and such a payload stays as it is
+        return payload
+    if len(body) - end > PADDING_MAX and _has_estimated_size(store, message, body):
+        return payload[: _HEADER_BYTES + end]
+    return payload
+
+
+def _deserialized(store: Any, payload: bytes) -> tuple[Any, memoryview, int]:
+    """Return the message, the payload without its header, and where the message ends in that."""
     root = store.get_msgdef(ROOT)
     deserialize = root.deserialize_cdr_le if payload[1] else root.deserialize_cdr_be
     body = memoryview(payload)[_HEADER_BYTES:]
     message, end = deserialize(body, _BODY_START, root.cls, store)
+    return message, body, end
+
+
+def _read(store: Any, payload: bytes, fit: Fit) -> tuple[Any, bool]:
+    message, body, end = _deserialized(store, payload)
     if len(body) - end <= PADDING_MAX or fit is Fit.VERIFIED:
         return message, True
-    if fit is Fit.ESTIMATED:
-        estimate = _estimated_end(store, (Nodetype.NAME, ROOT), message, _BODY_START)
-        if len(body) in (estimate, _aligned(estimate, 4)):
-            return message, not any(body[end:])
+    if fit is Fit.ESTIMATED and _has_estimated_size(store, message, body):
+        return message, not any(body[end:])
     raise SchemaError(f"{len(body) - end} bytes follow its last field")
+
+
+def _has_estimated_size(store: Any, message: Any, body: memoryview) -> bool:
+    estimate = _estimated_end(store, (Nodetype.NAME, ROOT), message, _BODY_START)
+    return len(body) in (estimate, _aligned(estimate, 4))
 
 
 def _estimated_end(store: Any, description: Any, value: Any, start: int) -> int:

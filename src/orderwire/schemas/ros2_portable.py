@@ -1,13 +1,15 @@
 """Rewrites the ROS 2 definitions of one file so that other libraries decode its messages.
 
-The payloads stay as they are. The rules follow from two widely used readers:
+The rules follow from two widely used readers:
 
 - rosbags refuses a whole file for one definition that it cannot parse, and has one type per name.
 - mcap-ros2-support reads only `.msg` text, in its strictest syntax, and takes `char` as signed.
 - Neither reads a `wstring`.
+- rosbags refuses a message with the spare bytes that ROS 2's `serialize_message` can leave.
 """
 
 import re
+from collections.abc import Callable
 from itertools import chain, count
 from typing import Any
 
@@ -88,6 +90,15 @@ class PortableTypes:
             free = (it for it in candidates if self._fields.setdefault(it, fields) == fields)
             names[name] = next(free)
         return names[name]
+
+
+def trimmer(schema: Schema) -> Callable[[bytes], bytes] | None:
+    """Return a function for the payloads of a `ros2msg` or `ros2idl` schema, if they need one."""
+    try:
+        schema.decoder()
+    except SchemaError:
+        return None
+    return cdr.trimmer(schema.name, schema.schema_encoding, schema.definition)
 
 
 def _statements(text: str) -> list[str]:
