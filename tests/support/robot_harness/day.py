@@ -73,6 +73,7 @@ class Disruptions:
         site, robot = self.site, self.robot
         self._wifi.lose_address()
         site.start_bridge(CYCLONEDDS_URI=DEFAULT_BUFFERS)
+        site.wait_for_server()
         robot.start("subscriber", "hd_camera")
         self._host.run(f"ip route add local {VPN_ADDRESS} dev lo")
         site.until(lambda: site.probe_bridge()[0], "the metrics have no port")

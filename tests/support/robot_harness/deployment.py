@@ -61,13 +61,18 @@ class Site:
             _remove_setting(folder / "up.toml", "ingest")
         run(credentials)
         self.server = Unit(stack, folder, "up")
-        run(await_ready)
-        run(enrol)
         self.bridge = None
+        self._await_ready = await_ready
+        self.until(lambda: "ready, with data in" in self.server.journal.read_text(), "no broker")
+        run(enrol)
         self.bridge_metrics = BRIDGE_METRICS
         self.lake = self.server.state / "lake"
         self.login = folder / "admin.properties"
         self._access = "--address", f"{address}:9092", "--client-config", self.login
+
+    def wait_for_server(self):
+        """Its ingest starts more slowly than its broker, and a bridge can start meanwhile."""
+        run(self._await_ready)
 
     def configure_bridge(self, metrics, conditions):
         """Move the bridge's metrics to another address, and add conditions to the guide's."""
@@ -134,7 +139,7 @@ class Site:
 
     def until(self, condition, what, seconds=DEADLINE_S):
         def checked():
-            for unit in self.server, self.bridge:
+            for unit in filter(None, (self.server, self.bridge)):
                 assert unit.process.poll() is None, f"a service has ended: see {unit.journal}"
             return condition()
 
@@ -147,4 +152,5 @@ class Deployment(Site):
     def __init__(self, stack, folder, **options):
         super().__init__(stack, folder, **options)
         self.start_bridge()
+        self.wait_for_server()
         self.until(lambda: Scrape(SERVER_METRICS)("fleet_source_up", source=ROBOT), "no status")

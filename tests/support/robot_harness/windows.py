@@ -142,7 +142,7 @@ def _plain(value):
         names = [name for name in value if name.islower() and not name.startswith("_")]
         return tuple((name, _plain(value[name])) for name in names)
     if isinstance(value, bytes) or getattr(value, "dtype", None) == "uint8":
-        return base64.b64encode(value).decode()  # as in the journal
+        return base64.b64encode(value).decode() or ()  # as in the journal, or as any empty array
     if hasattr(value, "tolist") or isinstance(value, list):
         return tuple(map(_plain, value if isinstance(value, list) else value.tolist()))
     return "NaN" if isinstance(value, float) and math.isnan(value) else value

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from rclpy.parameter import Parameter
 from rclpy.qos import DurabilityPolicy, QoSProfile, ReliabilityPolicy
+from robot_harness.layout import SERIALIZED
 from robot_harness.nodes.journal import Journal, message_class
 from robot_harness.nodes.node import RobotNode, shut_down, start_ros
 from robot_harness.receipts import digest
@@ -20,6 +21,7 @@ from robot_harness.receipts import digest
 DEPTH = 1000
 TAKE_S = 0.1
 GRAPH_S = 0.5
+SPARE_BYTES = 4
 
 
 class Subscriptions:
@@ -52,6 +54,8 @@ class Subscriptions:
         for topic, subscription in self._by_topic.items():
             while taken := subscription.handle.take_message(subscription.msg_type, True):
                 payload, info = taken
+                if topic == SERIALIZED:  # a saved window lacks these, because rosbags refuses them
+                    payload = payload[:-SPARE_BYTES]
                 number, source_ns = info["publication_sequence_number"], info["source_timestamp"]
                 self._file.write(f"{topic},{number},{source_ns},{digest(payload)}\n")
 
