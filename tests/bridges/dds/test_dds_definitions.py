@@ -64,23 +64,29 @@ import sys, time, rclpy
 from rclpy.action import ActionClient, ActionServer
 from test_msgs.action import Fibonacci
 
-def execute(goal):
+async def execute(goal):
+    await may_end
     goal.abort()
     return Fibonacci.Result()
 
 rclpy.init()
 node = rclpy.create_node("navigator")
-server = ActionServer(node, Fibonacci, "go", execute, result_timeout=0)
+server = ActionServer(node, Fibonacci, "go", execute, result_timeout=1)
 client = ActionClient(node, Fibonacci, "go")
 client.wait_for_server()
 while not node.count_subscribers("/go/_action/status") > 1:
     time.sleep(0.01)
-for _ in sys.stdin:
+for _ in range(3):
+    may_end = rclpy.task.Future()
     accepted = client.send_goal_async(Fibonacci.Goal())
     rclpy.spin_until_future_complete(node, accepted)
+    while len(server._goal_handles) > 1:  # the goal before expires, and no status shows that
+        rclpy.spin_once(node, timeout_sec=0.05)
+    may_end.set_result(True)
     while accepted.result().status != 6:
         rclpy.spin_once(node, timeout_sec=0.05)
-    print("aborted", flush=True)
+print("aborted", flush=True)
+sys.stdin.readline()
 """
 
 
@@ -341,7 +347,6 @@ def test_each_retried_goal_of_a_real_action_fires(host, bridge, recording, tmp_p
         *recording, *kept, "--upload-when=/go/_action/status.status_list[:].status == 6"
     )
     node = host.start(*jazzy.python(), "-c", ACTION_NODE)
-    for goals in 1, 2, 3:
-        print("send", file=node.stdin, flush=True)
-        assert node.stdout.readline() == "aborted\n"
-        until(lambda goals=goals: running.count("in", "trigger") == goals)
+    assert node.stdout.readline() == "aborted\n"
+    assert running.stop() == 0
+    assert "3 trigger in" in running.log

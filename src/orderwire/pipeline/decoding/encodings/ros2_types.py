@@ -76,8 +76,8 @@ class SuppliedTypes:
             problem = f" ({str(error)[:_SHOWN_MAX]})"
         raise SchemaError(
             f"no definition of {logged.name[:_SHOWN_MAX]!r} has its writer's hash {type_hash}"
-            f"{problem}; supply that version's .msg or .idl files, and those of the types that it "
-            "uses, with --types"
+            f"{problem}; unless its bridge logs one later, supply that version's .msg or .idl "
+            "files, and those of the types that it uses, with --types"
         )
 
     @cached_property
