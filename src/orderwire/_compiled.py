@@ -44,6 +44,7 @@ MODULES = (
     "orderwire.participant.bursts.receiving",
     "orderwire.participant.bursts.sending",
     "orderwire.participant.bursts.writing",
+    "orderwire.participant.persistent.by_name",
     "orderwire.participant.persistent.decoding",
     "orderwire.participant.persistent.runs",
     "orderwire.participant.persistent.sender",
@@ -54,6 +55,7 @@ MODULES = (
     "orderwire.persistence.past",
     "orderwire.recorder.record",
     "orderwire.recorder.series",
+    "orderwire.recorder.spool.samples",
     "orderwire.recorder.stream",
 )
 """A `.pxd` file beside a module declares its C types."""

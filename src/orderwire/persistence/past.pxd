@@ -23,5 +23,7 @@ cdef class PastBase:
     cdef _append(self, _Latest latest)
     cdef _unlink(self, _Latest latest)
 
-    @cython.locals(entries=dict, own=_Latest, latest=_Latest, causes=list)
     cpdef tuple causes(self, stream=*, int64_t since=*)
+
+    @cython.locals(entries=dict, own=_Latest, latest=_Latest, causes=list)
+    cdef tuple list_causes(self, stream, int64_t since, Py_ssize_t count_min)

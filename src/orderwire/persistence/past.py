@@ -123,13 +123,17 @@ class PastBase:
 
     def causes(self, stream: int = 0, since: int = 0) -> tuple[Cause, ...]:
         """Return the entries that changed since this stream's last sample, or since a version."""
+        return self.list_causes(stream, since, self._repeated)
+
+    def list_causes(self, stream: int, since: int, count_min: int) -> tuple[Cause, ...]:
+        """Like `causes`, with unchanged entries only until there are `count_min`."""
         entries = self._entries
         own = entries.get(stream)
         since = since if own is None else own.version
         causes: list[Cause] = []
         latest = self._newest
         self.listed_bytes = 0
-        while latest is not None and (latest.version > since or len(causes) < self._repeated):
+        while latest is not None and (latest.version > since or len(causes) < count_min):
             if latest is not own:
                 causes.append(latest.as_cause())
                 self.listed_bytes += latest.json_bytes

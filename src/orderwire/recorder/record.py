@@ -1,11 +1,23 @@
 """A sample that waits for the log. It must be in no reference cycle: see `_compiled.WITHOUT_GC`."""
 
-from typing import Any
+from typing import Any, Protocol
 
+from orderwire.kernel import Instant
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import FIXED, TAG, Envelope, Kept
 
 _pack = FIXED.pack
+
+
+class Numbered(Protocol):
+    """What a spool needs of a sample. It is a `Kept`, or a `Record` that has an envelope."""
+
+    sequence: int
+    envelope: Envelope
+    number: int
+    stamp: Instant
+    place: int
+    rank: int
 
 
 class Record:
@@ -29,6 +41,13 @@ class Record:
     stream: int
     previous: int
     encoded_causes: bytes
+
+    def hold(self, envelope: Envelope) -> None:
+        """Take the payload, the key and the headers of an envelope."""
+        self.envelope = envelope
+        self.data = envelope.data
+        self.key = envelope.key
+        self.headers = envelope.headers
 
     def meta(self) -> bytes:
         """Return the metadata of this record, which must have no envelope."""

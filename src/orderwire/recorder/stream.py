@@ -4,7 +4,7 @@ import asyncio
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice, repeat, starmap
 from typing import Any, Final
@@ -33,7 +33,7 @@ from orderwire.persistence.routing import Route, Router
 from orderwire.persistence.samples import Kept
 from orderwire.persistence.schemas import reference
 from orderwire.recorder.failures import kind_of
-from orderwire.recorder.record import Record
+from orderwire.recorder.record import Numbered, Record
 from orderwire.recorder.timeline import Timeline, TimelineState
 from orderwire.recorder.upload.brokers import kafka
 from orderwire.recorder.upload.timestamps import UNADJUSTED, Timestamps
@@ -65,12 +65,11 @@ _NO_ON_DELIVERY = None
 """For the client's `on_delivery`, which is an alias of the preceding parameter."""
 
 
-def _record_of(kept: Kept, causes: tuple[Cause, ...]) -> Record:
+def _record_of(kept: Numbered | Record, causes: tuple[Cause, ...]) -> Record:
+    if isinstance(kept, Record):  # a spool's upload shares it with the stream that was written
+        return kept
     record = Record.__new__(Record)
-    record.envelope = envelope = kept.envelope
-    record.data = envelope.data
-    record.key = envelope.key
-    record.headers = envelope.headers
+    record.hold(kept.envelope)
     record.sequence = kept.sequence
     record.number = kept.number
     record.stamp = kept.stamp
@@ -233,21 +232,21 @@ class Stream:
 
     def unreleased(
         self, after: int, count: int
-    ) -> tuple[list[Kept], list[tuple[Cause, ...]], list[int]]:
+    ) -> tuple[list[Numbered], list[tuple[Cause, ...]], list[int]]:
         """Return the queued samples that follow a sequence number, with causes and sizes."""
         start = after - self._released
         end = min(start + count, len(self._records))
         sizes = list(islice(self.sizes, start, end))
-        samples = []
+        samples: list[Any] = []
         causes = []
         for record in self._records[start:end]:
-            samples.append(record.kept())
+            samples.append(record.kept() if record.envelope is None else record)
             causes.append(record.causes)
         return samples, causes, sizes
 
     def extend(
         self,
-        samples: list[Kept],
+        samples: Sequence[Numbered],
         causes: list[tuple[Cause, ...]],
         sizes: list[int],
         routes: list[Route],

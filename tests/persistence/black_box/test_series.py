@@ -12,6 +12,12 @@ from orderwire.persistence.records import decode_header, series_marker, series_o
 SEEDS = range(20)
 
 
+@pytest.fixture(params=[1, 4])
+def repeated(request):
+    """The unchanged causes of a record: with a `Recorder`, and with a participant."""
+    return request.param
+
+
 def replay(log, random, *, reads=lambda topic: True):
     """Read with little memory, in pieces. Return the samples in order."""
     merge = Merge(lambda it: reads(it.topic), MergeLimits(stream_bytes=random.choice([3, 30, 999])))
@@ -48,7 +54,7 @@ def direct_causes(log):
 
 
 def test_a_healthy_upload_lists_only_other_patterns():
-    bridge = SimulatedBridge(Random(1), fault_ratio=0)
+    bridge = SimulatedBridge(Random(1), fault_ratio=0, repeated=1)
     later = bridge.log[len(bridge.log) // 2 :]
     assert [(it.stream, it.sequence) for it in later] == bridge.written[-len(later) :]
     for header in later:
@@ -58,8 +64,8 @@ def test_a_healthy_upload_lists_only_other_patterns():
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_each_sample_follows_exactly_the_earlier_writes(seed):
-    bridge = SimulatedBridge(Random(seed))
+def test_each_sample_follows_exactly_the_earlier_writes(seed, repeated):
+    bridge = SimulatedBridge(Random(seed), repeated=repeated)
     assert bridge.log != bridge.with_all_causes()
     causes, later = direct_causes(bridge.log), set(bridge.written)
     for at, sample in enumerate(bridge.written):
@@ -69,14 +75,18 @@ def test_each_sample_follows_exactly_the_earlier_writes(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_reader_that_ignores_series_replays_in_the_order_of_the_writes(seed, monkeypatch):
+def test_a_reader_that_ignores_series_replays_in_the_order_of_the_writes(
+    seed, repeated, monkeypatch
+):
     """That is a reader of release 0.6.0. `replay_order` does the same with any tables.
 
     It must not have to wait for a timeout, as after a clock step around a stream's first record.
     """
     monkeypatch.setattr(merging, "waits_in_series", lambda *_: False)
     monkeypatch.setattr(merging, "series_of", lambda *_: None)
-    bridge = SimulatedBridge(random := Random(seed), clock_step_ns=0, has_foreign_cause=seed % 2)
+    bridge = SimulatedBridge(
+        random := Random(seed), clock_step_ns=0, has_foreign_cause=seed % 2, repeated=repeated
+    )
     assert replay(bridge.log, random) == bridge.written
     topics = dict(random.sample(sorted({(it.stream, it.topic) for it in bridge.log}), 3))
     expected = [each for each in bridge.written if each[0] in topics]
@@ -84,8 +94,8 @@ def test_a_reader_that_ignores_series_replays_in_the_order_of_the_writes(seed, m
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_records_that_wait_for_a_lost_cause_keep_their_order(seed):
-    bridge = SimulatedBridge(random := Random(seed), fault_ratio=seed % 3 / 20)
+def test_records_that_wait_for_a_lost_cause_keep_their_order(seed, repeated):
+    bridge = SimulatedBridge(random := Random(seed), fault_ratio=seed % 3 / 20, repeated=repeated)
     assert replay(bridge.log, random) == bridge.written
     log = [each for each in bridge.log if "map" not in each.topic]
     kept = {each.stream for each in log}

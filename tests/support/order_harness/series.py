@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from orderwire import Persistent
 from orderwire.persistence.names import shared_name
-from orderwire.persistence.past import Past
+from orderwire.persistence.past import REPEATED, Past
 from orderwire.persistence.records import decode_header
 from orderwire.persistence.samples import Envelope, Kept
 from orderwire.recorder.series import Interleaver
@@ -39,10 +39,11 @@ class SimulatedBridge:
         fault_ratio=0.1,
         clock_step_ns=-(10**8) - 1,
         has_foreign_cause=False,
+        repeated=REPEATED,
     ):
         self.written, self.log = [], []
         self._random, self._fault_ratio = random, fault_ratio
-        self._causes, self._past, self._interleaver = {}, Past(), Interleaver()
+        self._causes, self._past, self._interleaver = {}, Past(repeated), Interleaver()
         self._clock_step_ns = clock_step_ns
         self._stamp = 1_700_000_000 * 10**9
         self._producers = [Producer(random, fault_ratio) for _ in range(2)]

@@ -40,6 +40,10 @@ def _name_in(pattern: Pattern, permit: Callable[[str], None], key: bytes | None)
     return name
 
 
+def _all_name(name: str, envelopes: Sequence[Envelope]) -> bool:
+    return all(split_key(each.key)[0] == name for each in envelopes)
+
+
 class ByName:
     """Sends each sample to the live readers of the topic in its key."""
 
@@ -77,7 +81,7 @@ class ByName:
     def wanted_name(self, envelopes: Sequence[Envelope]) -> str:
         """Return the samples' topic if it has live readers, else "". Raises LocalProtocolError."""
         name = self._name_in(envelopes[0].key)
-        if len(envelopes) > 1 and any(split_key(each.key)[0] != name for each in envelopes):
+        if len(envelopes) > 1 and not _all_name(name, envelopes):
             raise LocalProtocolError(
                 f"a batch for {self._pattern.text!r} names several topics; write one per topic"
             )

@@ -2,16 +2,21 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from orderwire.participant.bursts.sending cimport Coalescer, OutletState
+from orderwire.participant.persistent.by_name cimport ByName
 from orderwire.recorder.record cimport Record
 from orderwire.recorder.stream cimport Stream
 from orderwire.participant.transient.history cimport History
 from orderwire.persistence.past cimport PastBase
 
-cdef Py_ssize_t _REPEATED
+cdef int64_t _HEADER_FRAMING_BYTES
+
+@cython.locals(size=int64_t)
+cdef int64_t _headers_size(headers) except -1
 
 @cython.final
 cdef class Sender:
-    cdef object _backlog, _ranks, _send_live, _clock, _monotonic_ns, _by_name, _domain
+    cdef object _backlog, _ranks, _send_live, _clock, _monotonic_ns, _domain
+    cdef ByName _by_name
     cdef public bint stores_first
     cdef readonly Coalescer coalescer
     cdef OutletState _outlet
@@ -21,14 +26,16 @@ cdef class Sender:
     cdef tuple _causes
     cdef bytes _encoded_causes
     cdef bint _agreed, _keeps, _has_warned
-    cdef int64_t _overhead, _version, _causes_bytes
+    cdef int64_t _overhead, _version, _causes_bytes, _repeated
 
     @cython.locals(stream=Stream, coalescer=Coalescer, outlet=OutletState, record=Record, size=int64_t)
     cpdef send_one(self, bytes data, bytes key, bytes headers, lifetime_ns)
 
-    @cython.locals(stream=Stream, sizes=list, at=Py_ssize_t, count=Py_ssize_t, place=Py_ssize_t)
+    @cython.locals(stream=Stream, sizes=list, at=Py_ssize_t, count=Py_ssize_t, place=Py_ssize_t,
+                   record=Record, stamp=int64_t, number=int64_t)
     cpdef send(self, envelopes, lifetime_ns)
 
+    @cython.locals(by_name=ByName)
     cdef _deliver(self, envelopes, lifetime_ns)
     cdef _count_unread(self, int64_t samples)
 

@@ -16,7 +16,7 @@ from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.persistence.past import REPEATED
 from orderwire.persistence.records import HEADER, SCHEMA_HEADER, Cause, encode_header
-from orderwire.persistence.samples import FIXED, TAG, Envelope, Kept, decode_headers, encode_headers
+from orderwire.persistence.samples import FIXED, TAG, Envelope, decode_headers
 from orderwire.recorder.record import Record
 from orderwire.recorder.stream import Stream
 
@@ -24,8 +24,22 @@ _LOG = logging.getLogger(__name__)
 
 _FRAMING_BYTES = 256
 """Upper bound of Kafka's batch and record framing, and of the numbers in the header."""
-_REPEATED = REPEATED
+_HEADER_FRAMING_BYTES = 6
+"""The most that the lengths of a header's name and value take in a record."""
 _pack = FIXED.pack
+
+
+def _headers_size(headers: dict[str, bytes]) -> int:
+    """Return the most that headers take in a record. Raises if the log would refuse a name."""
+    size = 0
+    for name, value in headers.items():
+        if name in (HEADER, SCHEMA_HEADER) or "\0" in name:
+            raise LocalProtocolError(
+                f"invalid header names {list(headers)}: {HEADER!r} and {SCHEMA_HEADER!r} "
+                "are reserved on a persistent topic, and names cannot contain NUL"
+            )
+        size += len(name if name.isascii() else name.encode()) + len(value) + _HEADER_FRAMING_BYTES
+    return size
 
 
 class Sender:
@@ -53,6 +67,7 @@ class Sender:
         self._keeps = by_name is None
         self.stores_first = False
         """Whether `send` also keeps the samples that live delivery refuses."""
+        self._repeated = REPEATED
         self._has_warned = False
         self._domain = domain
         coalescer = domain.coalescer
@@ -76,6 +91,16 @@ class Sender:
         self._overhead = (
             _FRAMING_BYTES + len(encode_header(stream.header)) + len(stream.schema_header)
         )
+
+    def store_first(self) -> None:
+        """Set `stores_first`, for a bridge.
+
+        A pattern's records then repeat just one unchanged cause, which `Interleaver` needs.
+        It would drop the others.
+        """
+        self.stores_first = True
+        if self._by_name is not None:
+            self._repeated = 1
 
     def send_one(
         self, data: bytes, key: bytes | None, headers: bytes | None, lifetime_ns: int | None
@@ -135,11 +160,18 @@ class Sender:
             stream.stamp = stamp = self._now() if written is None else written.stamp
             for place in range(count):
                 stream.reserve(sizes[at])
-                kept = Kept(stream.written, envelopes[at], number, stamp, place, next(self._ranks))
+                record = Record.__new__(Record)
+                record.hold(envelopes[at])
+                record.sequence = stream.written
+                record.number = number
+                record.stamp = stamp
+                record.place = place
+                record.rank = next(self._ranks)
+                record.causes = causes
                 if self._keeps:
-                    self._history.add(kept, sizes[at])
+                    self._history.add(record.kept(), sizes[at])
                 if not self._agreed:
-                    stream.add(kept, causes)
+                    stream.append(record)
                 causes = ()
                 at = at + 1
         self._finish()
@@ -182,7 +214,7 @@ class Sender:
         stream = self._stream
         past = self._past
         if past is not None and past.version != self._version:
-            self._causes = past.causes(stream.id)
+            self._causes = past.list_causes(stream.id, 0, self._repeated)
             self._causes_bytes = past.listed_bytes
             if self._keeps:
                 self._encoded_causes = encode_causes(self._causes) if self._causes else b""
@@ -199,7 +231,7 @@ class Sender:
         past = self._past
         if past is not None:
             past.add(stream.id, stream.written, stream.topic, stream.stamp)
-            self._version = past.version if len(self._causes) <= _REPEATED else -1
+            self._version = past.version if len(self._causes) <= self._repeated else -1
 
     def _sizes(self, envelopes: Sequence[Envelope]) -> list[int]:
         """Check that the log accepts these samples, and return their sizes."""
@@ -238,12 +270,7 @@ class Sender:
         size = self._overhead + causes_bytes
         size += len(data) + (0 if key is None else len(key))
         if headers:
-            if HEADER in headers or SCHEMA_HEADER in headers or "\0" in "".join(headers):
-                raise LocalProtocolError(
-                    f"invalid header names {list(headers)}: {HEADER!r} and {SCHEMA_HEADER!r} "
-                    "are reserved on a persistent topic, and names cannot contain NUL"
-                )
-            size += len(encode_headers(headers)) + 2 * len(headers)
+            size += _headers_size(headers)
         limit = stream.record_bytes_max
         if self._agreed or stream.router is not None:
             limit = limit * 7 // 8  # causes come later

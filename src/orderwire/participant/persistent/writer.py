@@ -96,7 +96,7 @@ class PersistentWriter(Writer):
 
     def store_first(self) -> None:
         """Internal: let no failure of live delivery refuse or delay a write."""
-        self._sender.stores_first = True
+        self._sender.store_first()
         self._send_one = None
 
     def check_appends(self) -> None:

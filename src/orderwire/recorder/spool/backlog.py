@@ -19,7 +19,7 @@ state is stored too. A sample that is corrupt or too large is skipped, and `adva
 import asyncio
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import accumulate, compress
 from typing import Literal, NamedTuple, Self
 
@@ -31,7 +31,7 @@ from orderwire.kernel.patterns import Pattern
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.routing import Route, RouterState
-from orderwire.persistence.samples import Kept
+from orderwire.recorder.record import Numbered
 from orderwire.recorder.spool.samples import CHUNK_BYTES_MAX, CHUNK_SAMPLES_MAX
 from orderwire.recorder.spool.state import Chunk, Found, StreamState
 from orderwire.recorder.stream import Buffer, Stream
@@ -358,7 +358,7 @@ class Backlog:
         self.sent_bytes += size
         self._window.append(_Sent(chunk.last, upload.written, size, routing, losses, stamp))
 
-    def _corrupt_before(self, sequence: int, stamp: int, intact: list[Kept]) -> list[Loss]:
+    def _corrupt_before(self, sequence: int, stamp: int, intact: Sequence[Numbered]) -> list[Loss]:
         """Return the loss of the corrupt samples between the last one sent and `sequence`.
 
         `stamp` is that of the last sample sent.

@@ -47,9 +47,13 @@ class Frame(NamedTuple):
     end: int
 
 
-def encode_frame(kind: Kind, position: int, metadata: bytes, payload_bytes: int = 0) -> bytes:
-    """Return the part of a frame that precedes its payloads."""
-    packed = zlib.compress(metadata, 1)
+def pack(metadata: bytes, *, compresses: bool) -> bytes:
+    """Return a frame's metadata as a zlib stream."""
+    return zlib.compress(metadata, 1 if compresses else 0)
+
+
+def encode_frame(kind: Kind, position: int, packed: bytes, payload_bytes: int = 0) -> bytes:
+    """Return the part of a frame that precedes its payloads. `packed` is a result of `pack`."""
     covered = _FIELDS.pack(VERSION, kind, len(packed), payload_bytes) + packed
     return _START.pack(_MAGIC, zlib.crc32(covered, position)) + covered
 

@@ -5,7 +5,7 @@ Each payload has its own checksum, so corruption in it costs only that sample.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import accumulate, chain, repeat
+from itertools import chain
 from operator import itemgetter
 from typing import TypeAlias
 
@@ -15,6 +15,7 @@ from orderwire.kernel import Instant
 from orderwire.kernel.extras import optional_imports
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import Envelope, Kept
+from orderwire.recorder.record import Numbered
 from orderwire.recorder.spool.frames import BLOCK_BYTES, Frame, FrameReader
 from orderwire.recorder.spool.state import Chunk, Update
 
@@ -28,6 +29,7 @@ _NO_RANK = 0
 
 Stored: TypeAlias = tuple[Kept, tuple[Cause, ...], int]
 """A sample, its causes, and the size of its Kafka record."""
+_Timed: TypeAlias = tuple[int, int, Numbered, tuple[Cause, ...], int]
 
 
 class _Entry(msgspec.Struct, array_like=True, gc=False):
@@ -45,25 +47,55 @@ class _Entry(msgspec.Struct, array_like=True, gc=False):
     causes: tuple[Cause, ...]
 
 
+class _Share:
+    """One stream's samples in a frame."""
+
+    def __init__(self, stream: int) -> None:
+        self.stream = stream
+        self.entries: list[_Entry] = []
+        self.payload_bytes = 0
+
+
 class FrameContent:
     """The samples of a frame that is being built."""
 
     def __init__(self) -> None:
         self.payloads: list[bytes] = []
         self.payload_bytes = 0
-        self.entries: dict[int, list[_Entry]] = {}
+        self._shares: dict[int, _Share] = {}
 
-    def metadata(self) -> bytes:
-        """Encode everything but the payloads."""
-        return msgspec.msgpack.encode(self.entries)
+    def fits(self, length: int) -> bool:
+        """Return whether the frame has space for a payload."""
+        count = len(self.payloads)
+        is_full = count == FRAME_SAMPLES_MAX or self.payload_bytes + length > FRAME_BYTES_MAX
+        return not (count and is_full)
 
-    def shares(self, overhead_bytes: int) -> Iterator[tuple[int, int, int]]:
-        """Yield each stream, its last sample, and its share of the frame's size."""
-        for stream, entries in self.entries.items():
-            size = overhead_bytes * len(entries) // len(self.payloads)
-            for entry in entries:
-                size += entry.length
-            yield stream, entries[-1].sequence, size
+    def add(self, stream: int, entry: _Entry, data: bytes) -> None:
+        """Append a sample, whose entry has the present `payload_bytes` as its offset."""
+        share = self._shares.get(stream)
+        if share is None:
+            share = self._shares[stream] = _Share(stream)
+        share.entries.append(entry)
+        share.payload_bytes += len(data)
+        self.payloads.append(data)
+        self.payload_bytes += len(data)
+
+    def metadata(self) -> dict[int, list[_Entry]]:
+        """Return everything but the payloads."""
+        metadata = {}
+        for share in self._shares.values():
+            metadata[share.stream] = share.entries
+        return metadata
+
+    def shares(self, overhead_bytes: int) -> list[tuple[int, int, int]]:
+        """Return each stream, its last sample, and its share of the frame's size."""
+        shares = []
+        for share in self._shares.values():
+            overhead = overhead_bytes * len(share.entries) // len(self.payloads)
+            shares.append(
+                (share.stream, share.entries[-1].sequence, share.payload_bytes + overhead)
+            )
+        return shares
 
 
 _decode_streams = msgspec.msgpack.Decoder(dict[int, msgspec.Raw]).decode
@@ -78,23 +110,23 @@ def import_crc32c() -> Callable[[bytes], int]:
     return crc32c
 
 
-def split_into_frames(updates: Sequence[Update]) -> Iterator[FrameContent]:
+def split_into_frames(updates: Sequence[Update]) -> list[FrameContent]:
     """Group the samples of some streams by time, keeping each stream's order."""
-    content = FrameContent()
+    frames = []
+    content = None
     crc32c = import_crc32c()
     merged = sorted(chain.from_iterable(map(_samples_of, updates)), key=itemgetter(0))
     for _, stream, kept, causes, record_bytes in merged:
         envelope = kept.envelope
-        length = len(envelope.data)
-        is_full = content.payload_bytes + length > FRAME_BYTES_MAX
-        if content.payloads and (is_full or len(content.payloads) == FRAME_SAMPLES_MAX):
-            yield content
+        data = envelope.data
+        if content is None or not content.fits(len(data)):
             content = FrameContent()
+            frames.append(content)
         entry = _Entry(
             kept.sequence,
             content.payload_bytes,
-            length,
-            crc32c(envelope.data),
+            len(data),
+            crc32c(data),
             kept.stamp,
             kept.number,
             kept.place,
@@ -103,27 +135,25 @@ def split_into_frames(updates: Sequence[Update]) -> Iterator[FrameContent]:
             envelope.headers,
             causes,
         )
-        content.entries.setdefault(stream, []).append(entry)
-        content.payloads.append(envelope.data)
-        content.payload_bytes += length
-    if content.payloads:
-        yield content
+        content.add(stream, entry, data)
+    return frames
 
 
-def _samples_of(update: Update) -> Iterator[tuple[int, int, Kept, tuple[Cause, ...], int]]:
+def _samples_of(update: Update) -> list[_Timed]:
     """Return an update's samples as tuples that can be sorted by time.
 
     Each begins with the stream's latest time so far, because a clock can step back.
     """
-    samples: list[Kept] = []
-    causes: list[tuple[Cause, ...]] = []
-    sizes: list[int] = []
+    timed: list[_Timed] = []
+    stream = update.state.id
+    latest = None
     for chunk in update.chunks:
-        samples += chunk.samples
-        causes += chunk.causes
-        sizes += chunk.sizes
-    times = accumulate([kept.stamp for kept in samples], max)
-    return zip(times, repeat(update.state.id), samples, causes, sizes)
+        for kept, causes, size in zip(chunk.samples, chunk.causes, chunk.sizes, strict=True):
+            stamp = kept.stamp
+            if latest is None or stamp > latest:
+                latest = stamp
+            timed.append((latest, stream, kept, causes, size))
+    return timed
 
 
 def last_sequences(frame: Frame) -> dict[int, int]:

@@ -26,6 +26,7 @@ from orderwire.recorder.spool.frames import (
     FrameWriter,
     Kind,
     encode_frame,
+    pack,
 )
 from orderwire.recorder.spool.samples import (
     Stored,
@@ -90,10 +91,13 @@ class _Summary(msgspec.Struct, array_like=True):
     is_sealed: bool = False
 
 
-_encode = msgspec.msgpack.encode
 _decode_summary = msgspec.msgpack.Decoder(_Summary).decode
 _decode_directory = msgspec.msgpack.Decoder(dict[int, int]).decode
 _decode_positions = msgspec.msgpack.Decoder(Positions).decode
+
+
+def _encode(metadata: object, *, compresses: bool = True) -> bytes:
+    return pack(msgspec.msgpack.encode(metadata), compresses=compresses)
 
 
 class Segment(ABC):
@@ -164,14 +168,15 @@ class FrameSegment(Segment):
         parts = []
         position = self._data.position
         for content in split_into_frames(updates):
-            start = encode_frame(Kind.SAMPLES, position, content.metadata(), content.payload_bytes)
+            metadata = _encode(content.metadata())
+            start = encode_frame(Kind.SAMPLES, position, metadata, content.payload_bytes)
             for stream, last, size in content.shares(len(start)):
                 spans[stream].size += size
                 _add_position(self._positions, stream, last, position)
             parts += [start, *content.payloads]
             position += len(start) + content.payload_bytes
         summary = _Summary(position, spans, self._changed_states(updates))
-        encoded = _encode(summary)
+        encoded = _encode(summary, compresses=bool(summary.states))  # spans alone hardly shrink
         parts.append(encode_frame(Kind.SUMMARY, position, encoded))
         try:
             self._data.append(*parts)
@@ -238,7 +243,7 @@ class FrameSegment(Segment):
     def _seal(self) -> None:
         assert self._positions is not None
         summary = _Summary(position=0, spans=self.spans, states=self._states, is_sealed=True)
-        index = bytearray(encode_frame(Kind.SUMMARY, position=0, metadata=_encode(summary)))
+        index = bytearray(encode_frame(Kind.SUMMARY, position=0, packed=_encode(summary)))
         directory = {}
         for stream, positions in self._positions.items():
             directory[stream] = len(index)

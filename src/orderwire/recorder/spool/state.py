@@ -8,7 +8,7 @@ import msgspec
 from orderwire.persistence.durability import Persistent
 from orderwire.persistence.records import Cause
 from orderwire.persistence.routing import RouterState
-from orderwire.persistence.samples import Kept
+from orderwire.recorder.record import Numbered
 from orderwire.recorder.timeline import TimelineState
 from orderwire.schemas import Schema
 
@@ -41,7 +41,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
     """Consecutive samples of a stream. Those between two loaded chunks were corrupt."""
 
     last: int
-    samples: list[Kept] = []
+    samples: Sequence[Numbered] = ()
     causes: list[tuple[Cause, ...]] = []
     sizes: list[int] = []
 

@@ -13,10 +13,11 @@ import msgspec
 
 from orderwire.kernel.files import sync_directory, write_atomically
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.persistence.records import Cause
+from orderwire.persistence.samples import Kept
 from orderwire.recorder.spool.frames import FrameReader
 from orderwire.recorder.spool.samples import Stored, import_crc32c
 from orderwire.recorder.spool.segment import Name, Positions, Segment, Span, States
-from orderwire.recorder.spool.state import Chunk
 
 _LOG = logging.getLogger(__name__)
 
@@ -27,7 +28,17 @@ _WAL_HEADER_BYTES, _WAL_FRAME_HEADER_BYTES = 32, 24
 _BAD_ROWS_MAX = 10_000
 """The search for further rows ends after this many unreadable ones in a row."""
 
-_decode_chunk = msgspec.msgpack.Decoder(Chunk).decode
+
+class _Chunk(msgspec.Struct, frozen=True, array_like=True):
+    """A row's consecutive samples."""
+
+    last: int
+    samples: list[Kept] = []
+    causes: list[tuple[Cause, ...]] = []
+    sizes: list[int] = []
+
+
+_decode_chunk = msgspec.msgpack.Decoder(_Chunk).decode
 
 
 def is_version_1(path: Path) -> bool:
