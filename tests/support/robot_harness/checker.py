@@ -220,8 +220,8 @@ def unrecorded(received, lake):
 def unlisted_startups(comparison, account):
     """Return the missed and listed counts of each topic that `lake gaps --json` gets wrong.
 
-    Only a later message shows the bridge how many it has missed, so a topic with unseen messages
-    needs an entry without an exact count.
+    A later message shows the bridge how many it has missed. Without one, the count may be too low
+    if the topic has an entry without an exact count.
     """
     listed = Counter()
     uncounted = set()
@@ -235,8 +235,8 @@ def unlisted_startups(comparison, account):
     return {
         topic: (missed[topic], listed[topic])
         for topic in missed | listed
-        if listed[topic] != comparison.startup[topic]
-        or (comparison.unseen[topic] and topic not in uncounted)
+        if not comparison.startup[topic] <= listed[topic] <= missed[topic]
+        or (listed[topic] < missed[topic] and topic not in uncounted)
     }
 
 

@@ -9,6 +9,8 @@ from robot_harness.checker import KEPT
 SLACK_NS = 5 * 10**9
 LEASE_NS = 20 * 10**9
 """Fast DDS's. The bridge learns of a killed process only after this time."""
+REJOIN_NS = 10 * 10**9
+"""If an address changes meanwhile, the bridge looks for that process this much longer."""
 VANISHED = "vanished"
 NOTICE_NS = 45 * 10**9
 """After this time without an address, /readyz must fail. The manual allows the log 30 s."""
@@ -54,7 +56,7 @@ def _is_excused(gap, day):
         case "unknown", "stopped":
             return _lies_in(gap, *day.reboot)
         case "unknown", reason if reason == VANISHED:
-            return any(_lies_in(gap, each, each + LEASE_NS) for each in day.kills_ns)
+            return any(_lies_in(gap, each, each + LEASE_NS + REJOIN_NS) for each in day.kills_ns)
     return _is_overrun(gap, day)
 
 

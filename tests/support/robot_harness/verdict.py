@@ -55,9 +55,10 @@ class Verdict:
         return self._by_window(lambda w: windows.misread(self.folder, w))
 
     def processes(self):
-        """The first bridge exits with status 1 if it has lost frames, and the second for kills."""
-        statuses = [f"bridge: {each}" for each in self.day.bridge_statuses if each not in (0, 1)]
-        return self.day.failed_processes + statuses
+        """A bridge exits with status 1 if it has lost messages, which only the first one may."""
+        statuses = self.day.bridge_statuses
+        is_right = statuses == [int(bool(self.comparison.overrun)), 0]
+        return self.day.failed_processes + ([] if is_right else [f"the bridges: {statuses}"])
 
     def _by_window(self, rule):
         return {each.name: faults for each in self.day.windows if (faults := rule(each))}
