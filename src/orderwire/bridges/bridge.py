@@ -22,6 +22,7 @@ from orderwire.bridges.host import is_shutting_down
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.membership import Membership, attempts
 from orderwire.bridges.output import Output
+from orderwire.bridges.stranded import watch_connections
 from orderwire.kernel import (
     MembershipLostError,
     MessagesDroppedError,
@@ -225,6 +226,7 @@ class Bridge:
                 self._adapter.run(inbound),
                 inbound.keep_flushing(),
                 self.report.watch_pauses(),
+                watch_connections(),
                 *watches,
                 all_of(output, self._finish_input(inbound), self._record_shutdown(inbound)),
                 self._time_out_stop(),

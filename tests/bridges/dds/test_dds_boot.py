@@ -39,6 +39,7 @@ def test_nodes_are_recorded_before_and_after_the_network_appears(host, start, lo
     early.write(dds.types.String("without a network"))
     until(lambda: running.count("in") == 1)
     host.run(f"ip link set {INTERFACE} up")
+    running.wait_for("joined DDS again")
     host.python(ROOT / "examples/ros2/drive.py", 0, 0)
     until(lambda: running.count("in") == 101)
     matched(early).write(dds.types.String("still on the loopback interface"))
@@ -46,7 +47,7 @@ def test_nodes_are_recorded_before_and_after_the_network_appears(host, start, lo
     running.stop()
     (run,) = source_when(log, "r1").runs
     assert (run.heartbeat.written, run.heartbeat.backlog.samples) == (102, 0)
-    assert [drop.reason for drop in run.drops()] == ["disconnected"]
+    assert not list(run.drops())
     assert run.heartbeat.continuity.missed_nothing_since_boot
 
 

@@ -164,13 +164,18 @@ def test_thousands_of_topics_come_and_go_and_leave_nothing_behind(host, limited,
 def test_deleted_readers_leave_nothing_in_cyclone(stack, host, keyed):
     node = Node(0, "bridge")
     stack.callback(node.close)
+    domain = node._domain
+
+    def children():
+        return domain.library.dds_get_children(domain._participant._ref, None, None)
+
     for number in range(100):
         profile = Profile(topic=f"t{number}", type_name=STRING, keyed=keyed)
         node.delete(node.reader(profile, 1))
         if not number:
-            entities = node._library.dds_get_children(node._participant._ref, None, None)
-    assert node._library.dds_get_children(node._participant._ref, None, None) == entities > 0
-    assert len(node._sertypes._sertypes) == 1
+            entities = children()
+    assert children() == entities > 0
+    assert len(domain._sertypes._sertypes) == 1
 
 
 def test_topics_beyond_the_limit_are_reported_and_read_later(dds, limited, log, tmp_path):

@@ -42,7 +42,7 @@ def check(self, now_s, *more, check={side}.check):
 """Delays an endpoint's first check until it has left, before the bridge has taken that event."""
 IS_MATCHED = {
     "Incoming": "any(map(self._node.matched_writers, self._readers.by_id))",
-    "Outgoing": "any(s.entity.get_matched_subscriptions() for s in self._senders('chat'))",
+    "Outgoing": "any(self._node.matched_readers(s.entity.id) for s in self._senders('chat'))",
 }
 
 

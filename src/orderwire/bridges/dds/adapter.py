@@ -13,14 +13,18 @@ from concurrent.futures import ThreadPoolExecutor
 from orderwire.bridges.adapter import Adapter, Selection
 from orderwire.bridges.dds.cyclone import MATCH_S, Node
 from orderwire.bridges.dds.incoming import TIMESTAMP, Incoming
-from orderwire.bridges.dds.interfaces import Interfaces
 from orderwire.bridges.dds.known_topics import KnownTopics, default_directory
 from orderwire.bridges.dds.naming import Naming
 from orderwire.bridges.dds.origins import SCHEME, Origins
 from orderwire.bridges.dds.outgoing import Outgoing
 from orderwire.bridges.dds.peers import report_peers
 from orderwire.bridges.dds.progress import SAVE_S, Progress, Writers
+from orderwire.bridges.dds.receive_buffer import small_buffer
 from orderwire.bridges.dds.receiver import Receiver
+from orderwire.bridges.dds.rejoining import Rejoining
+from orderwire.bridges.dds.settings import Settings
+from orderwire.bridges.dds.silence import Silence
+from orderwire.bridges.dds.unreceived import Unreceived
 from orderwire.bridges.inbound import Inbound
 from orderwire.participant import Sample
 from orderwire.persistence.bridged import VIA
@@ -78,7 +82,8 @@ class DdsAdapter(Adapter):
         super().__init__(topics_in, topics_out)
         self._domain_id = domain_id
         self._merge_s = merge_s
-        self._may_write_keys = bool(topics_out) and not ros
+        may_write_keys = bool(topics_out) and not ros
+        self._settings = Settings(domain_id, key_hashes=not may_write_keys)
         self._naming = Naming(types, self.report, ros=ros)
         self._incoming: Incoming | None = None
         self._outgoing: Outgoing | None = None
@@ -90,7 +95,7 @@ class DdsAdapter(Adapter):
         self._progress = Progress(self.report)
         self._receiver.on_forget = self._progress.forget
         self._known = KnownTopics(self.report)
-        self._interfaces = Interfaces()
+        self._rejoining = Rejoining(self._settings, self.report)
         self._max_age_s = max_age_s
         self.holds_writers = not max_age_s
         self._held: deque[Sample] = deque()
@@ -127,9 +132,7 @@ class DdsAdapter(Adapter):
             self._progress.keep_saving(self._writers, inbound.flush, save_s)
         )
         try:
-            while True:
-                await self._serve(self._node, inbound, self._incoming, self._outgoing, waiter)
-                self._add_interface(inbound, self._incoming, self._outgoing)
+            await self._serve(self._node, inbound, self._incoming, self._outgoing, waiter)
         finally:
             if not saving.cancel():
                 saving.exception()  # `Inbound.keep_flushing` raises it too
@@ -142,22 +145,24 @@ class DdsAdapter(Adapter):
             waiter.shutdown()
             self._node.resume()
             keeps_readers = spool is not None and inbound.persistent and not self._stopping
-            if not keeps_readers or self._interfaces.better():
+            if not keeps_readers:
                 self.close()
 
     def _writers(self) -> Writers:
         return {} if self._incoming is None else self._incoming.writers()
 
-    def _add_interface(self, inbound: Inbound, incoming: Incoming, outgoing: Outgoing) -> None:
-        """Leave the domain and join it again, because Cyclone cannot add an interface."""
-        self._take(self._node, incoming, outgoing)
-        incoming.release(math.inf)
-        if self.topics_out or not inbound.persistent:  # their last values need a new participant
-            raise ConnectionError("DDS has a new network interface")
-        if incoming.has_found:
-            self.report.set_connected("dds", False)
-        self.close()
-        self._connect(inbound)
+    def _finish_rejoin(self, node: Node, incoming: Incoming, outgoing: Outgoing) -> None:
+        """Change to the node's new participant, and continue each writer after its last sample."""
+        text = "samples were not acknowledged when the bridge had to join again"
+        self.report.drop("out", "stopped", text, outgoing.count_unacknowledged(MATCH_S))
+        arrived = {each: node.receiver.last_number(each.writer) for each in incoming.sources}
+        self._take(node, incoming, outgoing)
+        node.finish_rejoin()
+        for source in incoming.sources:
+            if number := max(arrived.get(source, 0), source.sequence):
+                node.receiver.settle(source.writer, number)
+            source.started = source.plain = False  # so copies are skipped
+            source.arrived = 0
 
     def _connect(self, inbound: Inbound) -> None:
         member = inbound.participant
@@ -173,16 +178,20 @@ class DdsAdapter(Adapter):
             identity = self._domain_id, sorted(self.topics_in.patterns)
             if directory := default_directory(identity):
                 self._known.open(directory)
-        self._node = node = Node(
-            self._domain_id,
-            member.name,
-            origins,
-            self._receiver,
-            key_hashes=not self._may_write_keys,
-            interfaces=self._interfaces,
+        if self.topics_in and (small := small_buffer(self._domain_id)):
+            report.warn(f"{small.problem}; {small.remedy}")
+        self._node = node = self._rejoining.join(
+            lambda network: Node(
+                self._domain_id,
+                member.name,
+                origins,
+                self._receiver,
+                settings=self._settings,
+                network=network,
+            )
         )
         self._progress.boot.joined()
-        self._incoming = Incoming(
+        self._incoming = incoming = Incoming(
             node,
             inbound,
             self.topics_in,
@@ -203,6 +212,9 @@ class DdsAdapter(Adapter):
             now_ns=self._now_ns,
             on_reader=self._incoming.expect,
         )
+        self._unreceived = Unreceived(node, incoming._losses)
+        self._silence = Silence(node.presence, lambda: incoming.sources, report)
+        self._silence.check(self._rejoining.linked, is_rejoining=False, is_stopping=False)
         self._discovered_at = time.monotonic() + DISCOVERY_S
         self._holding = asyncio.create_task(self._send_held(self._outgoing))
 
@@ -216,7 +228,7 @@ class DdsAdapter(Adapter):
         if not self._stopping:
             with contextlib.suppress(OSError):
                 self._incoming.take_ready(self._node.ready(0), time.monotonic())
-        held = len(self._incoming.merge.release(math.inf)) + self._incoming.lookups.discard()
+        held = len(self._incoming.merge.release(math.inf))
         self.report.drop("in", "stopped", "samples were still being merged", held)
         if self._stopping:
             self._progress.stop(self._incoming.writers(), self._incoming.writers_with_losses())
@@ -239,7 +251,7 @@ class DdsAdapter(Adapter):
         outgoing: Outgoing,
         waiter: ThreadPoolExecutor,
     ) -> None:
-        """Read the domain. Return only if a better network interface has appeared."""
+        """Read the domain, until cancelled."""
         inbound.source_waits = False
         loop = asyncio.get_running_loop()
         check_at = time.monotonic() + CHECK_S
@@ -252,19 +264,19 @@ class DdsAdapter(Adapter):
             if now >= check_at:
                 self._discover(node, incoming, outgoing)
                 self._known.save_if_due()
-                incoming.check(now, self._merge_s)
+                self._check(node, incoming, is_stopping=False)
                 outgoing.check(now)
                 check_at = now + CHECK_S
-                if name := self._interfaces.better():
-                    _LOG.info("joining DDS again, to include the new interface %s", name)
-                    return
             elif incoming.is_trimming:
                 incoming.trim()
+            is_rejoining = self._rejoining.is_busy(node)
+            if is_rejoining and self._rejoining.advance(node, time.monotonic() + SLICE_S):
+                self._finish_rejoin(node, incoming, outgoing)
             if (draining := self._drain(inbound)) and incoming.can_pause:
                 while not draining.done() and incoming.can_pause:
                     await asyncio.wait([draining], timeout=MATCH_S)
                     self._discover(node, incoming, outgoing)
-            elif taken or incoming.is_trimming:
+            elif taken or incoming.is_trimming or is_rejoining:
                 await asyncio.sleep(self._pause_s(taken, inbound, incoming))
             else:
                 until = min(incoming.merge.due_s or check_at, incoming.lookups.due_s, check_at)
@@ -272,6 +284,19 @@ class DdsAdapter(Adapter):
         if self._draining is not None:
             await self._draining
         await loop.create_future()
+
+    def _check(self, node: Node, incoming: Incoming, *, is_stopping: bool) -> None:
+        """Count what is missing, and follow the network."""
+        now_s = time.monotonic()
+        node.presence.refresh()
+        self._unreceived.check(incoming.sources, now_s, is_stopping=is_stopping)
+        incoming.check(now_s, math.inf if is_stopping else self._merge_s)
+        self._rejoining.check()
+        self._silence.check(
+            self._rejoining.linked,
+            is_rejoining=self._rejoining.is_busy(node),
+            is_stopping=is_stopping,
+        )
 
     def _pause_s(self, taken: int, inbound: Inbound, incoming: Incoming) -> float:
         """Return how long to wait after a round that has taken this many samples."""
@@ -296,13 +321,15 @@ class DdsAdapter(Adapter):
         outgoing.discover(time.monotonic() + slice_s)
         has_peers = bool(node.peers)
         has_topics = incoming.has_found or outgoing.has_found
+        have_vanished = not has_peers and self._silence.vanished_at_s > self._peers_seen_s - CHECK_S
         if (has_peers and has_topics) or time.monotonic() >= self._discovered_at:
             if report_peers(
                 self.report,
                 self._domain_id,
-                self._peers_seen_s,
+                self._silence.last_heard_s if have_vanished else self._peers_seen_s,
                 has_peers=has_peers,
                 has_topics=has_topics,
+                have_vanished=have_vanished,
             ):
                 self._peers_seen_s = time.monotonic()
             self.report.set_connected("dds", True)
@@ -328,8 +355,11 @@ class DdsAdapter(Adapter):
             await asyncio.sleep(_POLL_S)
         self._stopping = True
         if self._incoming is not None and self._outgoing is not None:
+            if self._node.successor is not None:  # it may hold samples
+                with contextlib.suppress(OSError):
+                    self._finish_rejoin(self._node, self._incoming, self._outgoing)
             self._take(self._node, self._incoming, self._outgoing)
-            self._incoming.check(time.monotonic(), math.inf)
+            self._check(self._node, self._incoming, is_stopping=True)
             self._incoming.release(math.inf)
 
     async def send(self, sample: Sample) -> None:

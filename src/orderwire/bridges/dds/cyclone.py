@@ -1,31 +1,42 @@
 """Readers and writers of serialised samples of any type, on the cyclonedds package."""
 
 import ctypes
+import itertools
 import math
+import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
+from orderwire.bridges.dds.domain import (
+    BUILTIN_IDS,
+    PARTICIPANTS,
+    READERS,
+    WRITERS,
+    Domain,
+    Identity,
+    Plan,
+    array,
+)
 from orderwire.bridges.dds.endpoints import BRIDGE as BRIDGE
-from orderwire.bridges.dds.endpoints import INFINITE_NS, ORIGINS, BuiltinReader
+from orderwire.bridges.dds.endpoints import INFINITE_NS, ORIGINS
 from orderwire.bridges.dds.endpoints import TYPE_HASH as TYPE_HASH
 from orderwire.bridges.dds.endpoints import Endpoint as Endpoint
 from orderwire.bridges.dds.endpoints import Profile as Profile
-from orderwire.bridges.dds.interfaces import Interfaces
-from orderwire.bridges.dds.receiver import ANY_STATE, TRAILER, Receiver
-from orderwire.bridges.dds.sertypes import Sertypes
+from orderwire.bridges.dds.interfaces import Network
+from orderwire.bridges.dds.internals import Lease
+from orderwire.bridges.dds.presence import Presence
+from orderwire.bridges.dds.receiver import Receiver, Taken
+from orderwire.bridges.dds.settings import Settings
 from orderwire.bridges.dds.settings import configuration as configuration
+from orderwire.bridges.dds.successor import Successor
+from orderwire.persistence.node_graph import participant_of
 
 TIMEOUT = -10
 """DDS_RETCODE_TIMEOUT."""
 MATCH_S = 0.2
 """An endpoint that has not matched this long after its discovery is incompatible."""
 
-_BLOCKING_NS = 1_000_000
-"""A write blocks with the GIL held. Fast DDS also needs a value other than the default."""
-_OTHER_CONDITIONS = 4
-"""The waitset's own trigger, and the readers of the built-in topics."""
 _POLICIES = {
     2: "durability",
     3: "presentation",
@@ -40,8 +51,37 @@ _POLICIES = {
 }
 
 
+class Local:
+    """A reader or writer of a `Node`. It outlasts a change of the participant."""
+
+    def __init__(self, number: int, entity: Any) -> None:
+        self.id = self._ref = number
+        self.entity = entity
+        """The package's object, which belongs to the present participant."""
+        self._filtered_before = self._rejected_before = 0
+
+    def filtered(self) -> int:
+        """Return how many samples a reader has filtered by ownership. Cyclone calls them lost."""
+        return self._filtered_before + int(self.entity.get_sample_lost_status().total_count)
+
+    def rejected(self) -> int:
+        """Return how many samples a reader has refused while it was full."""
+        return self._rejected_before + int(self.entity.get_sample_rejected_status().total_count)
+
+    def continue_reading(self, entity: Any) -> None:
+        """Replace a reader's entity, without a change of its counts."""
+        filtered, rejected = self.filtered(), self.rejected()
+        self.entity = entity
+        self._filtered_before += filtered - self.filtered()
+        self._rejected_before += rejected - self.rejected()
+
+
 class Node:
-    """A DDS participant. Its methods raise OSError if Cyclone refuses."""
+    """The bridge's place in a DDS domain. Its methods raise OSError if Cyclone refuses.
+
+    It has one participant, and for a while a `Successor` too. The ids of its own endpoints and the
+    handles of the discovered ones stay the same when that takes over.
+    """
 
     def __init__(
         self,
@@ -50,107 +90,165 @@ class Node:
         origins: tuple[bytes, ...] = (),
         receiver: Receiver | None = None,
         *,
-        key_hashes: bool = True,
-        interfaces: Interfaces | None = None,
+        settings: Settings | None = None,
+        network: Network | None = None,
     ) -> None:
-        """See `configuration` for `key_hashes` and `interfaces`."""
+        """Join the domain. Without a `network`, Cyclone chooses one interface."""
         from cyclonedds import _clayer
-        from cyclonedds.domain import DomainParticipant
-        from cyclonedds.internal import load_cyclonedds
-        from cyclonedds.qos import Policy, Qos
 
         self.receiver = receiver or Receiver()
-        self._name = name.replace(";", "_")
-        self._library = library = load_cyclonedds()
-        self._with_gil = ctypes.PyDLL(library._name, handle=library._handle)
-        self._with_gil.ddsi_serdata_unref.argtypes = [ctypes.c_void_p]
-        self._with_gil.ddsi_serdata_unref.restype = None
-        self.take_labelled = self.receiver.taker(self._with_gil)
-        """Returns a reader's samples with their sequence numbers."""
+        self._settings = settings or Settings(domain_id)
+        name = name.replace(";", "_")
+        user_data = f"{BRIDGE}={name};{ORIGINS}={b' '.join(origins).decode()};"
+        self._identity = Identity(name, user_data.encode())
+        self._write = _clayer.ddspy_write
+        self._domain = Domain(self._settings, network or Network(), self._identity, self.receiver)
+        self._library = self._domain.library
+        self.successor: Successor | None = None
+        self._closing: threading.Thread | None = None
+        self._numbers = itertools.count(max(BUILTIN_IDS) + 1)
+        self._plans: dict[int, Plan] = {}
+        self._locals: dict[int, Local] = {}
+        self._last_values: dict[int, bytes] = {}
+        """Of the durable writers."""
+        self._held: dict[int, list[Taken]] = {}
+        """What the participant had received before it took over, by reader."""
         self.peers: set[int] = set()
         """The present participants that are not bridges. `participants` updates it."""
-        self._take = _clayer.ddspy_take
-        self.write = _clayer.ddspy_write
-        settings = configuration(key_hashes=key_hashes, interfaces=interfaces)
-        self._domain = library.dds_create_domain(domain_id, settings.encode())
-        if self._domain < 0:
-            raise OSError(
-                f"cannot join DDS domain {domain_id}; check the network and CYCLONEDDS_URI"
-            )
-        user_data = f"{BRIDGE}={self._name};{ORIGINS}={b' '.join(origins).decode()};".encode()
-        self._participant: Any = DomainParticipant(domain_id, Qos(Policy.Userdata(user_data)))
-        self._waitset = library.dds_create_waitset(self._participant._ref)
-        library.dds_waitset_attach(self._waitset, self._waitset, ctypes.c_ssize_t(0))
-        self._sertypes = Sertypes(library, self._participant, self.receiver)
-        self._profiles: dict[int, Profile] = {}
-        """Of this node's readers and writers, by id."""
-        self._topic_users: Counter[tuple[str, str]] = Counter()
-        """Their number per topic and type."""
-        self._writers, self._readers, self._participants = builtins = [
-            BuiltinReader(self._with_gil, self._participant, topic)
-            for topic in ("writers", "readers", "participants")
-        ]
-        self.discovery = {self._watch(each.id) for each in builtins}
+        self.presence = Presence(self._leases)
+        self.discovery = set(BUILTIN_IDS)
         """What `ready` returns when endpoints or participants have changed."""
         self.on_endpoint: Callable[[int, Endpoint | None, bool], None] = lambda *_: None
         """Also receives each result of `discovered`, and whether that is a writer."""
 
     def close(self) -> None:
         """Leave the domain."""
-        self._sertypes.close()
-        self._library.dds_delete(self._domain)
+        self.cancel_rejoin()
+        self._close_later(self._domain)
+        assert self._closing is not None
+        self._closing.join()
         self.receiver.retire_all()
 
-    def _watch(self, reader: int) -> int:
-        condition = self._library.dds_create_readcondition(reader, ANY_STATE)
-        self._library.dds_waitset_attach(self._waitset, condition, ctypes.c_ssize_t(reader))
-        return reader
+    def _close_later(self, domain: Domain) -> None:
+        """Delete a participant in a thread, because that waits for Cyclone's threads."""
+        if self._closing is not None:
+            self._closing.join()
+        self._closing = threading.Thread(target=domain.close, name="orderwire-dds-closing")
+        self._closing.start()
+
+    def begin_rejoin(self, network: Network) -> None:
+        """Create a successor on this network."""
+        self.cancel_rejoin()
+        domain = Domain(self._settings, network, self._identity, self.receiver, self._domain)
+        self.successor = Successor(domain, self._domain)
+
+    def cancel_rejoin(self) -> None:
+        """Delete the successor, if there is one."""
+        if self.successor is not None:
+            self._close_later(self.successor.domain)
+            self.successor = None
+
+    def continue_rejoin(self, until_s: float) -> bool:
+        """Do the successor's work, and return whether `finish_rejoin` is due."""
+        assert self.successor is not None
+        self.successor.advance(self._plans, until_s)
+        return self.successor.is_ready(self.presence.heard_s())
+
+    def finish_rejoin(self) -> None:
+        """Let the successor take over. Its readers may repeat samples that have been taken."""
+        assert self.successor is not None
+        self.successor.advance(self._plans, math.inf)
+        earlier = self._domain
+        self._domain = domain = self.successor.domain
+        self._held = self.successor.held()
+        self.successor = None
+        for number, local in self._locals.items():
+            if self._plans[number].is_writer:
+                local.entity = domain.entities[number]
+            else:
+                local.continue_reading(domain.entities[number])
+        for number, data in self._last_values.items():
+            self._write(domain.entities[number]._ref, data)
+        for number, builtin in domain.builtins.items():
+            builtin.take_over(earlier.builtins[number])
+        self.receiver.take_over(domain.counters)
+        self._close_later(earlier)
 
     def ready(self, timeout_s: float) -> list[int]:
         """Block until some readers have samples, and return their ids. Any thread may call it."""
-        found = _array(ctypes.c_ssize_t, len(self._profiles) + _OTHER_CONDITIONS)
-        timeout = ctypes.c_int64(int(timeout_s * 1e9))
-        size = ctypes.c_size_t(len(found))
-        count = self._library.dds_waitset_wait(self._waitset, found, size, timeout)
-        return list(found[: max(0, count)])
+        domain = self._domain
+        queued = [number for number, each in domain.builtins.items() if each.queue]
+        if queued or self._held:
+            return list({*queued, *self._held, *domain.ready(0)})
+        return domain.ready(timeout_s)
 
     def interrupt(self) -> None:
         """Make `ready` return at once from now on."""
-        self._library.dds_waitset_set_trigger(self._waitset, True)
+        self._domain.set_interrupted(True)
 
     def resume(self) -> None:
         """Undo `interrupt`."""
-        self._library.dds_waitset_set_trigger(self._waitset, False)
+        self._domain.set_interrupted(False)
 
-    def take(self, reader: int, count: int) -> list[tuple[bytes, Any]]:
-        """Return up to `count` serialised samples, each with its `SampleInfo`."""
-        taken = self._take(reader, ANY_STATE, count)
-        if not isinstance(taken, list):
+    def take_labelled(self, reader: int) -> list[Taken]:
+        """Remove and return a reader's samples, with their sequence numbers."""
+        domain = self._domain
+        if (entity := domain.entities.get(reader)) is None:
             return []
-        return [(data[: -TRAILER.size] if info.valid_data else data, info) for data, info in taken]
+        samples = domain.take(entity._ref)
+        if self._held:
+            samples[:0] = self._held.pop(reader, ())
+        if self.successor is not None and self._plans[reader].is_watched:
+            self.successor.note_taken(reader, samples)
+        return samples
+
+    def write(self, writer: int, data: bytes) -> int:
+        """Send a serialised sample, and return Cyclone's status."""
+        status: int = self._write(self._domain.entities[writer]._ref, data)
+        if status >= 0 and self._plans[writer].profile.durable:
+            self._last_values[writer] = data
+        return status
 
     def matched_writers(self, reader: int) -> list[int]:
-        """Return the handles of the writers that match a reader.
+        """Return the handles of the writers that match a reader; 0 for those not `discovered`."""
+        return self._matched(self._library.dds_get_matched_publications, reader, WRITERS)
 
-        The package's own method fails if another writer matches meanwhile.
-        """
+    def matched_readers(self, writer: int) -> list[int]:
+        """Return the same for the readers that match a writer."""
+        return self._matched(self._library.dds_get_matched_subscriptions, writer, READERS)
+
+    def _matched(self, function: Any, number: int, builtin: int) -> list[int]:
+        """The package's own methods fail if another endpoint matches meanwhile."""
+        entity = self._domain.entities[number]
+        handles = self._domain.builtins[builtin].handles
         count = 0
         while True:
-            handles = _array(ctypes.c_uint64, count)
-            size = ctypes.c_size_t(len(handles))
-            count = self._library.dds_get_matched_publications(reader, handles, size)
-            if count <= len(handles):
-                return list(handles[: max(0, count)])
+            instances = array(ctypes.c_uint64, count)
+            count = function(entity._ref, instances, ctypes.c_size_t(len(instances)))
+            if count <= len(instances):
+                return [handles.get(each, 0) for each in instances[: max(0, count)]]
+
+    def last_numbers(self, writer_ids: Collection[bytes]) -> dict[bytes, int]:
+        """See `Internals.last_numbers`."""
+        internals = self._domain.internals
+        return {} if internals is None else internals.last_numbers(writer_ids)
+
+    def _leases(self, participant_ids: Collection[bytes]) -> dict[bytes, Lease]:
+        internals = self._domain.internals
+        return {} if internals is None else internals.leases(participant_ids)
 
     def participants(self) -> Iterator[tuple[str, str, list[bytes]]]:
         """Yield the GUID of each participant that has appeared, and a bridge's name and origins."""
-        while change := self._participants.take():
-            if not change.is_alive:
-                self.peers.discard(change.handle)
+        while change := self._domain.builtins[PARTICIPANTS].take():
+            prefix = participant_of(change.guid)
             if (found := change.user_data) is not None:
                 if change.is_alive and BRIDGE not in found:
                     self.peers.add(change.handle)
+                    self.presence.arrive(prefix)
                 yield change.guid, found.get(BRIDGE, ""), found.get(ORIGINS, "").encode().split()
+            if not change.is_alive:
+                self.peers.discard(change.handle)
+                self.presence.leave(prefix, is_unreachable=change.is_unreachable)
 
     def discovered(
         self, *, writers: bool, until_s: float = math.inf
@@ -159,7 +257,7 @@ class Node:
 
         Once `time.monotonic()` has passed `until_s`, the rest is left for the next call.
         """
-        while change := (self._writers if writers else self._readers).take():
+        while change := self._domain.builtins[WRITERS if writers else READERS].take():
             if writers:
                 self.receiver.set_present(change.guid, change.is_alive)
             if change.endpoint is not None:
@@ -174,92 +272,70 @@ class Node:
     @property
     def is_discovering(self) -> bool:
         """Whether `discovered` has run out of time before the last writer."""
-        return not self._writers.was_empty
+        return not self._domain.builtins[WRITERS].was_empty
 
-    def reader(self, profile: Profile, samples_max: int) -> Any:
+    def reader(self, profile: Profile, samples_max: int) -> Local:
         """Return a reader. When it is full, reliable writers wait and other samples are dropped."""
         from cyclonedds.qos import Policy
-        from cyclonedds.sub import DataReader, Subscriber
 
-        own = (
-            Policy.History.KeepAll,
-            Policy.ResourceLimits(max_samples=samples_max),
-            Policy.DataRepresentation(
-                use_cdrv0_representation=True, use_xcdrv2_representation=True
-            ),
-        )
-        reader = self._create(Subscriber, DataReader, profile, own)
-        self._watch(reader._ref)
-        return reader
+        limit = Policy.ResourceLimits(max_samples=samples_max)
+        policies = Policy.History.KeepAll, limit, _any_representation()
+        return self._create(Plan(profile, is_writer=False, policies=policies, is_watched=True))
+
+    def late_reader(self, profile: Profile, samples_max: int) -> Local:
+        """Return a reader that keeps its last samples, blocks no writer and never wakes `ready`."""
+        from cyclonedds.qos import Policy
+
+        policies = Policy.History.KeepLast(samples_max), _any_representation()
+        return self._create(Plan(profile, is_writer=False, policies=policies))
 
     def writer(
         self, profile: Profile, depth: int | None = None, lifespan_s: float | None = None
-    ) -> Any:
+    ) -> Local:
         """Return a writer. A durable one keeps its last sample for late readers.
 
         With a `depth`, it overwrites unacknowledged samples instead of waiting for its readers.
         """
-        from cyclonedds.pub import DataWriter, Publisher
         from cyclonedds.qos import Policy
 
-        own = (
+        policies = (
             Policy.DataRepresentation(not profile.xcdr2, profile.xcdr2),
             Policy.WriterDataLifecycle(autodispose=False),
             Policy.History.KeepAll if depth is None else Policy.History.KeepLast(depth),
             Policy.Lifespan(INFINITE_NS if lifespan_s is None else int(lifespan_s * 1e9)),
         )
-        return self._create(Publisher, DataWriter, profile, own)
+        return self._create(Plan(profile, is_writer=True, policies=policies))
 
-    def delete(self, endpoint: Any) -> None:
-        """Delete a reader or writer, with its subscriber or publisher and its topic."""
-        if profile := self._profiles.pop(endpoint._ref, None):
-            self._library.dds_delete(self._library.dds_get_parent(endpoint._ref))
-            endpoint.topic.__del__()
-            self._release_topic(profile)
+    def _create(self, plan: Plan) -> Local:
+        number = next(self._numbers)
+        self._domain.create(number, plan)
+        self._plans[number] = plan
+        local = self._locals[number] = Local(number, self._domain.entities[number])
+        return local
 
-    def _release_topic(self, profile: Profile) -> None:
-        key = profile.topic, profile.type_name
-        self._topic_users[key] -= 1
-        if not self._topic_users[key]:
-            del self._topic_users[key]
-            self.receiver.disposals.release(profile)
+    def delete(self, local: Local) -> None:
+        """Delete a reader or writer."""
+        if (plan := self._plans.pop(local.id, None)) is None:
+            return
+        del self._locals[local.id]
+        self._last_values.pop(local.id, None)
+        self._held.pop(local.id, None)
+        self._domain.delete(local.id, plan.profile)
+        if self.successor is not None:
+            self.successor.domain.delete(local.id, plan.profile)
 
-    def is_acknowledged(self, writer: Any, timeout_s: float = 0) -> bool:
+    def is_acknowledged(self, writer: Local, timeout_s: float = 0) -> bool:
         """Return whether all reliable readers get the samples so far. Any thread may call it."""
         timeout = ctypes.c_int64(int(timeout_s * 1e9))
-        return bool(self._library.dds_wait_for_acks(writer._ref, timeout) != TIMEOUT)
+        return bool(self._library.dds_wait_for_acks(writer.entity._ref, timeout) != TIMEOUT)
 
-    def _create(self, group: Any, kind: Any, profile: Profile, own: tuple[Any, ...]) -> Any:
-        from cyclonedds.core import DDSException
-        from cyclonedds.qos import Policy, Qos
 
-        user_data = f"{TYPE_HASH}={profile.type_hash};" if profile.type_hash else ""
-        reliability = Policy.Reliability
-        qos = Qos(
-            reliability.Reliable(_BLOCKING_NS) if profile.reliable else reliability.BestEffort,
-            Policy.Durability.TransientLocal if profile.durable else Policy.Durability.Volatile,
-            Policy.Ownership.Exclusive if profile.exclusive else Policy.Ownership.Shared,
-            Policy.IgnoreLocal.Participant,
-            Policy.Userdata(f"{user_data}{BRIDGE}={self._name};".encode()),
-            *own,
-        )
-        partitions = Qos(Policy.Partition(profile.partitions)) if profile.partitions else None
-        self._topic_users[profile.topic, profile.type_name] += 1
-        try:
-            topic = self._sertypes.create_topic(profile, self.receiver.disposals.counter(profile))
-            endpoint = kind(group(self._participant, partitions), topic, qos)
-        except (DDSException, UnicodeError) as error:
-            self._release_topic(profile)
-            raise OSError(f"cannot use the DDS topic {profile.topic!r}: {error}") from None
-        self._profiles[endpoint._ref] = profile
-        return endpoint
+def _any_representation() -> Any:
+    from cyclonedds.qos import Policy
+
+    return Policy.DataRepresentation(use_cdrv0_representation=True, use_xcdrv2_representation=True)
 
 
 def policy_name(status: Any) -> str:
     """Name the policy in an incompatible-QoS status."""
     return _POLICIES.get(status.last_policy_id, "partition or type")
-
-
-def _array(item: Any, size: int) -> Any:
-    """Return an array of more than this size. ctypes makes a class for each exact size."""
-    return (item * (1 << size.bit_length()))()

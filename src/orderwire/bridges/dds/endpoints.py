@@ -5,6 +5,10 @@ every endpoint, which is slow, and it never frees the copies of user data and pa
 """
 
 import ctypes
+import struct
+import time
+from collections import deque
+from collections.abc import Container
 from ctypes import POINTER, byref, c_char_p, c_int, c_int64, c_size_t, c_uint32, c_uint64, c_void_p
 from typing import Any, NamedTuple
 
@@ -18,6 +22,8 @@ ORIGINS = "orderwireorigins"
 """Key in a participant's USER_DATA whose value lists a bridge's names for the domain."""
 TYPE_HASH = "typehash"
 INFINITE_NS = 2**63 - 1
+REDISCOVERY_S = 10.0
+"""How long a participant that has taken over may need to find what its predecessor knew."""
 
 _TOPICS = {"participants": 0x7FFF0001, "writers": 0x7FFF0003, "readers": 0x7FFF0004}
 _ALIVE = 16
@@ -25,6 +31,9 @@ _KEYED_KINDS = (0x02, 0x07)
 """The last byte of the GUID of a writer or reader with a key (RTPS 9.3.1.2)."""
 _RELIABLE = _EXCLUSIVE = _KEEP_ALL = 1
 _VOLATILE = _XCDR1 = 0
+_GUID = struct.Struct("=4I")
+_HALVES = struct.Struct("=QQ")
+_MIXER = 0x9E3779B97F4A7C15
 
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,9 +61,14 @@ class Endpoint(msgspec.Struct, frozen=True):
     """Samples that a writer keeps per instance: -1 for all, and 1 if it does not advertise that."""
     bridge: str
     """The name of the bridge that it belongs to, if any."""
-    has_lifespan: bool = False
+    lifespan_ns: int = INFINITE_NS
     created_ns: int = 0
     """When it was announced, by its own host's clock."""
+
+    @property
+    def has_lifespan(self) -> bool:
+        """Whether its samples expire."""
+        return self.lifespan_ns < INFINITE_NS
 
 
 class Change(NamedTuple):
@@ -67,6 +81,19 @@ class Change(NamedTuple):
     """Of a participant that has appeared."""
     endpoint: Endpoint | None = None
     """One of another participant that has appeared."""
+    is_unreachable: bool = False
+    """Whether it has left only in that a new participant has not found it."""
+
+
+def writer_id(guid: str) -> bytes:
+    """Return a GUID as Cyclone leaves it in a packet: as words in the host's byte order."""
+    return _GUID.pack(*struct.unpack(">4I", bytes.fromhex(guid)))
+
+
+def handle_of(entity_id: bytes) -> int:
+    """Return 64 bits for a `writer_id`. Unlike Cyclone's handles, they outlast a participant."""
+    first, second = _HALVES.unpack(entity_id)
+    return int(first * _MIXER + second) % 2**64
 
 
 class _SampleInfo(ctypes.Structure):
@@ -99,8 +126,8 @@ class _EndpointSample(ctypes.Structure):
 class BuiltinReader:
     """Reads the built-in topic of `participants`, `writers` or `readers`."""
 
-    def __init__(self, library: Any, participant: Any, topic: str) -> None:
-        """Create the reader of a built-in topic.
+    def __init__(self, library: Any, participant: Any, topic: str, ignored: Container[str]) -> None:
+        """Create the reader of a built-in topic. It omits the endpoints of `ignored` participants.
 
         `library` is a `ctypes.PyDLL`, because releasing the GIL for each policy is slow.
         """
@@ -110,37 +137,95 @@ class BuiltinReader:
         """Whether the last `take` found nothing."""
         self._library = library
         self._topic = topic
-        self._own = participant_of(participant.guid.hex)
+        self._ignored = ignored
+        self.handles: dict[int, int] = {}
+        """By Cyclone's own handles, for the present entities."""
+        self.present: dict[int, str] = {}
+        """The GUID of each present entity that is not ignored, by its handle."""
+        self.queue: deque[Change] = deque()
+        """Changes that have been read, but not taken."""
+        self._known: set[int] | None = None
+        """The entities that have been present since `begin_overlap`."""
+        self._unconfirmed: dict[int, str] = {}
+        """Those of the predecessor that have not been found yet."""
+        self._confirm_by_s = 0.0
 
     def take(self) -> Change | None:
         """Remove and return the next change, if there is one."""
+        if self._unconfirmed and time.monotonic() > self._confirm_by_s:
+            for handle, guid in self._unconfirmed.items():
+                self.queue.append(Change(handle, guid, is_alive=False, is_unreachable=True))
+            self._unconfirmed = {}
+        change = self.queue.popleft() if self.queue else self._read()
+        self.was_empty = change is None
+        return change
+
+    def look_ahead(self, until_s: float) -> None:
+        """Update `present`, and leave the changes for `take`."""
+        while change := self._read():
+            self.queue.append(change)
+            if time.monotonic() > until_s:
+                return
+
+    def begin_overlap(self) -> None:
+        """Prepare for a successor's `take_over`."""
+        self._known = {*self.present, *self._unconfirmed}
+
+    def take_over(self, earlier: "BuiltinReader") -> None:
+        """Continue another participant's changes, without those that it has had itself."""
+        assert earlier._known is not None
+        remaining = earlier._unconfirmed | earlier.present
+        own, self.queue = self.queue, earlier.queue
+        departed = {each.handle for each in own if not each.is_alive}
+        for change in own:
+            is_stale = change.handle not in remaining and change.handle not in self.present
+            is_repeated = change.is_alive and change.handle in remaining
+            if change.handle not in earlier._known or not (is_stale or is_repeated):
+                self.queue.append(change)
+        for handle, guid in remaining.items():
+            if handle not in self.present and handle not in departed:
+                self._unconfirmed[handle] = guid
+        self._confirm_by_s = time.monotonic() + REDISCOVERY_S
+
+    def _read(self) -> Change | None:
         loan = c_void_p()
         info = _SampleInfo()
         count_max = 1
         count = self._library.dds_take(
             self.id, byref(loan), byref(info), c_size_t(count_max), count_max
         )
-        self.was_empty = count < 1
-        if self.was_empty:
+        if count < 1:
             return None
         assert loan.value
         try:
-            return self._change(loan.value, info)
+            change = self._change(loan.value, info)
         finally:
             self._library.dds_return_loan(self.id, byref(loan), count)
+        self._unconfirmed.pop(change.handle, None)
+        if participant_of(change.guid) in self._ignored:
+            return change
+        if self._known is not None:
+            self._known.add(change.handle)
+        if change.is_alive:
+            self.handles[info.instance_handle] = change.handle
+            self.present[change.handle] = change.guid
+        else:
+            self.handles.pop(info.instance_handle, None)
+            self.present.pop(change.handle, None)
+        return change
 
     def _change(self, address: int, info: _SampleInfo) -> Change:
         layout = _ParticipantSample if self._topic == "participants" else _EndpointSample
         sample = layout.from_address(address)
         guid = bytes(sample.key).hex()
-        change = Change(info.instance_handle, guid, info.instance_state == _ALIVE)
+        change = Change(handle_of(writer_id(guid)), guid, info.instance_state == _ALIVE)
         if not info.valid_data:
             return change
         qos = _Qos(self._library, sample.qos)
         user_data = qos.user_data()
         if layout is _ParticipantSample:
             return change._replace(user_data=user_data)
-        if participant_of(guid) == self._own:
+        if participant_of(guid) in self._ignored:
             return change
         profile = Profile(
             topic=sample.topic_name.decode(errors="replace"),
@@ -159,7 +244,7 @@ class BuiltinReader:
             profile,
             depth=qos.depth(),
             bridge=user_data.get(BRIDGE, ""),
-            has_lifespan=qos.has_lifespan(),
+            lifespan_ns=qos.lifespan_ns(),
             created_ns=info.source_timestamp,
         )
         return change._replace(endpoint=endpoint)
@@ -194,10 +279,10 @@ class _Qos:
         self._library.dds_qget_history(self._qos, byref(kind), byref(depth))
         return -1 if kind.value == _KEEP_ALL else depth.value
 
-    def has_lifespan(self) -> bool:
+    def lifespan_ns(self) -> int:
         lifespan = c_int64(INFINITE_NS)
         self._library.dds_qget_lifespan(self._qos, byref(lifespan))
-        return lifespan.value < INFINITE_NS
+        return lifespan.value
 
     def user_data(self) -> dict[str, str]:
         data = c_void_p()

@@ -108,6 +108,8 @@ cdef inline list _unpack(size_t serdata_at, size_t infos_at, size_t count, size_
     cdef Info *info
     cdef Trailer trailer
     cdef size_t index, size
+    cdef uint64_t halves[2]
+    cdef uint64_t handle
     cdef list taken = []
     for index in range(count):
         serdata = (<Serdata **>serdata_at)[index]
@@ -118,6 +120,8 @@ cdef inline list _unpack(size_t serdata_at, size_t infos_at, size_t count, size_
             guid = (<char *>trailer.guid)[:sizeof(trailer.guid)]
             key_hash = trailer.key_hash[:trailer.key_size]
             label = guid, key_hash, trailer.sequence, trailer.arrived, trailer.missing
-            taken.append(((<char *>serdata.data)[:size], info.writer, info.timestamp, label))
+            memcpy(halves, trailer.guid, sizeof(halves))
+            handle = halves[0] * <uint64_t>0x9E3779B97F4A7C15ULL + halves[1]  # see `handle_of`
+            taken.append(((<char *>serdata.data)[:size], handle, info.timestamp, label))
         (<Free>free_at)(serdata)
     return taken

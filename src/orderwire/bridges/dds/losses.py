@@ -1,7 +1,7 @@
 """Accounts for the samples of a DDS writer that never reached the bridge.
 
-Only a later sample's number reveals them. DDS does not show whether a writer without any received
-sample has published, so such a writer is reported if it was short-lived or its node was starting.
+A later sample's number reveals them, or else `Unreceived`. Of a best-effort writer nothing at all
+may arrive, so a silent writer is also reported if it was short-lived or its node was starting.
 """
 
 import math
@@ -18,6 +18,10 @@ from orderwire.persistence.status.records import STARTUP
 
 SHORT_LIVED_S = 3.0
 """A writer that leaves sooner may have published before it had discovered the bridge."""
+_LOST_NOTE = (
+    "the network lost them, or their writer overwrote them; raise the writer's history depth, or "
+    "net.core.rmem_max on this host"
+)
 _STARTUP_NOTE = (
     "a starting node published, or may have published, before it had discovered the bridge; "
     "that counts as `startup`, and is no failure"
@@ -44,28 +48,46 @@ class Losses:
 
     def count_skipped(self, source: Source, sample: Taken) -> None:
         """Account for the writer's samples between the last one that was forwarded and this one."""
-        _, _, timestamp, (writer_id, _, sequence, arrived, missing) = sample
+        _, _, timestamp, label = sample
+        writer_id, _, sequence, arrived, missing = label
         source.writer = writer_id
         source.missing = missing
         endpoint = source.endpoint
-        writer = self._receiver.writer(source.writer)
+        writer = self._receiver.resume(label)
         if writer is None:
             return
         if lost := writer.newly_lost(source.missing, timestamp):
-            why = (
-                "the network lost them, or their writer overwrote them; raise the writer's history "
-                "depth, or net.core.rmem_max on this host"
-            )
-            self.count_lost(source, lost, why, timestamp)
+            self.count_lost(source, lost, _LOST_NOTE, timestamp)
         not_taken = max(0, min(arrived - writer.accounted, sequence - source.sequence) - 1)
         writer.accounted = max(writer.accounted, arrived)
         if endpoint.has_lifespan:
             source.reader.not_taken += not_taken
         if not source.sequence:
-            self._count_earlier(source, sequence - not_taken, timestamp)
+            self._count_earlier(source, sequence - not_taken, timestamp, time.monotonic())
 
-    def _count_earlier(self, source: Source, first: int, timestamp: int) -> None:
-        """Account for the samples before the first one that the bridge has of a writer."""
+    def count_unreceived(self, source: Source, first_known: int, sent: int, known_s: float) -> None:
+        """Account for a writer's missing samples up to number `sent`, known since `known_s`.
+
+        If it has no sample, `first_known` is the first number that the bridge has learned of.
+        """
+        last = self._receiver.last_number(source.writer)
+        if not last:
+            is_new = self._report.recording.had_started(source.created_s(0))
+            if source.endpoint.profile.reliable:  # its first heartbeat shows what it had sent
+                last = first_known
+            elif not is_new:  # a fragment of that sample has arrived
+                last = first_known - 1
+            if sent == last and not is_new:  # they are older than the run
+                return
+            self._count_earlier(source, last + 1, 0, known_s)
+        if sent > last:
+            self.count_lost(source, sent - last, _LOST_NOTE)
+        self._receiver.settle(source.writer, sent)
+        source.plain = False
+        source.released = max(source.released, sent)
+
+    def _count_earlier(self, source: Source, first: int, timestamp: int, known_s: float) -> None:
+        """Account for the samples before the first one that the bridge knows of a writer."""
         endpoint = source.endpoint
         name = source.channel.name
         recording = self._report.recording
@@ -74,7 +96,7 @@ class Losses:
         is_new = recording.had_started(created_s)
         is_in_run = self._is_recording and (is_new or source.was_found_late)
         found_s = source.found_at - created_s
-        received_s = time.monotonic() - created_s
+        received_s = known_s - created_s
         is_brief = is_discovery_delay(profile.topic, first - 1, found_s, received_s)
         is_startup = source.is_of_starting_node and is_brief
         if first > 1 and is_in_run and not self._progress.knows(endpoint.guid):
@@ -113,6 +135,8 @@ class Losses:
         if source.sequence:  # either clock may be wrong, so the greater age counts
             age_s = (max(timestamp, time.time_ns()) - source.timestamp) / NS_PER_S
             since_s = max(source.found_at, min(time.monotonic() - age_s, self.checked_s[-1]))
+        elif not timestamp:
+            since_s = source.found_at
         name = source.channel.name
         self._report.lose(name, "lost", text, count, since_s, is_lower_bound=not timestamp)
 
@@ -121,13 +145,15 @@ class Losses:
         if source.start_ends_at is None or now_s < source.start_ends_at:
             return
         source.start_ends_at = None
-        if source.endpoint.profile.durable or self._receiver.writer(source.writer):
+        if source.endpoint.profile.durable or self._receiver.last_number(source.writer):
             return
         if self._report.recording.had_started(source.created_s(0)):
             self._list_start(source)
 
     def report_without_samples(self, source: Source, life_s: float) -> None:
         """Account for a writer that has left, and of which no sample has arrived."""
+        if self._receiver.last_number(source.writer):  # its counters are only settled
+            return
         if life_s >= SHORT_LIVED_S:
             self.check_start(source, math.inf)
         elif source.is_of_starting_node:

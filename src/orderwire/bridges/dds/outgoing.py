@@ -273,10 +273,10 @@ class Outgoing:
         for handle in [each for each, (_, at, _) in self._unchecked.items() if at < now_s]:
             target, _, was_unmatched = self._unchecked.pop(handle)
             writer = target.writers[None].entity if target.writers else None
-            if writer is None or writer.get_matched_subscription_data(handle) is not None:
+            if writer is None or handle in self._node.matched_readers(writer.id):
                 continue
             if was_unmatched:
-                policy = policy_name(writer.get_offered_incompatible_qos_status())
+                policy = policy_name(writer.entity.get_offered_incompatible_qos_status())
                 self._report.mismatch(
                     f"incompatible QoS: a reader of {target.profile.topic!r} requests a {policy} "
                     "that the bridge does not offer, and receives nothing"
@@ -301,6 +301,14 @@ class Outgoing:
             self._freshness.release_all()
         flushes = [each.try_flush() for each in self._senders(*self._targets)]
         return all(await asyncio.gather(*flushes))
+
+    def count_unacknowledged(self, timeout_s: float) -> int:
+        """Block until DDS readers have acknowledged everything, and count the writers that fail."""
+        end_s = time.monotonic() + timeout_s
+        return sum(
+            not self._node.is_acknowledged(each.entity, max(0, end_s - time.monotonic()))
+            for each in self._senders(*self._targets)
+        )
 
     def stop(self) -> None:
         """End the background work, before the node is closed."""

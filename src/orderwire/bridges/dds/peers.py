@@ -11,12 +11,20 @@ _PROBLEM = "no_participants"
 
 
 def report_peers(
-    report: Report, domain_id: int, seen_s: float, *, has_peers: bool, has_topics: bool
+    report: Report,
+    domain_id: int,
+    seen_s: float,
+    *,
+    has_peers: bool,
+    has_topics: bool,
+    have_vanished: bool = False,
 ) -> bool:
     """Fail /readyz while no application is in the domain, and return whether there is one.
 
     `seen_s` is when there last was one. `has_topics`: one has a selected topic. If the robot's
     nodes use a protocol that the bridge lacks, an unrelated peer is not enough.
+
+    `have_vanished`: the last ones have left without a goodbye, so their absence has no excuse.
     """
     unsupported, problem = _unsupported(), None
     if not has_peers:
@@ -31,7 +39,7 @@ def report_peers(
         report.warn(f"some nodes may be missing: {unsupported}")
     elif not has_topics:
         report.warn(f"no topic in DDS domain {domain_id} matches --in or --out yet")
-    is_brief = time.monotonic() < seen_s + ALONE_S
+    is_brief = not have_vanished and time.monotonic() < seen_s + ALONE_S
     report.set_problem(_PROBLEM, problem, receives=is_brief, since_s=seen_s)
     return problem is None
 

@@ -5,7 +5,7 @@ import re
 import time
 from typing import Any
 
-from orderwire.bridges.dds.cyclone import Node, Profile
+from orderwire.bridges.dds.cyclone import Local, Node, Profile
 from orderwire.bridges.dds.known_topics import TOPICS_MAX, KnownTopics
 from orderwire.bridges.report import Report
 
@@ -20,18 +20,23 @@ _LARGE_TYPES = re.compile("Image|PointCloud|OccupancyGrid|Costmap|Octomap")
 class Reader:
     """A DDS reader for the writers with one profile. Other writers may match it too."""
 
-    def __init__(self, entity: Any, profile: Profile, number: int, samples_max: int) -> None:
-        self.entity = entity
+    def __init__(self, local: Local, profile: Profile, number: int, samples_max: int) -> None:
+        self.local = local
         self.profile = profile
         self.crowded_samples = samples_max // 8
         """A reader that collects this many between two rounds needs more frequent rounds."""
         self.number = number
         """Higher for a newer reader."""
-        self.id: int = entity._ref
+        self.id = local.id
         self.writers = 0
         self.not_taken = 0
         """Samples with a lifespan that have arrived and were never taken."""
         self._not_owner = self._rejected = self._expired = 0
+
+    @property
+    def entity(self) -> Any:
+        """The package's reader."""
+        return self.local.entity
 
     @property
     def may_lose(self) -> bool:
@@ -44,12 +49,12 @@ class Reader:
         `name` is that of the topic in Orderwire. They have arrived after `since_s`.
         """
         topic = self.profile.topic
-        if self.profile.exclusive:  # Cyclone's "lost" are the samples that it has filtered
-            not_owner = self.entity.get_sample_lost_status().total_count
+        if self.profile.exclusive:
+            not_owner = self.local.filtered()
             report.events["in", "not_owner"] += not_owner - self._not_owner
             self._not_owner = not_owner
         if not self.profile.reliable:  # a reliable sample is offered again
-            rejected = self.entity.get_sample_rejected_status().total_count
+            rejected = self.local.rejected()
             if self.writers:  # otherwise they were copies of another reader's samples
                 text = f"dropping best-effort samples of {topic!r}: too many wait"
                 report.lose(name, "overflow", text, rejected - self._rejected, since_s)
@@ -126,7 +131,7 @@ class Readers:
         del self._by_topic[profile.topic][profile]
         if not self._by_topic[profile.topic]:
             del self._by_topic[profile.topic]
-        self._node.delete(reader.entity)
+        self._node.delete(reader.local)
 
     def _open(self, profile: Profile) -> Reader:
         if reader := self._by_topic.get(profile.topic, {}).get(profile):

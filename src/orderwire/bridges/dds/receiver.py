@@ -22,7 +22,8 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from orderwire.bridges.dds import fast_path
-from orderwire.bridges.dds.endpoints import Profile
+from orderwire.bridges.dds.endpoints import Profile, handle_of
+from orderwire.bridges.dds.endpoints import writer_id as writer_id
 
 VERSION = "11.0.1"
 """Of the cyclonedds package, whose wheels contain the same version of Cyclone DDS."""
@@ -72,8 +73,8 @@ _KEY_AT = 80
 _BASE_HASH_AT = 16
 """The offset of serdata_basehash in `struct ddsi_sertype`."""
 _KEY_BYTES = 16
-_INFO = struct.Struct("=12x?3xq8xQ24x")
-"""`dds_sample_info_t`: valid_data, source_timestamp and publication_handle."""
+_INFO = struct.Struct("=12x?3xq40x")
+"""`dds_sample_info_t`: valid_data and source_timestamp."""
 _GUID = struct.Struct("=4I")
 _SLOT_PAIRS = 32_749
 """Size of the table in which the fast path finds a writer. Two writers can have one index."""
@@ -105,6 +106,7 @@ class RemoteWriter(ctypes.Structure):
         self.arrived = self.missing = self.disposals = 0
         self.accounted = 0
         """How many of `arrived` have been taken or have expired."""
+        self._first = sequence
         self._reported = 0
         self._first_ns = time.time_ns()
         self._history_until_s = time.monotonic() + history_s
@@ -118,10 +120,37 @@ class RemoteWriter(ctypes.Structure):
         is_history = timestamp <= self._first_ns and time.monotonic() < self._history_until_s
         return 0 if is_history else lost
 
+    def resume(self, label: Label, last: int) -> None:
+        """Count from this sample on, given that the numbers up to `last` are accounted for."""
+        _, _, sequence, arrived, missing = label
+        unreported = max(0, self._first - last - 1) + missing - self._reported
+        self._reported = missing - max(0, min(unreported, sequence - last - 1))
+        self.accounted = arrived - 1
 
-def writer_id(guid: str) -> bytes:
-    """Return a GUID as Cyclone leaves it in a packet: as words in the host's byte order."""
-    return _GUID.pack(*struct.unpack(">4I", bytes.fromhex(guid)))
+
+class Counters:
+    """The remote writers of one participant. Only its own receive threads may update them."""
+
+    def __init__(self) -> None:
+        self.writers: dict[bytes, RemoteWriter] = {}
+        self.slots = (c_void_p * (2 * _SLOT_PAIRS))()
+        self._spare: list[RemoteWriter] = []
+        """Those of forgotten writers. They are reused, because a slot may still point to them."""
+
+    def add(self, guid: bytes, sequence: int, history_s: float) -> RemoteWriter:
+        """Return new counters for a writer whose first sample has this number."""
+        writer = self._spare.pop() if self._spare else RemoteWriter()
+        writer.start(guid, sequence, history_s)
+        self.writers[guid] = writer
+        return writer
+
+    def remove(self, guid: bytes) -> bool:
+        """Forget a writer, and return whether it had counters."""
+        if (writer := self.writers.pop(guid, None)) is None:
+            return False
+        writer.guid = 0, 0, 0, 0
+        self._spare.append(writer)
+        return True
 
 
 class Disposals:
@@ -146,6 +175,10 @@ class Disposals:
             self._used[key] = unused.pop() if unused else c_int64()
         return self._used[key]
 
+    def has_any(self, profile: Profile) -> bool:
+        """Return whether a topic may have had a disposal."""
+        return bool(self._used.get((profile.topic, profile.type_name)))
+
     def release(self, profile: Profile) -> None:
         """Record that the last reader or writer of a topic and type is deleted."""
         if (counter := self._used.pop((profile.topic, profile.type_name), None)) is not None:
@@ -167,12 +200,12 @@ class Receiver:
         self.disposals = Disposals()
         self.on_forget: Callable[[str], None] = lambda _: None
         """Receives the GUID of a departed writer whose numbers are no longer remembered."""
-        self._writers: dict[bytes, RemoteWriter] = {}
+        self.counters = Counters()
+        """Those of the present participant."""
+        self._settled: dict[bytes, int] = {}
+        """For writers whose counters do not show it: the last number that is accounted for."""
         self._present: set[str] = set()
         self._departed: OrderedDict[str, None] = OrderedDict()
-        self._spare: list[RemoteWriter] = []
-        """Those of forgotten writers. They are reused, because a slot may still point to them."""
-        self._slots = (c_void_p * (2 * _SLOT_PAIRS))()
         self._serdata = (c_void_p * TAKE_MAX)()
         self._infos = ctypes.create_string_buffer(_INFO.size * TAKE_MAX)
         self.layout_problem = ""
@@ -183,7 +216,14 @@ class Receiver:
         self._cpu_s = 0.0
 
     def install(
-        self, library: Any, operations: Any, disposals: c_int64, *, instances: bool, gaps: bool
+        self,
+        library: Any,
+        operations: Any,
+        counters: Counters,
+        disposals: c_int64,
+        *,
+        instances: bool,
+        gaps: bool,
     ) -> tuple[Any, ...]:
         """Change a copy of a type's operations, and return the callbacks, which must stay alive.
 
@@ -192,8 +232,8 @@ class Receiver:
         """
         memory = self._memory
         thread = self._thread
-        writers = self._writers
-        slots = self._slots
+        writers = counters.writers
+        slots = counters.slots
         original = operations[_FROM_SER]
         copy = ctypes.PYFUNCTYPE(*_DESERIALISE)(original)
         copy_vector = ctypes.PYFUNCTYPE(c_void_p, c_void_p, c_int, c_size_t, c_void_p, c_size_t)(
@@ -227,7 +267,7 @@ class Receiver:
             guid = _PREFIX.unpack_from(memory, packet)[0] + entity
             sequence = high << 32 | low
             if (writer := writers.get(guid)) is None:
-                writer = self._add_writer(guid, sequence, HISTORY_S if gaps else 0)
+                writer = counters.add(guid, sequence, HISTORY_S if gaps else 0)
             if slots[writer.slot] != (address := ctypes.addressof(writer)):
                 slots[writer.slot + 1] = slots[writer.slot]
                 slots[writer.slot] = address
@@ -269,10 +309,28 @@ class Receiver:
             operations[_FROM_SER] = fast_path.from_ser_address()
         return tuple(callbacks.values())
 
-    def _add_writer(self, guid: bytes, sequence: int, history_s: float) -> RemoteWriter:
-        writer = self._spare.pop() if self._spare else RemoteWriter()
-        writer.start(guid, sequence, history_s)
-        self._writers[guid] = writer
+    def take_over(self, counters: Counters) -> None:
+        """Continue with the counters of a new participant. `settle` the writers that are read."""
+        for guid in self._departed:
+            if number := self.last_number(writer_id(guid)):
+                self._settled[writer_id(guid)] = number
+        self.counters = counters
+
+    def last_number(self, guid: bytes) -> int:
+        """Return a writer's highest number that has arrived or is accounted for, or 0."""
+        writer = self.counters.writers.get(guid)
+        return max(self._settled.get(guid, 0), writer.sequence if writer else 0)
+
+    def settle(self, guid: bytes, number: int) -> None:
+        """Record that a writer's samples up to this number are forwarded or counted as lost."""
+        self._settled[guid] = max(number, self._settled.get(guid, 0))
+
+    def resume(self, label: Label) -> RemoteWriter | None:
+        """Return the writer of a sample that is forwarded, with its counters up to date."""
+        guid = label[0]
+        writer = self.counters.writers.get(guid)
+        if writer is not None and (last := self._settled.pop(guid, None)) is not None:
+            writer.resume(label, last)
         return writer
 
     def set_present(self, guid: str, is_present: bool) -> None:
@@ -285,9 +343,8 @@ class Receiver:
         self._departed[guid] = None
         while len(self._departed) > DEPARTED_MAX:
             oldest, _ = self._departed.popitem(last=False)
-            if writer := self._writers.pop(writer_id(oldest), None):
-                writer.guid = 0, 0, 0, 0
-                self._spare.append(writer)
+            was_settled = self._settled.pop(writer_id(oldest), None) is not None
+            if self.counters.remove(writer_id(oldest)) or was_settled:
                 self.on_forget(oldest)
 
     def retire_all(self) -> None:
@@ -296,8 +353,8 @@ class Receiver:
         self._present.clear()
 
     def writer(self, guid: bytes) -> RemoteWriter | None:
-        """Return the writer with this id, if anything has arrived from it."""
-        return self._writers.get(guid)
+        """Return the writer with this id, if anything has arrived and it is not settled."""
+        return None if guid in self._settled else self.counters.writers.get(guid)
 
     def yield_if_busy(self) -> None:
         """Let the receive thread catch up: a busy thread passes on the GIL only every 5 ms."""
@@ -334,11 +391,12 @@ class Receiver:
         pointers: list[Any] = self._serdata[:count]
         infos = _INFO.iter_unpack(self._infos)
         taken: list[Taken] = []
-        for serdata, (has_data, timestamp, handle) in zip(pointers, infos, strict=False):
+        for serdata, (has_data, timestamp) in zip(pointers, infos, strict=False):
             if has_data:
                 start, size = read_buffer(memory, serdata + _DATA_AT)
                 end = start + size - label_size
                 data = memory[start:end].tobytes()
-                taken.append((data, handle, timestamp, read_label(memory, end)))
+                label = read_label(memory, end)
+                taken.append((data, handle_of(label[0]), timestamp, label))
             free(serdata)
         return taken

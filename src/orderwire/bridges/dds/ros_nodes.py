@@ -3,9 +3,8 @@
 import contextlib
 import struct
 from collections.abc import Iterator
-from typing import Any
 
-from orderwire.bridges.dds.cyclone import Node, Profile
+from orderwire.bridges.dds.cyclone import Local, Node, Profile
 from orderwire.bridges.dds.readers import READER_SAMPLES_MAX
 from orderwire.bridges.report import Report
 
@@ -23,7 +22,7 @@ class RosNodes:
 
     def __init__(self, node: Node, report: Report) -> None:
         self._node, self._report = node, report
-        self._reader: Any = None
+        self._reader: Local | None = None
 
     def notice(self, writer: Profile) -> None:
         """Consider a writer that has appeared."""
@@ -33,13 +32,13 @@ class RosNodes:
             except OSError as error:
                 self._report.warn(f"{error}; {_CONSEQUENCE}")
             else:
-                self._node.discovery.add(self._reader._ref)
+                self._node.discovery.add(self._reader.id)
 
     def take(self) -> Iterator[dict[str, str]]:
         """Yield the `node_names` of each sample that has arrived."""
         if self._reader is None:
             return
-        for sample, *_ in self._node.take_labelled(self._reader._ref):
+        for sample, *_ in self._node.take_labelled(self._reader.id):
             names = node_names(sample)
             if names is None:
                 self._report.warn(f"a sample of {TOPIC} has an unknown layout; {_CONSEQUENCE}")

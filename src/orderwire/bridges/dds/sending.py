@@ -11,9 +11,8 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from concurrent.futures import Executor
-from typing import Any
 
-from orderwire.bridges.dds.cyclone import TIMEOUT, Node, Profile
+from orderwire.bridges.dds.cyclone import TIMEOUT, Local, Node, Profile
 from orderwire.bridges.report import Report
 
 RETRY_S, STALLED_RETRY_S = 0.001, 0.05
@@ -26,7 +25,7 @@ WAITING_SAMPLES_MAX, WAITING_BYTES_MAX = 65_536, 64 << 20
 class Sender(ABC):
     """A DDS writer."""
 
-    def __init__(self, node: Node, entity: Any, threads: Executor) -> None:
+    def __init__(self, node: Node, entity: Local, threads: Executor) -> None:
         self._node, self.entity, self._threads = node, entity, threads
         self._task: asyncio.Task[None] | None = None
         self._recovery: asyncio.Task[None] | None = None
@@ -94,7 +93,7 @@ class LosslessSender(Sender):
     def write(self, data: bytes) -> bool:
         """See `Sender.write`."""
         if not self.waiting:
-            status: int = self._node.write(self.entity._ref, data)
+            status: int = self._node.write(self.entity.id, data)
             if status != TIMEOUT:
                 return status >= 0
             self._stalls_at = time.monotonic() + STALLED_S
@@ -114,7 +113,7 @@ class LosslessSender(Sender):
 
     async def _drain(self) -> None:
         while self.waiting:
-            status = self._node.write(self.entity._ref, self.waiting[0])
+            status = self._node.write(self.entity.id, self.waiting[0])
             if status == TIMEOUT:
                 has_stalled = time.monotonic() >= self._stalls_at
                 await asyncio.sleep(STALLED_RETRY_S if has_stalled else RETRY_S)
@@ -147,7 +146,7 @@ class TimelySender(Sender):
 
     def write(self, data: bytes) -> bool:
         """See `Sender.write`."""
-        if self._node.write(self.entity._ref, data) < 0:
+        if self._node.write(self.entity.id, data) < 0:
             return False
         self._expiries.append(time.monotonic() + self._lifespan_s)
         if self._task is None or self._task.done():

@@ -20,7 +20,7 @@ from ctypes import c_char_p, c_size_t, c_uint32, c_uint64, c_void_p
 from typing import Any, NamedTuple
 
 from orderwire.bridges.dds.endpoints import Profile
-from orderwire.bridges.dds.receiver import CONTEXT, OPERATIONS, Receiver
+from orderwire.bridges.dds.receiver import CONTEXT, OPERATIONS, Counters, Receiver
 
 _CONTAINS_KEY = 1 << 12
 _REQUEST_KEY_HASH = 2
@@ -64,10 +64,13 @@ class _Variant(NamedTuple):
 class Sertypes:
     """Creates one participant's topics. It must stay alive until the domain is deleted."""
 
-    def __init__(self, library: Any, participant: Any, receiver: Receiver) -> None:
+    def __init__(
+        self, library: Any, participant: Any, receiver: Receiver, counters: Counters
+    ) -> None:
         self._library = library
         self._participant = participant
         self._receiver = receiver
+        self._counters = counters
         self._sertypes: dict[_Variant, _Sertype] = {}
         self._placeholders = {keyed: _placeholder(participant, keyed) for keyed in (False, True)}
         self._referenced: list[Any] = []
@@ -114,10 +117,7 @@ class Sertypes:
 
     def _create(self, variant: _Variant, disposals: ctypes.c_int64) -> _Sertype:
         library = self._library
-        original = ctypes.POINTER(_Sertype)()
-        placeholder = self._placeholders[variant.keyed]
-        library.dds_get_entity_sertype(placeholder._ref, ctypes.byref(original))
-        sertype = _Sertype.from_buffer_copy(original.contents)
+        sertype = _Sertype.from_buffer_copy(_sertype_of(library, self._placeholders[variant.keyed]))
 
         type_operations = _copy_table(sertype.ops, _TYPE_OPERATIONS)
         for index in _TYPE_INFORMATION:
@@ -126,7 +126,12 @@ class Sertypes:
         type_operations[_FREE] = ctypes.cast(library.ddsi_sertype_fini, c_void_p)
         sample_operations = _copy_table(sertype.serdata_ops, OPERATIONS, CONTEXT)
         callbacks = self._receiver.install(
-            library, sample_operations, disposals, instances=variant.instances, gaps=variant.gaps
+            library,
+            sample_operations,
+            self._counters,
+            disposals,
+            instances=variant.instances,
+            gaps=variant.gaps,
         )
         self._referenced += [type_operations, sample_operations, *callbacks]
 
@@ -141,6 +146,18 @@ class Sertypes:
             c_uint32(_REQUEST_KEY_HASH if variant.instances or variant.gaps else 0),
         )
         return sertype
+
+
+def domain_address(library: Any, participant: Any) -> int:
+    """Return the address of a participant's `struct ddsi_domaingv`."""
+    topic = _placeholder(participant, keyed=False)
+    return int(_sertype_of(library, topic).gv)
+
+
+def _sertype_of(library: Any, topic: Any) -> _Sertype:
+    sertype = ctypes.POINTER(_Sertype)()
+    library.dds_get_entity_sertype(topic._ref, ctypes.byref(sertype))
+    return sertype.contents
 
 
 def _placeholder(participant: Any, keyed: bool) -> Any:

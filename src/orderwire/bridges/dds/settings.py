@@ -1,4 +1,7 @@
-"""Cyclone's configuration, from the environment of a robot."""
+"""Cyclone's configuration, from the environment of a robot.
+
+Cyclone also accepts XML fragments that are not well-formed, so no XML parser is used.
+"""
 
 import logging
 import os
@@ -6,10 +9,12 @@ import re
 from pathlib import Path
 from xml.sax.saxutils import quoteattr
 
-from orderwire.bridges.dds.interfaces import Interface, Interfaces
+from orderwire.bridges.dds.interfaces import Interfaces, Network
 
 _LOG = logging.getLogger(__name__)
 
+RECEIVE_BUFFER_MIB = 16
+"""What the bridge requests. The kernel may grant less."""
 _LOCALHOST = "127.0.0.1"
 _WITHOUT_STATIC_PEERS = ("foxy", "galactic", "humble")
 """Releases whose nodes ignore ROS_STATIC_PEERS."""
@@ -17,53 +22,129 @@ _COMMENT = re.compile(r"<!--.*?-->|<\?.*?\?>", re.DOTALL)
 _SHARED_MEMORY = re.compile(
     r"<(SharedMemory|PubSubMessageExchange)\b(?:[^<>]*/>|.*?</\1\s*>)", re.DOTALL | re.IGNORECASE
 )
-_OWN_NETWORK = re.compile(r"<(Interfaces|NetworkInterface|Transport|UseIPv6)", re.IGNORECASE)
-_LOOPBACK = re.compile(
-    r"""<NetworkInterface\b[^<>]*["'](lo|127\.0\.0\.1)["']|"""
-    r"<NetworkInterfaceAddress>\s*(lo|localhost|127\.0\.0\.1)\s*<",
+_DOMAIN = re.compile(
+    r"""<Domain\s+id\s*=\s*["']\s*(\d+)\s*["']\s*(?:/>|>(.*?)</Domain\s*>)""",
+    re.DOTALL | re.IGNORECASE,
+)
+_OTHER_TRANSPORT = re.compile(
+    r"<Transport>\s*(?:udp6|tcp|raweth|none)|<UseIPv6>\s*true|"
+    r"<ExternalNetwork(?:Address|Mask)>\s*[1-9]",
     re.IGNORECASE,
 )
+_OLD_INTERFACE = re.compile(
+    r"<NetworkInterfaceAddress>\s*([^<>]*?)\s*</(?:NetworkInterfaceAddress\s*)?>", re.IGNORECASE
+)
+_INTERFACE = re.compile(r"<NetworkInterface(?=[\s/>])", re.IGNORECASE)
+_PRESENCE = re.compile(r"""\spresence_required\s*=\s*["'][^"']*["']""", re.IGNORECASE)
+_AUTOMATIC = re.compile(r"""autodetermine\s*=\s*["']true""", re.IGNORECASE)
+_LOOPBACK = re.compile(r"""<NetworkInterface\b[^<>]*["'](lo|localhost|127\.0\.0\.\d+)["']""", re.I)
+_PEER = re.compile(
+    r"""(<Peer\s[^<>]*?address\s*=\s*["'])([\w.:/-]+)(["'][^<>]*?(?:/>|>\s*</Peer\s*>))""", re.I
+)
+_UNICAST_DISCOVERY = re.compile(r"<Peer\s|<AllowMulticast>\s*false", re.IGNORECASE)
+_FIXED_INDEX = re.compile(r"(<ParticipantIndex>\s*)\d+", re.IGNORECASE)
 
 
-def configuration(*, key_hashes: bool = True, interfaces: Interfaces | None = None) -> str:
-    """Return Cyclone's settings: our own, ROS 2's discovery variables, then CYCLONEDDS_URI.
+class Settings:
+    """Cyclone's settings: our own, ROS 2's discovery variables, then CYCLONEDDS_URI."""
 
-    Without `key_hashes`, Fast DDS ignores the deletion of a reader, and its writers keep waiting
-    for that reader's acknowledgements. With them, all keyed samples are sent with one key's hash.
-    `interfaces` is used only if no setting selects an interface.
+    def __init__(self, domain_id: int = 0, *, key_hashes: bool = True) -> None:
+        """Read the environment.
+
+        Without `key_hashes`, Fast DDS ignores the deletion of a reader, and its writers keep
+        waiting for that reader's acknowledgements. With them, all keyed samples are sent with one
+        key's hash.
+        """
+        self.domain_id = domain_id
+        given = given_settings(domain_id)
+        if _SHARED_MEMORY.search(given):  # the package has no iceoryx plugin
+            _LOG.info("ignoring the shared-memory settings of CYCLONEDDS_URI; the bridge uses UDP")
+            given = _SHARED_MEMORY.sub("", given)
+        given = _OLD_INTERFACE.sub(_interface_list, given)
+        self._text = _joined(
+            # Otherwise a Fast DDS 3 peer reports a match and nothing arrives.
+            "<Compatibility><IgnoreTypeInformation>1.15</IgnoreTypeInformation></Compatibility>",
+            f'<Internal><SocketReceiveBufferSize max="{RECEIVE_BUFFER_MIB}MiB"/></Internal>',
+            # Replacing a writer blocks all topics for this long if one of its readers is dead.
+            "<Internal><WriterLingerDuration>200ms</WriterLingerDuration></Internal>",
+            # A keep-last writer requests acknowledgements only after a pause of this length.
+            '<Internal><HeartbeatInterval minsched="50ms">250us</HeartbeatInterval></Internal>',
+            "<Internal><GenerateKeyhash>true</GenerateKeyhash></Internal>" if key_hashes else "",
+            *_discovery(has_loopback=bool(_LOOPBACK.search(given))),
+            given,
+        )
+
+    def interfaces(self) -> Interfaces | None:
+        """Return what follows the network, or `None` unless DDS uses plain UDP over IPv4."""
+        if _OTHER_TRANSPORT.search(self._text):
+            return None
+        peers = {match[2] for match in _PEER.finditer(self._text)}
+        return Interfaces(peers, watches_all=bool(_INTERFACE.search(self._text)))
+
+    def text(self, network: Network, *, is_rejoining: bool = False) -> str:
+        """Return the XML for a participant on this network, and on the loopback interface.
+
+        `is_rejoining`: an earlier participant still has its ports.
+        """
+        text = _FIXED_INDEX.sub(r"\1auto", self._text) if is_rejoining else self._text
+        if network.interfaces:
+            text = _PEER.sub(lambda match: _resolved_peer(match, network), text)
+            text = _INTERFACE.sub(r'\g<0> presence_required="false"', _PRESENCE.sub("", text))
+            text = _joined(_selection(network, text), text)
+        # The domain's id inside this process may be another one.
+        return _joined(
+            f"<Discovery><ExternalDomainId>{self.domain_id}</ExternalDomainId></Discovery>", text
+        )
+
+
+def configuration(*, key_hashes: bool = True) -> str:
+    """Return the settings for domain 0, without a choice of interfaces."""
+    return Settings(key_hashes=key_hashes).text(Network())
+
+
+def given_settings(domain_id: int) -> str:
+    """Return the text of CYCLONEDDS_URI and of its files, without that for other domains."""
+
+    def of_this_domain(match: re.Match[str]) -> str:
+        return f'<Domain id="any">{match[2] or ""}</Domain>' if int(match[1]) == domain_id else ""
+
+    sources = os.environ.get("CYCLONEDDS_URI", "").split(",")
+    return _DOMAIN.sub(of_this_domain, _COMMENT.sub("", ",".join(map(_file_content, sources))))
+
+
+def _joined(*settings: str) -> str:
+    return ",".join(filter(str.strip, settings))
+
+
+def _interface_list(match: re.Match[str]) -> str:
+    """Translate the setting of older releases, which cannot be combined with further interfaces."""
+    if (value := match[1]).lower() == "auto":
+        return ""
+    attribute = "address" if value == "localhost" or value[:1].isdigit() else "name"
+    return f"<Interfaces><NetworkInterface {attribute}={quoteattr(value)}/></Interfaces>"
+
+
+def _resolved_peer(match: re.Match[str], network: Network) -> str:
+    address = network.peers.get(match[2])
+    return f"{match[1]}{address}{match[3]}" if address else ""
+
+
+def _selection(network: Network, settings: str) -> str:
+    """Return the XML that adds the interfaces which `settings` do not select.
+
+    Multicast works on Linux's loopback interface, although it lacks the flag. Cyclone contacts
+    static peers through the interface with the highest priority, so that must be another one.
     """
-    given = os.environ.get("CYCLONEDDS_URI", "")
-    # Cyclone also accepts XML fragments that are not well-formed, so no XML parser is used.
-    expanded = _COMMENT.sub("", ",".join(map(_file_content, given.split(","))))
-    if _SHARED_MEMORY.search(expanded):  # the package has no iceoryx plugin
-        _LOG.info("ignoring the shared-memory settings of CYCLONEDDS_URI; the bridge uses UDP")
-        given = _SHARED_MEMORY.sub("", expanded)
-    settings = [
-        # Otherwise a Fast DDS 3 peer reports a match and nothing arrives.
-        "<Compatibility><IgnoreTypeInformation>1.15</IgnoreTypeInformation></Compatibility>",
-        '<Internal><SocketReceiveBufferSize max="16MiB"/></Internal>',
-        # Replacing a writer blocks all topics for this long if one of its readers is dead.
-        "<Internal><WriterLingerDuration>200ms</WriterLingerDuration></Internal>",
-        # A keep-last writer requests acknowledgements only after a pause of this length.
-        '<Internal><HeartbeatInterval minsched="50ms">250us</HeartbeatInterval></Internal>',
-        "<Internal><GenerateKeyhash>true</GenerateKeyhash></Internal>" if key_hashes else "",
-        *_discovery(has_loopback=bool(_LOOPBACK.search(expanded))),
-        given,
-    ]
-    if interfaces is not None and not _OWN_NETWORK.search("".join([*settings, expanded])):
-        settings.insert(0, _selection(interfaces.choose()))
-    return ",".join(filter(None, settings))
-
-
-def _selection(interfaces: list[Interface]) -> str:
-    """Return the XML that selects the given network interfaces, or "" if there are none.
-
-    Multicast works on Linux's loopback interface, although it lacks the flag.
-    """
+    is_alone = all(each.is_loopback for each in network.interfaces)
+    has_loopback = _LOOPBACK.search(settings) or (is_alone and _AUTOMATIC.search(settings))
+    priority = "-1" if _UNICAST_DISCOVERY.search(settings) else "default"
     listed = ""
-    for each in interfaces:
-        multicast = "true" if each.is_loopback else "default"
-        listed += f'<NetworkInterface name={quoteattr(each.name)} multicast="{multicast}"/>'
+    for each in network.interfaces:
+        element = f'<NetworkInterface name={quoteattr(each.name)} presence_required="false"'
+        if each.is_loopback and not has_loopback:
+            listed += f'{element} multicast="true" priority="{priority}"/>'
+        elif not (each.is_loopback or _INTERFACE.search(settings)):
+            listed += f"{element}/>"
     return listed and f"<General><Interfaces>{listed}</Interfaces></General>"
 
 

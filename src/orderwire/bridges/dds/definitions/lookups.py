@@ -57,9 +57,6 @@ class Lookups:
         self._unknown.pop(source, None)
         self.expected.discard(source)
 
-    def discard(self) -> int:
-        return 0
-
     def take_responses(self) -> None:
         """Learn the definitions that the nodes have sent."""
         for described, schema in self.service.take(self._wanted()).items():

@@ -48,7 +48,7 @@ class _Client:
         except OSError:
             node.delete(self._reader)
             raise
-        node.discovery.add(self._reader._ref)
+        node.discovery.add(self._reader.id)
 
     def request(self, wanted: Collection[TypeId], now_s: float) -> None:
         """Send the requests that are due, longest waiting first."""
@@ -62,11 +62,11 @@ class _Client:
             self._retries[each] = now_s + pause_s, min(2 * pause_s, RETRY_MAX_S)
             data = bytearray(encode_request(each.name, each.type_hash))
             data[_ENCAPSULATION_BYTES:_ENCAPSULATION_BYTES] = bytes(self._header_bytes)
-            self._node.write(self._writer._ref, data + bytes(-len(data) % 4))
+            self._node.write(self._writer.id, data + bytes(-len(data) % 4))
 
     def responses(self) -> Iterator[bytes]:
         """Yield the responses that have arrived, also those for other clients."""
-        for data, *_ in self._node.take_labelled(self._reader._ref):
+        for data, *_ in self._node.take_labelled(self._reader.id):
             yield data[:_ENCAPSULATION_BYTES] + data[_ENCAPSULATION_BYTES + self._header_bytes :]
 
     @property
@@ -78,7 +78,7 @@ class _Client:
         return self._node.is_acknowledged(self._writer)
 
     def close(self) -> None:
-        self._node.discovery.discard(self._reader._ref)
+        self._node.discovery.discard(self._reader.id)
         self._node.delete(self._writer)
         self._node.delete(self._reader)
 

@@ -1,0 +1,99 @@
+"""Keeps a `Node` on the host's present network."""
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable
+
+from orderwire.bridges.dds.cyclone import Node
+from orderwire.bridges.dds.interfaces import Network
+from orderwire.bridges.dds.settings import Settings
+from orderwire.bridges.report import Report
+
+_LOG = logging.getLogger(__name__)
+
+RETRY_S = 10.0
+"""After a failure to join, or to resolve a static peer's name."""
+_PROBLEM = "rejoin"
+
+
+class Rejoining:
+    """Decides when the node needs a new participant. It lasts for the process."""
+
+    def __init__(self, settings: Settings, report: Report) -> None:
+        self._report = report
+        self._interfaces = settings.interfaces()
+        self._network = Network()
+        """That of the node's latest participant."""
+        self._seen = self._network.interfaces
+        self._resolving: asyncio.Task[Network] | None = None
+        self._retry_at = math.inf
+
+    @property
+    def linked(self) -> frozenset[str]:
+        """See `Interfaces.linked`."""
+        return frozenset() if self._interfaces is None else self._interfaces.linked
+
+    def join(self, create: Callable[[Network], Node]) -> Node:
+        """Create the node. If Cyclone refuses the bridge's additions, join without them."""
+        self._resolving = None
+        if self._interfaces is not None:
+            self._seen = self._interfaces.choose()
+            self._adopt(self._interfaces.resolve(self._seen))
+            try:
+                return create(self._network)
+            except OSError:
+                node = create(Network())
+                self._interfaces = None
+                self._report.warn(
+                    "cannot add the loopback interface to CYCLONEDDS_URI, so the bridge depends "
+                    "on the host's present address; list the interfaces in General/Interfaces"
+                )
+                return node
+        return create(Network())
+
+    def _adopt(self, network: Network) -> None:
+        assert self._interfaces is not None
+        self._network = network
+        is_complete = self._interfaces.is_complete(network)
+        self._retry_at = math.inf if is_complete else time.monotonic() + RETRY_S
+        if not is_complete:
+            self._report.warn("cannot resolve the name of a static DDS peer yet; trying again")
+
+    def check(self) -> None:
+        """Begin a rejoin if an interface or an address has changed."""
+        if self._interfaces is None:
+            return
+        before, self._seen = self._seen, self._interfaces.choose()
+        if self._seen != before or time.monotonic() > self._retry_at:
+            self._retry_at = math.inf
+            resolving = asyncio.to_thread(self._interfaces.resolve, self._seen)
+            self._resolving = asyncio.create_task(resolving)
+
+    def is_busy(self, node: Node) -> bool:
+        """Return whether `advance` has work."""
+        return self._resolving is not None or node.successor is not None
+
+    def advance(self, node: Node, until_s: float) -> bool:
+        """Do the next step of a rejoin, and return whether `Node.finish_rejoin` is due."""
+        try:
+            if self._resolving is not None and self._resolving.done():
+                network, self._resolving = self._resolving.result(), None
+                is_new = network != self._network
+                self._adopt(network)
+                if is_new:
+                    node.begin_rejoin(network)
+            is_due = node.successor is not None and node.continue_rejoin(until_s)
+        except OSError as error:
+            node.cancel_rejoin()
+            self._network = Network()
+            self._retry_at = time.monotonic() + RETRY_S
+            text = f"cannot follow a change of the network, so nodes may be missing: {error}"
+            self._report.set_problem(_PROBLEM, text)
+            return False
+        if is_due:
+            self._report.set_problem(_PROBLEM, None)
+            names = ", ".join(f"{each.name} ({each.address})" for each in self._network.interfaces)
+            _LOG.info("joined DDS again, because the host's interfaces are now %s", names)
+        return is_due

@@ -1,0 +1,144 @@
+"""Makes a time unknown in which a participant's silence proves nothing.
+
+A participant that vanishes without a goodbye may be dead, or may be publishing out of reach. Its
+topics are unknown from its last packet until its lease ends. They stay unknown for as long as the
+link is down that it may be behind, or until they have another writer. If it comes back, it was
+alive, so its whole absence is listed.
+"""
+
+import math
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Collection
+from typing import NamedTuple
+
+from orderwire.bridges.dds.presence import Presence
+from orderwire.bridges.dds.source import Source
+from orderwire.bridges.report import Report
+from orderwire.persistence.node_graph import participant_of
+
+VANISHED = "vanished"
+ABSENT_MAX = 4_096
+"""Vanished participants whose return is recognised."""
+_NOTE = (
+    "a DDS participant has vanished without a goodbye; it was killed or is out of reach, so its "
+    "topics are `unknown` for that time"
+)
+
+
+class _Outage(NamedTuple):
+    """An interface that has lost its address or its carrier, between two checks."""
+
+    after_s: float
+    before_s: float
+
+
+class Silence:
+    """Lists the topics of the participants that have vanished."""
+
+    def __init__(
+        self, presence: Presence, sources: Callable[[], Collection[Source]], report: Report
+    ) -> None:
+        self._presence = presence
+        self._sources = sources
+        self._report = report
+        self._absent: OrderedDict[str, tuple[set[str], float]] = OrderedDict()
+        """The topics of each participant that has vanished, and since when they are unknown."""
+        self._cut_off: dict[str, dict[str, float]] = {}
+        """Those that may be behind an outage: their topics, and until when each is listed."""
+        self._outages: dict[str, _Outage] = {}
+        """By the interface's name."""
+        self._linked: frozenset[str] = frozenset()
+        self._checked_s = time.monotonic()
+        self._changed: _Outage | None = None
+        """Spans the changes of the network after which some participant has not been heard."""
+        self._is_rejoining = False
+        self.last_heard_s = -math.inf
+        """Of the participant that has vanished last."""
+        self.vanished_at_s = -math.inf
+        presence.on_vanish = self._vanish
+        presence.on_arrival = self._return
+
+    def _vanish(self, prefix: str, heard_s: float, is_unreachable: bool) -> None:
+        if is_unreachable and self._changed is not None:  # multicast may have outlasted its data
+            heard_s = min(heard_s, self._changed.after_s)
+        self.last_heard_s = heard_s
+        self.vanished_at_s = now_s = time.monotonic()
+        topics = {each.channel.name for each in self._sources() if _prefix(each) == prefix}
+        if not topics:
+            return
+        self._absent[prefix] = topics, heard_s
+        if len(self._absent) > ABSENT_MAX:
+            self._cut_off.pop(self._absent.popitem(last=False)[0], None)
+        self._list(topics, heard_s)
+        if any(heard_s <= each.before_s for each in self._outages.values()):
+            self._cut_off[prefix] = dict.fromkeys(topics, now_s)
+
+    def _return(self, prefix: str) -> None:
+        self._cut_off.pop(prefix, None)
+        if absence := self._absent.pop(prefix, None):
+            self._list(*absence)
+
+    def _list(self, topics: Collection[str], since_s: float) -> None:
+        for topic in topics:
+            self._report.miss(topic, VANISHED, _NOTE, count=None, since_s=since_s)
+
+    def check(self, linked: frozenset[str], *, is_rejoining: bool, is_stopping: bool) -> None:
+        """Continue the lists, given the names of the interfaces that work."""
+        now_s = time.monotonic()
+        interval = _Outage(self._checked_s, now_s)
+        self._checked_s = now_s
+        if (is_rejoining and not self._is_rejoining) or self._linked - linked:
+            self._changed = interval._replace(after_s=(self._changed or interval).after_s)
+        self._is_rejoining = is_rejoining
+        self._outages |= dict.fromkeys(self._linked - linked, interval)
+        self._linked = linked
+        self._continue_cut_off(now_s)
+        for name in linked:
+            self._outages.pop(name, None)
+        if not self._outages:
+            self._cut_off.clear()
+        doubted = self._doubted()
+        if is_stopping:
+            for prefix, heard_s in doubted.items():
+                self._vanish(prefix, heard_s, is_unreachable=True)
+            doubted = {}
+        since_s = list(doubted.values())
+        if self._cut_off and not is_stopping:
+            since_s.append(now_s)
+        if is_rejoining and self._changed is not None and not is_stopping:
+            since_s.append(self._changed.after_s)
+        self._report.recording.doubted_s = min(since_s, default=math.inf)
+        problem = "DDS participants are out of reach, because a network interface is down"
+        self._report.set_problem(VANISHED, problem if self._cut_off else None, receives=True)
+
+    def _continue_cut_off(self, now_s: float) -> None:
+        if not self._cut_off:
+            return
+        began_s = min(each.after_s for each in self._outages.values())
+        present = [each for each in self._sources() if each.left_at is None]
+        replaced = {each.channel.name for each in present if each.found_at > began_s}
+        for prefix, topics in list(self._cut_off.items()):
+            for topic, until_s in list(topics.items()):
+                self._report.recording.add(topic, VANISHED, None, until_s)
+                topics[topic] = now_s
+                if topic in replaced:
+                    del topics[topic]
+            if not topics:
+                del self._cut_off[prefix]
+
+    def _doubted(self) -> dict[str, float]:
+        """Return the writers' participants that a change of the network may have cut off."""
+        if (changed := self._changed) is None:
+            return {}
+        heard_s = self._presence.heard_s()
+        silent = {prefix for prefix, at_s in heard_s.items() if at_s <= changed.before_s}
+        silent |= self._presence.unfound & heard_s.keys()
+        if not (silent or self._is_rejoining):
+            self._changed = None
+        silent &= {_prefix(each) for each in self._sources() if each.left_at is None}
+        return {prefix: min(heard_s[prefix], changed.after_s) for prefix in silent}
+
+
+def _prefix(source: Source) -> str:
+    return participant_of(source.endpoint.guid)

@@ -1,0 +1,113 @@
+"""The participant that replaces the present one when the network has changed.
+
+Cyclone cannot change its interfaces, and a new participant misses what volatile writers send until
+they have discovered it. Both therefore run for a while. The successor has the same readers and
+writers, and holds the samples that only it has received.
+"""
+
+import time
+from collections import defaultdict, deque
+from collections.abc import Mapping
+
+from orderwire.bridges.dds.domain import WRITERS, Domain, Plan
+from orderwire.bridges.dds.receiver import Taken
+from orderwire.persistence.node_graph import participant_of
+
+QUIET_S = 2.0
+"""How long the peers get to discover its last endpoint. An idle writer gives no evidence."""
+OVERLAP_MAX_S = 15.0
+HELD_BYTES_MAX = 128 << 20
+_SAMPLE_BYTES = 256
+"""Charged per sample, so that the limit also bounds the memory of many small ones."""
+
+
+class Successor:
+    """Prepares a `Domain` to take over from another one."""
+
+    def __init__(self, domain: Domain, present: Domain) -> None:
+        self.domain = domain
+        self._present = present
+        self._began_s = self._changed_s = time.monotonic()
+        self._taken: dict[tuple[int, int], int] = {}
+        """The last number that the present participant has delivered, by reader and writer."""
+        self._received: set[tuple[int, int]] = set()
+        """The readers and writers for which the successor has had a sample."""
+        self._held: dict[tuple[int, int], deque[Taken]] = defaultdict(deque)
+        self._held_bytes = 0
+        self._is_complete = False
+        for builtin in present.builtins.values():
+            builtin.begin_overlap()
+
+    def note_taken(self, reader: int, samples: list[Taken]) -> None:
+        """Record that the present participant has delivered these samples."""
+        for _, writer, _, (_, _, sequence, _, _) in samples:
+            self._taken[reader, writer] = sequence
+
+    def advance(self, plans: Mapping[int, Plan], until_s: float) -> None:
+        """Create some of the missing endpoints, and collect what has arrived."""
+        domain = self.domain
+        missing = plans.keys() - domain.entities.keys()
+        self._is_complete = not missing
+        for number in sorted(missing):
+            domain.create(number, plans[number])
+            self._changed_s = time.monotonic()
+            if self._changed_s > until_s:
+                break
+        for builtin in domain.builtins.values():
+            builtin.look_ahead(until_s)
+        self.collect()
+
+    def collect(self) -> None:
+        """Empty the successor's readers, and keep only what the present participant lacks."""
+        for reader in self.domain.ready(0):
+            if (entity := self.domain.entities.get(reader)) is not None:
+                for sample in self.domain.take(entity._ref):
+                    self._held[reader, sample[1]].append(sample)
+                    self._received.add((reader, sample[1]))
+                    self._held_bytes += _size(sample)
+        for key, held in list(self._held.items()):
+            while held and _sequence(held[0]) <= self._taken.get(key, 0):
+                self._held_bytes -= _size(held.popleft())
+            if not held:
+                del self._held[key]
+
+    def is_ready(self, heard_s: Mapping[str, float]) -> bool:
+        """Return whether it can take over without a loss, or must not wait any longer.
+
+        `heard_s` says when the present participant has last heard each of its peers.
+        """
+        now_s = time.monotonic()
+        if not self._is_complete:
+            return False
+        if now_s > self._began_s + OVERLAP_MAX_S or self._held_bytes > HELD_BYTES_MAX:
+            return True
+        if now_s < self._changed_s + QUIET_S:
+            return False
+        found = self.domain.builtins[WRITERS].present
+        writers = self._present.builtins[WRITERS].present
+        return all(
+            handle in found
+            for handle, guid in writers.items()
+            if heard_s.get(participant_of(guid), now_s) > self._began_s
+        ) and all(
+            (reader, writer) in self._received
+            for reader, writer in self._taken
+            if writer in writers and reader in self.domain.entities
+        )
+
+    def held(self) -> dict[int, list[Taken]]:
+        """Return the samples that the present participant may lack, by reader."""
+        by_reader: dict[int, list[Taken]] = defaultdict(list)
+        for (reader, _), samples in self._held.items():
+            if reader in self.domain.entities:
+                by_reader[reader] += samples
+        return dict(by_reader)
+
+
+def _sequence(sample: Taken) -> int:
+    _, _, _, (_, _, sequence, _, _) = sample
+    return sequence
+
+
+def _size(sample: Taken) -> int:
+    return len(sample[0]) + _SAMPLE_BYTES

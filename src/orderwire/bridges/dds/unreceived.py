@@ -1,0 +1,78 @@
+"""Counts the samples that a writer is known to have sent, when no later sample reveals their loss.
+
+Cyclone learns a writer's last sequence number from any fragment, and from a reliable writer's
+heartbeats. That shows a camera whose frames never arrive whole, and a writer's lost last sample.
+"""
+
+import math
+from collections.abc import Collection
+from typing import NamedTuple
+
+from orderwire.bridges.dds.cyclone import Node
+from orderwire.bridges.dds.losses import Losses
+from orderwire.bridges.dds.source import Source
+from orderwire.persistence.node_graph import participant_of
+
+FRAGMENTS_S = 0.5
+"""How long a best-effort sample may take to arrive."""
+RETRANSMISSION_S = 5.0
+"""The same for a reliable one, while its participant is heard."""
+
+
+class _Awaited(NamedTuple):
+    """The samples after `received`, up to `sent`, which have been missing since some time."""
+
+    received: int
+    sent: int
+    since_s: float
+
+
+class Unreceived:
+    """Compares each writer's known last number with that of its last sample."""
+
+    def __init__(self, node: Node, losses: Losses) -> None:
+        self._node = node
+        self._losses = losses
+        self._awaited: dict[Source, _Awaited] = {}
+        self._first_known: dict[Source, int] = {}
+        """Of the writers that have no sample: the first number that the bridge has learned."""
+        self._forwarded: dict[Source, int] = {}
+        """Each writer's `sequence` at the last check. One that has advanced is skipped."""
+
+    def check(self, sources: Collection[Source], now_s: float, *, is_stopping: bool) -> None:
+        """Count the samples that have been missing for too long."""
+        before = self._forwarded
+        self._forwarded = {each: each.sequence for each in sources}
+        idle = [each for each in sources if before.get(each, 0) == each.sequence]
+        idle = [each for each in idle if self._numbers_are_samples(each)]
+        numbers = self._node.last_numbers([each.writer for each in idle])
+        heard_s = self._node.presence.heard_s()
+        awaited, self._awaited = self._awaited, {}
+        first_known, self._first_known = self._first_known, {}
+        for source in idle:
+            received = self._node.receiver.last_number(source.writer)
+            earlier = awaited.get(source)
+            sent = numbers.get(source.writer, earlier.sent if earlier else 0)
+            if sent <= received:
+                continue
+            if not received:
+                self._first_known[source] = first_known.get(source, sent)
+            if earlier is None or earlier.received != received:
+                earlier = _Awaited(received, sent, now_s)
+            waits_until_s = earlier.since_s + FRAGMENTS_S
+            if source.endpoint.profile.reliable and source.left_at is None and not is_stopping:
+                waits_until_s = earlier.since_s + RETRANSMISSION_S
+                if heard_s.get(participant_of(source.endpoint.guid), now_s) <= earlier.since_s:
+                    waits_until_s = math.inf  # it can repeat them when the link is back
+            if now_s >= waits_until_s:
+                first = self._first_known.get(source, 0)
+                self._losses.count_unreceived(source, first, earlier.sent, earlier.since_s)
+                earlier = _Awaited(self._node.receiver.last_number(source.writer), sent, now_s)
+            self._awaited[source] = earlier
+
+    def _numbers_are_samples(self, source: Source) -> bool:
+        """Return whether no disposal or stronger owner can explain a writer's missing number."""
+        profile = source.endpoint.profile
+        if source.endpoint.bridge or profile.exclusive or source.early:
+            return False
+        return not self._node.receiver.disposals.has_any(profile)

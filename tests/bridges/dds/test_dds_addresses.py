@@ -1,0 +1,247 @@
+"""A bridge keeps recording while its host loses its address, or gets another one."""
+
+import json
+import os
+import sys
+from collections import defaultdict
+
+import pytest
+from bridge_harness import counting_node
+from bridge_harness.dds import cdr, string_topic, take, texts
+from broker_harness.persistent_topics import administer, consume
+from broker_harness.status import drops, source_when
+from confluent_kafka.admin import NewTopic
+from namespaces import INTERFACE, network
+from robot_harness import jazzy
+from snippets import ROOT
+from view_cluster import until
+
+from orderwire import Fifo, TransientLocal
+from orderwire.aio.launch.broker import BrokerProcess
+
+pytestmark = pytest.mark.needs("root")
+
+WIFI = f'<NetworkInterface name="{INTERFACE}"/>'
+LOOPBACK = '<NetworkInterface name="lo" multicast="true"/>'
+ONLY_WIFI = f"<General><Interfaces>{WIFI}</Interfaces></General>"
+BOTH = f"<General><Interfaces>{LOOPBACK}{WIFI}</Interfaces></General>"
+FILE = f'<CycloneDDS><Domain id="0">{ONLY_WIFI}</Domain></CycloneDDS>'
+SHORT_LEASE = "<Discovery><LeaseDuration>3s</LeaseDuration></Discovery>"
+OTHER_ADDRESS = "10.77.0.99"
+REJOINED = "joined DDS again"
+
+
+@pytest.fixture
+def hosts(stack):
+    return stack.enter_context(network(2))
+
+
+@pytest.fixture
+def host(stack, hosts, monkeypatch):
+    monkeypatch.delenv("CYCLONEDDS_URI", raising=False)
+    return stack.enter_context(hosts[0].entered())
+
+
+@pytest.fixture
+def log(stack, tmp_path, hosts):
+    """The server's broker, which the robot reaches only through its Wi-Fi."""
+    server = hosts[1]
+    address = f"{server.address}:9092"
+    with server.entered():
+        broker = BrokerProcess.start(tmp_path / "log", "--insecure", listen=address, tied=True)
+        stack.enter_context(broker)
+        administer(address, "create_topics", NewTopic("fleet", 1))
+    return address
+
+
+@pytest.fixture
+def record(bridge, log):
+    options = "--durability=persistent", f"--brokers={log}", "--kafka-topic=fleet", "--prefix=r1"
+    options += "--in=/latched", "--in=/own/*", "--in=/remote/*"
+    return lambda uri="": bridge("ros2", *options, env={"CYCLONEDDS_URI": uri})
+
+
+class CountingNode:
+    def __init__(self, host, cyclone=None):
+        if cyclone is None:
+            self.process = host.start(*jazzy.python(), counting_node.__file__)
+        else:
+            env = os.environ | {"PYTHONPATH": str(ROOT / "tests/support")}
+            arguments = sys.executable, "-m", counting_node.__name__, cyclone
+            self.process = host.start(*arguments, env=env)
+
+    def count(self, topic):
+        print(topic, file=self.process.stdin, flush=True)
+        assert self.process.stdout.readline() == f"{topic}\n"
+
+    def finish(self):
+        print(file=self.process.stdin, flush=True)
+        return json.loads(self.process.stdout.readline())
+
+
+def lose_address(host):
+    host.run(f"ip address flush dev {INTERFACE}")
+
+
+def get_address(host, address):
+    host.run(f"ip address add {address}/24 dev {INTERFACE}")
+
+
+def logged_numbers(log):
+    numbers = defaultdict(list)
+    for each in consume(log, "fleet"):
+        topic = each.key().split()[0].decode().removeprefix("r1/")
+        numbers[topic].append(int(each.value()[8:].partition(b"\0")[0]))
+    return numbers
+
+
+def uploaded(running, log, counts):
+    """Stop the bridge once the log has each topic's last number, and return the log's numbers."""
+
+    def is_complete():
+        numbers = logged_numbers(log)
+        return all(last in numbers[topic] for topic, last in counts.items())
+
+    until(is_complete)
+    running.stop()
+    return logged_numbers(log)
+
+
+def without_start(numbers):
+    """A new writer's first samples may precede the bridge's own match, and are listed."""
+    return list(range(numbers[0], numbers[-1] + 1))
+
+
+@pytest.mark.parametrize(
+    ("cyclone", "uri"),
+    [
+        pytest.param(None, "", marks=pytest.mark.needs("ros2"), id="fastdds"),
+        pytest.param(BOTH, FILE, id="cyclone"),
+    ],
+)
+def test_own_nodes_lose_nothing_and_other_hosts_are_found_again(hosts, record, log, cyclone, uri):
+    robot, server = hosts
+    running = record(uri)
+    own = CountingNode(robot, cyclone)
+    own.count("own/before")
+    lose_address(robot)
+    running.wait_for(REJOINED, 1)
+    own.count("own/offline")
+    get_address(robot, OTHER_ADDRESS)
+    running.wait_for(REJOINED, 2)
+    own.count("own/after")
+    remote = CountingNode(server, "")
+    remote.count("remote/after")
+    until(lambda: logged_numbers(log)["remote/after"])
+    counts = own.finish() | remote.finish()
+
+    numbers = uploaded(running, log, counts)
+    listed = drops(source_when(log, "r1"))
+    assert {each.reason for each in listed} <= {"startup", "earlier"}
+    for topic, last in counts.items():
+        missed = sum(each.count or 0 for each in listed if each.topic == f"r1/{topic}")
+        assert numbers[topic] == list(range(missed + 1, last + 1))
+    assert numbers["latched"] == [1, 1]  # once of each node
+
+
+@pytest.mark.needs("ros2")
+def test_a_bridge_finds_nodes_that_announce_an_earlier_address(host, record, log):
+    node = CountingNode(host)
+    first = record()
+    node.count("own/first")
+    first.stop()
+    lose_address(host)
+    get_address(host, OTHER_ADDRESS)
+    running = record()
+    node.count("own/second")
+    until(lambda: logged_numbers(log)["own/second"])
+    counts = node.finish()
+    assert uploaded(running, log, counts)["own/second"][-1] == counts["own/second"]
+
+
+def test_a_node_behind_the_wifi_is_unknown_until_it_is_back(hosts, record, log):
+    robot, server = hosts
+    running = record()
+    own, remote = CountingNode(robot, BOTH), CountingNode(server, SHORT_LEASE)
+    own.count("own/a")
+    remote.count("remote/a")
+    until(lambda: logged_numbers(log)["remote/a"])
+    lose_address(robot)
+    running.wait_for("DDS participants are out of reach")
+    get_address(robot, OTHER_ADDRESS)
+    running.wait_for("did not reach the bridge")
+    counts = own.finish() | remote.finish()
+
+    numbers = uploaded(running, log, counts)
+    listed = [each for each in drops(source_when(log, "r1")) if each.reason != "earlier"]
+    assert {each.topic for each in listed} == {"r1/remote/a", "r1/latched"}
+    lost, vanished = sorted(
+        (each for each in listed if each.topic == "r1/remote/a"), key=lambda each: each.reason
+    )
+    assert (lost.reason, vanished.reason, vanished.ongoing) == ("lost", "vanished", False)
+    assert len(numbers["remote/a"]) + lost.count == len(without_start(numbers["remote/a"]))
+    assert vanished.end_ns - vanished.start_ns > lost.count * counting_node.PAUSE_S * 10**9
+    assert numbers["own/a"] == without_start(numbers["own/a"])
+    assert numbers["latched"] == [1, 1]
+
+
+def test_a_run_that_ends_before_the_lease_does_not_trust_the_silence(hosts, record, log):
+    robot, server = hosts
+    running = record()
+    remote = CountingNode(server, "<Discovery><LeaseDuration>1hr</LeaseDuration></Discovery>")
+    remote.count("remote/a")
+    until(lambda: logged_numbers(log)["remote/a"])
+    robot.drop("meta l4proto udp")
+    get_address(robot, "10.77.1.1")
+    robot.run(f"ip address del {robot.address}/24 dev {INTERFACE}")
+    get_address(robot, OTHER_ADDRESS)
+    running.wait_for(REJOINED)
+    running.stop()
+    listed = {(each.topic, each.reason) for each in drops(source_when(log, "r1"))}
+    assert ("r1/remote/a", "vanished") in listed
+
+
+@pytest.mark.parametrize(
+    "uri",
+    [
+        f"<General><NetworkInterfaceAddress>{INTERFACE}</NetworkInterfaceAddress></General>",
+        '<General><Interfaces><NetworkInterface address="10.77.0.0"/></Interfaces></General>',
+        '<General><Interfaces><NetworkInterface autodetermine="true"/></Interfaces></General>',
+        "<General><AllowMulticast>false</AllowMulticast></General><Discovery><ParticipantIndex>0"
+        '</ParticipantIndex><Peers><Peer address="10.77.0.2"/></Peers></Discovery>',
+    ],
+    ids=["deprecated", "network", "automatic", "peers"],
+)
+def test_the_users_settings_work_without_a_network_at_boot(hosts, bridge, uri):
+    robot, server = hosts
+    lose_address(robot)
+    running = bridge("ros2", "--in=/remote/*", env={"CYCLONEDDS_URI": uri})
+    remote = CountingNode(
+        server, "<Discovery><ParticipantIndex>auto</ParticipantIndex></Discovery>"
+    )
+    get_address(robot, robot.address)
+    remote.count("remote/a")
+    until(lambda: running.count("in"))
+    assert "cannot" not in running.log
+
+
+def test_live_readers_and_commands_continue(host, bridge, ana, request):
+    reader = ana.reader("own/a", order=Fifo())
+    running = bridge("ros2", "--in=/own/*", "--out=/goal")
+    node = CountingNode(host, BOTH)
+    node.count("own/a")
+    goals = ana.writer(string_topic("goal", durability=TransientLocal()))
+    goals.write(cdr("dock"))
+    until(lambda: running.count("out") or running.count("out", "unread"))
+    lose_address(host)
+    get_address(host, OTHER_ADDRESS)
+    running.wait_for(REJOINED)
+    dds = request.getfixturevalue("dds")
+    late = dds.reader("rt/goal", dds.policy.Durability.TransientLocal)
+    assert take(late, 1)[0].data == "dock"
+    goals.write(cdr("leave"))
+    assert take(late, 1)[0].data == "leave"
+    last = node.finish()["own/a"]
+    first = int(texts(reader, 1)[0])
+    assert texts(reader, last - first) == [str(each) for each in range(first + 1, last + 1)]
+    assert running.stop() == 0
