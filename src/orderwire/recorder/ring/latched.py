@@ -40,6 +40,8 @@ class LatchedStreams:
     def __init__(self, ledger: Ledger, files: RingFiles) -> None:
         self._ledger = ledger
         self._files = files
+        self._departed: set[str] = set()
+        """As of the last call of `follow_writers`. They may come back."""
 
     def follow(self, stream_ids: Sequence[int]) -> None:
         """Account for new samples."""
@@ -62,10 +64,11 @@ class LatchedStreams:
                 continue
             history = self._ledger.streams[stream_id]
             latch.depth = period.depth
-            if latch.end is not None and latch.end + offset_ns(history.timeline) < period.since_ns:
-                latch.end = None  # it is back
-            if period.until_ns is not None:
+            if period.until_ns is None and latch.writer in self._departed:
+                latch.end = None
+            elif period.until_ns is not None and latch.end is None:
                 self._end(history, period.until_ns)
+        self._departed = {name for name, each in writers.items() if each.until_ns is not None}
         self._end_replaced()
         return before != [(each.end, each.depth) for each in latches.values()]
 
@@ -98,9 +101,8 @@ class LatchedStreams:
                 yield self._ledger.streams[stream_id], latch
 
     def _end(self, history: History, time_ns: int) -> None:
-        latch = self._ledger.latches[history.id]
-        end = max(time_ns - offset_ns(history.timeline), history.last_stamp)
-        latch.end = end if latch.end is None else min(latch.end, end)
+        stamp = time_ns - offset_ns(history.timeline)
+        self._ledger.latches[history.id].end = max(stamp, history.last_stamp)
 
     def spared(self, victims: Sequence[FrameSegment]) -> list[Spared]:
         """Return the latched samples that must outlast `victims`, which are sorted oldest first."""

@@ -6,14 +6,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.records import FORGOTTEN_WRITERS, WriterPresence
 from orderwire.recorder.status.pages import Slots
 
 DEPARTED_MAX = 1_024
 """Older departures are merged into the one entry `FORGOTTEN_WRITERS`."""
-_JITTER_NS = 10 * NS_PER_MS
-"""Two conversions of one time between clocks may differ by this much."""
 
 
 class Seen(NamedTuple):
@@ -22,6 +19,8 @@ class Seen(NamedTuple):
     depth: int
     found_ns: int
     left_ns: int | None = None
+    is_certain: bool = False
+    """Whether discovery has reported that it has left. Otherwise `left_ns` may be withdrawn."""
 
 
 class WriterTable:
@@ -40,33 +39,36 @@ class WriterTable:
     def update(self, writers: Mapping[str, Seen], now_ns: int) -> None:
         """Compare the entries with the writers that are present or have just left."""
         for writer in self._present - writers.keys():
-            self._end(writer, now_ns)
+            period = self.slots[self._latest[writer]]
+            self._revise(writer, Seen(period.depth, period.since_ns, now_ns, is_certain=True))
         for writer, seen in writers.items():
             if writer not in self._latest:
-                self._begin(writer, seen.depth, seen.found_ns)
-            elif writer not in self._present and seen.left_ns is None:
-                self._begin(writer, seen.depth, now_ns)
-            if seen.left_ns is not None:
-                self._end(writer, seen.left_ns)
+                self._begin(writer, seen.found_ns)
+            elif writer not in self._present and not seen.is_certain:
+                self._begin(writer, now_ns)
+            if writer in self._present:
+                self._revise(writer, seen)
 
     def latest(self) -> list[WriterPresence]:
         """Return the last period of each listed writer."""
         return [self.slots[slot] for slot in self._latest.values()]
 
-    def _begin(self, writer: str, depth: int, since_ns: int) -> None:
-        self._latest[writer] = self.slots.add(WriterPresence(writer, depth, since_ns))
+    def _begin(self, writer: str, since_ns: int) -> None:
+        self._latest[writer] = self.slots.add(WriterPresence(writer, 1, since_ns))
         self._present.add(writer)
         self.revision += 1
 
-    def _end(self, writer: str, until_ns: int) -> None:
-        """End a writer's last period, or move its end to an earlier time."""
+    def _revise(self, writer: str, seen: Seen) -> None:
+        """Update a period that has no certain end yet. An end stays until it is withdrawn."""
         slot = self._latest[writer]
         period = self.slots[slot]
-        if period.until_ns is not None and period.until_ns <= until_ns + _JITTER_NS:
-            return
-        self.slots[slot] = replace(period, until_ns=max(period.since_ns, until_ns))
-        self.revision += 1
-        if writer in self._present:
+        until_ns = None
+        if seen.left_ns is not None:
+            until_ns = period.until_ns or max(period.since_ns, seen.left_ns)
+        if (period.depth, period.until_ns) != (seen.depth, until_ns):
+            self.slots[slot] = replace(period, depth=seen.depth, until_ns=until_ns)
+            self.revision += 1
+        if seen.is_certain:
             self._present.remove(writer)
             self._departed.append(slot)
         if len(self._departed) > DEPARTED_MAX:
