@@ -51,7 +51,7 @@ def subscribe(node, bag, channels):
         if all(profile != writer.profile for profile, _, _ in channels.values()):
             reader = node.reader(writer.profile, READER_SAMPLES_MAX)
             channel = bag.register_channel(writer.profile.topic.removeprefix("rt"), "cdr", 0)
-            channels[reader._ref] = writer.profile, reader, channel
+            channels[reader.id] = writer.profile, reader, channel
     list(node.discovered(writers=False))
     list(node.participants())
 

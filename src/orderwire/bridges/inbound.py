@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from orderwire.bridges.black_box import Accepted, BlackBox
@@ -106,7 +107,7 @@ class Channel:
         """Decide whether a message opens a window of the black box."""
 
 
-class Shortcut(NamedTuple):
+class Shortcut(msgspec.Struct, frozen=True):
     """The values that `Inbound.write` derives for each keyless message of a persistent topic."""
 
     name: str
@@ -392,9 +393,10 @@ class Inbound:
     ) -> bool:
         """Do the common case of `write`. Return False if the message needs `write` instead.
 
-        `own_headers` precede those of the shortcut. They must be valid and short.
+        `own_headers` must be valid and short. Those of the shortcut are added to that dictionary.
         """
-        name, channel, key, headers = shortcut
+        name = shortcut.name
+        channel = shortcut.channel
         appends: Any = channel.appends
         if appends is None or channel.refusal or self.backlog:
             return False
@@ -402,8 +404,11 @@ class Inbound:
             return False
         if self._black_box is not None and self._black_box.is_pinning:
             return False
+        key = shortcut.key
+        headers = shortcut.headers
         if own_headers is not None:
-            headers = own_headers | headers
+            own_headers |= headers
+            headers = own_headers
         try:
             appends.writer.write_checked(data, key, headers)
         except OrderwireError:

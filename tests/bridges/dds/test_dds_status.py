@@ -92,6 +92,17 @@ def test_a_recording_is_read_in_batches_unless_samples_could_expire(dds, bridge,
     assert first.keys() - {GRAPH_HEADER} == last.keys() - {GRAPH_HEADER}
 
 
+def test_a_lifespan_like_that_of_rosout_leaves_the_batches_long(dds, bridge, log, tmp_path):
+    # With such frequent checks, a writer that counts as urgent would never allow a long pause.
+    (tmp_path / "sitecustomize.py").write_text(PAUSES + "adapter.CHECK_S = 0.01\n")
+    running = bridge(*OPTIONS, f"--brokers={log}", env={"PYTHONPATH": str(tmp_path)})
+    talker = matched(dds.writer("rt/pose", dds.policy.Lifespan(10 * 10**9)))
+    until(lambda: talker.write(dds.types.String("here")) or running.count("in"))
+    (long_pause := tmp_path / "pause-0.02").unlink(missing_ok=True)
+    until(lambda: talker.write(dds.types.String("here")) or long_pause.exists())
+    running.stop()
+
+
 def test_samples_that_the_network_loses_are_reported(stack, host, bridge, log):
     running = bridge(*OPTIONS, f"--brokers={log}")
     writer, numbers = RtpsWriter(stack, host.address, "rt/pose", STRING), itertools.count(1)

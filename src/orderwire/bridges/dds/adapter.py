@@ -212,7 +212,7 @@ class DdsAdapter(Adapter):
             now_ns=self._now_ns,
             on_reader=self._incoming.expect,
         )
-        self._unreceived = Unreceived(node, incoming._losses)
+        self._unreceived = Unreceived(node, incoming.losses)
         self._silence = Silence(node.presence, lambda: incoming.sources, report)
         self._silence.check(self._rejoining.linked, is_rejoining=False, is_stopping=False)
         self._discovered_at = time.monotonic() + DISCOVERY_S

@@ -53,6 +53,8 @@ FORGET_S = 5.0
 EARLY_SAMPLES_MAX = 64
 ROUND_S = 1.0
 """Once a round of taking and writing has lasted this long, its further samples join the backlog."""
+SHORT_LIFESPAN_NS = 2_000_000_000
+"""A shorter lifespan makes the bridge read often. Every ROS 2 node's `/rosout` has one of 10 s."""
 _NUMBER = attrgetter("number")
 
 
@@ -77,7 +79,7 @@ class Incoming:
         """
         self.merge: Merge[Merged] = Merge(delay_s)
         progress = progress or Progress(report)
-        self._losses = Losses(node.receiver, progress, report, is_recording=inbound.persistent)
+        self.losses = Losses(node.receiver, progress, report, is_recording=inbound.persistent)
         self._origins = origins
         self._shares = Shares()
         self._node = node
@@ -203,7 +205,7 @@ class Incoming:
             source.is_of_starting_node = True
             source.start_ends_at = source.found_at + DISCOVERY_S
         self._sources[endpoint.handle] = source
-        self._losses.add_writer(source)
+        self.losses.add_writer(source)
         if not definition.is_known:
             self.lookups.add(source)
             if source.key and definition.header and channel.kept is None:
@@ -309,7 +311,7 @@ class Incoming:
             if len(source.early) < EARLY_SAMPLES_MAX and not is_copy:
                 source.early.append(sample)
             return None
-        self._losses.count_skipped(source, sample)
+        self.losses.count_skipped(source, sample)
         endpoint = source.endpoint
         definition = source.definition
         if not definition.is_settled and definition.check(data):
@@ -441,10 +443,11 @@ class Incoming:
         self._latched.update(self._sources.values())
         for handle, source in list(self._sources.items()):
             if source.endpoint.has_lifespan and not self._is_own_bridge(source.endpoint):
-                self.urgent_at = now_s
+                if source.endpoint.lifespan_ns < SHORT_LIFESPAN_NS:
+                    self.urgent_at = now_s
                 self._count_expired(source, now_s)
             if source.start_ends_at is not None and source.left_at is None:
-                self._losses.check_start(source, math.inf if linger_s == math.inf else now_s)
+                self.losses.check_start(source, math.inf if linger_s == math.inf else now_s)
             if source.left_at is not None:
                 has_ended = now_s > source.left_at + MATCH_S or linger_s == math.inf
                 if has_ended and not source.is_accounted:
@@ -458,8 +461,8 @@ class Incoming:
             if not reader.may_lose:
                 continue
             name = self._inbound.full_name(self._naming.topic(reader.profile.topic) or "")
-            reader.count_losses(self._report, name, self._losses.checked_s[0])
-        self._losses.checked_s.append(now_s)
+            reader.count_losses(self._report, name, self.losses.checked_s[0])
+        self.losses.checked_s.append(now_s)
         for endpoint in self._limit.retry():
             self._follow(endpoint)
         self.trim()
@@ -508,14 +511,14 @@ class Incoming:
         self._accept(source.early, source.reader_id, now_s)
         writer = self._node.receiver.writer(source.writer)
         if writer is None:
-            self._losses.report_without_samples(source, life_s)
+            self.losses.report_without_samples(source, life_s)
         elif (source.waits or never_matched) and not profile.exclusive:
             # Cyclone discards what a full reader has refused when its writer leaves.
             discarded = writer.with_data - source.sequence
             if discarded > 0:
                 when = "before it had matched" if never_matched else "while it was blocked"
                 why = f"their writer left {when}, so more may be missing than are counted"
-                self._losses.count_lost(source, discarded, why)
+                self.losses.count_lost(source, discarded, why)
                 source.sequence = writer.with_data
                 writer.accounted = writer.arrived
 
