@@ -5,7 +5,7 @@ import struct
 import time
 
 _DOMAIN_0 = "239.255.0.1", 7400
-_DATA, _HEARTBEAT, _TIMESTAMP = 0x15, 0x07, 0x09
+_DATA, _FRAGMENT, _HEARTBEAT, _TIMESTAMP = 0x15, 0x16, 0x07, 0x09
 _PARTICIPANTS, _PUBLICATIONS = b"\0\1\0\xc2", b"\0\0\3\xc2"
 _PREFIX = bytes(range(1, 13))
 
@@ -60,6 +60,12 @@ class RtpsWriter:
 
     def write(self, sequence, payload):
         self._data(self._entity, sequence, payload)
+
+    def write_fragment(self, sequence):
+        """Send only the first of a sample's two fragments."""
+        header = struct.pack("<HH4x4siI", 0, 28, self._entity, *divmod(sequence, 2**32))
+        first_of_two = struct.pack("<IHHI", 1, 1, 64, 128)
+        self._send(_FRAGMENT, 1, header + first_of_two + b"\0\1\0\0" + bytes(60))
 
     def dispose(self, sequence):
         """Send only a key hash, as Fast DDS does."""

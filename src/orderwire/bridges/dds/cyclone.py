@@ -152,7 +152,7 @@ class Node:
         """Do the successor's work, and return whether `finish_rejoin` is due."""
         assert self.successor is not None
         self.successor.advance(self._plans, until_s)
-        return self.successor.is_ready(self.presence.heard_s())
+        return self.successor.is_ready()
 
     def finish_rejoin(self) -> None:
         """Let the successor take over. Its readers may repeat samples that have been taken."""

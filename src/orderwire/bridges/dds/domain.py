@@ -89,7 +89,7 @@ class Domain:
             probe = DomainParticipant(local_id)
             self.internals = _internals(with_gil, probe)
             probe.__del__()
-            with self._reaching(lost):
+            with self._reaching(lost, identity.user_data):
                 self._participant = DomainParticipant(local_id, qos)
         else:
             self._participant = DomainParticipant(local_id, qos)
@@ -117,13 +117,13 @@ class Domain:
             self._watch(reader.id, number)
 
     @contextlib.contextmanager
-    def _reaching(self, lost: set[str]) -> Iterator[None]:
+    def _reaching(self, lost: set[str], user_data: bytes) -> Iterator[None]:
         """Connect a domain that was created cut off, for a participant that the block creates."""
         announcing: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
         if self.internals is not None:
             self._loopback = Loopback(self.internals, lost)
             if outer := [each.address for each in self.network.interfaces if not each.is_loopback]:
-                announcing = self._loopback.announcing(outer)
+                announcing = self._loopback.announcing(outer, user_data)
         with announcing:
             forever = ctypes.c_int64(INFINITE_NS)
             self.library.dds_domain_set_deafmute(self._domain, False, False, forever)

@@ -83,11 +83,11 @@ class Loopback:
         slot.value = ctypes.cast(self._callbacks[0], c_void_p).value
 
     @contextlib.contextmanager
-    def announcing(self, addresses: Collection[str]) -> Iterator[None]:
+    def announcing(self, addresses: Collection[str], user_data: bytes) -> Iterator[None]:
         """Precede the packets of a participant that the block creates with copies for this host.
 
-        The copies lack the participant's `addresses`. Later packets need no Python, which could
-        wait for the GIL while Cyclone holds a lock.
+        The copies lack the participant's `addresses`. Its announcements have the `user_data`. Later
+        packets need no Python, which could wait for the GIL while Cyclone holds a lock.
         """
         slots = self._internals.write_functions()
         original_at = slots[0].value or 0
@@ -95,8 +95,10 @@ class Loopback:
         has_sent = threading.Event()
 
         def write(connection: int, locator: int, parts: int, flags: int, size: int | None) -> int:
-            _send_copy(_packet(parts), locator, addresses)
-            has_sent.set()
+            packet = _packet(parts)
+            _send_copy(packet, locator, addresses)
+            if user_data in packet:
+                has_sent.set()
             return int(original(connection, locator, parts, flags, size))
 
         self._callbacks.append(ctypes.CFUNCTYPE(*_WRITE)(write))

@@ -115,10 +115,10 @@ class Silence:
     def _continue_cut_off(self, now_s: float) -> None:
         if not self._cut_off:
             return
-        began_s = min(each.after_s for each in self._outages.values())
         present = [each for each in self._sources() if each.left_at is None]
-        replaced = {each.channel.name for each in present if each.found_at > began_s}
         for prefix, topics in list(self._cut_off.items()):
+            _, heard_s = self._absent[prefix]
+            replaced = {each.channel.name for each in present if each.found_at > heard_s}
             for topic, until_s in list(topics.items()):
                 self._report.recording.add(topic, VANISHED, None, until_s)
                 topics[topic] = now_s

@@ -9,12 +9,12 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
 
-from orderwire.bridges.dds.domain import WRITERS, Domain, Plan
+from orderwire.bridges.dds.domain import PARTICIPANTS, WRITERS, Domain, Plan
 from orderwire.bridges.dds.receiver import Taken
 from orderwire.persistence.node_graph import participant_of
 
 QUIET_S = 2.0
-"""How long the peers get to discover its last endpoint. An idle writer gives no evidence."""
+"""It takes over this long after its last new endpoint, or a writer that has not found it yet."""
 OVERLAP_MAX_S = 15.0
 HELD_BYTES_MAX = 128 << 20
 _SAMPLE_BYTES = 256
@@ -32,6 +32,8 @@ class Successor:
         """The last number that the present participant has delivered, by reader and writer."""
         self._received: set[tuple[int, int]] = set()
         """The readers and writers for which the successor has had a sample."""
+        self._lacking_s: dict[tuple[int, int], float] = {}
+        """When the present participant has last delivered a sample of the others."""
         self._held: dict[tuple[int, int], deque[Taken]] = defaultdict(deque)
         self._held_bytes = 0
         self._is_complete = False
@@ -42,6 +44,8 @@ class Successor:
         """Record that the present participant has delivered these samples."""
         for _, writer, _, (_, _, sequence, _, _) in samples:
             self._taken[reader, writer] = sequence
+            if (reader, writer) not in self._received:
+                self._lacking_s[reader, writer] = time.monotonic()
 
     def advance(self, plans: Mapping[int, Plan], until_s: float) -> None:
         """Create some of the missing endpoints, and collect what has arrived."""
@@ -64,6 +68,7 @@ class Successor:
                 for sample in self.domain.take(entity._ref):
                     self._held[reader, sample[1]].append(sample)
                     self._received.add((reader, sample[1]))
+                    self._lacking_s.pop((reader, sample[1]), None)
                     self._held_bytes += _size(sample)
         for key, held in list(self._held.items()):
             while held and _sequence(held[0]) <= self._taken.get(key, 0):
@@ -71,28 +76,23 @@ class Successor:
             if not held:
                 del self._held[key]
 
-    def is_ready(self, heard_s: Mapping[str, float]) -> bool:
-        """Return whether it can take over without a loss, or must not wait any longer.
-
-        `heard_s` says when the present participant has last heard each of its peers.
-        """
+    def is_ready(self) -> bool:
+        """Return whether it can take over without a loss, or must not wait any longer."""
         now_s = time.monotonic()
         if not self._is_complete:
             return False
         if now_s > self._began_s + OVERLAP_MAX_S or self._held_bytes > HELD_BYTES_MAX:
             return True
-        if now_s < self._changed_s + QUIET_S:
-            return False
+        unsettled_s = max([self._changed_s, *self._lacking_s.values()])
+        return now_s > unsettled_s + QUIET_S and self._has_found()
+
+    def _has_found(self) -> bool:
+        """Return whether it knows the writers of each participant that it has found."""
+        reached = set(map(participant_of, self.domain.builtins[PARTICIPANTS].present.values()))
         found = self.domain.builtins[WRITERS].present
         writers = self._present.builtins[WRITERS].present
         return all(
-            handle in found
-            for handle, guid in writers.items()
-            if heard_s.get(participant_of(guid), now_s) > self._began_s
-        ) and all(
-            (reader, writer) in self._received
-            for reader, writer in self._taken
-            if writer in writers and reader in self.domain.entities
+            each in found or participant_of(writers[each]) not in reached for each in writers
         )
 
     def held(self) -> dict[int, list[Taken]]:

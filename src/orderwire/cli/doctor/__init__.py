@@ -14,6 +14,7 @@ from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, 
 from orderwire.cli.shell.running import run_until_stopped
 from orderwire.doctor.certificates import check_certificates
 from orderwire.doctor.clocks import check_clock
+from orderwire.doctor.dds import check_dds
 from orderwire.doctor.findings import Finding
 from orderwire.doctor.installation import check_installation
 from orderwire.doctor.network import check_network, check_ports
@@ -91,7 +92,8 @@ def command(
         async def check() -> None:
             at_ports = await check_ports(ports)
             certificates = list(check_certificates(joining, hosts))
-            for finding in (*check_installation(), check_clock(), *at_ports, *certificates):
+            local = *check_installation(), check_clock(), *check_dds()
+            for finding in (*local, *at_ports, *certificates):
                 add(finding)
             usable = all(each.status != "problem" for each in certificates)
             await check_network(joining, add, join=join, usable=usable, timeout_s=timeout_s)
