@@ -14,7 +14,7 @@ from orderwire.bridges.dds.receiver import Taken
 from orderwire.persistence.node_graph import participant_of
 
 QUIET_S = 2.0
-"""It takes over this long after its last new endpoint, or a writer that has not found it yet."""
+"""It takes over this long after it has all endpoints, and after any sample that it has missed."""
 OVERLAP_MAX_S = 15.0
 HELD_BYTES_MAX = 128 << 20
 _SAMPLE_BYTES = 256
@@ -27,7 +27,7 @@ class Successor:
     def __init__(self, domain: Domain, present: Domain) -> None:
         self.domain = domain
         self._present = present
-        self._began_s = self._changed_s = time.monotonic()
+        self._began_s = self._completed_s = time.monotonic()
         self._taken: dict[tuple[int, int], int] = {}
         """The last number that the present participant has delivered, by reader and writer."""
         self._received: set[tuple[int, int]] = set()
@@ -51,17 +51,18 @@ class Successor:
         """Create some of the missing endpoints, and collect what has arrived."""
         domain = self.domain
         missing = plans.keys() - domain.entities.keys()
-        self._is_complete = not missing
+        self._is_complete |= not missing
         for number in sorted(missing):
             domain.create(number, plans[number])
-            self._changed_s = time.monotonic()
-            if self._changed_s > until_s:
+            if not self._is_complete:  # peers discover later ones of both participants together
+                self._completed_s = time.monotonic()
+            if time.monotonic() > until_s:
                 break
         for builtin in domain.builtins.values():
             builtin.look_ahead(until_s)
-        self.collect()
+        self._collect()
 
-    def collect(self) -> None:
+    def _collect(self) -> None:
         """Empty the successor's readers, and keep only what the present participant lacks."""
         for reader in self.domain.ready(0):
             if (entity := self.domain.entities.get(reader)) is not None:
@@ -83,7 +84,7 @@ class Successor:
             return False
         if now_s > self._began_s + OVERLAP_MAX_S or self._held_bytes > HELD_BYTES_MAX:
             return True
-        unsettled_s = max([self._changed_s, *self._lacking_s.values()])
+        unsettled_s = max([self._completed_s, *self._lacking_s.values()])
         return now_s > unsettled_s + QUIET_S and self._has_found()
 
     def _has_found(self) -> bool:
