@@ -384,7 +384,7 @@ class Inbound:
         if channel.kept is not None or channel.checks:
             return None
         if self._prefix:
-            headers = headers | self._prefix_header
+            headers = headers | self._prefix_header if headers else self._prefix_header
         key = None if channel.shared is None else channel.name.encode()
         return Shortcut(channel.name, channel.shared or channel, key, headers)
 

@@ -17,6 +17,40 @@ _WAIT_NS = 10 * NS_PER_S
 class Source:
     """The state of one remote DDS writer that the bridge reads."""
 
+    __slots__ = (
+        "arrived",
+        "channel",
+        "check_at",
+        "definition",
+        "early",
+        "endpoint",
+        "found_at",
+        "graph_schedule",
+        "instances",
+        "is_accounted",
+        "is_of_starting_node",
+        "key",
+        "left_at",
+        "live_copy",
+        "missing",
+        "name",
+        "number_format",
+        "plain",
+        "reader",
+        "reader_id",
+        "released",
+        "sequence",
+        "shortcut",
+        "start_ends_at",
+        "started",
+        "timestamp",
+        "via",
+        "waits",
+        "was_found_late",
+        "was_unmatched",
+        "writer",
+    )
+
     def __init__(
         self,
         name: str,

@@ -6,7 +6,6 @@ replay the log wants it, so that unread topics cost no memory.
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.names import overlap
@@ -29,17 +28,6 @@ DECLARED_MAX = TOPICS_MAX // 4
 _CACHED_KEYS = 512
 
 
-def _name_in(pattern: Pattern, permit: Callable[[str], None], key: bytes | None) -> str:
-    name, _ = split_key(key)
-    if not (name and pattern.matches(name)):
-        raise LocalProtocolError(
-            f"key={key!r} is not a topic that matches {pattern.text!r}; a writer of a "
-            "pattern needs the sample's topic as key="
-        )
-    permit(name)
-    return name
-
-
 def _all_name(name: str, envelopes: Sequence[Envelope]) -> bool:
     return all(split_key(each.key)[0] == name for each in envelopes)
 
@@ -58,7 +46,9 @@ class ByName:
         self._pattern = Pattern(topic.name)
         coalescer = domain.coalescer
         self._send = domain.write_envelopes if coalescer is None else coalescer.write_many
-        self._name_in = lru_cache(_CACHED_KEYS)(partial(_name_in, self._pattern, permit))
+        self._permit = permit
+        self._names: dict[bytes | None, str] = {}
+        """The topics of keys that have been checked."""
         self._outlets: OrderedDict[str, Outlet] = OrderedDict()
         self._wanted: PatternIndex[None] | None = None
         """The patterns of the readers that do not replay the log, if there are any."""
@@ -80,7 +70,8 @@ class ByName:
 
     def wanted_name(self, envelopes: Sequence[Envelope]) -> str:
         """Return the samples' topic if it has live readers, else "". Raises LocalProtocolError."""
-        name = self._name_in(envelopes[0].key)
+        key = envelopes[0].key
+        name = self._names.get(key) or self._check_key(key)
         if len(envelopes) > 1 and not _all_name(name, envelopes):
             raise LocalProtocolError(
                 f"a batch for {self._pattern.text!r} names several topics; write one per topic"
@@ -94,6 +85,20 @@ class ByName:
             return name
         self._domain.count_unread(outlet, len(envelopes))  # an unreachable reader misses them
         return ""
+
+    def _check_key(self, key: bytes | None) -> str:
+        """Return the topic in a key, and remember it."""
+        name, _ = split_key(key)
+        if not (name and self._pattern.matches(name)):
+            raise LocalProtocolError(
+                f"key={key!r} is not a topic that matches {self._pattern.text!r}; a writer of a "
+                "pattern needs the sample's topic as key="
+            )
+        self._permit(name)
+        if len(self._names) >= _CACHED_KEYS:
+            self._names.clear()
+        self._names[key] = name
+        return name
 
     def _index_readers(self) -> None:
         self._changes = self._matching.changes
