@@ -22,9 +22,10 @@ _COMMENT = re.compile(r"<!--.*?-->|<\?.*?\?>", re.DOTALL)
 _SHARED_MEMORY = re.compile(
     r"<(SharedMemory|PubSubMessageExchange)\b(?:[^<>]*/>|.*?</\1\s*>)", re.DOTALL | re.IGNORECASE
 )
-_DOMAIN = re.compile(
-    r"""<Domain\s+id\s*=\s*["']\s*(\d+)\s*["']\s*(?:/>|>(.*?)</Domain\s*>)""",
-    re.DOTALL | re.IGNORECASE,
+_VARIABLE = re.compile(r"\$\{(\w+)(?::-([^${}]*))?\}")
+_DOMAIN_ID = r"""(<Domain\s+id\s*=\s*["']|<Id>)\s*%d\s*(?=["'<])"""
+_NUMBERED_DOMAIN = re.compile(
+    r"""<Domain\s+id\s*=\s*["']\s*\d+\s*["']\s*(?:/>|>.*?</Domain\s*>)""", re.DOTALL | re.I
 )
 _OTHER_TRANSPORT = re.compile(
     r"<Transport>\s*(?:udp6|tcp|raweth|none)|<UseIPv6>\s*true|"
@@ -91,7 +92,6 @@ class Settings:
             text = _PEER.sub(lambda match: _resolved_peer(match, network), text)
             text = _INTERFACE.sub(r'\g<0> presence_required="false"', _PRESENCE.sub("", text))
             text = _joined(_selection(network, text), text)
-        # The domain's id inside this process may be another one.
         return _joined(
             f"<Discovery><ExternalDomainId>{self.domain_id}</ExternalDomainId></Discovery>", text
         )
@@ -103,13 +103,19 @@ def configuration(*, key_hashes: bool = True) -> str:
 
 
 def given_settings(domain_id: int) -> str:
-    """Return the text of CYCLONEDDS_URI and of its files, without that for other domains."""
+    """Return the text of CYCLONEDDS_URI and of its files, with what applies to this domain.
 
-    def of_this_domain(match: re.Match[str]) -> str:
-        return f'<Domain id="any">{match[2] or ""}</Domain>' if int(match[1]) == domain_id else ""
+    That part then applies to any domain, because the id inside this process is another one.
+    """
+    variables = os.environ | {"CYCLONEDDS_DOMAIN_ID": str(domain_id)}
 
-    sources = os.environ.get("CYCLONEDDS_URI", "").split(",")
-    return _DOMAIN.sub(of_this_domain, _COMMENT.sub("", ",".join(map(_file_content, sources))))
+    def expanded(text: str) -> str:
+        return _VARIABLE.sub(lambda it: variables.get(it[1]) or it[2] or it[0], text)
+
+    sources = expanded(os.environ.get("CYCLONEDDS_URI", "")).split(",")
+    text = expanded(_COMMENT.sub("", ",".join(map(_file_content, sources))))
+    text = re.sub(_DOMAIN_ID % domain_id, r"\1any", text, flags=re.IGNORECASE)
+    return _NUMBERED_DOMAIN.sub("", text)
 
 
 def _joined(*settings: str) -> str:
