@@ -55,7 +55,7 @@ class Local:
     """A reader or writer of a `Node`. It outlasts a change of the participant."""
 
     def __init__(self, number: int, entity: Any) -> None:
-        self.id = self._ref = number
+        self.id = number
         self.entity = entity
         """The package's object, which belongs to the present participant."""
         self._filtered_before = self._rejected_before = 0

@@ -1,9 +1,9 @@
 """Makes a time unknown in which a participant's silence proves nothing.
 
 A participant that vanishes without a goodbye may be dead, or may be publishing out of reach. Its
-topics are unknown from its last packet until its lease ends. They stay unknown for as long as the
-link is down that it may be behind, or until they have another writer. If it comes back, it was
-alive, so its whole absence is listed.
+topics are unknown from its last packet until its lease ends. Those on which it has published stay
+unknown for as long as the link is down that it may be behind, or until they have another writer.
+If it comes back, it was alive, so its whole absence is listed.
 """
 
 import math
@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
+from orderwire.bridges.dds.node_starts import CREATED_BY_EVERY_NODE
 from orderwire.bridges.dds.presence import Presence
 from orderwire.bridges.dds.source import Source
 from orderwire.bridges.report import Report
@@ -64,15 +65,17 @@ class Silence:
             heard_s = min(heard_s, self._changed.after_s)
         self.last_heard_s = heard_s
         self.vanished_at_s = now_s = time.monotonic()
-        topics = {each.channel.name for each in self._sources() if _prefix(each) == prefix}
+        sources = [each for each in self._sources() if _prefix(each) == prefix]
+        topics = {each.channel.name for each in sources}
         if not topics:
             return
         self._absent[prefix] = topics, heard_s
         if len(self._absent) > ABSENT_MAX:
             self._cut_off.pop(self._absent.popitem(last=False)[0], None)
         self._list(topics, heard_s)
-        if any(heard_s <= each.before_s for each in self._outages.values()):
-            self._cut_off[prefix] = dict.fromkeys(topics, now_s)
+        active = {each.channel.name: now_s for each in sources if _is_active(each)}
+        if active and any(heard_s <= each.before_s for each in self._outages.values()):
+            self._cut_off[prefix] = active
 
     def _return(self, prefix: str) -> None:
         self._cut_off.pop(prefix, None)
@@ -138,6 +141,11 @@ class Silence:
             self._changed = None
         silent &= {_prefix(each) for each in self._sources() if each.left_at is None}
         return {prefix: min(heard_s[prefix], changed.after_s) for prefix in silent}
+
+
+def _is_active(source: Source) -> bool:
+    """Return whether a writer is more than what a viewer on an unplugged laptop has too."""
+    return source.sequence > 0 and source.endpoint.profile.topic not in CREATED_BY_EVERY_NODE
 
 
 def _prefix(source: Source) -> str:
