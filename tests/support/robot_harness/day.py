@@ -19,7 +19,7 @@ from robot_harness import jazzy, layout
 from robot_harness.checker import AFTER_NS, DELAY_NS
 from robot_harness.deployment import Site
 from robot_harness.evidence import Day, Probe, SavedWindow
-from robot_harness.robot import Robot
+from robot_harness.robot import SUBSCRIBERS, Robot
 
 VPN_ADDRESS = "10.88.0.2"
 """Has the bridge's metrics. It is only a local route, so that DDS cannot fall back on it."""
@@ -167,11 +167,12 @@ class Disruptions:
 
     @contextmanager
     def _window(self):
-        """Let the late subscriber join at the start of a window around the block's trigger."""
+        """Let the late subscribers join at the start of a window around the block's trigger."""
         name = f"window{len(self.day.windows)}"
-        time.sleep(DELAY_NS / 1e9 / 2)  # what a starting node has latched precedes the window
+        self.robot.replace_newcomer()
+        time.sleep(DELAY_NS / 1e9 / 4)  # what a starting node has latched precedes the window
         start_ns = time.time_ns() // 10**6 * 10**6
-        self.robot.command(f"join {name}", ["subscriber"])
+        self.robot.command(f"join {name}", SUBSCRIBERS)
         time.sleep(DELAY_NS / 1e9)
         self.day.windows.append(SavedWindow(name, start_ns, time.time_ns() + AFTER_NS - DELAY_NS))
         yield

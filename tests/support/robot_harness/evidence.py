@@ -12,7 +12,7 @@ class Probe(msgspec.Struct):
 
 
 class SavedWindow(msgspec.Struct):
-    """`NAME.mcap`, at whose start the late subscriber of `journal/NAME.late` joined."""
+    """`NAME.mcap`, at whose start the late subscribers of `journal/NAME.*.late` joined."""
 
     name: str
     start_ns: int

@@ -10,6 +10,8 @@ from polling import DEADLINE_S
 from robot_harness import jazzy, layout
 
 TOOL_INTERVAL_S = 60
+SUBSCRIBERS = ("subscriber", "newcomer")
+"""Fast DDS nodes that started with different addresses do not find each other, hence two."""
 
 
 class Robot:
@@ -56,6 +58,11 @@ class Robot:
         process.wait(DEADLINE_S)
         return time.time_ns()
 
+    def replace_newcomer(self):
+        if "newcomer" in self.processes:
+            self._end("newcomer")
+        self.start("newcomer")
+
     def run_tool(self):
         tool = self._launch("tool", self._journal)
         output, _ = tool.communicate(timeout=DEADLINE_S)
@@ -63,12 +70,12 @@ class Robot:
 
     def halt(self):
         """End all publishing."""
-        self.command("halt", [name for name in self.processes if name != "subscriber"])
+        self.command("halt", [name for name in self.processes if name not in SUBSCRIBERS])
 
     def stop(self):
         """Halt, and end the nodes. The base stays, because an empty domain counts as a gap."""
         self.halt()
-        self._end(*(name for name in self.processes if name not in ("base", "subscriber")))
+        self._end(*(name for name in self.processes if name not in ("base", *SUBSCRIBERS)))
 
     def shut_down(self):
         self._end(*self.processes)
@@ -84,12 +91,14 @@ class Robot:
         return self._host.start(*python, "-m", f"robot_harness.nodes.{module}", *arguments)
 
     def start(self, *names, version=1):
-        """Start processes or accessories of the layout, the `subscriber` or the `watchdog`."""
+        """Start processes or accessories of the layout, `SUBSCRIBERS` or the `watchdog`."""
         for name in names:
             if name in layout.PROCESSES:
                 arguments = "process", name, self._journal, self._rate
             elif name in layout.ACCESSORIES:
                 arguments = "process", name, self._journal, 1
+            elif name in SUBSCRIBERS:
+                arguments = "subscriber", self._journal, name
             else:
                 arguments = name, self._journal
             self.processes[name] = self._launch(*arguments, version=version)

@@ -84,7 +84,7 @@ def _latched(window, regular, received, late):
 
 def evidence(folder, window):
     """Return the other arguments of `differences`."""
-    late = list(receipts.read(folder / "journal" / f"{window.name}.late"))
+    late = list(receipts.read(*(folder / "journal").glob(f"{window.name}.*.late")))
     received = [
         each
         for each in receipts.received(folder / "journal")

@@ -1,8 +1,9 @@
 """An ordinary subscriber of all topics, which chooses its QoS as `ros2 topic echo` does.
 
-Argument: JOURNAL. It lists what it gets in `PID.received`. For the input line `join NAME`, it
-subscribes to the latched topics once more, and lists those messages in `NAME.late`. It polls its
-subscriptions, because an executor with 200 of them would take more CPU time than the robot.
+Arguments: JOURNAL ROLE. The `subscriber` lists what it gets in `PID.received`. For the input line
+`join NAME`, it and the `newcomer` subscribe to the latched topics anew, and list those messages in
+`NAME.PID.late`. It polls, because an executor with 200 subscriptions would take more CPU time than
+the robot.
 """
 
 import os
@@ -66,34 +67,38 @@ class Subscriptions:
             self._node.destroy_subscription(subscription)
 
 
-def main(folder):
+def main(folder, role):
     start_ros()
     journal = Journal(folder)
     # It must not describe a type in place of a node that never spins.
     no_service = [Parameter("start_type_description_service", value=False)]
-    node = RobotNode("_subscriber", journal, parameter_overrides=no_service)
+    node = RobotNode(f"_{role}", journal, parameter_overrides=no_service)
     journal.close()
-    steady = Subscriptions(node, folder / f"{os.getpid()}.received")
-    late = None
+    active = {}
+    if role == "subscriber":
+        active["steady"] = Subscriptions(node, folder / f"{os.getpid()}.received")
     print("ready", flush=True)
     graph_s = 0
     while True:
         if time.monotonic() > graph_s:
-            steady.add_new_topics()
+            for each in active.values():
+                each.add_new_topics()
             graph_s = time.monotonic() + GRAPH_S
-        steady.take()
+        for each in active.values():
+            each.take()
         if select.select([sys.stdin], [], [], TAKE_S)[0]:
-            command = sys.stdin.readline()
-            if late:
-                late.close()
-            if not command:
+            if not (command := sys.stdin.readline()):
                 break
-            late = Subscriptions(node, folder / f"{command.split()[1]}.late", only_latched=True)
-            late.add_new_topics()
+            if "late" in active:
+                active["late"].close()
+            path = folder / f"{command.split()[1]}.{os.getpid()}.late"
+            active["late"] = Subscriptions(node, path, only_latched=True)
+            active["late"].add_new_topics()
             print(command, end="", flush=True)
-    steady.close()
+    for each in active.values():
+        each.close()
     shut_down([node])
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), sys.argv[2])
