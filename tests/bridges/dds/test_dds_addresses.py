@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+import time
 from collections import defaultdict
 
 import pytest
@@ -12,12 +13,15 @@ from broker_harness.persistent_topics import administer, consume
 from broker_harness.status import drops, source_when
 from confluent_kafka.admin import NewTopic
 from namespaces import INTERFACE, network
+from polling import DEADLINE_S
 from robot_harness import jazzy
 from snippets import ROOT
 from view_cluster import until
 
 from orderwire import Fifo, TransientLocal
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.bridges.dds import absences
+from orderwire.bridges.report import Report
 
 pytestmark = pytest.mark.needs("root")
 
@@ -29,6 +33,10 @@ FILE = f'<CycloneDDS><Domain id="0">{ONLY_WIFI}</Domain></CycloneDDS>'
 SHORT_LEASE = "<Discovery><LeaseDuration>3s</LeaseDuration></Discovery>"
 OTHER_ADDRESS = "10.77.0.99"
 REJOINED = "joined DDS again"
+ABSENT_VERSION_1 = (
+    '{"version":1,"interfaces":["wlan0"],"participants":'
+    '{"0110ab":[["r1/cmd_vel"],["an earlier boot",5,1700000000000000000]]}}'
+)
 
 
 @pytest.fixture
@@ -125,10 +133,10 @@ def test_own_nodes_lose_nothing_and_other_hosts_are_found_again(hosts, record, l
     own = CountingNode(robot, cyclone)
     own.count("own/before")
     lose_address(robot)
-    running.wait_for(REJOINED, 1)
+    running.wait_for(REJOINED)
     own.count("own/offline")
     get_address(robot, OTHER_ADDRESS)
-    running.wait_for(REJOINED, 2)
+    running.wait_for(REJOINED, count=2)
     own.count("own/after")
     remote = CountingNode(server, "")
     remote.count("remote/after")
@@ -183,6 +191,35 @@ def test_a_node_behind_the_wifi_is_unknown_until_it_is_back(hosts, record, log):
     assert vanished.end_ns - vanished.start_ns > lost.count * counting_node.PAUSE_S * 10**9
     assert numbers["own/a"] == without_start(numbers["own/a"])
     assert numbers["latched"] == [1, 1]
+
+
+def test_a_run_within_an_outage_lists_the_nodes_that_are_out_of_reach(hosts, record, log):
+    robot, server = hosts
+    first = record()
+    remote = CountingNode(server, SHORT_LEASE)
+    remote.count("remote/a")
+    until(lambda: logged_numbers(log)["remote/a"])
+    lose_address(robot)
+    first.wait_for(REJOINED).stop()
+    second = record().wait_for("DDS participants are out of reach")
+    within_ns = time.time_ns()
+    second.stop()
+    get_address(robot, robot.address)
+    third = record()
+    until(lambda: third.count("in"))
+    third.stop()
+    listed = [each for each in drops(source_when(log, "r1")) if each.reason == "vanished"]
+    assert any(
+        each.start_ns < within_ns < each.end_ns for each in listed if each.topic == "r1/remote/a"
+    )
+
+
+def test_version_1_of_the_absent_participants(tmp_path):
+    (tmp_path / absences.FILE).write_text(ABSENT_VERSION_1)
+    file = absences.AbsenceFile(tmp_path, Report())
+    ((prefix, (topics, since_s)),) = file.absences.items()
+    assert (file.interfaces, prefix, topics) == (["wlan0"], "0110ab", {"r1/cmd_vel"})
+    assert time.monotonic() - since_s == pytest.approx(time.time() - 1.7e9, abs=DEADLINE_S)
 
 
 def test_a_run_that_ends_before_the_lease_does_not_trust_the_silence(hosts, record, log):

@@ -85,6 +85,18 @@ def test_fragments_count_once_whether_or_not_a_sample_follows(
 
 
 @pytest.mark.needs("root")
+def test_fragments_before_the_first_whole_sample_are_lost(stack, host, dds, record, log):
+    running = record()
+    until(lambda: running.metric("receiving"))
+    writer = RtpsWriter(stack, host.address, "rt/camera", STRING, exclusive=False)
+    until(lambda: writer.announce() or writer.write_fragment(3) or running.count("in", "earlier"))
+    writer.write(5, cdr("whole"))
+    until(lambda: running.count("in"))
+    running.stop()
+    assert sum(each.count for each in drops(source_when(log, "r1")) if each.reason == "lost") == 2
+
+
+@pytest.mark.needs("root")
 def test_a_heartbeat_reveals_a_writers_only_sample(dds, record, log):
     running = record()
     until(lambda: running.metric("receiving"))

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
 from orderwire.bridges.adapter import Adapter, Selection
+from orderwire.bridges.dds.absences import AbsenceFile
 from orderwire.bridges.dds.cyclone import MATCH_S, Node
 from orderwire.bridges.dds.incoming import TIMESTAMP, Incoming
 from orderwire.bridges.dds.known_topics import KnownTopics, default_directory
@@ -213,7 +214,8 @@ class DdsAdapter(Adapter):
             on_reader=self._incoming.expect,
         )
         self._unreceived = Unreceived(node, incoming.losses)
-        self._silence = Silence(node.presence, lambda: incoming.sources, report)
+        self._absences = AbsenceFile(None if spool is None else spool.directory, report)
+        self._silence = Silence(node.presence, lambda: incoming.sources, report, self._absences)
         self._silence.check(self._rejoining.linked, is_rejoining=False, is_stopping=False)
         self._discovered_at = time.monotonic() + DISCOVERY_S
         self._holding = asyncio.create_task(self._send_held(self._outgoing))
@@ -233,6 +235,7 @@ class DdsAdapter(Adapter):
         if self._stopping:
             self._progress.stop(self._incoming.writers(), self._incoming.writers_with_losses())
         self._known.save()
+        self._absences.close()
         self._holding.cancel()
         self._outgoing.stop()
         self._unacknowledged = self._outgoing.unacknowledged
@@ -269,6 +272,7 @@ class DdsAdapter(Adapter):
                 check_at = now + CHECK_S
             elif incoming.is_trimming:
                 incoming.trim()
+            self._unreceived.watch_new(incoming.sources, now)
             is_rejoining = self._rejoining.is_busy(node)
             if is_rejoining and self._rejoining.advance(node, time.monotonic() + SLICE_S):
                 self._finish_rejoin(node, incoming, outgoing)
@@ -280,6 +284,7 @@ class DdsAdapter(Adapter):
                 await asyncio.sleep(self._pause_s(taken, inbound, incoming))
             else:
                 until = min(incoming.merge.due_s or check_at, incoming.lookups.due_s, check_at)
+                until = min(until, self._unreceived.due_s)
                 await loop.run_in_executor(waiter, node.ready, max(0, until - time.monotonic()))
         if self._draining is not None:
             await self._draining
@@ -318,6 +323,7 @@ class DdsAdapter(Adapter):
         """Follow the domain's changes. The bridge is not ready before it has found a peer."""
         slice_s = math.inf if self._stopping else SLICE_S
         incoming.discover(time.monotonic() + slice_s)
+        self._unreceived.expect_new()
         outgoing.discover(time.monotonic() + slice_s)
         has_peers = bool(node.peers)
         has_topics = incoming.has_found or outgoing.has_found

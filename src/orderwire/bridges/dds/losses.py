@@ -65,13 +65,18 @@ class Losses:
         if not source.sequence:
             self._count_earlier(source, sequence - not_taken, timestamp, time.monotonic())
 
+    def begin_at(self, source: Source, first: int) -> None:
+        """Account for the samples before the first one of which a fragment has arrived."""
+        self._count_earlier(source, first, 0, time.monotonic())
+        self._receiver.settle(source.writer, first - 1)
+
     def count_unreceived(self, source: Source, first_known: int, sent: int, known_s: float) -> None:
         """Account for a writer's missing samples up to number `sent`, known since `known_s`.
 
         If it has no sample, `first_known` is the first number that the bridge has learned of.
         """
         last = self._receiver.last_number(source.writer)
-        if not last:
+        if not self._receiver.knows(source.writer):
             is_new = self._report.recording.had_started(source.created_s(0))
             if source.endpoint.profile.reliable:  # its first heartbeat shows what it had sent
                 last = first_known
@@ -145,7 +150,7 @@ class Losses:
         if source.start_ends_at is None or now_s < source.start_ends_at:
             return
         source.start_ends_at = None
-        if source.endpoint.profile.durable or self._receiver.last_number(source.writer):
+        if source.endpoint.profile.durable or self._receiver.knows(source.writer):
             return
         if self._report.recording.had_started(source.created_s(0)):
             self._list_start(source)

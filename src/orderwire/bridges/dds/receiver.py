@@ -316,6 +316,10 @@ class Receiver:
                 self._settled[writer_id(guid)] = number
         self.counters = counters
 
+    def knows(self, guid: bytes) -> bool:
+        """Return whether a writer has had a sample, or has been settled."""
+        return guid in self._settled or guid in self.counters.writers
+
     def last_number(self, guid: bytes) -> int:
         """Return a writer's highest number that has arrived or is accounted for, or 0."""
         writer = self.counters.writers.get(guid)

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
+from orderwire.bridges.dds.absences import Absence, AbsenceFile
 from orderwire.bridges.dds.node_starts import CREATED_BY_EVERY_NODE
 from orderwire.bridges.dds.presence import Presence
 from orderwire.bridges.dds.source import Source
@@ -38,19 +39,27 @@ class Silence:
     """Lists the topics of the participants that have vanished."""
 
     def __init__(
-        self, presence: Presence, sources: Callable[[], Collection[Source]], report: Report
+        self,
+        presence: Presence,
+        sources: Callable[[], Collection[Source]],
+        report: Report,
+        file: AbsenceFile,
     ) -> None:
+        """Continue the outage that `file` has."""
+        self._file = file
+        self._checked_s = now_s = time.monotonic()
         self._presence = presence
         self._sources = sources
         self._report = report
-        self._absent: OrderedDict[str, tuple[set[str], float]] = OrderedDict()
-        """The topics of each participant that has vanished, and since when they are unknown."""
-        self._cut_off: dict[str, dict[str, float]] = {}
+        self._absent = OrderedDict(file.absences)
+        """The participants that have vanished."""
+        self._cut_off = {
+            prefix: dict.fromkeys(each.topics, now_s) for prefix, each in file.absences.items()
+        }
         """Those that may be behind an outage: their topics, and until when each is listed."""
-        self._outages: dict[str, _Outage] = {}
+        self._outages = dict.fromkeys(file.interfaces, _Outage(-math.inf, -math.inf))
         """By the interface's name."""
         self._linked: frozenset[str] = frozenset()
-        self._checked_s = time.monotonic()
         self._changed: _Outage | None = None
         """Spans the changes of the network after which some participant has not been heard."""
         self._is_rejoining = False
@@ -69,7 +78,7 @@ class Silence:
         topics = {each.channel.name for each in sources}
         if not topics:
             return
-        self._absent[prefix] = topics, heard_s
+        self._absent[prefix] = Absence(frozenset(topics), heard_s)
         if len(self._absent) > ABSENT_MAX:
             self._cut_off.pop(self._absent.popitem(last=False)[0], None)
         self._list(topics, heard_s)
@@ -96,9 +105,9 @@ class Silence:
         self._is_rejoining = is_rejoining
         self._outages |= dict.fromkeys(self._linked - linked, interval)
         self._linked = linked
-        self._continue_cut_off(now_s)
         for name in linked:
             self._outages.pop(name, None)
+        self._continue_cut_off(now_s)
         if not self._outages:
             self._cut_off.clear()
         doubted = self._doubted()
@@ -106,6 +115,7 @@ class Silence:
             for prefix, heard_s in doubted.items():
                 self._vanish(prefix, heard_s, is_unreachable=True)
             doubted = {}
+        self._save(doubted)
         since_s = list(doubted.values())
         if self._cut_off and not is_stopping:
             since_s.append(now_s)
@@ -115,8 +125,20 @@ class Silence:
         problem = "DDS participants are out of reach, because a network interface is down"
         self._report.set_problem(VANISHED, problem if self._cut_off else None, receives=True)
 
+    def _save(self, doubted: dict[str, float]) -> None:
+        """Remember the outage. A killed run could not confirm its doubts, so they count too."""
+        absences = {
+            prefix: Absence(frozenset(topics), self._absent[prefix].since_s)
+            for prefix, topics in self._cut_off.items()
+        }
+        for prefix, since_s in doubted.items() if self._outages else ():
+            own = [each for each in self._sources() if _prefix(each) == prefix]
+            if topics := frozenset(each.channel.name for each in own if _is_active(each)):
+                absences[prefix] = Absence(topics, since_s)
+        self._file.save(self._outages, absences)
+
     def _continue_cut_off(self, now_s: float) -> None:
-        if not self._cut_off:
+        if not (self._cut_off and self._outages):
             return
         present = [each for each in self._sources() if each.left_at is None]
         for prefix, topics in list(self._cut_off.items()):

@@ -10,9 +10,12 @@ from typing import NamedTuple
 
 from orderwire.bridges.dds.cyclone import Node
 from orderwire.bridges.dds.losses import Losses
+from orderwire.bridges.dds.node_starts import DISCOVERY_S
 from orderwire.bridges.dds.source import Source
 from orderwire.persistence.node_graph import participant_of
 
+WATCH_S = 0.05
+"""The interval of the checks for a new best-effort writer's first fragment."""
 FRAGMENTS_S = 0.5
 """How long a best-effort sample may take to arrive."""
 RETRANSMISSION_S = 5.0
@@ -36,8 +39,37 @@ class Unreceived:
         self._awaited: dict[Source, _Awaited] = {}
         self._first_known: dict[Source, int] = {}
         """Of the writers that have no sample: the first number that the bridge has learned."""
+        self.due_s = 0.0
+        """When `watch_new` next has work."""
         self._forwarded: dict[Source, int] = {}
         """Each writer's `sequence` at the last check. One that has advanced is skipped."""
+
+    def expect_new(self) -> None:
+        """Record that a writer may have appeared."""
+        if self.due_s == math.inf:
+            self.due_s = 0.0
+
+    def watch_new(self, sources: Collection[Source], now_s: float) -> None:
+        """Find the first fragment of each new best-effort writer, if that is due.
+
+        The samples from that one on were sent to the bridge, so a start does not excuse their loss.
+        """
+        if now_s < self.due_s:
+            return
+        receiver = self._node.receiver
+        new = [
+            each
+            for each in sources
+            if not (each.sequence or each.endpoint.profile.reliable)
+            and now_s < each.found_at + DISCOVERY_S
+            and not receiver.knows(each.writer)
+            and self._numbers_are_samples(each)
+        ]
+        self.due_s = now_s + WATCH_S if new else math.inf
+        numbers = self._node.last_numbers([each.writer for each in new]) if new else {}
+        for source in new:
+            if (first := numbers.get(source.writer)) and not receiver.knows(source.writer):
+                self._losses.begin_at(source, first)
 
     def check(self, sources: Collection[Source], now_s: float, *, is_stopping: bool) -> None:
         """Count the samples that have been missing for too long."""
