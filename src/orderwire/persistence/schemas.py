@@ -7,9 +7,7 @@ hash serves. A ticket is the key under which the bridge logs the definition.
 
 import contextlib
 import importlib
-import math
 import re
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Literal, NamedTuple
 
@@ -28,9 +26,6 @@ SCHEMAS_TOPIC = "_orderwire_schemas"
 ARRAY = Schema("numpy.ndarray", "npy")
 READ_S = 10.0
 """Maximum wait for the next response while reading the schemas."""
-RECHECK_S = 2.0
-RECHECK_RATIO = 20
-"""A missing definition is looked up again after this time, or this multiple of the last reading."""
 _POLL_S = 0.1
 _UNREQUESTED_BYTES_MAX = 16 << 20
 """Limit on the schemas of enrolled sources that are cached before a record needs them."""
@@ -105,8 +100,7 @@ class LogSchemas:
         """Writers store a schema before its records, so these are not looked up again."""
         self.late: dict[Awaited, Schema] = {}
         self.undefined: set[Awaited] = set()
-        """These are not looked up again before `forget_undefined`."""
-        self._recheck_at = -math.inf
+        """These are not looked up again until the caller removes them."""
         self._unrequested_bytes = 0
 
     def of(self, headers: Iterable[tuple[str, bytes | None]] | None) -> Schema | None:
@@ -128,17 +122,12 @@ class LogSchemas:
 
     def load_late(self, awaited: Iterable[Awaited]) -> None:
         """Add these definitions to `late` or `undefined`. Raises `SchemaError`."""
-        wanted = {each for each in awaited if each not in self.late} - self.undefined
-        if wanted:
-            began_s = time.monotonic()
+        if wanted := self.unsought(awaited):
             self.load((), wanted)
-            now_s = time.monotonic()
-            self._recheck_at = now_s + max(RECHECK_S, RECHECK_RATIO * (now_s - began_s))
 
-    def forget_undefined(self) -> None:
-        """Let `load_late` look for the missing definitions again, unless it has just done so."""
-        if time.monotonic() >= self._recheck_at:
-            self.undefined.clear()
+    def unsought(self, awaited: Iterable[Awaited]) -> set[Awaited]:
+        """Return the definitions for which `load_late` would contact the brokers."""
+        return {each for each in awaited if each not in self.late} - self.undefined
 
     def of_header(self, value: bytes | None) -> Schema | None:
         """Return the schema that a value of `SCHEMA_HEADER` refers to; see also `defined`."""

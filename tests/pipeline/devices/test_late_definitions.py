@@ -8,9 +8,9 @@ from lake_harness.robots import NAME, Robots, version
 from polling import DEADLINE_S
 
 from orderwire import Schema
-from orderwire.persistence import schemas
 from orderwire.persistence.schemas import encode_schema, schemas_topic
 from orderwire.pipeline import ingest_fleet, ingest_table
+from orderwire.pipeline.decoding.encodings import sources
 from orderwire.schemas.verification import definition_hash
 
 UNDEFINED = Schema(NAME, "cdr")
@@ -70,8 +70,8 @@ def test_only_its_own_definition_turns_a_dead_letter_into_a_row(robots, define, 
 
 @pytest.mark.parametrize("is_fleet", [True, False], ids=["fleet", "table"])
 def test_a_following_ingest_needs_no_further_record(robots, define, monkeypatch, is_fleet):
-    monkeypatch.setattr(schemas, "RECHECK_S", 0)
-    monkeypatch.setattr(schemas, "RECHECK_RATIO", 0)
+    monkeypatch.setattr(sources, "RECHECK_S", 0)
+    monkeypatch.setattr(sources, "RECHECK_RATIO", 0)
     schema = own_type(FIRST, robots)
     robots.log("r1", UNDEFINED, schema.encode(ROW), definition_hash(schema))
     robots.flush()

@@ -3,6 +3,8 @@
 import copy
 import json
 import logging
+import math
+import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -29,6 +31,30 @@ from orderwire.schemas import Schema, SchemaError
 
 _LOG = logging.getLogger(__name__)
 _AVRO_TYPES = ("record", "error", "enum", "fixed")
+RECHECK_S = 2.0
+RECHECK_RATIO = 20
+"""A missing definition is looked up again after this time, or this multiple of the last reading."""
+
+
+class _LateDefinitions:
+    """Limits how often the log is read for missing definitions. An ingest's tables share it."""
+
+    def __init__(self, log: LogSchemas) -> None:
+        self._log = log
+        self._recheck_at = -math.inf
+
+    def load(self, awaited: Iterable[Awaited]) -> None:
+        """As `LogSchemas.load_late`."""
+        if wanted := self._log.unsought(awaited):
+            began_s = time.monotonic()
+            self._log.load_late(wanted)
+            now_s = time.monotonic()
+            self._recheck_at = now_s + max(RECHECK_S, RECHECK_RATIO * (now_s - began_s))
+
+    def forget_undefined(self) -> None:
+        """Let `load` look for the missing definitions again, unless it has just done so."""
+        if time.monotonic() >= self._recheck_at:
+            self._log.undefined.clear()
 
 
 class SchemaSources:
@@ -48,6 +74,7 @@ class SchemaSources:
     ) -> None:
         self.known: dict[Reference, Schema | str] = {}
         self._log = LogSchemas(client)
+        self._late = _LateDefinitions(self._log)
         self._has_log = bool(client)
         self._unframed = unframed
         self._decode_keys = decode_keys
@@ -154,7 +181,7 @@ class SchemaSources:
             for key, each in self.known.items()
             if isinstance(each, Schema) and not awaited_by(each, key.type_hash.encode())
         }
-        self._log.forget_undefined()
+        self._late.forget_undefined()
 
     def awaited_by(self, headers: Mapping[str, bytes | None]) -> Awaited | None:
         """Return which definition a record with these headers awaits. Raises SchemaLookupError."""
@@ -164,9 +191,9 @@ class SchemaSources:
 
     def arrived(self, awaited: Collection[Awaited]) -> set[Awaited]:
         """Return which of these definitions the log has by now. Raises SchemaLookupError."""
-        self._log.forget_undefined()
+        self._late.forget_undefined()
         with _reading_log():
-            self._log.load_late(awaited)
+            self._late.load(awaited)
         return self._log.late.keys() & awaited
 
     def look_up(self, references: Iterable[Reference]) -> None:
@@ -181,7 +208,7 @@ class SchemaSources:
                 self._log.load(unknown)
         if self._has_log:
             with _reading_log():
-                self._log.load_late(filter(None, map(self._awaited, ordered)))
+                self._late.load(filter(None, map(self._awaited, ordered)))
         for reference in ordered:
             try:
                 self.known[reference] = schema = self._find(reference)
