@@ -191,6 +191,8 @@ class RingStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The kept topics, with the prefix."""
     size_bytes: _Count
     bytes_max: _Count
+    listed_from_ns: _Signed | None = None
+    """From this time on, the run lists all unrequested samples. Release 0.7.0 states no time."""
 
 
 class WriterPresence(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -28,16 +28,21 @@ def unrequested(source: Source) -> Iterator[KeptInterval]:
     """Yield the intervals of a source's kept topics that no window has requested.
 
     Only a bridge's latest run knows what its ring has now. Everything else that any run has listed
-    is overwritten, except for the windows, whose streams and drops account for them.
+    is overwritten, except for the windows, whose streams and drops account for them. A requested
+    time without samples has neither, so a run's list gives way to its successor's where it can.
     """
     listed: dict[str, list[Interval]] = defaultdict(list)
     present: dict[str, list[Interval]] = defaultdict(list)
     has_ended = source.has_ended
     for run in source.runs:
         is_current = not has_ended and run.id not in source.successors
+        relisted_ns = _listed_from_ns(source.successors.get(run.id))
         for each in run.kept():
             own = present if is_current and not each.is_overwritten else listed
-            own[each.topic].append((each.start_ns, each.end_ns))
+            if relisted_ns is None:
+                own[each.topic].append((each.start_ns, each.end_ns))
+            elif each.start_ns < relisted_ns:
+                own[each.topic].append((each.start_ns, min(each.end_ns, relisted_ns - 1)))
     if not (listed or present):
         return
     requested = _requested(source)
@@ -48,6 +53,12 @@ def unrequested(source: Source) -> Iterator[KeptInterval]:
         others = [*present[topic], *requested[topic], *unkept]
         for start_ns, end_ns in difference(listed[topic], others):
             yield KeptInterval(topic, start_ns, end_ns, is_overwritten=True)
+
+
+def _listed_from_ns(run: Run | None) -> int | None:
+    if run is None or run.ring is None or not run.is_whole:
+        return None
+    return run.ring.listed_from_ns
 
 
 def _requested(source: Source) -> dict[str, list[Interval]]:

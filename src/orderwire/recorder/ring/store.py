@@ -396,7 +396,9 @@ class RingStore:
         return View(
             uploads=self._uploads,
             losses=losses,
-            ring=RingStatus(self._patterns, files.used_bytes, files.capacity),
+            ring=RingStatus(
+                self._patterns, files.used_bytes, files.capacity, self._windows.listed_from_ns()
+            ),
             kept=self._windows.unrequested(),
             windows=list(self._windows.statuses()),
             pinned_share=max(pinned_bytes, waiting_bytes) / max(1, files.capacity),

@@ -312,6 +312,14 @@ class Windows:
             present = _one_per_topic(present)
         return _one_per_topic(overwritten) + present
 
+    def listed_from_ns(self) -> int | None:
+        """Return the record time from which `unrequested` omits nothing, unless the ring is new."""
+        starts = [it.first_stamp + offset_ns(it.timeline) for it in self._ledger.streams.values()]
+        if not starts:
+            return None
+        forgotten_ns = self._ledger.forgotten_ns
+        return min(starts) if forgotten_ns is None else max(min(starts), forgotten_ns + 1)
+
 
 def _selects(window: Window, topic: str) -> bool:
     return not window.topics or any(overlap(pattern, topic) for pattern in window.topics)
