@@ -146,3 +146,17 @@ def test_a_killed_node_excuses_only_its_lease(end, rules):
     everything = event("fetch", 99, start_ns=0, end_ns=99 * NS, is_late=False)
     box = site(everything, event("vanished", 20, until=26), name=BLACK_BOX, fate="window")
     assert wrong_gaps(box, unknown(20, end, reason="vanished")) == rules
+
+
+@pytest.mark.parametrize(
+    ("second_kill", "start", "end", "is_right"),
+    [(25, 20, 31, True), (25, 15, 31, False), (25, 20, 36, False), (28, 20, 34, False)],
+    ids=["right", "early", "late", "apart"],
+)
+def test_only_overlapping_leases_make_one_gap(second_kill, start, end, is_right):
+    everything = event("fetch", 99, start_ns=0, end_ns=99 * NS, is_late=False)
+    kills = [event("vanished", at, until=at + 6) for at in (20, second_kill)]
+    box = site(everything, *kills, name=BLACK_BOX, fate="window")
+    assert (
+        "window-lost" not in wrong_gaps(box, unknown(start, end, reason="vanished"))
+    ) == is_right

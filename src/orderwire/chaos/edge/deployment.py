@@ -4,6 +4,8 @@ import asyncio
 import shutil
 import subprocess
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from orderwire.aio.child_process import kill_group, log_tail, reap
@@ -35,6 +37,8 @@ class Deployment:
         self._ingest: subprocess.Popen[bytes] | None = None
         self._has_failed = self._is_restored = False
         self._outage: asyncio.Task[None] | None = None
+        self._stopping = 0
+        """The number of rounds within `without_outage`."""
         self._reading = asyncio.Lock()
         self._rows: dict[str, list[Row]] = {}
         self._read_at = 0.0
@@ -100,10 +104,22 @@ class Deployment:
         await asyncio.shield(self._outage)
 
     async def _power_cut(self, seconds: float) -> None:
+        await until(lambda: not self._stopping, INGEST_S)
         self.killed_at = time.monotonic()
         await self.servers.kill_all()
         await asyncio.sleep(seconds)
         await self.servers.start()
+
+    @asynccontextmanager
+    async def without_outage(self) -> AsyncIterator[None]:
+        """Wait for the end of the broker's outage, and postpone the next until after the block."""
+        while self._outage is not None and not self._outage.done():
+            await asyncio.shield(self._outage)
+        self._stopping += 1
+        try:
+            yield
+        finally:
+            self._stopping -= 1
 
     async def back_up(self) -> None:
         """Copy the stopped deployment."""

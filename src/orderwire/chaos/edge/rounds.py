@@ -80,9 +80,11 @@ class Round:
                     group.create_task(self._start(site))
             await sites.save_sessions()
             await inject(sites, self._deployment, self._removals)
-        if not self._violations:
-            await asyncio.gather(*map(self._finish, self._plan.sites))
-        await sites.stop_bridges()
+        # Another round's outage would leave a bridge's last status in its spool for good.
+        async with self._deployment.without_outage():
+            if not self._violations:
+                await asyncio.gather(*map(self._finish, self._plan.sites))
+            await sites.stop_bridges()
         self._stopped_at = time.time()
         sites.destroy()
         await self._log.stop_following()

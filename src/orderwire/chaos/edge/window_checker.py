@@ -11,7 +11,7 @@ the site too, except those that expect a row for every frame.
   `overwritten` lies in a fetch that came too late, a reason of corruption begins before the ring
   was corrupted, and a reason of a restart lies in a downtime of the bridge. DDS may lose frames
   in a downtime or outside all windows, where the camera floods it. A killed node's lease may be
-  `unknown`.
+  `unknown`, and overlapping leases may be one gap.
 
 For the robot with a ring, `gap-missed` also accepts a `kept` or `overwritten` interval for a frame
 outside all windows, and requires no exact counts. Its frames and alarms are exempt from
@@ -53,6 +53,15 @@ def _certain_windows(site: Site) -> list[tuple[float, float]]:
             (each["end_ns"] / 1e9 + CLOCK_S - WINDOW_S, each["start_ns"] / 1e9 + WINDOW_S)
         )
     return triggered + _fetches(site, is_late=False) + _fetches(site, is_late=True)
+
+
+def _leases(site: Site) -> list[tuple[float, float]]:
+    """Return the leases of killed nodes with their margins. Those that overlap make one gap."""
+    joined: list[tuple[float, float]] = []
+    for each in site.of["vanished"]:
+        is_within = joined and each["at"] <= joined[-1][1]
+        joined.append((joined.pop()[0] if is_within else each["at"], each["until"]))
+    return [(start - MARGIN_S, end + MARGIN_S) for start, end in joined]
 
 
 def _frames(site: Site) -> dict[str, float]:
@@ -116,7 +125,7 @@ def lost_in_ring(case: Comparison) -> Iterator[str]:
     """Only a late fetch, corruption or a restart costs requested frames, and only in its time."""
     late = _fetches(case.site, is_late=True)
     windows = _certain_windows(case.site)
-    leases = [(e["at"] - MARGIN_S, e["until"] + MARGIN_S) for e in case.site.of["vanished"]]
+    leases = _leases(case.site)
     for gap in case.of["lost"] + case.of["unknown"]:
         if gap.reason == "overwritten":
             is_explained = any(
