@@ -21,6 +21,7 @@ from view_cluster import until
 from orderwire import Fifo, TransientLocal
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.dds import absences
+from orderwire.bridges.dds.incoming import FORGET_S
 from orderwire.bridges.report import Report
 
 pytestmark = pytest.mark.needs("root")
@@ -174,8 +175,12 @@ def test_a_node_behind_the_wifi_is_unknown_until_it_is_back(hosts, record, log):
     own.count("own/a")
     remote.count("remote/a")
     until(lambda: logged_numbers(log)["remote/a"])
+    healthy_ns = time.time_ns()
+    until(lambda: len(logged_numbers(log)["remote/a"]) > 300)
     lose_address(robot)
     running.wait_for("DDS participants are out of reach")
+    forwarded = running.count("in")  # the other node counts until the bridge forgets its writer
+    until(lambda: running.count("in") > forwarded + FORGET_S / counting_node.PAUSE_S)
     get_address(robot, OTHER_ADDRESS)
     running.wait_for("did not reach the bridge")
     counts = own.finish() | remote.finish()
@@ -189,8 +194,9 @@ def test_a_node_behind_the_wifi_is_unknown_until_it_is_back(hosts, record, log):
     assert (lost.reason, vanished.reason, vanished.ongoing) == ("lost", "vanished", False)
     assert len(numbers["remote/a"]) + lost.count == len(without_start(numbers["remote/a"]))
     assert vanished.end_ns - vanished.start_ns > lost.count * counting_node.PAUSE_S * 10**9
+    assert min(lost.start_ns, vanished.start_ns) > healthy_ns
     assert numbers["own/a"] == without_start(numbers["own/a"])
-    assert numbers["latched"] == [1, 1]
+    assert numbers["latched"] == [1, 1, 1]  # the returning node sends its own again
 
 
 def test_a_run_within_an_outage_lists_the_nodes_that_are_out_of_reach(hosts, record, log):

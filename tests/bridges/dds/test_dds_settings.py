@@ -55,7 +55,7 @@ def test_a_node_with_the_users_tag_is_found(
         return node.peers
 
     until(has_peer)
-    assert not caplog.text
+    assert len(caplog.records) == ("selects wlan9" in caplog.text) == ("wlan9" in text)
 
 
 def test_settings_that_allow_no_further_interface_still_work(stack, host, monkeypatch, caplog):

@@ -18,6 +18,7 @@ from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.dds import receive_buffer
+from orderwire.bridges.dds.silence import RETURN_S
 
 DEFAULT_BUFFER = '<Internal><SocketReceiveBufferSize max="208KiB"/></Internal>'
 SHORT_LEASE = "<Discovery><LeaseDuration>4s</LeaseDuration></Discovery>"
@@ -129,6 +130,29 @@ def test_only_a_goodbye_excuses_an_empty_domain(host, record, log, says_goodbye)
     listed = {each.reason: each for each in drops(source_when(log, "r1")) if not each.count}
     assert listed.keys() == (set() if says_goodbye else {"vanished", "no_participants"})
     assert all(each.start_ns < ended_ns for each in listed.values())
+
+
+@pytest.mark.needs("root")
+def test_a_node_that_returns_without_its_endpoints_gets_a_new_participant(stack, host, record, log):
+    """After a pause beyond its lease, Fast DDS announces them only to a participant that is new."""
+    running = record()
+    writer = RtpsWriter(stack, host.address, "rt/camera", STRING, exclusive=False, lease_s=4)
+    numbers = itertools.count(1)
+
+    def publish():
+        writer.announce()
+        writer.write(next(numbers), cdr("frame"))
+        return running.count("in")
+
+    until(publish)
+    running.wait_for("vanished without a goodbye")
+    returned_ns = time.time_ns()
+    until(lambda: writer.announce_participant() or "joined DDS again" in running.log)
+    forwarded = running.count("in")
+    until(lambda: publish() > forwarded)
+    running.stop()
+    (*_, last) = (each for each in drops(source_when(log, "r1")) if each.reason == "vanished")
+    assert last.end_ns > returned_ns + RETURN_S * 10**9
 
 
 @pytest.mark.parametrize(

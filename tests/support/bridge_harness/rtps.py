@@ -23,7 +23,9 @@ def _string(text):
 class RtpsWriter:
     """One writer of a keyed topic. It sends no key hash with its data."""
 
-    def __init__(self, stack, address, topic, type_name, *, exclusive=True, prefix=_PREFIX):
+    def __init__(
+        self, stack, address, topic, type_name, *, exclusive=True, prefix=_PREFIX, lease_s=600
+    ):
         self._socket = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
         self._socket.bind((address, 0))
         self._locator = struct.pack("<iI12x", 1, self._socket.getsockname()[1])
@@ -32,10 +34,10 @@ class RtpsWriter:
         self._prefix = prefix
         self._entity = b"\0\0\1\2"
         self._exclusive = exclusive
+        self._lease_s = lease_s
         self._heartbeats = 0
 
-    def announce(self):
-        """Send the discovery data once."""
+    def announce_participant(self):
         participant = {
             0x15: b"\2\3",  # protocol version
             0x16: b"\0\0",  # vendor
@@ -43,9 +45,13 @@ class RtpsWriter:
             0x58: struct.pack("<I", 7),  # built-in endpoints
             0x31: self._locator,
             0x32: self._locator,
-            0x02: struct.pack("<iI", 600, 0),  # lease
+            0x02: struct.pack("<iI", self._lease_s, 0),
         }
         self._data(_PARTICIPANTS, 1, b"\0\3\0\0" + _parameters(participant))
+
+    def announce(self):
+        """Send the discovery data once."""
+        self.announce_participant()
         self._heartbeats += 1
         available = struct.pack("<4x4siIiIi", _PUBLICATIONS, 0, 1, 0, 1, self._heartbeats)
         self._send(_HEARTBEAT, 1, available)

@@ -215,7 +215,7 @@ class DdsAdapter(Adapter):
         )
         self._unreceived = Unreceived(node, incoming.losses)
         self._absences = AbsenceFile(None if spool is None else spool.directory, report)
-        self._silence = Silence(node.presence, lambda: incoming.sources, report, self._absences)
+        self._silence = Silence(node, lambda: incoming.sources, report, self._absences)
         self._silence.check(self._rejoining.linked, is_rejoining=False, is_stopping=False)
         self._discovered_at = time.monotonic() + DISCOVERY_S
         self._holding = asyncio.create_task(self._send_held(self._outgoing))
@@ -297,6 +297,8 @@ class DdsAdapter(Adapter):
         self._unreceived.check(incoming.sources, now_s, is_stopping=is_stopping)
         incoming.check(now_s, math.inf if is_stopping else self._merge_s)
         self._rejoining.check()
+        if self._silence.needs_rejoin(is_rejoining=self._rejoining.is_busy(node)):
+            self._rejoining.renew()
         self._silence.check(
             self._rejoining.linked,
             is_rejoining=self._rejoining.is_busy(node),

@@ -228,6 +228,11 @@ class Node:
             if count <= len(instances):
                 return [handles.get(each, 0) for each in instances[: max(0, count)]]
 
+    def has_endpoints(self, prefix: str) -> bool:
+        """Return whether any reader or writer of a participant is known."""
+        builtins = (self._domain.builtins[each] for each in (WRITERS, READERS))
+        return any(guid.startswith(prefix) for each in builtins for guid in each.present.values())
+
     def last_numbers(self, writer_ids: Collection[bytes]) -> dict[bytes, int]:
         """See `Internals.last_numbers`."""
         internals = self._domain.internals

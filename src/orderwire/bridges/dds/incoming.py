@@ -524,6 +524,7 @@ class Incoming:
 
     def _forget(self, handle: int, source: Source) -> None:
         del self._sources[handle]
+        self.losses.forget(source)
         self.lookups.remove(source)
         self._last_values.take(source)
         self._close_live_copy(source)

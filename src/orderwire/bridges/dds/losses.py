@@ -6,11 +6,11 @@ may arrive, so a silent writer is also reported if it was short-lived or its nod
 
 import math
 import time
-from collections import deque
+from collections import OrderedDict, deque
 
 from orderwire.bridges.dds.node_starts import DISCOVERY_S, is_discovery_delay
 from orderwire.bridges.dds.progress import Progress
-from orderwire.bridges.dds.receiver import Receiver, Taken
+from orderwire.bridges.dds.receiver import DEPARTED_MAX, Receiver, Taken
 from orderwire.bridges.dds.source import Source
 from orderwire.bridges.report import Report
 from orderwire.kernel import NS_PER_S
@@ -38,6 +38,7 @@ class Losses:
         self._progress = progress
         self._report = report
         self._is_recording = is_recording
+        self._departed_s: OrderedDict[bytes, float] = OrderedDict()
         self.checked_s = deque([time.monotonic()], maxlen=2)
         """The last checks. It takes two to find that a sample has expired."""
 
@@ -136,14 +137,26 @@ class Losses:
         """
         self._report.events["in", "lost"] += count
         text = f"samples of {source.reader.profile.topic!r} did not reach the bridge: {why}"
-        since_s = self._report.recording.unread_since_s
-        if source.sequence:  # either clock may be wrong, so the greater age counts
-            age_s = (max(timestamp, time.time_ns()) - source.timestamp) / NS_PER_S
-            since_s = max(source.found_at, min(time.monotonic() - age_s, self.checked_s[-1]))
-        elif not timestamp:
-            since_s = source.found_at
+        if source.sequence:
+            since_s = self._last_sample_s(source, timestamp)
+        else:
+            unknown_s = self._report.recording.unread_since_s if timestamp else source.found_at
+            since_s = self._departed_s.get(source.writer, unknown_s)
         name = source.channel.name
         self._report.lose(name, "lost", text, count, since_s, is_lower_bound=not timestamp)
+
+    def _last_sample_s(self, source: Source, timestamp: int) -> float:
+        """Either clock may be wrong, so the greater age counts."""
+        age_s = (max(timestamp, time.time_ns()) - source.timestamp) / NS_PER_S
+        return max(source.found_at, min(time.monotonic() - age_s, self.checked_s[-1]))
+
+    def forget(self, source: Source) -> None:
+        """Keep the time of a departed writer's last sample, in case it comes back."""
+        if source.sequence:
+            self._departed_s.pop(source.writer, None)
+            self._departed_s[source.writer] = self._last_sample_s(source, 0)
+            if len(self._departed_s) > DEPARTED_MAX:
+                self._departed_s.popitem(last=False)
 
     def check_start(self, source: Source, now_s: float) -> None:
         """List a starting node's volatile writer if no sample shows what it has published."""

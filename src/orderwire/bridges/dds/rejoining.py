@@ -29,6 +29,8 @@ class Rejoining:
         self._seen = self._network.interfaces
         self._resolving: asyncio.Task[Network] | None = None
         self._retry_at = math.inf
+        self._is_renewing = False
+        self._settings = settings
 
     @property
     def linked(self) -> frozenset[str]:
@@ -46,6 +48,8 @@ class Rejoining:
             except OSError:
                 node = create(Network())
                 self._interfaces = None
+                self._network = Network()
+                self._retry_at = math.inf
                 self._report.warn(
                     "cannot add the loopback interface to CYCLONEDDS_URI, so the bridge depends "
                     "on the host's present address; list the interfaces in General/Interfaces"
@@ -58,12 +62,20 @@ class Rejoining:
         self._network = network
         is_complete = self._interfaces.is_complete(network)
         self._retry_at = math.inf if is_complete else time.monotonic() + RETRY_S
+        for each in self._settings.absent_interfaces(network):
+            self._report.warn(
+                f"CYCLONEDDS_URI selects {each}, which this host does not have at present; other "
+                "hosts' nodes may be out of reach"
+            )
         if not is_complete:
             self._report.warn("cannot resolve the name of a static DDS peer yet; trying again")
 
     def check(self) -> None:
         """Begin a rejoin if an interface or an address has changed."""
         if self._interfaces is None:
+            if time.monotonic() > self._retry_at:
+                self._retry_at = math.inf
+                self.renew()
             return
         before, self._seen = self._seen, self._interfaces.choose()
         if self._seen != before or time.monotonic() > self._retry_at:
@@ -71,29 +83,34 @@ class Rejoining:
             resolving = asyncio.to_thread(self._interfaces.resolve, self._seen)
             self._resolving = asyncio.create_task(resolving)
 
+    def renew(self) -> None:
+        """Begin a rejoin on the same network, so that every peer discovers the bridge anew."""
+        self._is_renewing = True
+
     def is_busy(self, node: Node) -> bool:
         """Return whether `advance` has work."""
-        return self._resolving is not None or node.successor is not None
+        return self._is_renewing or self._resolving is not None or node.successor is not None
 
     def advance(self, node: Node, until_s: float) -> bool:
         """Do the next step of a rejoin, and return whether `Node.finish_rejoin` is due."""
         try:
             if self._resolving is not None and self._resolving.done():
                 network, self._resolving = self._resolving.result(), None
-                is_new = network != self._network
+                self._is_renewing |= network != self._network
                 self._adopt(network)
-                if is_new:
-                    node.begin_rejoin(network)
+            if self._is_renewing and self._resolving is None:
+                self._is_renewing = False
+                node.begin_rejoin(self._network)
             is_due = node.successor is not None and node.continue_rejoin(until_s)
         except OSError as error:
             node.cancel_rejoin()
             self._network = Network()
             self._retry_at = time.monotonic() + RETRY_S
-            text = f"cannot follow a change of the network, so nodes may be missing: {error}"
+            text = f"cannot join DDS again, so nodes may be missing: {error}"
             self._report.set_problem(_PROBLEM, text)
             return False
         if is_due:
             self._report.set_problem(_PROBLEM, None)
             names = ", ".join(f"{each.name} ({each.address})" for each in self._network.interfaces)
-            _LOG.info("joined DDS again, because the host's interfaces are now %s", names)
+            _LOG.info("joined DDS again%s", names and f"; the host has {names}")
         return is_due

@@ -36,6 +36,9 @@ _OLD_INTERFACE = re.compile(
     r"<NetworkInterfaceAddress>\s*([^<>]*?)\s*</(?:NetworkInterfaceAddress\s*)?>", re.IGNORECASE
 )
 _INTERFACE = re.compile(r"<NetworkInterface(?=[\s/>])", re.IGNORECASE)
+_SELECTED = re.compile(
+    r"""<NetworkInterface\b[^<>]*?\s(?:name|address)\s*=\s*["'](?!localhost)([^"']+)""", re.I
+)
 _PRESENCE = re.compile(r"""\spresence_required\s*=\s*["'][^"']*["']""", re.IGNORECASE)
 _AUTOMATIC = re.compile(r"""autodetermine\s*=\s*["']true""", re.IGNORECASE)
 _LOOPBACK = re.compile(r"""<NetworkInterface\b[^<>]*["'](lo|localhost|127\.0\.0\.\d+)["']""", re.I)
@@ -81,6 +84,12 @@ class Settings:
             return None
         peers = {match[2] for match in _PEER.finditer(self._text)}
         return Interfaces(peers, watches_all=bool(_INTERFACE.search(self._text)))
+
+    def absent_interfaces(self, network: Network) -> list[str]:
+        """Return the selected names and addresses that are missing. A subnet is not checked."""
+        present = {value for each in network.interfaces for value in (each.name, each.address)}
+        selected = _SELECTED.findall(self._text) if network.interfaces else []
+        return [each for each in selected if each not in present and not each.endswith(".0")]
 
     def text(self, network: Network, *, is_rejoining: bool = False) -> str:
         """Return the XML for a participant on this network, and on the loopback interface.

@@ -4,6 +4,9 @@ A participant that vanishes without a goodbye may be dead, or may be publishing 
 topics are unknown from its last packet until its lease ends. Those on which it has published stay
 unknown for as long as the link is down that it may be behind, or until they have another writer.
 If it comes back, it was alive, so its whole absence is listed.
+
+A Fast DDS node that was only paused has not noticed its absence, and never announces its endpoints
+again. Only a new participant of the bridge learns them.
 """
 
 import math
@@ -13,8 +16,8 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from orderwire.bridges.dds.absences import Absence, AbsenceFile
+from orderwire.bridges.dds.cyclone import Node
 from orderwire.bridges.dds.node_starts import CREATED_BY_EVERY_NODE
-from orderwire.bridges.dds.presence import Presence
 from orderwire.bridges.dds.source import Source
 from orderwire.bridges.report import Report
 from orderwire.persistence.node_graph import participant_of
@@ -22,6 +25,8 @@ from orderwire.persistence.node_graph import participant_of
 VANISHED = "vanished"
 ABSENT_MAX = 4_096
 """Vanished participants whose return is recognised."""
+RETURN_S = 2.0
+"""How long a participant that is back may take to announce an endpoint."""
 _NOTE = (
     "a DDS participant has vanished without a goodbye; it was killed or is out of reach, so its "
     "topics are `unknown` for that time"
@@ -35,12 +40,20 @@ class _Outage(NamedTuple):
     before_s: float
 
 
+class _Return(NamedTuple):
+    """A participant's absence, and how long it may take to announce an endpoint."""
+
+    absence: Absence
+    due_s: float
+    has_rejoined: bool = False
+
+
 class Silence:
     """Lists the topics of the participants that have vanished."""
 
     def __init__(
         self,
-        presence: Presence,
+        node: Node,
         sources: Callable[[], Collection[Source]],
         report: Report,
         file: AbsenceFile,
@@ -48,7 +61,8 @@ class Silence:
         """Continue the outage that `file` has."""
         self._file = file
         self._checked_s = now_s = time.monotonic()
-        self._presence = presence
+        self._node = node
+        self._presence = presence = node.presence
         self._sources = sources
         self._report = report
         self._absent = OrderedDict(file.absences)
@@ -62,6 +76,8 @@ class Silence:
         self._linked: frozenset[str] = frozenset()
         self._changed: _Outage | None = None
         """Spans the changes of the network after which some participant has not been heard."""
+        self._returning: dict[str, _Return] = {}
+        """Those that are back, but whose endpoints are not."""
         self._is_rejoining = False
         self.last_heard_s = -math.inf
         """Of the participant that has vanished last."""
@@ -76,8 +92,9 @@ class Silence:
         self.vanished_at_s = now_s = time.monotonic()
         sources = [each for each in self._sources() if _prefix(each) == prefix]
         topics = {each.channel.name for each in sources}
-        if not topics:
-            return
+        if (again := self._returning.pop(prefix, None)) is not None:
+            topics |= again.absence.topics
+            heard_s = min(heard_s, again.absence.since_s)
         self._absent[prefix] = Absence(frozenset(topics), heard_s)
         if len(self._absent) > ABSENT_MAX:
             self._cut_off.pop(self._absent.popitem(last=False)[0], None)
@@ -90,6 +107,21 @@ class Silence:
         self._cut_off.pop(prefix, None)
         if absence := self._absent.pop(prefix, None):
             self._list(*absence)
+            self._returning[prefix] = _Return(absence, time.monotonic() + RETURN_S)
+
+    def needs_rejoin(self, *, is_rejoining: bool) -> bool:
+        """Follow the participants that are back, and return whether one needs a new participant."""
+        now_s = time.monotonic()
+        is_needed = False
+        for prefix, each in list(self._returning.items()):
+            self._list(*each.absence)
+            is_late = now_s > each.due_s and not is_rejoining
+            if self._node.has_endpoints(prefix) or (is_late and each.has_rejoined):
+                del self._returning[prefix]
+            elif is_late:
+                self._returning[prefix] = _Return(each.absence, now_s + RETURN_S, has_rejoined=True)
+                is_needed = True
+        return is_needed
 
     def _list(self, topics: Collection[str], since_s: float) -> None:
         for topic in topics:
@@ -117,7 +149,7 @@ class Silence:
             doubted = {}
         self._save(doubted)
         since_s = list(doubted.values())
-        if self._cut_off and not is_stopping:
+        if (self._cut_off or self._returning) and not is_stopping:
             since_s.append(now_s)
         if is_rejoining and self._changed is not None and not is_stopping:
             since_s.append(self._changed.after_s)
