@@ -241,3 +241,28 @@ def test_the_values_that_a_crashed_server_replays_are_marked(plant, protocol, qo
     counter = [(143, None), (144, None), (143, b"superseded"), (146, None), (143, None)]
     assert [each for each in marks if each[0] > 2] == counter
     assert [each for each in marks if each[0] <= 2] == [(1, b"1"), (2, b"1")]
+
+
+def test_a_reported_loss_in_the_spool_does_not_void_the_trust_in_the_next_stop(plant, tmp_path):
+    site = plant()
+    options = TRUST, f"--spool={tmp_path / 'spool'}"
+    site.start(*options)
+    site.publish(range(5))
+    site.receive(5)
+    assert site.bridge.stop() == 0
+    (handover,) = (tmp_path / "spool").rglob("last-run.json")
+    handover.with_name("spool.db").write_bytes(b"corrupt" * 100)
+
+    site.start(*options)
+    site.publish(range(5, 10))
+    site.receive(5)
+    site.bridge.stop()
+    site.bridge.wait_for("may have lost an unknown number", count=2)
+    site.publish(range(10, 15))
+
+    site.start(*options)
+    site.receive(5)
+    unknown, report = site.stop()
+    assert "stopped" not in unknown
+    assert assumed(report) == ["trusted_session"] * 2
+    assert site.numbers() == list(range(15))

@@ -80,6 +80,8 @@ class Bridge:
         self._output = Output(adapter, settings.prefix, settings.position, stop)
         self._inbound: Inbound | None = None
         self._has_joined = self._is_serving = False
+        self._has_stored_input = False
+        """Whether the bridge has stopped with all its input confirmed by the disk or the log."""
 
     def unready(self) -> list[str]:
         """Return the reasons for which /readyz fails."""
@@ -132,6 +134,8 @@ class Bridge:
                 pass
             except _REJOINED as error:
                 self._log_error(error)
+                if isinstance(error, PersistenceError) and self._has_stored_input:
+                    self.report.recording.hand_over()  # closing repeats a loss that the status has
             except OSError as error:
                 if self._is_serving or not self._has_joined:  # the adapter's, or a wrong option
                     raise
@@ -235,6 +239,7 @@ class Bridge:
             self._log_error(error)
         finally:
             self._inbound = None
+            self._has_stored_input = self._stop.is_set() and not inbound.unstored
             self.report.recording.end()
             inbound.drop_pending()
 
