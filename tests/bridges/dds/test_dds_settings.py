@@ -64,6 +64,12 @@ def test_settings_that_allow_no_further_interface_still_work(stack, host, monkey
     assert "cannot add the loopback interface" in caplog.text
 
 
+def test_an_interface_that_is_left_out_is_named(stack, host, caplog):
+    host.behind(masquerade=False)
+    join(stack)
+    assert "not looking for DDS nodes on the interface inner;" in caplog.text
+
+
 def test_wrong_settings_are_an_error(stack, host, monkeypatch):
     monkeypatch.setenv("CYCLONEDDS_URI", "<General><Unknown/></General>")
     with pytest.raises(OSError, match="cannot join DDS domain 7; check the network and CYCLONE"):

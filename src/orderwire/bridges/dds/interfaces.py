@@ -57,6 +57,8 @@ class Interfaces:
         """The names of the chosen interfaces, the latest choice last."""
         self.linked: frozenset[str] = frozenset()
         """The names of the chosen interfaces that had an address and a carrier at `choose`."""
+        self.omitted: list[str] = []
+        """The names of the other ones on which a Fast DDS node could find peers."""
 
     def choose(self) -> tuple[Interface, ...]:
         """Return the interfaces on which to be now, best first."""
@@ -68,6 +70,8 @@ class Interfaces:
             self._earlier = dict.fromkeys(names[-INTERFACES_MAX:])
             chosen = [each for each in chosen if each.is_loopback or each.name in self._earlier]
         self.linked = frozenset(each.name for each in chosen if present[each])
+        others = sorted(present.keys() - chosen)
+        self.omitted = [each.name for each in others if present[each] and not each.lacks_multicast]
         return tuple(chosen)
 
     def is_complete(self, network: Network) -> bool:

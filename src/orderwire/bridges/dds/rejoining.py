@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 from orderwire.bridges.dds.cyclone import Node
-from orderwire.bridges.dds.interfaces import Network
+from orderwire.bridges.dds.interfaces import Interface, Interfaces, Network
 from orderwire.bridges.dds.settings import Settings
 from orderwire.bridges.report import Report
 
@@ -41,7 +41,7 @@ class Rejoining:
         """Create the node. If Cyclone refuses the bridge's additions, join without them."""
         self._resolving = None
         if self._interfaces is not None:
-            self._seen = self._interfaces.choose()
+            self._seen = self._choose(self._interfaces)
             self._adopt(self._interfaces.resolve(self._seen))
             try:
                 return create(self._network)
@@ -56,6 +56,15 @@ class Rejoining:
                 )
                 return node
         return create(Network())
+
+    def _choose(self, interfaces: Interfaces) -> tuple[Interface, ...]:
+        chosen = interfaces.choose()
+        for name in interfaces.omitted:
+            self._report.warn(
+                f"not looking for DDS nodes on the interface {name}; if it has any, list all "
+                "wanted interfaces in CYCLONEDDS_URI"
+            )
+        return chosen
 
     def _adopt(self, network: Network) -> None:
         assert self._interfaces is not None
@@ -77,7 +86,7 @@ class Rejoining:
                 self._retry_at = math.inf
                 self.renew()
             return
-        before, self._seen = self._seen, self._interfaces.choose()
+        before, self._seen = self._seen, self._choose(self._interfaces)
         if self._seen != before or time.monotonic() > self._retry_at:
             self._retry_at = math.inf
             resolving = asyncio.to_thread(self._interfaces.resolve, self._seen)
