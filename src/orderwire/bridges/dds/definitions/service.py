@@ -62,7 +62,7 @@ class _Client:
             self._retries[each] = now_s + pause_s, min(2 * pause_s, RETRY_MAX_S)
             data = bytearray(encode_request(each.name, each.type_hash))
             data[_ENCAPSULATION_BYTES:_ENCAPSULATION_BYTES] = bytes(self._header_bytes)
-            self._node.write(self._writer.id, data + bytes(-len(data) % 4))
+            self._node.write(self._writer.id, bytes(data) + bytes(-len(data) % 4))
 
     def responses(self) -> Iterator[bytes]:
         """Yield the responses that have arrived, also those for other clients."""
