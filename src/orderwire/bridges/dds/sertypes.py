@@ -17,6 +17,7 @@ Two rules follow from Cyclone's source:
 import ctypes
 import dataclasses
 from ctypes import c_char_p, c_size_t, c_uint32, c_uint64, c_void_p
+from functools import cache
 from typing import Any, NamedTuple
 
 from orderwire.bridges.dds.endpoints import Profile
@@ -162,15 +163,22 @@ def _sertype_of(library: Any, topic: Any) -> _Sertype:
 
 def _placeholder(participant: Any, keyed: bool) -> Any:
     """Return a topic that never gets a reader or writer."""
-    from cyclonedds.idl import make_idl_struct, types
     from cyclonedds.topic import Topic
+
+    return Topic(participant, "orderwire_placeholder", _placeholder_type(keyed))
+
+
+@cache
+def _placeholder_type(keyed: bool) -> Any:
+    """The package never frees a type, so all participants share these."""
+    from cyclonedds.idl import make_idl_struct, types
 
     data_type: Any = make_idl_struct("Opaque", "Opaque", {"first": types.uint8})
     description = dataclasses.dataclass(data_type).__idl__
     description.fill_type_data()
     if keyed:  # without `instances`, all samples still belong to one
         description.data_type_props |= _CONTAINS_KEY
-    return Topic(participant, "orderwire_placeholder", data_type)
+    return data_type
 
 
 def _copy_table(address: int, size: int, extra: int = 0) -> Any:
