@@ -2,6 +2,9 @@
 
 No subscriber can receive those, so they are listed without counting as a failure. That excuse needs
 evidence: the writer was created with a node, and it was not out of reach for long.
+
+Cyclone DDS starts at the first heartbeat that it receives, so it can also skip the samples that a
+volatile Fast DDS writer sends just after its match.
 """
 
 from collections import OrderedDict
