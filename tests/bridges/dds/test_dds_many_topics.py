@@ -45,10 +45,11 @@ SMALL_CACHES = """
 import gc, pathlib, re, signal
 from orderwire.participant.persistent import by_name
 from orderwire.bridges.dds import channels, graph, incoming, known_topics, readers, receiver
+from orderwire.recorder.status import writers
 
 channels.IDLE_MAX = known_topics.TOPICS_MAX = readers.TOPICS_MAX = 10
 receiver.DEPARTED_MAX = 2_000
-graph.DEPARTED_MAX = by_name._CACHED_KEYS = 10
+graph.DEPARTED_MAX = writers.DEPARTED_MAX = by_name._CACHED_KEYS = 10
 incoming.FORGET_S = 0.5
 
 def count_texts(*_):
