@@ -102,7 +102,7 @@ class Disruptions:
         robot = self.robot
         steps = math.ceil(seconds / ROUND_S_MAX) * [
             self._kill_driver,
-            robot.update_arm,
+            self._update_arm,
             self._wifi.lose_address,
             self._respawn_driver_and_watchdog,
             self._raise_alarm,
@@ -143,6 +143,11 @@ class Disruptions:
         self._stop_bridge()
         (self._folder / "day.json").write_bytes(msgspec.json.encode(day))
 
+    def _update_arm(self):
+        """Only a subscriber that starts with the same address can reach the new nodes later."""
+        self.robot.update_arm()
+        self.robot.replace_subscriber("neighbour")
+
     def _respawn_driver_and_watchdog(self):
         names = "depth_driver", "watchdog"
         self.robot.end(*(name for name in names if name in self.robot.processes))
@@ -169,7 +174,7 @@ class Disruptions:
     def _window(self):
         """Let the late subscribers join at the start of a window around the block's trigger."""
         name = f"window{len(self.day.windows)}"
-        self.robot.replace_newcomer()
+        self.robot.replace_subscriber("newcomer")
         time.sleep(DELAY_NS / 1e9 / 4)  # what a starting node has latched precedes the window
         start_ns = time.time_ns() // 10**6 * 10**6
         self.robot.command(f"join {name}", SUBSCRIBERS)

@@ -10,7 +10,7 @@ from polling import DEADLINE_S
 from robot_harness import jazzy, layout
 
 TOOL_INTERVAL_S = 60
-SUBSCRIBERS = ("subscriber", "newcomer")
+SUBSCRIBERS = ("subscriber", "newcomer", "neighbour")
 """Fast DDS nodes that started with different addresses do not find each other, hence two."""
 
 
@@ -58,10 +58,10 @@ class Robot:
         process.wait(DEADLINE_S)
         return time.time_ns()
 
-    def replace_newcomer(self):
-        if "newcomer" in self.processes:
-            self._end("newcomer")
-        self.start("newcomer")
+    def replace_subscriber(self, name):
+        if name in self.processes:
+            self._end(name)
+        self.start(name)
 
     def run_tool(self):
         tool = self._launch("tool", self._journal)

@@ -1,7 +1,7 @@
 """An ordinary subscriber of all topics, which chooses its QoS as `ros2 topic echo` does.
 
 Arguments: JOURNAL ROLE. The `subscriber` lists what it gets in `PID.received`. For the input line
-`join NAME`, it and the `newcomer` subscribe to the latched topics anew, and list those messages in
+`join NAME`, it and the other roles subscribe to the latched topics anew, and list those messages in
 `NAME.PID.late`. It polls, because an executor with 200 subscriptions would take more CPU time than
 the robot.
 """
