@@ -6,7 +6,7 @@ import sys
 import time
 from collections import defaultdict
 from datetime import datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from orderwire.aio.child_process import kill_group, log_tail, reap
 from orderwire.aio.launch.service import ORDERWIRE
@@ -16,6 +16,7 @@ from orderwire.chaos.pubsub.plan import SERVER
 from orderwire.chaos.pubsub.servers import Servers, until
 
 _COMMAND_S = 300.0
+_UNREAD_STATUS = "cannot read status records"
 
 
 class Report(NamedTuple):
@@ -24,7 +25,7 @@ class Report(NamedTuple):
     gaps: list[Gap]
     status: int | None
     as_of: float = 0.0
-    """When the ingest last read the status records, in seconds since 1970."""
+    """When the ingest last read the status records, in seconds since 1970; 0 if that failed."""
 
 
 class Reports:
@@ -96,5 +97,15 @@ class Reports:
         except (ValueError, KeyError) as error:
             problem = f"status {status}, {error!r}: {log_tail(log)[-500:]}"
             raise StuckError(f"{output.name} has no report; {problem}") from error
-        as_of = printed.get("as_of")
-        return Report(gaps, status, datetime.fromisoformat(as_of).timestamp() if as_of else 0.0)
+        return Report(gaps, status, status_read_at(printed))
+
+
+def status_read_at(printed: dict[str, Any]) -> float:
+    """Return the `as_of` of a printed report, or 0 if that reading has missed status records.
+
+    An attempt during a broker's outage also advances `as_of`, and the report warns of that.
+    """
+    as_of = printed.get("as_of")
+    if not as_of or any(_UNREAD_STATUS in each for each in printed.get("warnings", ())):
+        return 0.0
+    return datetime.fromisoformat(as_of).timestamp()
