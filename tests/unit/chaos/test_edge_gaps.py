@@ -202,6 +202,13 @@ def test_a_removed_record_is_known_by_the_time_at_which_its_bridge_wrote_it():
     assert broken(checked, [Gap("p", "p/odom", 7_204, 7_205, "lost", 1)]) == {"missed", "false"}
 
 
+@pytest.mark.parametrize(("removals", "expected"), [(1, {"false"}), (2, set())])
+def test_a_change_of_patterns_explains_only_a_repeat_that_the_proxy_saw(removals, expected):
+    removed = [event("removed", 21, id="r odom 20", timestamp_ms=20_000)] * removals
+    checked = site({20}, event("fault", 19, fault="change-patterns"), *removed, name="plant")
+    assert broken(checked, [Gap("p", "p/odom", 19, 21, "lost", 2)]) == expected
+
+
 def test_what_a_killed_mosquitto_has_forgotten_must_lie_in_a_gap():
     checked = site({59}, *killed("mosquitto"), name="plant")
     assert not broken(checked, [RIGHT["kill"]])

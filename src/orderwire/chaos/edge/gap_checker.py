@@ -321,11 +321,15 @@ def false_loss(case: Comparison) -> Iterator[str]:
 
 
 def _deliveries(site: Site, sent: Event) -> int:
-    """Return how often a bridge can have lost a message: MQTT repeats some after a kill."""
+    """Return how often a bridge can have lost a message: MQTT repeats some after a kill.
+
+    It also repeats one at a change of the patterns, which counts only if the proxy saw it twice.
+    """
     if site.is_dds or (sent["fate"] == "row" and sent["id"] not in site.removed):
         return 1
     repeats = sum(1 for kill in site.of["killed"] if 0 < kill["at"] - sent["at"] < MOSQUITTO_SAVE_S)
     if sent["fate"] == "row":
+        repeats += "change-patterns" in site.faults
         return min(1 + repeats, sum(1 for each in site.of["removed"] if each["id"] == sent["id"]))
     return 1 + repeats
 
