@@ -26,7 +26,7 @@ from orderwire.bridges.dds.endpoints import Profile as Profile
 from orderwire.bridges.dds.interfaces import Network
 from orderwire.bridges.dds.internals import Lease
 from orderwire.bridges.dds.presence import Presence
-from orderwire.bridges.dds.receiver import Receiver, Taken
+from orderwire.bridges.dds.receiver import ANY_STATE, TRAILER, Receiver, Taken
 from orderwire.bridges.dds.settings import Settings
 from orderwire.bridges.dds.settings import configuration as configuration
 from orderwire.bridges.dds.successor import Successor
@@ -56,9 +56,15 @@ class Local:
 
     def __init__(self, number: int, entity: Any) -> None:
         self.id = number
+        self._ref = number
+        """The package's name for the id, which programs of release 0.3.0 pass to `Node`."""
         self.entity = entity
         """The package's object, which belongs to the present participant."""
         self._filtered_before = self._rejected_before = 0
+
+    def __getattr__(self, name: str) -> Any:
+        """Offer the methods of the package's object."""
+        return getattr(self.entity, name)
 
     def filtered(self) -> int:
         """Return how many samples a reader has filtered by ownership. Cyclone calls them lost."""
@@ -101,6 +107,7 @@ class Node:
         name = name.replace(";", "_")
         user_data = f"{BRIDGE}={name};{ORIGINS}={b' '.join(origins).decode()};"
         self._identity = Identity(name, user_data.encode())
+        self._take = _clayer.ddspy_take
         self._write = _clayer.ddspy_write
         self._domain = Domain(self._settings, network or Network(), self._identity, self.receiver)
         self._library = self._domain.library
@@ -189,6 +196,16 @@ class Node:
     def resume(self) -> None:
         """Undo `interrupt`."""
         self._domain.set_interrupted(False)
+
+    def take(self, reader: int, count: int) -> list[tuple[bytes, Any]]:
+        """Return up to `count` serialised samples, each with its `SampleInfo`."""
+        taken = self._take(self._domain.entities[reader]._ref, ANY_STATE, count)
+        if not isinstance(taken, list):
+            return []
+        handles = self._domain.builtins[WRITERS].handles
+        for _, info in taken:
+            info.publication_handle = handles.get(info.publication_handle, 0)
+        return [(data[: -TRAILER.size] if info.valid_data else data, info) for data, info in taken]
 
     def take_labelled(self, reader: int) -> list[Taken]:
         """Remove and return a reader's samples, with their sequence numbers."""
@@ -318,16 +335,16 @@ class Node:
         local = self._locals[number] = Local(number, self._domain.entities[number])
         return local
 
-    def delete(self, local: Local) -> None:
+    def delete(self, endpoint: Local) -> None:
         """Delete a reader or writer."""
-        if (plan := self._plans.pop(local.id, None)) is None:
+        if (plan := self._plans.pop(endpoint.id, None)) is None:
             return
-        del self._locals[local.id]
-        self._last_values.pop(local.id, None)
-        self._held.pop(local.id, None)
-        self._domain.delete(local.id, plan.profile)
+        del self._locals[endpoint.id]
+        self._last_values.pop(endpoint.id, None)
+        self._held.pop(endpoint.id, None)
+        self._domain.delete(endpoint.id, plan.profile)
         if self.successor is not None:
-            self.successor.domain.delete(local.id, plan.profile)
+            self.successor.domain.delete(endpoint.id, plan.profile)
 
     def is_acknowledged(self, writer: Local, timeout_s: float = 0) -> bool:
         """Return whether all reliable readers get the samples so far. Any thread may call it."""
