@@ -93,7 +93,7 @@ class Rejoining:
             self._resolving = asyncio.create_task(resolving)
 
     def renew(self) -> None:
-        """Begin a rejoin on the same network, so that every peer discovers the bridge anew."""
+        """Begin a rejoin on the same network, so that every peer discovers the bridge again."""
         self._is_renewing = True
 
     def is_busy(self, node: Node) -> bool:
