@@ -34,6 +34,11 @@ FILE = f'<CycloneDDS><Domain id="0">{ONLY_WIFI}</Domain></CycloneDDS>'
 SHORT_LEASE = "<Discovery><LeaseDuration>3s</LeaseDuration></Discovery>"
 OTHER_ADDRESS = "10.77.0.99"
 REJOINED = "joined DDS again"
+RARE_HEARTBEATS = """<profiles xmlns="http://www.eprosima.com">
+  <data_writer profile_name="rare" is_default_profile="true">
+    <times><heartbeatPeriod><sec>3600</sec></heartbeatPeriod></times>
+  </data_writer>
+</profiles>"""
 ABSENT_VERSION_1 = (
     '{"version":1,"interfaces":["wlan0"],"participants":'
     '{"0110ab":[["r1/cmd_vel"],["an earlier boot",5,1700000000000000000]]}}'
@@ -166,6 +171,43 @@ def test_a_bridge_finds_nodes_that_announce_an_earlier_address(host, record, log
     until(lambda: logged_numbers(log)["own/second"])
     counts = node.finish()
     assert uploaded(running, log, counts)["own/second"][-1] == counts["own/second"]
+
+
+@pytest.mark.needs("ros2")
+@pytest.mark.parametrize("event", ["rejoin", "restart"])
+def test_a_rare_message_does_not_wait_for_a_heartbeat(
+    host, record, log, tmp_path, monkeypatch, event
+):
+    """Fast DDS normally sends one after 3 s. These writers would take an hour."""
+    profiles = tmp_path / "profiles.xml"
+    profiles.write_text(RARE_HEARTBEATS)
+    monkeypatch.setenv("FASTRTPS_DEFAULT_PROFILES_FILE", str(profiles))
+    topics = [f"own/alarm{number}" for number in range(40)]
+    running = record()
+    node = CountingNode(host)
+
+    def publish():
+        for topic in topics:
+            node.count(f"once {topic}")
+
+    publish()
+    until(lambda: logged_numbers(log).keys() >= set(topics))
+    if event == "rejoin":
+        lose_address(host)
+        get_address(host, OTHER_ADDRESS)
+        running.wait_for(f"({OTHER_ADDRESS})")
+        expected = [1, 2]
+    else:
+        running.stop()
+        publish()
+        running = record()
+        until(lambda: running.metric("dropped_messages_total", reason="restart") == len(topics))
+        expected = [1, 3]
+    publish()
+    numbers = uploaded(running, log, dict.fromkeys(topics, expected[-1]))
+    assert all(numbers[topic] == expected for topic in topics)
+    listed = [each for each in drops(source_when(log, "r1")) if each.reason == "restart"]
+    assert sum(each.count for each in listed) == (expected[-1] - len(expected)) * len(topics)
 
 
 def test_a_node_behind_the_wifi_is_unknown_until_it_is_back(hosts, record, log):

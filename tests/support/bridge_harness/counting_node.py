@@ -2,10 +2,12 @@
 
     counting_node.py [CYCLONE_SETTINGS]    # without them, it uses rclpy
 
-It also has the latched topic `latched`. An empty line ends the counting. The node then waits for
-all acknowledgements, and prints each topic's last number as JSON.
+The line `once TOPIC` publishes only that topic's next number. The node also has the latched topic
+`latched`. An empty line ends the counting. The node then waits for all acknowledgements, and prints
+each topic's last number as JSON.
 """
 
+import functools
 import json
 import sys
 import threading
@@ -66,20 +68,28 @@ def main():
     publish_latched, *_ = node.publisher("latched", latched=True)
     publish_latched("1")
     counts, threads, ended = {}, [], threading.Event()
+    publisher = functools.cache(node.publisher)
+
+    def publish_next(topic, publish):
+        counts[topic] = counts.get(topic, 0) + 1
+        publish(str(counts[topic]))
 
     def count(topic, publish, wait_for_acknowledgements):
         while not ended.wait(PAUSE_S):
-            counts[topic] = counts.get(topic, 0) + 1
-            publish(str(counts[topic]))
+            publish_next(topic, publish)
         assert wait_for_acknowledgements()
 
-    while topic := input():
-        publish, subscribers, acknowledge = node.publisher(topic)
-        while not subscribers():
+    while line := input():
+        topic = line.removeprefix("once ")
+        publish, subscribers, acknowledge = publisher(topic)
+        while topic not in counts and not subscribers():
             time.sleep(PAUSE_S)
-        threads.append(threading.Thread(target=count, args=(topic, publish, acknowledge)))
-        threads[-1].start()
-        print(topic, flush=True)
+        if topic == line:
+            threads.append(threading.Thread(target=count, args=(topic, publish, acknowledge)))
+            threads[-1].start()
+        else:
+            publish_next(topic, publish)
+        print(line, flush=True)
     ended.set()
     for each in threads:
         each.join()

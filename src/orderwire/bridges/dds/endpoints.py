@@ -8,7 +8,7 @@ import ctypes
 import struct
 import time
 from collections import deque
-from collections.abc import Container
+from collections.abc import Callable, Container
 from ctypes import POINTER, byref, c_char_p, c_int, c_int64, c_size_t, c_uint32, c_uint64, c_void_p
 from typing import Any, NamedTuple
 
@@ -26,6 +26,7 @@ REDISCOVERY_S = 10.0
 """How long a participant that has taken over may need to find what its predecessor knew."""
 
 _TOPICS = {"participants": 0x7FFF0001, "writers": 0x7FFF0003, "readers": 0x7FFF0004}
+_ADDRESSES = b"__NetworkAddresses"
 _ALIVE = 16
 _KEYED_KINDS = (0x02, 0x07)
 """The last byte of the GUID of a writer or reader with a key (RTPS 9.3.1.2)."""
@@ -83,6 +84,8 @@ class Change(NamedTuple):
     """One of another participant that has appeared."""
     is_unreachable: bool = False
     """Whether it has left only in that a new participant has not found it."""
+    addresses: str = ""
+    """Those of a participant that has appeared, as Cyclone lists them."""
 
 
 def writer_id(guid: str) -> bytes:
@@ -149,6 +152,8 @@ class BuiltinReader:
         self._unconfirmed: dict[int, str] = {}
         """Those of the predecessor that have not been found yet."""
         self._confirm_by_s = 0.0
+        self.on_read: Callable[[Change], None] = lambda _: None
+        """Receives each change that this participant has found itself, before it is taken."""
 
     def take(self) -> Change | None:
         """Remove and return the next change, if there is one."""
@@ -212,6 +217,7 @@ class BuiltinReader:
         else:
             self.handles.pop(info.instance_handle, None)
             self.present.pop(change.handle, None)
+        self.on_read(change)
         return change
 
     def _change(self, address: int, info: _SampleInfo) -> Change:
@@ -224,7 +230,7 @@ class BuiltinReader:
         qos = _Qos(self._library, sample.qos)
         user_data = qos.user_data()
         if layout is _ParticipantSample:
-            return change._replace(user_data=user_data)
+            return change._replace(user_data=user_data, addresses=qos.addresses())
         if participant_of(guid) in self._ignored:
             return change
         profile = Profile(
@@ -291,6 +297,13 @@ class _Qos:
         text = ctypes.string_at(data, size.value).decode(errors="replace")
         self._library.dds_free(data)
         return {key: value for key, _, value in (each.partition("=") for each in text.split(";"))}
+
+    def addresses(self) -> str:
+        value = c_void_p()
+        self._library.dds_qget_prop(self._qos, _ADDRESSES, byref(value))
+        text = ctypes.string_at(value).decode(errors="replace") if value else ""
+        self._library.dds_free(value)
+        return text
 
     def partitions(self) -> tuple[str, ...]:
         count = c_uint32()

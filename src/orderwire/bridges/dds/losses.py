@@ -83,7 +83,8 @@ class Losses:
                 last = first_known
             elif not is_new:  # a fragment of that sample has arrived
                 last = first_known - 1
-            if sent == last and not is_new:  # they are older than the run
+            is_followed = is_new or self._progress.knows(source.endpoint.guid)
+            if sent == last and not is_followed:  # they are older than the recording
                 return
             self._count_earlier(source, last + 1, 0, known_s)
         if sent > last:
