@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import threading
 import time
 from contextlib import asynccontextmanager
 
@@ -28,6 +29,7 @@ from orderwire.persistence.requests import Request, decode_request
 from orderwire.pipeline.account.window import Window
 from orderwire.recorder.ring import recorder
 from orderwire.recorder.ring.ledger import read_ledger
+from orderwire.recorder.ring.store import RingStore
 from orderwire.recorder.status.run import BridgeRole
 from orderwire.web.fleet.sources import SourceSummary, Totals
 
@@ -80,15 +82,31 @@ def fetch(log, robot, start_ns, end_ns, *options):
     return CliRunner().invoke(main, ["fleet", "fetch", robot, f"--address={log}", *times, *options])
 
 
-def test_a_trigger_is_passed_on_only_after_its_window_is_on_disk(tmp_path, log, monkeypatch):
-    monkeypatch.setattr(black_box, "HOLD_S", NEVER_S)
+def test_a_trigger_is_stamped_at_once_and_stored_after_its_window(tmp_path, log, monkeypatch):
+    monkeypatch.setattr(recorder, "PIN_S", NEVER_S)
+    disk_responds = threading.Event()
+    add_windows = RingStore.add_windows
+
+    def add_slowly(store, *arguments):
+        assert disk_responds.wait(DEADLINE_S)
+        add_windows(store, *arguments)
+
+    monkeypatch.setattr(RingStore, "add_windows", add_slowly)
 
     async def run():
         async with recording(log, tmp_path, "r1") as (inbound, report, write):
+            write("odom", b"0")  # its upload is running when the alarm comes
+            await inbound.participant.flush()
             write("kept/camera", b"before")
             write("alarm", b"1")
-            assert report.events["in", "forwarded"] == 0
-            await inbound.drain()
+            write("odom", b"1")
+            forwarded = report.events["in", "forwarded"]
+            flushing = asyncio.create_task(inbound.flush())
+            await asyncio.wait([flushing], timeout=1)  # expires
+            unstored = inbound.participant._persistent.spool.incoming.samples
+            disk_responds.set()
+            assert (forwarded, unstored) == (3, 2)
+            await flushing
             assert len(read_ledger(tmp_path / "ring").transfers) == 1
             write("kept/camera", b"after")
             write("kept/tf_static", b"always uploaded")

@@ -1,7 +1,7 @@
 """`--keep` and its triggers: which messages go to the ring, and which windows are uploaded.
 
-A trigger message is held until its window is on disk, so that a crash does not leave a logged alarm
-without its window. `HOLD_S` bounds that delay. A trigger that fires too often is refused: its
+A trigger's window reaches the disk before its message does, so that a crash does not leave a logged
+alarm without its window (see `Ring.is_pinning`). A trigger that fires too often is refused: its
 message is still logged, and the status reports a `trigger_storm` for the time that no window has.
 
 A message gets its stamp when it leaves the bridge's backlog. A window is therefore extended when
@@ -51,8 +51,6 @@ TOPICS_MAX = 8_192
 """Kept topics that have not been closed."""
 STORM_NS = 600 * NS_PER_S
 """A trigger whose windows have overlapped for this long is refused until it pauses."""
-HOLD_S = 1.0
-"""How long a trigger message waits at most until its window is on disk."""
 TIMER_MIN_S = 0.01
 """The shortest interval in which hold times are checked without a message."""
 _DESCRIBE_THE_ROBOT = ("tf_static", "robot_description")
@@ -124,7 +122,6 @@ class BlackBox:
         self._last_accepted: Accepted | None = None
         self._open_until_ns = 0
         """When its window ends, as a `Moment.running_ns`."""
-        self._opened_at = -math.inf
         self._refused: list[Interval] = []
         """The stamps that refused triggers asked for, while another window may still get them."""
         self._refused_timeline = ring.now().timeline
@@ -181,15 +178,6 @@ class BlackBox:
         else:
             self._report.events["in", "kept"] += 1
         return True
-
-    @property
-    def is_pinning(self) -> bool:
-        """Whether messages must wait until a new trigger's window is on disk.
-
-        That way, no stored trigger lacks its window after a power cut.
-        """
-        is_unstored = self.ring.checkpointed_at <= self._opened_at
-        return is_unstored and self._loop.time() < self._opened_at + HOLD_S
 
     def checks(self, name: str, schema: Schema | None) -> tuple[Check, ...]:
         """Return a topic's trigger checks for `watch`. There are none unless it can trigger."""
@@ -295,8 +283,6 @@ class BlackBox:
             last = Window(new_id(), start, end, is_trigger=True, timeline=timeline)
             if self._window is None or end >= self._window.end:
                 self._window = last
-            if is_trigger:
-                self._opened_at = self._loop.time()
             self.ring.add_window(last, is_urgent=is_trigger)
         self._state.shares.add(trigger, last.id, added_ns)
 

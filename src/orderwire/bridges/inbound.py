@@ -402,8 +402,6 @@ class Inbound:
             return False
         if len(data) > _SMALL_BYTES_MAX or name in self._large or name in self._latched:
             return False
-        if self._black_box is not None and self._black_box.is_pinning:
-            return False
         key = shortcut.key
         headers = shortcut.headers
         if own_headers is not None:
@@ -425,11 +423,8 @@ class Inbound:
 
         `again`: it was held, and has been counted.
         """
-        if (black_box := self._black_box) is not None:
-            if channel.kept is not None:
-                return black_box.keep(channel.kept, Envelope(data, key, headers))
-            if black_box.is_pinning:
-                return False
+        if channel.kept is not None and self._black_box is not None:
+            return self._black_box.keep(channel.kept, Envelope(data, key, headers))
         refusal = None if again else channel.refusal
         if refusal and (channel in self._holding or time.monotonic() < refusal.retry_at):
             return self._write_refused(channel, refusal, (data, key, headers))
@@ -599,12 +594,10 @@ class Inbound:
                         await asyncio.sleep(0)
                         yield_at = time.monotonic() + DRAIN_SLICE_S
                     continue
-                channel, data, *_ = self.backlog[0]
+                channel, *_ = self.backlog[0]
                 await asyncio.sleep(RETRY_PAUSE_S)
                 if (writer := channel.writer) is None:
                     continue
-                if self._black_box is not None and channel.unchecked_bytes >= len(data):
-                    continue  # it may only have waited for a trigger's window
                 if channel.unchecked_bytes and channel.appends is not None:
                     await self._confirm(channel.appends)
                     channel.unchecked_bytes = 0

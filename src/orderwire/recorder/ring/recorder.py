@@ -38,6 +38,8 @@ FOLDER = "ring"
 """Within the spool's directory."""
 CHECKPOINT_S = 1.0
 """Interval at which open windows grow and progress is stored. A new window does not wait."""
+PIN_S = 1.0
+"""How long the spool's samples wait at most until a new window is on disk."""
 UNSTORED_BYTES = 4 << 20
 """With more in memory, samples do not wait for the sync interval."""
 BUFFER_BYTES_MAX = 128 << 20
@@ -139,8 +141,10 @@ class Ring(Storage):
         """Called for each loss that the ring has put into the status."""
         self.on_checkpoint: Callable[[bool], None] = lambda _: None
         """Called after each checkpoint, with whether the ring is closing."""
-        self.checkpointed_at = -math.inf
-        """The loop's time before which all windows were stored, or failed to be."""
+        self._pinned = asyncio.Event()
+        """Clear while an urgent window waits for the disk."""
+        self._pinned.set()
+        self._pin_timer: asyncio.TimerHandle | None = None
         self.unstored = self.waiting_bytes = 0
         self.is_busy = False
         self.load = 0.0
@@ -243,6 +247,23 @@ class Ring(Storage):
         if is_urgent:
             self._checkpoint_at = 0.0
             self.wake()
+            if self._pin_timer is not None:
+                self._pin_timer.cancel()
+            self._pin_timer = self._loop.call_later(PIN_S, self._pinned.set)
+            self._pinned.clear()
+
+    @property
+    def is_pinning(self) -> bool:
+        """Whether new samples must stay in memory, because an urgent window is not on disk yet.
+
+        That way, no stored trigger lacks its window after a power cut.
+        """
+        return not self._pinned.is_set()
+
+    async def wait_pinned(self) -> None:
+        """Wait while `is_pinning` is true."""
+        while self.is_pinning:
+            await self._pinned.wait()
 
     def report(self, loss: Drop) -> None:
         """Put a loss with record times into the status."""
@@ -289,6 +310,7 @@ class Ring(Storage):
         now = self.now()
         entries = self._entries
         windows = list(self._windows.values())
+        pin_timer = self._pin_timer
         self._entries = []
         self._windows = {}
         self._is_awaited = False
@@ -306,7 +328,8 @@ class Ring(Storage):
             await self._append(entries, now)
         if has_checkpoint:
             await self._checkpoint(now)
-            self.checkpointed_at = began
+            if self._pin_timer is pin_timer:  # no urgent window is newer than this round
+                self._pinned.set()
             if windows:  # their triggers have waited for this
                 self._appender.hurry()
             self.on_checkpoint(self._is_closing)

@@ -105,7 +105,9 @@ class SpoolAppender(Appender):
         self._settings = settings
         self.incoming = Buffer(BUFFER_SAMPLES_MAX, BUFFER_BYTES_MAX, self._start_timer)
         """Counts the samples that neither the disk nor the log has confirmed."""
-        self._disk = Disk(settings, self.incoming, self.window_bytes, self._held, self._offer)
+        self._disk = Disk(
+            settings, self.incoming, self.window_bytes, self._held, self._offer, self._wait_pinned
+        )
         self.ring: Ring | None = None
         self._log = LogWatch(
             brokers, self._disk, holds_samples=self._holds_samples, replaced=self._leave_cluster
@@ -614,8 +616,14 @@ class SpoolAppender(Appender):
                 self._storage(backlog).to_load[backlog] = None
                 self._storage(backlog).wake()
             return
+        if self.ring is not None and self.ring.is_pinning:
+            return
         for chunk in backlog.cut(backlog.sent, window - backlog.sent_bytes, window):
             backlog.send(chunk)
+
+    async def _wait_pinned(self) -> None:
+        if self.ring is not None:
+            await self.ring.wait_pinned()
 
     def _held(self) -> Iterable[Backlog]:
         return filter(self._batches.holds, map(self._backlogs.__getitem__, self.incoming.active))

@@ -14,7 +14,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 from orderwire.persistence.durability import SpoolSettings
 from orderwire.recorder.spool.backlog import Backlog
@@ -48,11 +48,13 @@ class Disk(Storage):
         window_bytes: Callable[[], int],
         held: Callable[[], Iterable[Backlog]],
         on_store: Callable[[Backlog, list[Chunk]], None],
+        before_commit: Callable[[], Awaitable[None]],
     ) -> None:
         """`memory` counts the samples that may yet have to be stored.
 
         `held` returns the backlogs that wait for a batch, which join any commit of samples.
-        `on_store` is given the samples that are about to leave memory.
+        `on_store` is given the samples that are about to leave memory. Each commit first waits for
+        `before_commit`.
         """
         super().__init__(window_bytes)
         self.store = Store(settings.directory, settings.bytes_max)
@@ -66,6 +68,7 @@ class Disk(Storage):
         self._memory = memory
         self._held = held
         self._on_store = on_store
+        self._before_commit = before_commit
         self._free_bytes = self.stored_bytes = 0
         self._task: asyncio.Task[None] | None = None
         self._retry_at = self._store_at = self._load_at = self._saved_at = 0.0
@@ -164,6 +167,7 @@ class Disk(Storage):
         while not is_last or (self.to_store and not self.failure):
             if not is_last:
                 await self._pause(self._pause_s())
+            await self._before_commit()
             self._wanted.clear()
             is_last = self._closing
             finished = self._next_round
