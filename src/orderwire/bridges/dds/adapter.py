@@ -327,6 +327,7 @@ class DdsAdapter(Adapter):
         incoming.discover(time.monotonic() + slice_s)
         self._unreceived.expect_new()
         outgoing.discover(time.monotonic() + slice_s)
+        node.request_heartbeats()
         has_peers = bool(node.peers)
         has_topics = incoming.has_found or outgoing.has_found
         have_vanished = not has_peers and self._silence.vanished_at_s > self._peers_seen_s - CHECK_S

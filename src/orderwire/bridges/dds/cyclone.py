@@ -291,6 +291,10 @@ class Node:
             if time.monotonic() > until_s:
                 return
 
+    def request_heartbeats(self) -> None:
+        """Send the due requests to the writers that `discovered` has yielded. See `Heartbeats`."""
+        self._domain.heartbeats.send_due()
+
     @property
     def is_discovering(self) -> bool:
         """Whether `discovered` has run out of time before the last writer."""

@@ -116,9 +116,9 @@ class Domain:
         }
         for number, reader in self.builtins.items():
             self._watch(reader.id, number)
-        self._heartbeats = Heartbeats()
-        self.builtins[PARTICIPANTS].on_read = self._heartbeats.follow_participant
-        self.builtins[WRITERS].on_read = self._heartbeats.follow_writer
+        self.heartbeats = Heartbeats()
+        self.builtins[PARTICIPANTS].on_read = self.heartbeats.follow_participant
+        self.builtins[WRITERS].on_read = self.heartbeats.follow_writer
 
     @contextlib.contextmanager
     def _reaching(self, lost: set[str], user_data: bytes) -> Iterator[None]:
@@ -184,7 +184,7 @@ class Domain:
             raise OSError(f"cannot use the DDS topic {profile.topic!r}: {error}") from None
         self.entities[number] = entity
         if not plan.is_writer:
-            self._heartbeats.add_reader(number, profile, entity.guid.hex)
+            self.heartbeats.add_reader(number, profile, entity.guid.hex)
         if plan.is_watched:
             self._watch(entity._ref, number)
 
@@ -193,7 +193,7 @@ class Domain:
         if (entity := self.entities.pop(number, None)) is not None:
             self.library.dds_delete(self.library.dds_get_parent(entity._ref))
             entity.topic.__del__()
-            self._heartbeats.remove_reader(number, profile)
+            self.heartbeats.remove_reader(number, profile)
             self._release_topic(profile)
 
     def _release_topic(self, profile: Profile) -> None:

@@ -5,23 +5,23 @@ one when it discovers a reader, but Cyclone ignores it if it does not know the w
 one follows 3 s after the next sample, however much later that is. Cyclone's own request has the
 sequence number 1, and Fast DDS answers only those with 0.
 
-Only a reader that is older than its writer's discovery needs this. A transient-local one does not,
-because its writer repeats the heartbeat until the history is acknowledged.
+Only a reader that is older than its writer's discovery needs this.
 """
 
-import contextlib
+import heapq
 import re
 import socket
 import struct
+import time
 from collections import defaultdict
+from contextlib import suppress
 from ipaddress import IPv4Address
-from typing import TypeVar
 
 from orderwire.bridges.dds.endpoints import Change, Profile
 from orderwire.persistence.node_graph import participant_of
 
-_Key = TypeVar("_Key")
-
+DELAYS_S = (0.0, 0.3, 1.0, 2.0)
+"""After a writer's discovery. A node's socket can overflow while it discovers the bridge."""
 _FAST_DDS = "010f"
 """The vendor id, with which its GUIDs begin."""
 _ADDRESS = re.compile(r"udp/([\d.]+):(\d+)")
@@ -37,7 +37,7 @@ _LITTLE_ENDIAN = 1
 _EMPTY_SET = bytes(12)
 """The sequence number 0, and no bits."""
 _COUNT = struct.pack("<I", 1)
-"""A writer ignores it once Cyclone has acknowledged anything."""
+"""Cyclone's first ACKNACK has the same count, and a writer ignores whichever comes second."""
 
 
 class Heartbeats:
@@ -45,58 +45,57 @@ class Heartbeats:
 
     def __init__(self) -> None:
         self._readers: dict[str, dict[int, str]] = defaultdict(dict)
-        """By topic and id, the GUID of each reader that needs requests."""
+        """By topic and id, the GUID of each reliable reader."""
         self._addresses: dict[str, list[tuple[str, int]]] = {}
         """Of the present participants, by their GUID's prefix."""
-        self._due: dict[str, dict[str, str]] = defaultdict(dict)
-        """By participant, the topic of each writer that was reported before it."""
+        self._requests: list[tuple[float, str, str]] = []
+        """A heap with the time of each, and the GUIDs of its reader and its writer."""
 
     def add_reader(self, number: int, profile: Profile, guid: str) -> None:
         """Record that a reader has been created."""
-        if profile.reliable and not profile.durable:
+        if profile.reliable:
             self._readers[profile.topic][number] = guid
 
     def remove_reader(self, number: int, profile: Profile) -> None:
         """Record that a reader has been deleted."""
-        _remove(self._readers, profile.topic, number)
+        self._readers[profile.topic].pop(number, None)
+        if not self._readers[profile.topic]:
+            del self._readers[profile.topic]
 
     def follow_participant(self, change: Change) -> None:
         """Learn or forget a participant's addresses."""
         prefix = participant_of(change.guid)
         if not change.is_alive:
             self._addresses.pop(prefix, None)
-        elif change.addresses and prefix.startswith(_FAST_DDS):
+        elif change.addresses:
             self._addresses[prefix] = [
                 (host, int(port) + _DATA_PORT_OFFSET)
                 for host, port in _ADDRESS.findall(change.addresses)
                 if not IPv4Address(host).is_multicast
             ]
-            self._send_due(prefix)
 
     def follow_writer(self, change: Change) -> None:
-        """Send the requests to a writer that has appeared."""
-        prefix = participant_of(change.guid)
-        if not change.is_alive:
-            _remove(self._due, prefix, change.guid)
-        elif change.endpoint is not None and prefix.startswith(_FAST_DDS):
-            profile = change.endpoint.profile
-            if profile.reliable and profile.topic in self._readers:
-                self._due[prefix][change.guid] = profile.topic
-                self._send_due(prefix)
-
-    def _send_due(self, prefix: str) -> None:
-        if (addresses := self._addresses.get(prefix)) is None:
+        """Schedule the requests for a writer that has appeared."""
+        writer = change.endpoint
+        if writer is None or not (writer.profile.reliable and writer.guid.startswith(_FAST_DDS)):
             return
-        for writer, topic in self._due.pop(prefix, {}).items():
-            for reader in self._readers.get(topic, {}).values():
-                _send(_request(bytes.fromhex(reader), bytes.fromhex(writer)), addresses)
+        # Cyclone may be about to request a durable writer's history, which must not come second.
+        delays_s = DELAYS_S[1:] if writer.profile.durable else DELAYS_S
+        now_s = time.monotonic()
+        for reader in self._readers.get(writer.profile.topic, {}).values():
+            for delay_s in delays_s:
+                heapq.heappush(self._requests, (now_s + delay_s, reader, writer.guid))
 
-
-def _remove(groups: dict[str, dict[_Key, str]], name: str, key: _Key) -> None:
-    if (group := groups.get(name)) is not None:
-        group.pop(key, None)
-        if not group:
-            del groups[name]
+    def send_due(self) -> None:
+        """Send the requests whose time has come."""
+        due = set()
+        while self._requests and self._requests[0][0] <= time.monotonic():
+            _, reader, writer = heapq.heappop(self._requests)
+            due.add((reader, writer))
+        for reader, writer in due:
+            packet = _request(bytes.fromhex(reader), bytes.fromhex(writer))
+            for address in self._addresses.get(participant_of(writer), ()):
+                _send(packet, address)
 
 
 def _request(reader: bytes, writer: bytes) -> bytes:
@@ -111,8 +110,7 @@ def _submessage(kind: int, body: bytes) -> bytes:
     return _SUBMESSAGE.pack(kind, _LITTLE_ENDIAN, len(body)) + body
 
 
-def _send(packet: bytes, addresses: list[tuple[str, int]]) -> None:
-    """A request that is lost leaves the writer's first sample late, but does not lose it."""
-    for address in addresses:
-        with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as sender:
-            sender.sendto(packet, socket.MSG_DONTWAIT, address)
+def _send(packet: bytes, address: tuple[str, int]) -> None:
+    """A failure leaves the writer's next sample late, but does not lose it."""
+    with suppress(OSError, OverflowError), socket.socket(type=socket.SOCK_DGRAM) as sender:
+        sender.sendto(packet, socket.MSG_DONTWAIT, address)

@@ -60,6 +60,7 @@ class Successor:
                 break
         for builtin in domain.builtins.values():
             builtin.look_ahead(until_s)
+        domain.heartbeats.send_due()
         self._collect()
 
     def _collect(self) -> None:
