@@ -12,12 +12,15 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.status.fold import StatusFold
 from orderwire.persistence.status.records import (
+    FORGOTTEN_WRITERS,
     Backlog,
     Drop,
     Heartbeat,
     Identity,
     Page,
+    RingStatus,
     StreamStatus,
+    WriterPresence,
     decode_status,
     encode_status,
     status_key,
@@ -58,6 +61,14 @@ def test_version_1_stays_readable(tmp_path):
         assert (status_key(record).hex(), decode_status(bytes.fromhex(value))) == (key, record)
     (tmp_path / "0000000001.status").write_bytes(bytes.fromhex(stored["spooled"]))
     assert Journal(tmp_path).open() == [SNAPSHOT]
+
+
+def test_stored_pages_with_latched_writers_stay_readable():
+    stored = json.loads(FIXTURE.read_text())["latched"]
+    ring, writers = (decode_status(bytes.fromhex(each)) for each in stored)
+    assert ring == Page(5, 4, 0, ring=RingStatus(("fleet/r1/camera/**",), 900, 1_000, 100))
+    periods = WriterPresence("010fab", 3, 100), WriterPresence(FORGOTTEN_WRITERS, 1, 110, 150)
+    assert writers == Page(5, 4, 3, writers=periods)
 
 
 @pytest.mark.parametrize("source", ["fleet/r1", "fleet.r1", "r_1", "küche/1", "bridge-1@robot"])

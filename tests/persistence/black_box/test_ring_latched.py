@@ -177,11 +177,14 @@ def test_a_power_cut_while_a_sample_is_copied_keeps_it(tmp_path):
             assert (earlier_values(camera), camera.losses) == ([1], [])
 
 
-def test_a_stored_ring_with_a_spared_sample_opens(tmp_path):
-    with zipfile.ZipFile(Path(__file__).with_name("ring-1-latched.zip")) as archive:
+@pytest.mark.parametrize(
+    ("name", "expected"), [("ring-1-latched.zip", [1]), ("ring-1-deep.zip", [2, 3, 4])]
+)
+def test_a_stored_ring_with_latched_samples_opens(tmp_path, name, expected):
+    with zipfile.ZipFile(Path(__file__).with_name(name)) as archive:
         archive.extractall(tmp_path)
     with Camera(tmp_path, 9) as camera:
-        assert earlier_values(camera) == [1]
+        assert earlier_values(camera) == expected
 
 
 def test_ever_new_topics_do_not_fill_the_memory_before_the_ring_is_full(tmp_path, monkeypatch):

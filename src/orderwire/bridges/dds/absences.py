@@ -2,14 +2,12 @@
 
 import time
 from collections.abc import Collection, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from orderwire.bridges.dds.progress import Moment
 from orderwire.bridges.report import Report
-from orderwire.bridges.state_files import Checked, read_state, write_state
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.bridges.state_files import Checked, StateFile
 
 FILE = "dds-absent.json"
 
@@ -36,19 +34,15 @@ class AbsenceFile:
 
     def __init__(self, directory: Path | None, report: Report) -> None:
         """Read what the previous run has left. Without a directory, nothing is remembered."""
-        self._path = None if directory is None else directory / FILE
-        self._report = report
-        self._disk = ThreadPoolExecutor(1, "orderwire-dds-absent")
+        self._file = StateFile(
+            Saved,
+            report.warn,
+            unread="cannot tell which DDS nodes were out of reach",
+            unwritten="a restart may not list the DDS nodes out of reach",
+        )
         self.interfaces: list[str] = []
         self.absences: dict[str, Absence] = {}
-        if self._path is None:
-            return
-        try:
-            saved = read_state(self._path, Saved)
-        except FileNotFoundError:
-            return
-        except (OSError, *UNREADABLE) as error:
-            report.warn(f"cannot tell which DDS nodes were out of reach: {self._path}: {error}")
+        if directory is None or (saved := self._file.open(directory / FILE)) is None:
             return
         self.interfaces = saved.interfaces
         for prefix, (topics, since) in saved.participants.items():
@@ -58,23 +52,18 @@ class AbsenceFile:
     def save(self, interfaces: Collection[str], absences: Mapping[str, Absence]) -> None:
         """Replace the content in the background, if it differs."""
         names = sorted(interfaces) if absences else []
-        if self._path is None or (names, absences) == (self.interfaces, self.absences):
-            return
+        self._file.is_outdated |= (names, absences) != (self.interfaces, self.absences)
         self.interfaces = names
         self.absences = dict(absences)
+        self._file.save(self._content)
+
+    def _content(self) -> Saved:
         participants = {
             prefix: (sorted(topics), Moment.of(since_s))
-            for prefix, (topics, since_s) in absences.items()
+            for prefix, (topics, since_s) in self.absences.items()
         }
-        saved = Saved(version=1, interfaces=names, participants=participants)
-        self._disk.submit(self._write, self._path, saved)
-
-    def _write(self, path: Path, saved: Saved) -> None:
-        try:
-            write_state(path, saved, sync=True)
-        except OSError as error:
-            self._report.warn(f"a restart may not list the DDS nodes out of reach: {error}")
+        return Saved(version=1, interfaces=self.interfaces, participants=participants)
 
     def close(self) -> None:
         """Wait for the last write."""
-        self._disk.shutdown()
+        self._file.close()

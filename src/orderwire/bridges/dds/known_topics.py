@@ -9,7 +9,6 @@ head start.
 import contextlib
 import hashlib
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Literal
 
@@ -18,8 +17,7 @@ import msgspec
 from orderwire.bridges.dds.cyclone import Profile
 from orderwire.bridges.report import Report
 from orderwire.bridges.state import state_directories
-from orderwire.bridges.state_files import Checked, read_state, write_state
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.bridges.state_files import Checked, StateFile
 
 FILE = "dds-topics.json"
 TOPICS_MAX = 1_024
@@ -53,14 +51,15 @@ class KnownTopics:
     """
 
     def __init__(self, report: Report) -> None:
-        self._report = report
+        self._file = StateFile(
+            Saved,
+            report.warn,
+            unread="cannot subscribe ahead to earlier topics",
+            unwritten="a restart cannot subscribe ahead",
+        )
         self._profiles: dict[Profile, Profile] = {}
         """The key lacks the type hash, so that a changed definition replaces the old one."""
-        self._path: Path | None = None
-        self._changed = False
-        """Whether `save` has to write the file. A failed write sets it again."""
         self._save_at = 0.0
-        self._disk = ThreadPoolExecutor(1, "orderwire-dds-topics")
 
     @property
     def profiles(self) -> list[Profile]:
@@ -70,7 +69,7 @@ class KnownTopics:
     @property
     def directory(self) -> Path | None:
         """Where the bridge keeps its state, after `open`."""
-        return self._path and self._path.parent
+        return self._file.path and self._file.path.parent
 
     def __contains__(self, profile: Profile) -> bool:
         return self._profiles.get(_key(profile)) == profile
@@ -78,46 +77,27 @@ class KnownTopics:
     def add(self, profile: Profile) -> None:
         """Record that a writer has appeared."""
         key = _key(profile)
-        self._changed |= self._profiles.pop(key, None) != profile
+        self._file.is_outdated |= self._profiles.pop(key, None) != profile
         self._profiles[key] = profile
         if len(self._profiles) > TOPICS_MAX:
             del self._profiles[next(iter(self._profiles))]
 
     def open(self, directory: Path) -> None:
         """Load the topics of earlier runs with this directory, once."""
-        if self._path is not None:
-            return
-        self._path = directory / FILE
-        try:
-            saved = read_state(self._path, Saved)
-        except FileNotFoundError:
-            return
-        except (OSError, *UNREADABLE) as error:
-            self._report.warn(f"cannot subscribe ahead to earlier topics: {self._path}: {error}")
-            self._changed = True
-            return
-        for profile in saved.topics:
-            self.add(profile)
-        self._changed = False
+        if saved := self._file.open(directory / FILE):
+            for profile in saved.topics:
+                self.add(profile)
+            self._file.is_outdated = False
 
     def save_if_due(self) -> None:
         """Like `save`, unless the last change was saved too recently."""
-        if self._changed and time.monotonic() >= self._save_at:
+        if self._file.is_outdated and time.monotonic() >= self._save_at:
             self._save_at = time.monotonic() + len(self._profiles) / SAVED_TOPICS_PER_S
             self.save()
 
     def save(self) -> None:
         """Write the file in a worker thread, if the topics have changed."""
-        if self._path is not None and self._changed:
-            self._changed = False
-            self._disk.submit(self._write, self._path, Saved(version=1, topics=self.profiles))
-
-    def _write(self, path: Path, saved: Saved) -> None:
-        try:
-            write_state(path, saved, sync=True)
-        except OSError as error:
-            self._changed = True
-            self._report.warn(f"a restart cannot subscribe ahead: {error}")
+        self._file.save(lambda: Saved(version=1, topics=self.profiles))
 
 
 def _key(profile: Profile) -> Profile:

@@ -6,15 +6,13 @@ a restart. A restarted bridge therefore also knows these types from their first 
 """
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Literal
 
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
-from orderwire.bridges.state_files import Checked, read_state, write_state
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.bridges.state_files import Checked, StateFile
 from orderwire.schemas import Schema
 
 FILE = "dds-definitions.json"
@@ -39,22 +37,16 @@ class Learned:
         self._definitions: dict[str, Schema] = {}
         self._unlogged: dict[str, asyncio.Task[str] | None] = {}
         """With the task that is logging it."""
-        self._path: Path | None = None
-        self._has_changed = False
-        self._disk = ThreadPoolExecutor(1, "orderwire-dds-definitions")
+        self._file = StateFile(
+            Saved,
+            report.warn,
+            unread="ignoring the definitions of earlier runs",
+            unwritten="a restart will lack the definitions that nodes have sent",
+        )
 
     def open(self, directory: Path) -> None:
         """Load the definitions of earlier runs with this directory, once."""
-        if self._path is not None:
-            return
-        self._path = directory / FILE
-        try:
-            saved = read_state(self._path, Saved)
-        except FileNotFoundError:
-            return
-        except (OSError, *UNREADABLE) as error:
-            self._report.warn(f"ignoring the definitions of earlier runs: {self._path}: {error}")
-            self._has_changed = True
+        if (saved := self._file.open(directory / FILE)) is None:
             return
         self._definitions = saved.definitions
         self._unlogged = {each: None for each in saved.unlogged if each in saved.definitions}
@@ -74,11 +66,11 @@ class Learned:
             self._unlogged.pop(oldest, None)
         self._definitions[identity] = schema
         self._unlogged[identity] = None
-        self._has_changed = True
+        self._file.is_outdated = True
 
     def store(self, inbound: Inbound) -> None:
         """Start logging the definitions that the log lacks, and save any change."""
-        self._save()
+        self._file.save(self._content)
         if not inbound.persistent:
             return
         for identity, task in self._unlogged.items():
@@ -99,20 +91,8 @@ class Learned:
             )
         else:
             del self._unlogged[identity]
-            self._has_changed = True
-            self._save()
+            self._file.is_outdated = True
+            self._file.save(self._content)
 
-    def _save(self) -> None:
-        if self._path is not None and self._has_changed:
-            self._has_changed = False
-            saved = Saved(
-                version=1, definitions=dict(self._definitions), unlogged=[*self._unlogged]
-            )
-            self._disk.submit(self._write, self._path, saved)
-
-    def _write(self, path: Path, saved: Saved) -> None:
-        try:
-            write_state(path, saved, sync=True)
-        except OSError as error:
-            self._has_changed = True
-            self._report.warn(f"a restart will lack the definitions that nodes have sent: {error}")
+    def _content(self) -> Saved:
+        return Saved(version=1, definitions=dict(self._definitions), unlogged=[*self._unlogged])
