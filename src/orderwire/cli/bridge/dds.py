@@ -1,5 +1,7 @@
 """`orderwire bridge ros2` and `orderwire bridge dds`."""
 
+import contextlib
+import ctypes
 import gc
 import math
 from pathlib import Path
@@ -15,8 +17,18 @@ from orderwire.cli.shell.names import reader_pattern
 MAX_AGE_MS = 1_000
 _YOUNG_OBJECTS = 30_000
 """More than a batch of samples allocates, so that the garbage collector does not scan each one."""
+_M_ARENA_MAX = -8
 _COMMON_HELP = """Payloads stay CDR and get the schema of their type. Incoming topics are merged by
 source timestamp. Runs until Ctrl-C, and exits with status 1 if it dropped samples."""
+
+
+def _share_one_heap() -> None:
+    """Keep glibc from giving new threads heaps of their own, which each keep their peak size.
+
+    Every change of the network replaces the threads of Cyclone and of the Kafka client.
+    """
+    with contextlib.suppress(AttributeError):  # another C library
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def _command(name: str, summary: str, example: str) -> click.Command:
@@ -99,6 +111,7 @@ def _command(name: str, summary: str, example: str) -> click.Command:
             )
 
         gc.set_threshold(_YOUNG_OBJECTS)
+        _share_one_heap()
         run_bridge(joining, flow.with_kept_patterns(translate), create)
 
     return command
