@@ -56,6 +56,11 @@ def _topic_of(status: StreamStatus) -> str:
     return status.topic if shared is None else shared[0].removesuffix("/**")
 
 
+def _first_reception_ns(run: Run) -> int:
+    """Return when a run began to receive latched samples. It may have postponed its start."""
+    return min([run.heartbeat.started_ns, *(each.since_ns for each in run.writers())])
+
+
 class _Budget(msgspec.Struct):
     records: int
     size: int
@@ -204,7 +209,7 @@ class LatchedSearch:
         for run in source.runs:
             if self._is_outdated(source, run):
                 successor = source.successors.get(run.id)
-                end_ns = successor.heartbeat.started_ns if successor else self._start_ns
+                end_ns = _first_reception_ns(successor) if successor else self._start_ns
                 outdated_ns[run.identity.spool] = end_ns
         by_writer: dict[tuple[str, str], dict[int, StreamStatus]] = defaultdict(dict)
         for run in source.runs:

@@ -26,6 +26,7 @@ from orderwire.persistence.status.records import (
     Page,
     RingStatus,
     StreamStatus,
+    WriterPresence,
     encode_status,
     status_key,
 )
@@ -182,6 +183,15 @@ def test_a_rings_latched_sample_is_found_by_its_offset_or_is_pending(robot, read
     assert robot.record(0, 1, status=int(is_pending)) == ([0] if is_pending else [-3_999, 0])
     assert [gap["state"] for gap in robot.summary["gaps"]] == ["pending"] * is_pending
     assert len(reads) < 100
+
+
+def test_a_rings_latched_sample_counts_although_its_run_has_postponed_its_start(robot):
+    robot.end_run(-500, -101)
+    robot.upload(robot.stream("map", [-99], {-99: "a"}, is_window=True))
+    robot.streams.append(replace(robot.streams.pop(), latched=LatchedUpload("a", ((0, 0),))))
+    robot.upload(robot.stream("tf", range(-90, 9)))
+    robot.end_run(-95, 9, writers=(WriterPresence("a", 1, ns(-100)),))
+    assert robot.record(0, 1) == [-99, 0]
 
 
 def test_a_latched_sample_that_was_uploaded_late_is_found(robot):

@@ -47,6 +47,18 @@ def test_a_fetched_pause_between_samples_is_not_overwritten(tmp_path):
     assert overwritten(first, second, third) == [(it.start_ns, it.end_ns) for it in second.kept]
 
 
+def test_a_window_after_the_last_sample_stays_requested_when_the_next_one_comes(tmp_path):
+    with Camera(tmp_path) as camera:
+        camera.record(1, ("r1/map",))
+        camera.second = 10
+        camera.request(3, 6, is_trigger=True)
+        camera.record(1, ("r1/map",))
+        kept = [(each.start_ns, each.end_ns) for each in camera.checkpoint().kept]
+        assert kept == [(time_of(1), time_of(1)), (time_of(6) + 1, time_of(11))]
+        camera.request(0, 11)
+        assert camera.upload() == [1, 11]
+
+
 def test_a_ring_of_an_earlier_release_vouches_for_no_time(tmp_path):
     first = two_distant_samples(tmp_path)
     second = first._replace(ring=replace(first.ring, listed_from_ns=None), kept=[])

@@ -94,6 +94,8 @@ class Windows:
         growing = {(each.stream, each.end + 1): each for each in transfers if self.can_grow(each)}
         for history in self._ledger.streams.values():
             if (stamps := _stamps_of(window, history)) is None:
+                if stored_ns is not None:
+                    _request_pause(window, history, stored_ns)
                 continue
             window.has_match = True
             known = history.last_stamp
@@ -343,6 +345,18 @@ def _stamps_of(window: Window, history: History) -> Interval | None:
     end = window.end + by_ns
     has_overlap = start <= min(end, history.last_stamp)
     return (start, end) if has_overlap and _selects(window, history.name) else None
+
+
+def _request_pause(window: Window, history: History, stored_ns: int) -> None:
+    """If a window follows a stream's last sample, record that the time since then needs no upload.
+
+    Otherwise the stream's next sample would make the window look unrequested.
+    """
+    start_ns, end_ns = (each + offset_ns(window.timeline) for each in (window.start, window.end))
+    start = start_ns - offset_ns(history.timeline)
+    end = min(end_ns, stored_ns) - offset_ns(history.timeline)
+    if history.last_stamp < start <= end and _is_comparable(window, history):
+        history.requested = union([*history.requested, (history.last_stamp + 1, end)])
 
 
 def _samples_within(extent: Extent, start: int, end: int, pause_ns: int) -> tuple[int, bool]:
