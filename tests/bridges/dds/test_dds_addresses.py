@@ -31,6 +31,7 @@ LOOPBACK = '<NetworkInterface name="lo" multicast="true"/>'
 ONLY_WIFI = f"<General><Interfaces>{WIFI}</Interfaces></General>"
 BOTH = f"<General><Interfaces>{LOOPBACK}{WIFI}</Interfaces></General>"
 FILE = f'<CycloneDDS><Domain id="0">{ONLY_WIFI}</Domain></CycloneDDS>'
+BY_ADDRESS = '<General><Interfaces><NetworkInterface address="10.77.0.1"/></Interfaces></General>'
 SHORT_LEASE = "<Discovery><LeaseDuration>3s</LeaseDuration></Discovery>"
 OTHER_ADDRESS = "10.77.0.99"
 REJOINED = "joined DDS again"
@@ -131,6 +132,7 @@ def without_start(numbers):
     [
         pytest.param(None, "", marks=pytest.mark.needs("ros2"), id="fastdds"),
         pytest.param(BOTH, FILE, id="cyclone"),
+        pytest.param(BOTH, BY_ADDRESS, id="address"),
     ],
 )
 def test_own_nodes_lose_nothing_and_other_hosts_are_found_again(hosts, record, log, cyclone, uri):

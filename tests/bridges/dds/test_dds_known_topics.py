@@ -1,6 +1,7 @@
 """The topics to which a bridge subscribes ahead survive a restart, and are limited."""
 
 import pytest
+from polling import NEVER_S
 from view_cluster import until
 
 from orderwire.bridges.dds import known_topics, readers
@@ -44,6 +45,30 @@ def test_a_corrupt_file_is_reported_and_ignored(tmp_path, caplog):
         (tmp_path / FILE).write_text(corrupt)
         assert opened(tmp_path).profiles == []
     assert caplog.text.count("cannot subscribe ahead") == 4
+
+
+@pytest.mark.needs("root")
+def test_a_running_writers_topic_is_not_subscribed_to_ahead(stack, dds, monkeypatch):
+    monkeypatch.setattr(readers, "PARTICIPANTS_S", 0)
+    monkeypatch.setattr(readers, "WRITERS_S", NEVER_S)
+    running = dds.writer("rt/running").guid.hex
+    node = Node(0, "bridge")
+    stack.callback(node.close)
+    until(lambda: list(node.participants()) and node.peers)
+    pool = readers.Readers(node, KnownTopics(Report()), Report())
+    pool.expect({running: "rt/running", "ab" * 16: "rt/gone"})
+
+    def subscribed():
+        return [each.profile.topic for each in pool.by_id.values()]
+
+    for name in "running", "gone", "other":
+        pool.open_ahead(profile(name))
+    assert subscribed() == ["rt/other"]
+    pool.open_postponed()
+    assert subscribed() == ["rt/other", "rt/gone"]
+    monkeypatch.setattr(readers, "WRITERS_S", 0)
+    pool.open_postponed()
+    assert subscribed() == ["rt/other", "rt/gone", "rt/running"]
 
 
 @pytest.mark.needs("root")

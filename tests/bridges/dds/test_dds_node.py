@@ -1,10 +1,16 @@
-"""`Node` can be used as in release 0.3.0."""
+"""`Node` can be used as in release 0.3.0, and can change its participant."""
+
+import time
 
 import pytest
 from bridge_harness.dds import STRING, cdr, matched, take
+from polling import NEVER_S
 from view_cluster import until
 
+from orderwire.bridges.dds import successor
 from orderwire.bridges.dds.cyclone import Node, Profile
+from orderwire.bridges.dds.domain import WRITERS
+from orderwire.bridges.dds.interfaces import Network
 
 
 @pytest.mark.needs("root")
@@ -24,3 +30,23 @@ def test_its_endpoints_serve_as_the_packages_objects(stack, dds):
     until(lambda: node.is_acknowledged(writer))
     assert take(listener, 1)[0].data == "two"
     node.delete(endpoint=writer)
+
+
+@pytest.mark.needs("root")
+def test_a_successor_creates_its_readers_after_it_has_found_the_writers(stack, dds, monkeypatch):
+    monkeypatch.setattr(successor, "DISCOVERY_MAX_S", NEVER_S)
+    node = Node(0, "bridge")
+    stack.callback(node.close)
+    talker = dds.writer("rt/in")
+    ((_, found),) = until(lambda: list(node.discovered(writers=True)))
+    reader = node.reader(found.profile, 10)
+    node.begin_rejoin(Network())
+    domain = node.successor.domain
+
+    def has_reader():
+        had_writer = talker.guid.hex in domain.builtins[WRITERS].present.values()
+        node.continue_rejoin(time.monotonic())
+        assert (reader.id in domain.entities) == had_writer
+        return had_writer
+
+    until(has_reader)

@@ -5,7 +5,8 @@ one when it discovers a reader, but Cyclone ignores it if it does not know the w
 one follows 3 s after the next sample, however much later that is. Cyclone's own request has the
 sequence number 1, and Fast DDS answers only those with 0.
 
-Only a reader that is older than its writer's discovery needs this.
+Only a reader that is older than its writer's discovery needs this. The answer may end at an old
+sample that is stuck in the writer's history, so the bridge also avoids such readers where it can.
 """
 
 import heapq

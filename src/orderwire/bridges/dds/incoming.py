@@ -108,6 +108,7 @@ class Incoming:
         self._graph = NodeGraph(self._role, self._has_rows, report)
         self._ros_nodes = RosNodes(node, report)
         node.on_endpoint = self._notice
+        self._readers.expect(progress.inherited_topics)
         for profile in known.profiles:
             if self._selected(profile.topic):
                 self._readers.open_ahead(profile)
@@ -155,6 +156,7 @@ class Incoming:
 
     def discover(self, until_s: float = math.inf) -> None:
         """Follow the writers that have appeared or left. See `Node.discovered` for `until_s`."""
+        self._readers.open_postponed()
         for handle, endpoint in self._node.discovered(writers=True, until_s=until_s):
             if endpoint is None:
                 self._limit.leave(handle)

@@ -83,8 +83,9 @@ class Losses:
                 last = first_known
             elif not is_new:  # a fragment of that sample has arrived
                 last = first_known - 1
-            is_followed = is_new or self._progress.knows(source.endpoint.guid)
-            if sent == last and not is_followed:  # they are older than the recording
+            # Fast DDS's heartbeat can end before its last sample, so it proves no completeness.
+            has_missed = 0 < self._progress.stored_number(source.endpoint.guid) < sent
+            if sent == last and not (is_new or has_missed):  # they are older than the run
                 return
             self._count_earlier(source, last + 1, 0, known_s)
         if sent > last:

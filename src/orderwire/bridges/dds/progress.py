@@ -115,7 +115,16 @@ class Progress:
 
     def knows(self, guid: str) -> bool:
         """Return whether this process or the previous one has followed a writer's numbers."""
-        return guid in self._seen or bool(self._stored.get(guid, ("", 0))[1])
+        return guid in self._seen or bool(self.stored_number(guid))
+
+    def stored_number(self, guid: str) -> int:
+        """Return the number of a writer's last stored sample, or 0."""
+        return self._stored.get(guid, ("", 0))[1]
+
+    @property
+    def inherited_topics(self) -> dict[str, str]:
+        """By GUID, the DDS topic of each of the previous run's writers that has had no sample."""
+        return {guid: self._stored[guid][0] for guid in self._inherited}
 
     def has_seen(self, guid: str) -> bool:
         """Return whether this process has received a sample of a writer."""

@@ -3,17 +3,22 @@
 import itertools
 import re
 import time
+from collections.abc import Mapping
 from typing import Any
 
 from orderwire.bridges.dds.cyclone import Local, Node, Profile
 from orderwire.bridges.dds.known_topics import TOPICS_MAX, KnownTopics
 from orderwire.bridges.report import Report
+from orderwire.persistence.node_graph import participant_of
 
 READER_SAMPLES_MAX = 4_096
 READER_LARGE_SAMPLES_MAX = 64
 """Cyclone limits a reader's cache only by count, so types that tend to be large get less."""
 TRIM_S = 0.05
 """Deleting a reader waits for Cyclone's threads, so one `trim` stops after this time."""
+PARTICIPANTS_S = 0.25
+WRITERS_S = 2.5
+"""How long a new participant needs to discover the running ones, and then their writers."""
 _LARGE_TYPES = re.compile("Image|PointCloud|OccupancyGrid|Costmap|Octomap")
 
 
@@ -78,6 +83,31 @@ class Readers:
         self._by_topic: dict[str, dict[Profile, Reader]] = {}
         self._idle: dict[Reader, None] = {}
         """Those without a writer, longest first."""
+        self._began_s = time.monotonic()
+        self._expected: dict[str, set[str]] = {}
+        """By DDS topic, the participants whose writers are about to be discovered."""
+        self._postponed: dict[Profile, None] = {}
+
+    def expect(self, topics: Mapping[str, str]) -> None:
+        """Postpone `open_ahead` for the topics of writers, by GUID, that may still be running.
+
+        A reader should be newer than the discovery of such a writer; see `heartbeats`.
+        """
+        for guid, topic in topics.items():
+            self._expected.setdefault(topic, set()).add(participant_of(guid))
+
+    def open_postponed(self) -> None:
+        """Subscribe ahead to the topics whose expected writers have gone, or had their time."""
+        age_s = time.monotonic() - self._began_s
+        if not self._expected or age_s < PARTICIPANTS_S:
+            return
+        present = self._node.presence.heard_s() if age_s < WRITERS_S else {}
+        self._expected = {
+            topic: owners for topic, owners in self._expected.items() if owners & present.keys()
+        }
+        postponed, self._postponed = self._postponed, {}
+        for profile in postponed:
+            self.open_ahead(profile)
 
     def acquire(self, profile: Profile) -> Reader:
         """Return the reader for a new writer. Raises OSError."""
@@ -99,7 +129,9 @@ class Readers:
 
     def open_ahead(self, profile: Profile) -> None:
         """Subscribe before a writer appears, unless too many readers are idle."""
-        if len(self._idle) < TOPICS_MAX:
+        if profile.topic in self._expected:
+            self._postponed[profile] = None
+        elif len(self._idle) < TOPICS_MAX:
             try:
                 self._open(profile)
             except OSError as error:

@@ -39,6 +39,7 @@ _INTERFACE = re.compile(r"<NetworkInterface(?=[\s/>])", re.IGNORECASE)
 _SELECTED = re.compile(
     r"""<NetworkInterface\b[^<>]*?\s(?:name|address)\s*=\s*["'](?!localhost)([^"']+)""", re.I
 )
+_BY_ADDRESS = re.compile(r"""(<NetworkInterface\b[^<>]*?\s)address\s*=\s*["']([\d.]+)["']""", re.I)
 _PRESENCE = re.compile(r"""\spresence_required\s*=\s*["'][^"']*["']""", re.IGNORECASE)
 _AUTOMATIC = re.compile(r"""autodetermine\s*=\s*["']true""", re.IGNORECASE)
 _LOOPBACK = re.compile(r"""<NetworkInterface\b[^<>]*["'](lo|localhost|127\.0\.0\.\d+)["']""", re.I)
@@ -60,6 +61,8 @@ class Settings:
         key's hash.
         """
         self.domain_id = domain_id
+        self._last_names: dict[str, str] = {}
+        """The interface that has last had each selected address."""
         given = given_settings(domain_id)
         if _SHARED_MEMORY.search(given):  # the package has no iceoryx plugin
             _LOG.info("ignoring the shared-memory settings of CYCLONEDDS_URI; the bridge uses UDP")
@@ -88,15 +91,31 @@ class Settings:
     def absent_interfaces(self, network: Network) -> list[str]:
         """Return the selected names and addresses that are missing. A subnet is not checked."""
         present = {value for each in network.interfaces for value in (each.name, each.address)}
-        selected = _SELECTED.findall(self._text) if network.interfaces else []
+        selected = _SELECTED.findall(self._following(network)) if network.interfaces else []
         return [each for each in selected if each not in present and not each.endswith(".0")]
+
+    def _following(self, network: Network) -> str:
+        """Return the settings, in which a selected address that is gone names its interface."""
+        names = {each.address: each.name for each in network.interfaces}
+
+        def selection(match: re.Match[str]) -> str:
+            address = match[2]
+            if address in names:
+                self._last_names[address] = names[address]
+            elif address in self._last_names:
+                return f"{match[1]}name={quoteattr(self._last_names[address])}"
+            return match[0]
+
+        return _BY_ADDRESS.sub(selection, self._text)
 
     def text(self, network: Network, *, is_rejoining: bool = False) -> str:
         """Return the XML for a participant on this network, and on the loopback interface.
 
         `is_rejoining`: an earlier participant still has its ports.
         """
-        text = _FIXED_INDEX.sub(r"\1auto", self._text) if is_rejoining else self._text
+        text = self._following(network)
+        if is_rejoining:
+            text = _FIXED_INDEX.sub(r"\1auto", text)
         if network.interfaces:
             text = _PEER.sub(lambda match: _resolved_peer(match, network), text)
             text = _INTERFACE.sub(r'\g<0> presence_required="false"', _PRESENCE.sub("", text))

@@ -2,9 +2,11 @@
 
 Cyclone cannot change its interfaces, and a new participant misses what volatile writers send until
 they have discovered it. Both therefore run for a while. The successor has the same readers and
-writers, and holds the samples that only it has received.
+writers, and holds the samples that only it has received. It creates them after it has discovered
+the writers, for the reason in `heartbeats`.
 """
 
+import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
@@ -13,6 +15,8 @@ from orderwire.bridges.dds.domain import PARTICIPANTS, WRITERS, Domain, Plan
 from orderwire.bridges.dds.receiver import Taken
 from orderwire.persistence.node_graph import participant_of
 
+DISCOVERY_MAX_S = 2.0
+"""How long its endpoints wait for writers that may be out of reach."""
 QUIET_S = 2.0
 """It takes over this long after it has all endpoints, and after any sample that it has missed."""
 OVERLAP_MAX_S = 15.0
@@ -36,7 +40,7 @@ class Successor:
         """When the present participant has last delivered a sample of the others."""
         self._held: dict[tuple[int, int], deque[Taken]] = defaultdict(deque)
         self._held_bytes = 0
-        self._is_complete = False
+        self._has_waited = self._is_complete = False
         for builtin in present.builtins.values():
             builtin.begin_overlap()
 
@@ -50,6 +54,20 @@ class Successor:
     def advance(self, plans: Mapping[int, Plan], until_s: float) -> None:
         """Create some of the missing endpoints, and collect what has arrived."""
         domain = self.domain
+        self._has_waited |= until_s == math.inf or not self._awaits_writers()
+        if self._has_waited:
+            self._create_missing(plans, until_s)
+        for builtin in domain.builtins.values():
+            builtin.look_ahead(until_s)
+        domain.heartbeats.send_due()
+        self._collect()
+
+    def _awaits_writers(self) -> bool:
+        found, known = (each.builtins[WRITERS].present for each in (self.domain, self._present))
+        return time.monotonic() < self._began_s + DISCOVERY_MAX_S and bool(known.keys() - found)
+
+    def _create_missing(self, plans: Mapping[int, Plan], until_s: float) -> None:
+        domain = self.domain
         missing = plans.keys() - domain.entities.keys()
         self._is_complete |= not missing
         for number in sorted(missing):
@@ -58,10 +76,6 @@ class Successor:
                 self._completed_s = time.monotonic()
             if time.monotonic() > until_s:
                 break
-        for builtin in domain.builtins.values():
-            builtin.look_ahead(until_s)
-        domain.heartbeats.send_due()
-        self._collect()
 
     def _collect(self) -> None:
         """Empty the successor's readers, and keep only what the present participant lacks."""
