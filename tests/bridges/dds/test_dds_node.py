@@ -1,6 +1,8 @@
 """`Node` can be used as in release 0.3.0, and can change its participant."""
 
+import gc
 import time
+import weakref
 
 import pytest
 from bridge_harness.dds import STRING, cdr, matched, take
@@ -50,3 +52,18 @@ def test_a_successor_creates_its_readers_after_it_has_found_the_writers(stack, d
         return had_writer
 
     until(has_reader)
+
+
+@pytest.mark.needs("root")
+def test_earlier_participants_do_not_wait_for_the_garbage_collector(stack, host):
+    gc.disable()
+    stack.callback(gc.enable)
+    node = Node(0, "bridge")
+    stack.callback(node.close)
+    node.reader(Profile(topic="rt/in", type_name=STRING), 10)
+    counters = []
+    for _ in range(10):
+        node.begin_rejoin(Network())
+        node.finish_rejoin()
+        counters.append(weakref.ref(node.receiver.counters))
+    assert not any(each() for each in counters[:-3])

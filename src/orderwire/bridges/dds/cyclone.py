@@ -1,6 +1,7 @@
 """Readers and writers of serialised samples of any type, on the cyclonedds package."""
 
 import ctypes
+import gc
 import itertools
 import math
 import threading
@@ -146,6 +147,7 @@ class Node:
     def begin_rejoin(self, network: Network) -> None:
         """Create a successor on this network."""
         self.cancel_rejoin()
+        gc.collect()  # each earlier participant has left about 1 MiB in reference cycles
         domain = Domain(self._settings, network, self._identity, self.receiver, self._domain)
         self.successor = Successor(domain, self._domain)
 
