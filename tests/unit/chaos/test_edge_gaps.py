@@ -182,6 +182,16 @@ def test_a_deleted_row_must_be_counted_even_within_an_unknown_gap():
     assert not broken(checked, [RIGHT["kill"], Gap("p", "p/odom", 58, 59, "lost", 1)])
 
 
+@pytest.mark.parametrize(
+    ("name", "end", "rules"),
+    [("plant", 24, set()), ("plant", 30, {"unknown"}), ("robot", 24, {"unknown"})],
+)
+def test_a_full_spool_stalls_only_an_mqtt_bridge_and_only_while_it_is_full(name, end, rules):
+    polls = [event("status", at, began=at, text="the spool is full") for at in range(20, 24)]
+    stall = Gap("p", "p/**", 20, end, "unknown", None, "stalled")
+    assert broken(site(set(), *polls, name=name), [stall]) == rules
+
+
 def test_a_failure_of_discovery_excuses_no_gap():
     polls = [event("status", at, began=at, connected=at == 30) for at in range(20, 31)]
     log = "1970-01-01 00:00:20,000 ERROR membership lost; joining again\n"

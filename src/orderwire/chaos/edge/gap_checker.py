@@ -394,6 +394,8 @@ def _blind_times(case: Comparison) -> Iterator[tuple[float, float]]:
     for each in site.of["status"]:
         if "are not acknowledged" in each.get("text", ""):
             yield each["began"] - _STALL_S, each["at"]
+        elif "is full" in each.get("text", "") and not site.is_dds:  # a stall can end between polls
+            yield each["began"], each["at"]
 
 
 def _recovery(site: Site, fault_at: float) -> float:
