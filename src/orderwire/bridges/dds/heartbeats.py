@@ -15,6 +15,7 @@ import socket
 import struct
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv4Address
 
@@ -69,11 +70,7 @@ class Heartbeats:
         if not change.is_alive:
             self._addresses.pop(prefix, None)
         elif change.addresses:
-            self._addresses[prefix] = [
-                (host, int(port) + _DATA_PORT_OFFSET)
-                for host, port in _ADDRESS.findall(change.addresses)
-                if not IPv4Address(host).is_multicast
-            ]
+            self._addresses[prefix] = list(_data_addresses(change.addresses))
 
     def follow_writer(self, change: Change) -> None:
         """Schedule the requests for a writer that has appeared."""
@@ -97,6 +94,14 @@ class Heartbeats:
             packet = _request(bytes.fromhex(reader), bytes.fromhex(writer))
             for address in self._addresses.get(participant_of(writer), ()):
                 _send(packet, address)
+
+
+def _data_addresses(listed: str) -> Iterator[tuple[str, int]]:
+    """Yield the unicast addresses. A participant can replace Cyclone's list with any text."""
+    for host, port in _ADDRESS.findall(listed):
+        with suppress(ValueError):
+            if not IPv4Address(host).is_multicast:
+                yield host, int(port) + _DATA_PORT_OFFSET
 
 
 def _request(reader: bytes, writer: bytes) -> bytes:
