@@ -164,10 +164,11 @@ class Recording:
         if self._has_connected:
             self.interrupt(self._disconnection_reason, since_s)
 
-    def postpone_start(self) -> None:
-        """Record that a starting run has missed uncounted messages until now."""
-        if self._run is not None and self.is_starting:
-            self._run.started_ns = self._run.now_ns()
+    def postpone_start(self, until_s: float | None = None) -> None:
+        """Record that a starting run has missed uncounted messages until a time, by default now."""
+        if (run := self._run) is not None and self.is_starting:
+            until_ns = run.now_ns() if until_s is None else self._run_time_ns(until_s)
+            run.started_ns = max(run.started_ns, until_ns)
 
     def interrupt(self, reason: str, since_s: float) -> None:
         """Record that the bridge has been unable to receive since `since_s`, until `resume`."""

@@ -20,9 +20,11 @@ from view_cluster import until
 
 from orderwire import Fifo, TransientLocal
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds import absences
+from orderwire.bridges.dds import absences, progress
 from orderwire.bridges.dds.incoming import FORGET_S
+from orderwire.bridges.dds.unreceived import RETRANSMISSION_S
 from orderwire.bridges.report import Report
+from orderwire.kernel import NS_PER_S
 
 pytestmark = pytest.mark.needs("root")
 
@@ -73,7 +75,7 @@ def log(stack, tmp_path, hosts):
 def record(bridge, log):
     options = "--durability=persistent", f"--brokers={log}", "--kafka-topic=fleet", "--prefix=r1"
     options += "--in=/latched", "--in=/own/*", "--in=/remote/*"
-    return lambda uri="": bridge("ros2", *options, env={"CYCLONEDDS_URI": uri})
+    return lambda uri="", more=(): bridge("ros2", *options, *more, env={"CYCLONEDDS_URI": uri})
 
 
 class CountingNode:
@@ -210,6 +212,26 @@ def test_a_rare_message_does_not_wait_for_a_heartbeat(
     assert all(numbers[topic] == expected for topic in topics)
     listed = [each for each in drops(source_when(log, "r1")) if each.reason == "restart"]
     assert sum(each.count for each in listed) == (expected[-1] - len(expected)) * len(topics)
+
+
+@pytest.mark.needs("ros2")
+def test_the_wait_for_a_quiet_writers_samples_does_not_extend_a_kills_gap(
+    host, record, log, tmp_path
+):
+    spool = [f"--spool={tmp_path / 'spool'}"]
+    running = record(more=spool)
+    node = CountingNode(host)
+    node.count("once own/alarm")
+    saved = tmp_path / "spool" / progress.FILE
+    until(lambda: saved.exists() and '["rt/own/alarm",1]' in saved.read_text())
+    running.kill()
+    node.count("once own/alarm")
+    running = record(more=spool)
+    until(lambda: running.metric("dropped_messages_total", reason="restart"))
+    counted_ns = time.time_ns()
+    running.stop()
+    downtime = source_when(log, "r1").uncovered()[0]
+    assert downtime.end_ns < counted_ns - RETRANSMISSION_S / 2 * NS_PER_S
 
 
 def test_a_node_behind_the_wifi_is_unknown_until_it_is_back(hosts, record, log):

@@ -130,6 +130,7 @@ class Losses:
             has_history=profile.durable,
             is_exact=not profile.exclusive,
             name=name,
+            known_s=known_s,
         )
 
     def count_lost(self, source: Source, count: int, why: str, timestamp: int = 0) -> None:

@@ -135,12 +135,20 @@ class Progress:
         self._seen.discard(guid)
 
     def first_sample(
-        self, guid: str, sequence: int, *, has_history: bool, is_exact: bool = True, name: str = ""
+        self,
+        guid: str,
+        sequence: int,
+        *,
+        has_history: bool,
+        is_exact: bool = True,
+        name: str = "",
+        known_s: float | None = None,
     ) -> None:
         """Account for a writer's samples before the first one that this process has received.
 
         The count is not exact under exclusive ownership, where another writer may have been owner.
-        `name` is that of the topic in Orderwire.
+        `name` is that of the topic in Orderwire. `known_s` is when the bridge learned the number,
+        if that was earlier.
         """
         if guid in self._seen:  # the receiver counts across a rejoin
             return
@@ -158,7 +166,7 @@ class Progress:
             since_s = self._exact_since[guid].monotonic_s()
             self._report.recording.add(name, "restart", missed, since_s)
         elif missed > 0:
-            self._report.recording.postpone_start()
+            self._report.recording.postpone_start(known_s)
         self._check_stop_for_loss(guid, has_missed=missed > 0)
 
     def _check_stop_for_loss(self, guid: str, *, has_missed: bool) -> None:
