@@ -1,5 +1,7 @@
 """What a starting ROS 2 node publishes before discovery is listed, and is no failure."""
 
+import time
+
 import pytest
 from bridge_harness.dds import matched
 from bridge_harness.processes import suspended
@@ -48,6 +50,17 @@ def test_only_writers_that_come_with_a_node_belong_to_its_start():
     assert starts.includes(writer("a", "rt/odom", 1_100))
 
 
+def test_only_a_brief_process_without_a_nodes_writer_has_ended_undiscovered():
+    starts = NodeStarts()
+    for process in "abc":
+        starts.arrive(process * 24, 100)
+    starts.notice(writer("a", "rt/rosout", 1_000))
+    assert starts.leave("a" * 24, 101) is None
+    assert starts.leave("b" * 24, 101) == 100
+    assert starts.leave("b" * 24, 101) is None
+    assert starts.leave("c" * 24, 200) is None
+
+
 @pytest.mark.parametrize(
     ("topic", "missed", "found_s", "received_s", "expected"),
     [
@@ -82,3 +95,26 @@ def test_a_real_node_publishes_before_discovery(stack, tmp_path, host, dds, brid
         "r1/once": ("startup", None),
         "r1/parameter_events": ("startup", 2),
     }
+
+
+@pytest.mark.needs("root")
+def test_a_process_that_ends_before_its_writers_are_known_is_listed(
+    stack, tmp_path, host, dds, bridge
+):
+    """Discovery can take a second on a large robot, and a command may not live that long."""
+    from cyclonedds.domain import DomainParticipant
+    from cyclonedds.qos import Qos
+
+    log = stack.enter_context(BrokerProcess.start(tmp_path / "log", tied=True)).address
+    running = bridge("ros2", "--in=/**", "--durability=persistent", "--prefix=r1", "--brokers", log)
+    began_ns = time.time_ns()
+    process = DomainParticipant(0, Qos(dds.policy.Userdata(b"enclave=/;")))
+    matched(dds.writer("rt/later")).write(dds.types.String("after the process's announcement"))
+    until(lambda: running.count("in"))
+    ended_ns = time.time_ns()
+    process.__del__()
+    source = source_when(log, "r1", lambda it: any(not each.topic for each in drops(it)))
+    (drop,) = (each for each in drops(source) if not each.topic)
+    assert (drop.reason, drop.count) == ("startup", None)
+    assert max(drop.start_ns, began_ns) < ended_ns < drop.end_ns
+    assert running.stop() == 0

@@ -38,6 +38,8 @@ TIMEOUT = -10
 MATCH_S = 0.2
 """An endpoint that has not matched this long after its discovery is incompatible."""
 
+_ROS_KEY = "enclave"
+"""Every ROS 2 participant has it in its user data."""
 _POLICIES = {
     2: "durability",
     3: "presentation",
@@ -128,6 +130,10 @@ class Node:
         """What `ready` returns when endpoints or participants have changed."""
         self.on_endpoint: Callable[[int, Endpoint | None, bool], None] = lambda *_: None
         """Also receives each result of `discovered`, and whether that is a writer."""
+        self.on_ros_process: Callable[[str, float], None] = lambda *_: None
+        """Receives the prefix of a ROS 2 process's participant, and when it was discovered."""
+        self.on_departure: Callable[[str, float], None] = lambda *_: None
+        """Receives the prefix of any participant that has left, and when it was last heard."""
 
     def close(self) -> None:
         """Leave the domain."""
@@ -269,9 +275,12 @@ class Node:
                 if change.is_alive and BRIDGE not in found:
                     self.peers.add(change.handle)
                     self.presence.arrive(prefix)
+                if _ROS_KEY in found:
+                    self.on_ros_process(prefix, time.monotonic())
                 yield change.guid, found.get(BRIDGE, ""), found.get(ORIGINS, "").encode().split()
             if not change.is_alive:
                 self.peers.discard(change.handle)
+                self.on_departure(prefix, self.presence.heard_s().get(prefix, time.monotonic()))
                 self.presence.leave(prefix, is_unreachable=change.is_unreachable)
 
     def discovered(

@@ -108,6 +108,8 @@ class Incoming:
         self._graph = NodeGraph(self._role, self._has_rows, report)
         self._ros_nodes = RosNodes(node, report)
         node.on_endpoint = self._notice
+        node.on_ros_process = self._starts.arrive
+        node.on_departure = self._notice_departure
         self._readers.expect(progress.inherited_topics)
         for profile in known.profiles:
             if self._selected(profile.topic):
@@ -145,6 +147,11 @@ class Incoming:
             self._starts.notice(endpoint)
             if self._inbound.persistent:
                 self._ros_nodes.notice(endpoint.profile)
+
+    def _notice_departure(self, participant: str, heard_s: float) -> None:
+        arrived_s = self._starts.leave(participant, heard_s)
+        if arrived_s is not None and self._topics:
+            self.losses.list_undiscovered(arrived_s)
 
     def expect(self, subscriber: Endpoint) -> None:
         """Subscribe to a topic that an application reads, before its first writer appears."""

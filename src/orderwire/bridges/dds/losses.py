@@ -189,6 +189,10 @@ class Losses:
                 source.found_at,
             )
 
+    def list_undiscovered(self, since_s: float) -> None:
+        """List all topics for a ROS 2 process that has ended before its writers were known."""
+        self._report.miss("", STARTUP, _STARTUP_NOTE, count=None, since_s=since_s)
+
     def _list_start(self, source: Source) -> None:
         since_s = max(source.created_s(0), source.found_at - DISCOVERY_S)
         self._report.miss(source.channel.name, STARTUP, _STARTUP_NOTE, count=None, since_s=since_s)

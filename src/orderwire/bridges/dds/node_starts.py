@@ -5,6 +5,9 @@ evidence: the writer was created with a node, and it was not out of reach for lo
 
 Cyclone DDS starts at the first heartbeat that it receives, so it can also skip the samples that a
 volatile Fast DDS writer sends just after its match.
+
+A command can end before any of its writers is discovered. Only its participant is seen then, so it
+may have published on any topic.
 """
 
 from collections import OrderedDict
@@ -26,6 +29,19 @@ class NodeStarts:
 
     def __init__(self) -> None:
         self._started_ns: OrderedDict[str, int] = OrderedDict()
+        self._arrived_s: dict[str, float] = {}
+        """When each present process was discovered, by its participant's prefix."""
+
+    def arrive(self, participant: str, now_s: float) -> None:
+        """Record that a ROS 2 process has been discovered."""
+        self._arrived_s.setdefault(participant, now_s)
+
+    def leave(self, participant: str, heard_s: float) -> float | None:
+        """Return a departed process's arrival, if it has ended before its nodes were discovered."""
+        arrived_s = self._arrived_s.pop(participant, None)
+        if arrived_s is None or participant in self._started_ns:
+            return None
+        return arrived_s if heard_s <= arrived_s + DISCOVERY_S else None
 
     def notice(self, writer: Endpoint) -> None:
         """Record the start of a node, if a new writer is one that every node creates."""
