@@ -212,6 +212,10 @@ def test_the_checker_rejects_open_unexplained_and_absent_gaps(run):
         gap("dead_letter", "undecodable", *outage, "/odom", 1),
     ]
     assert health.unexcused_gaps(day, wrong) == wrong
+    two_leases = gap("unknown", health.VANISHED, kill_ns, kill_ns + 2 * health.LEASE_NS)
+    for apart_ns, expected in (health.LEASE_NS, []), (2 * health.LEASE_NS, [two_leases]):
+        twice = replace(day, kills_ns=[kill_ns, kill_ns + apart_ns])
+        assert health.unexcused_gaps(twice, [two_leases]) == expected
     found = run.comparison._replace(overrun=Counter({layout.HD_FRAMES: 5}))
     too_few = gap("lost", "lost", *day.filming, layout.HD_FRAMES, 2)
     unlisted = health.unlisted_losses(replace(day, account={"gaps": [too_few]}), found)

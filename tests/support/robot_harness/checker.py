@@ -221,7 +221,7 @@ def unlisted_startups(comparison, account):
     """Return the missed and listed counts of each topic that `lake gaps --json` gets wrong.
 
     A later message shows the bridge how many it has missed. Without one, the count may be too low
-    if the topic has an entry without an exact count.
+    if the topic has an entry without an exact count, or all topics have one.
     """
     listed = Counter()
     uncounted = set()
@@ -236,7 +236,7 @@ def unlisted_startups(comparison, account):
         topic: (missed[topic], listed[topic])
         for topic in missed | listed
         if not comparison.startup[topic] <= listed[topic] <= missed[topic]
-        or (listed[topic] < missed[topic] and topic not in uncounted)
+        or (listed[topic] < missed[topic] and not uncounted & {topic, "/**"})
     }
 
 

@@ -43,6 +43,15 @@ def _is_overrun(gap, day):
     )
 
 
+def _searches(kills_ns):
+    """Return the times in which the bridge may wait for a killed process. Overlaps are joined."""
+    times = []
+    for kill_ns in sorted(kills_ns):
+        start_ns = times.pop()[0] if times and kill_ns <= times[-1][1] else kill_ns
+        times.append((start_ns, kill_ns + LEASE_NS + REJOIN_NS))
+    return times
+
+
 def _is_excused(gap, day):
     if not (gap["start"] and gap["end"]):
         return False
@@ -56,7 +65,7 @@ def _is_excused(gap, day):
         case "unknown", "stopped":
             return _lies_in(gap, *day.reboot)
         case "unknown", reason if reason == VANISHED:
-            return any(_lies_in(gap, each, each + LEASE_NS + REJOIN_NS) for each in day.kills_ns)
+            return any(_lies_in(gap, *each) for each in _searches(day.kills_ns))
     return _is_overrun(gap, day)
 
 
