@@ -36,6 +36,7 @@ from orderwire.participant.qos import (
     Unordered,
 )
 from orderwire.participant.reader import Overflow, Reader
+from orderwire.participant.replica.replica import Replica
 from orderwire.participant.samples import Counters, MemberChange, ReaderCounters, Sample, Written
 from orderwire.participant.services.responder import Responder
 from orderwire.participant.services.service import (
@@ -101,6 +102,7 @@ __all__ = [
     "Reader",
     "ReaderCounters",
     "ReaderStoppedError",
+    "Replica",
     "RequestError",
     "Responder",
     "Sample",

@@ -1,0 +1,1 @@
+"""Replicated state machines on a persistent topic with total order."""
