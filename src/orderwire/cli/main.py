@@ -29,6 +29,7 @@ COMMANDS: Mapping[str, str] = {
     "demo": "Run a small plant, from devices to Spark tables.",
     "doctor": "Check the installation, certificates, network and QoS.",
     "fleet": "Enrol, revoke and retire robots.",
+    "group": "Found a total-order group again after it has lost its majority.",
     "ingest": "Ingest topics into Delta tables exactly once with Spark.",
     "lab": "Reproduce the papers' experiments with Spark.",
     "lake": "Query or maintain a lake, list its gaps, or erase a device.",
@@ -52,7 +53,7 @@ GROUPS: Mapping[str, tuple[str, ...]] = {
     "Connect devices and programs": ("bridge", "pub", "sub", "participant"),
     "Log and replay": ("topic", "position", "record", "replay"),
     "Load and query Spark tables": ("ingest", "lake", "audit", "metrics", "count"),
-    "Operate": ("web", "fleet", "certs", "cluster", "log"),
+    "Operate": ("web", "fleet", "certs", "cluster", "log", "group"),
     "Run single services": ("broker", "bootstrap", "channel", "zookeeper"),
     "Test and research": ("chaos", "sim", "vectors", "lab"),
 }

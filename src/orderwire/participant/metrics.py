@@ -1,15 +1,18 @@
 """A participant's counters as Prometheus metrics, for `Participant(http=…)`."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import asdict
 
-from orderwire.aio.monitoring.families import Family, Source, by, counter, gauge
+from orderwire.aio.monitoring.families import Family, Labels, Source, by, counter, gauge
+from orderwire.aio.total.voting import VotingNode
 from orderwire.kernel import NS_PER_S, OrderwireError
 from orderwire.ordering.clock_sync import PeerClock
+from orderwire.participant.domains import Domains
 from orderwire.participant.reader import Reader
+from orderwire.participant.routing.control_plane import ControlPlane
 from orderwire.participant.samples import Counters
 from orderwire.persistence.durability import SpoolStatus
 from orderwire.recorder.upload.brokers import Brokers
@@ -23,6 +26,8 @@ class Measured(Protocol):
 
     name: str
     _brokers: Brokers
+    _control: ControlPlane
+    _domains: Domains | None
 
     @property
     def counters(self) -> Counters:
@@ -68,10 +73,12 @@ def start_monitor(
     def metrics() -> list[Family]:
         clocks = {} if failure() else participant.clocks
         own = participant_families(participant.name, participant.counters, readers, clocks)
-        return own + spool_families(participant.spool)
+        voting = voter_families(participant._control.voting.nodes)
+        return own + spool_families(participant.spool) + voting
 
     def unready() -> list[str]:
-        return [] if participant.spool is None else participant.unready()
+        groups = [why for domain in participant._domains or () if (why := domain.unready())]
+        return groups if participant.spool is None else groups + participant.unready()
 
     waits = records or participant.spool is not None or bool(participant._brokers.servers)
     monitor = Monitor(address, lambda: participant._brokers.certificates, waits=waits)
@@ -89,6 +96,30 @@ def spool_families(spool: SpoolStatus | None) -> list[Family]:
         gauge("spool_bytes_max", "Size limit of the spool.", spool.bytes_max),
         counter("spool_refused_samples", "Writes refused for lack of space.", spool.refused),
         counter("spool_lost_samples", "Accepted samples that cannot be uploaded.", spool.lost),
+    ]
+
+
+def voter_families(nodes: Sequence[VotingNode]) -> list[Family]:
+    """There are none unless the participant is a voter."""
+    if not nodes:
+        return []
+    views = {node.group: node.view.number for node in nodes}
+    foundings = {node.group: node.founding.number if node.founding else 0 for node in nodes}
+    majorities = {node.group: node.core.is_served() for node in nodes}
+    members: list[tuple[Labels, float]] = []
+    hosts: list[tuple[Labels, float]] = []
+    for node in nodes:
+        admitted = {each.node.name for each in node.view.admissions}
+        for name in node.settings.voters:
+            labels = {"group": node.group, "voter": name}
+            members.append((labels, name in admitted))
+            hosts.append((labels, node.view.host is not None and node.view.host.name == name))
+    return [
+        gauge("group_view", "Number of the newest view that this voter knows.", by("group", views)),
+        gauge("group_founding", "Number of its founding, or 0.", by("group", foundings)),
+        gauge("group_majority", "1 if it is part of a majority.", by("group", majorities)),
+        gauge("group_voter_in_view", "1 for each voter in that view.", members),
+        gauge("group_relay_host", "1 for the voter that runs the relay.", hosts),
     ]
 
 

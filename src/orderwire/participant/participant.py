@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import logging
+import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -133,6 +134,8 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         spool_bytes_max: Size limit of the spool; 10 GiB by default.
         spool_sync_ms: Interval between the spool's writes to disk; 100 by default. A longer one
             wears flash less, and a kill or a power cut costs that much more.
+        state: Directory in which a voter of `SelectiveTotal` groups keeps its promises, so that any
+            majority resumes a group after a restart. Other participants do not use it.
         trace: Where to write an event trace for `orderwire audit`.
         record: Directory for recorded protocol inputs, one file per ordering domain. Replay them
             with `orderwire sim replay --inputs FILE`.
@@ -184,6 +187,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         spool: Path | str | None = None,
         spool_bytes_max: int | None = None,
         spool_sync_ms: int | None = None,
+        state: Path | str | None = None,
         trace: Trace | None = None,
         record: Path | str | None = None,
         insecure: bool = False,
@@ -246,6 +250,9 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         self._spool_settings = spool_settings(spool, spool_bytes_max, spool_sync_ms)
         if self._spool_settings is None:
             require_valid(credentials)
+        if state is not None and not (state and isinstance(state, str | os.PathLike)):
+            raise LocalProtocolError(f"state={state!r} must be the path of a directory")
+        self._state = None if state is None else Path(state).absolute()
         self._excluded = ""
         """Why a participant that started without its discovery domain cannot join it."""
         self._recorders = Recorders(trace, record)
@@ -426,6 +433,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             stack.callback(endpoint.acknowledge)
         self._control.open(endpoint, self._members, matching, clocks)
         stack.callback(self._control.quiet.close)
+        self._control.voting.directory = self._state
         stack.push_async_callback(self._control.voting.close)
         if self._credentials is not None:
             self._control.enforce_permissions(self.id, self._identity)

@@ -30,6 +30,8 @@ TIMEOUT_S = 5.0
 PROBE_S = 0.2
 PROBE = Call(relay=0, member=GROUP_SIZE_MAX - 1, incarnation=0)
 """No real member has this incarnation."""
+PING = b"ping"
+"""A relay returns a JOIN frame with this content, and keeps the connection open."""
 
 
 class RefusedError(OrderwireError):
@@ -66,15 +68,6 @@ async def join(
     if kind_of(response) == REFUSED:
         raise RefusedError(f"the relay rejected this member: {decode_refused(response).why}")
     return decode_welcome(response), identity
-
-
-async def probe(relay: Address, host: str, credentials: Credentials | None) -> None:
-    """Check that a relay would admit this client, and raise what `join` would.
-
-    The client is not admitted, because no relay has the incarnation 1.
-    """
-    call = Call(relay=1, member=PROBE.member, incarnation=PROBE.incarnation)
-    await join(relay, (host, 0), call, credentials)
 
 
 def why_no_member(identity: Identity) -> str:

@@ -26,7 +26,7 @@ from orderwire.aio.pubsub.binding import listen_on
 from orderwire.aio.pubsub.endpoint import EndpointSettings
 from orderwire.aio.pubsub.stream import FrameKind, Stream
 from orderwire.aio.total.acknowledgements import Acknowledgements
-from orderwire.aio.total.admission import PROBE, why_no_member
+from orderwire.aio.total.admission import PING, PROBE, why_no_member
 from orderwire.aio.total.batch import Batch, Repeater
 from orderwire.aio.total.frames import (
     DOWN_HEAD_BYTES,
@@ -279,7 +279,10 @@ class ChannelRelay:
     # ------------------------------------------------------------------ admitting
 
     def _screen(self, connection: Stream, kind: int, content: memoryview) -> bool:
-        """Respond to a connection that begins with a HELLO, or with the key of release 0.2.0."""
+        """Respond to a connection that begins with a ping, a HELLO or the key of release 0.2.0."""
+        if kind == FrameKind.JOIN and content == PING:
+            connection.send(FrameKind.JOIN, PING)
+            return True
         if kind == FrameKind.JOIN:
             if connection.open:
                 connection.send(FrameKind.JOIN, self._admit(connection, content))

@@ -1,10 +1,12 @@
-"""Runs a node of the voters' view service, and a voter's relay."""
+"""Runs one voter's view service and relay."""
 
 import asyncio
 import contextlib
 import logging
 import time
+from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from random import SystemRandom
 from typing import Protocol
 
@@ -12,8 +14,9 @@ import msgspec
 
 from orderwire.aio.net.addresses import join_address, split_address
 from orderwire.aio.net.tls import Credentials
-from orderwire.aio.total.admission import RefusedError, probe
 from orderwire.aio.total.relay import ChannelRelay
+from orderwire.aio.total.relay_probe import RelayProbe
+from orderwire.aio.total.voter_file import VoterFile
 from orderwire.kernel import (
     NS_PER_S,
     Effects,
@@ -21,18 +24,22 @@ from orderwire.kernel import (
     Instant,
     MembershipLostError,
     ProcessId,
-    RemoteProtocolError,
     Send,
 )
 from orderwire.ordering.total.pdu import Epoch, Member
 from orderwire.ordering.total.view_rules import RelayAt, StoredView
-from orderwire.ordering.total.voting.messages import Message, VotedView
+from orderwire.ordering.total.voting.diagnosis import diagnosis
+from orderwire.ordering.total.voting.messages import Founding, Heartbeat, Message, Node, VotedView
 from orderwire.ordering.total.voting.service import (
     QUARANTINE_SESSIONS,
     Command,
+    Fence,
+    Fenced,
     HasInstalled,
     Join,
     Leave,
+    Outrank,
+    Reached,
     Removed,
     Unresponsive,
     VotingService,
@@ -45,7 +52,6 @@ LEAVE_S = 2.0
 """How long a leaving voter keeps its vote and its relay, while the others decide the next view."""
 UNRESPONSIVE_SESSIONS = 3
 """A member that sends heartbeats may ignore the channel for this many session timeouts."""
-PROBE_PAUSE_S = 0.1
 
 
 class Links(Protocol):
@@ -67,94 +73,165 @@ class Links(Protocol):
         """Send a message."""
         ...
 
+    def older_release(self) -> str:
+        """Describe a voter that runs an incompatible release, or return an empty string."""
+        ...
+
 
 def _now() -> Instant:
     return Instant(time.monotonic_ns())
 
 
 class VotingNode:
-    """A participant's part in one group. It outlasts an exclusion, so a voter keeps its vote."""
+    """A voter's part in one group. It outlasts an exclusion, so the voter keeps its vote."""
 
     def __init__(
-        self, group: str, settings: VotingSettings, links: Links, relay: ChannelRelay | None
+        self,
+        group: str,
+        settings: VotingSettings,
+        links: Links,
+        relay: ChannelRelay,
+        file: VoterFile | None,
     ) -> None:
         self.group = group
         self.settings = settings
         self.links = links
-        self.core = VotingService(settings, SystemRandom(), _now())
+        self.core = VotingService(settings, SystemRandom(), _now(), file and file.memory)
         self.view = VotedView()
         """The core's view, with the address at which this node reaches the relay."""
+        self.founding: Founding | None = None
+        """That of `view`, unless this voter has left its lineage."""
+        self.on_fenced: Callable[[str], None] = lambda why: None
+        """Called when a founding in which this voter had no part has superseded its own."""
         self.membership: VoterViews | None = None
-        self.relay_failure = ""
-        """Why this client cannot use the relay."""
+        self.disk_failure = ""
+        """Why the core's state is not saved. Meanwhile this node neither sends nor receives."""
         self._relay = relay
-        self._hosts: dict[str, tuple[int, str]] = {}
-        """The incarnation and address of each voter that was heard last."""
+        self._file = file
+        self._indications: deque[object] = deque()
+        self._hosts: dict[Node, str] = {}
+        """The address of each voter that was heard lately."""
+        self._probes: dict[int, RelayProbe] = {}
+        """By `Heartbeat.run`."""
         self._changed = asyncio.Event()
-        self._has_warned = False
+        self._has_warned = self._is_closed = False
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.Handle = self._loop.call_soon(self._wake)
-        links.send(links.voters(), self.core.heartbeat())
+        self.greet(links.voters())
+
+    def greet(self, peers: Iterable[ProcessId]) -> None:
+        """Send these voters a heartbeat ahead of the next one."""
+        if self._save():
+            self.links.send(peers, self.core.heartbeat())
+
+    def outrank(self, number: int) -> None:
+        """Have the voters adopt the higher number that the log has given this founding."""
+        self.submit(Outrank(number))
+
+    def fence(self, lineage: int, why: str) -> None:
+        """Leave a lineage that the log shows to be superseded, and tell its other voters."""
+        self.submit(Fence(lineage, why))
 
     def submit(self, command: Command) -> None:
         """Pass a command to the core."""
-        self._apply(self.core.submit(command, _now()))
+        if not self._is_closed:
+            self._apply(self.core.submit(command, _now()))
 
     def receive(self, peer: ProcessId, message: Message) -> None:
         """Pass a message to the core. Raises RemoteProtocolError."""
-        sender = message.sender
-        if sender.name in self.settings.voters:
-            self._hosts[sender.name] = sender.incarnation, self.links.host_of(peer)
-        self._apply(self.core.receive(peer, message, _now()))
+        if self.disk_failure:
+            return
+        effects = self.core.receive(peer, message, _now())
+        host = self._hosts[message.sender] = self.links.host_of(peer)
+        if isinstance(message, Heartbeat) and message.run not in self._probes:
+            relay = host, split_address(message.relay)[1]
+            reached = partial(self.submit, Reached(message.run))
+            links = self.links
+            self._probes[message.run] = RelayProbe(relay, links.host, links.credentials, reached)
+        self._apply(effects)
 
     async def until(self, holds: Callable[[], object]) -> None:
-        """Wait for a condition on the core."""
+        """Wait for a condition on this node or its core."""
         while not holds():
             self._changed.clear()
             await self._changed.wait()
 
     async def close(self) -> None:
         """Stop voting and relaying."""
+        self._is_closed = True
         self._timer.cancel()
-        if self._relay is not None:
-            await self._relay.close()
+        tasks = [each.task for each in self._probes.values()]
+        for task in tasks:
+            task.cancel()
+        await self._relay.close()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     def _wake(self) -> None:
-        effects = self.core.wake(_now())
-        delay_s = (self.core.next_deadline() - _now()) / NS_PER_S
+        core = self.core
+        effects = core.wake(_now())
+        delay_s = (core.next_deadline() - _now()) / NS_PER_S
         self._timer = self._loop.call_later(delay_s + 0.001, self._wake)  # uvloop rounds down
         self._apply(effects)
-        is_blocked = self.core.is_cut_off and self.core.member is not None
-        if is_blocked and not self._has_warned:
+        heard = core.voters_heard()
+        for node in self._hosts.keys() - {*heard, core.view.host}:
+            del self._hosts[node]
+        for run in self._probes.keys() - {each.run for each in heard.values()}:
+            self._probes.pop(run).task.cancel()
+        is_blocked = core.is_cut_off and core.member is not None
+        if is_blocked and not self._has_warned and not self.disk_failure:
             _LOG.warning("%s delivers nothing: %s", self.settings.name, self.lacking())
         self._has_warned = is_blocked
 
+    def _save(self) -> bool:
+        """Sync the core's state if it has changed; return whether the disk has it."""
+        file = self._file
+        if file is None:
+            return True
+        try:
+            if (memory := self.core.memory()) != file.memory or self.disk_failure:
+                file.save(memory)
+        except OSError as error:
+            is_new = not self.disk_failure
+            self.disk_failure = file.explain(error)
+            if is_new:
+                _LOG.error("%s. It does not vote meanwhile", self.disk_failure)
+                if self.membership is not None:
+                    self.membership.on_blocked(self.disk_failure)
+                self._changed.set()
+            return False
+        self.disk_failure = ""
+        return True
+
     def _apply(self, effects: Effects) -> None:
-        indications = []
+        self._indications += [each.indication for each in effects if isinstance(each, Indicate)]
+        if not self._save():
+            return
         for effect in effects:
-            if isinstance(effect, Indicate):
-                indications.append(effect.indication)
-            else:
+            if not isinstance(effect, Indicate):
                 peers = [effect.to] if isinstance(effect, Send) else self.links.voters()
                 self.links.send(peers, effect.pdu)
-        for indication in indications:  # last, because the member may submit newer state
-            if not isinstance(indication, Removed):
-                self._use(indication)
-            elif self.membership is not None:
-                self.membership.on_blocked(indication.why)
+        decision = self.core.register.decision
+        self.founding = decision and decision.founding
+        while self._indications:  # last, because the member may submit newer state
+            match self._indications.popleft():
+                case VotedView() as view:
+                    self._use(view)
+                case Fenced(why):
+                    _LOG.error("%s is fenced in group %r: %s", self.settings.name, self.group, why)
+                    self.on_fenced(why)
+                case Removed(why) if self.membership is not None:
+                    self.membership.on_blocked(why)
         self._changed.set()
 
     def _use(self, view: VotedView) -> None:
         if view.relay is not None and view.host is not None:
-            relay = self.view.relay
-            if relay is None or relay.incarnation != view.relay.incarnation:
-                host, port = split_address(view.relay.address)
-                incarnation, known_host = self._hosts.get(view.host.name, (0, ""))
-                if incarnation == view.host.incarnation:
-                    host = known_host
-                elif view.host == self.core.register.me and self._relay is not None:
-                    self._relay.renew(view.relay.incarnation)
-                relay = RelayAt(join_address(host, port), view.relay.incarnation)
+            host, port = split_address(view.relay.address)
+            incarnation = view.relay.incarnation
+            # The relay of this voter's earlier process is not this one.
+            hosts = view.host == self.core.register.me and self.core.member in view.members
+            if hosts and self._relay.incarnation != incarnation:
+                self._relay.renew(incarnation)
+            relay = RelayAt(join_address(self._hosts.get(view.host, host), port), incarnation)
             names = ", ".join(each.node.name for each in view.admissions)
             _LOG.info(
                 "view %d of group %r: %s; relay at %s",
@@ -166,28 +243,15 @@ class VotingNode:
             self.membership.view = view
             self.membership.on_view(view)
 
+    def unready(self) -> str:
+        """Return `lacking`, or an empty string if this voter is in a view with a majority."""
+        core = self.core
+        works = core.member in self.view.members and core.is_served() and not self.disk_failure
+        return "" if works else self.lacking()
+
     def lacking(self) -> str:
         """Describe why this node is in no working view."""
-        core = self.core
-        settings = self.settings
-        heard = {each.name for each in core.voters_heard()}
-        if settings.name in heard:
-            return f"another voter is named {settings.name!r}; stop it, or use another name"
-        if core.has_majority():
-            if not self.view.members and settings.least > len(settings.voters):
-                return f"fewer than {settings.least} members have joined group {self.group!r}"
-            return self.relay_failure or (
-                f"the voters of group {self.group!r} have formed no view with this member; check "
-                "that it can reach all of them"
-            )
-        missing = [name for name in settings.voters if name not in (*heard, settings.name)]
-        if not missing:
-            return f"the voters of group {self.group!r} do not reach each other"
-        needs = "all voters to begin" if core.register.decision is None else "a majority of voters"
-        return (
-            f"group {self.group!r} needs {needs}, each with a writer or reader in this order, but "
-            f"has no response from {', '.join(map(repr, missing))}"
-        )
+        return self.disk_failure or self.links.older_release() or diagnosis(self.core, self.group)
 
 
 class VoterViews:
@@ -209,36 +273,14 @@ class VoterViews:
     async def enter(self) -> Member:
         """Wait for a view with this node. Raises MembershipLostError."""
         node = self._node
-        if not node.core.is_voter:
-            await self._reach_relay()
+        await node.until(lambda: not node.disk_failure)
         node.membership = self
         node.submit(Join())
-        await node.until(lambda: node.core.member)
+        await node.until(lambda: node.core.member in node.view.members or self._removed)
         if self._removed:
             raise MembershipLostError(f"not a member: {self._removed}")
         assert node.core.member is not None
         return node.core.member
-
-    async def _reach_relay(self) -> None:
-        """Wait until the relay would admit this client, which would otherwise pause the group."""
-        node = self._node
-        await node.until(lambda: node.view.relay or node.core.has_majority())
-        while (relay := node.view.relay) is not None:
-            try:
-                async with asyncio.timeout(node.settings.session_ns / NS_PER_S):
-                    address = split_address(relay.address)
-                    await probe(address, node.links.host, node.links.credentials)
-            except RefusedError as error:
-                node.relay_failure = str(error)
-            except (OSError, RemoteProtocolError):
-                node.relay_failure = (
-                    f"no response from the relay at {relay.address}; give the voters a relay_port= "
-                    "that the firewall passes"
-                )
-            else:
-                break
-            await asyncio.sleep(PROBE_PAUSE_S)
-        node.relay_failure = ""
 
     def installed(self, number: int) -> None:
         """Publish that the member has installed a view."""

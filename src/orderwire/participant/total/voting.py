@@ -1,18 +1,23 @@
 """Carries the view services of groups with voters over a participant's own connections.
 
-    VOTING_PREFIX · digest of the order and the participants (8) · message
+    VOTING_PREFIX · digest of the version, the order and the participants (8) · message
 
-Any kind of discovery therefore finds the voters, and TLS authenticates their names. Only voters and
-the peers that have written to them get such messages, so older releases never do.
+Any kind of discovery therefore finds the voters, and TLS authenticates their names. Release 0.7.0
+has no version in its digest, and ignores these messages.
 """
 
-from collections.abc import Iterable, Sequence
+import logging
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
 
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.aio.total.admission import why_no_member
 from orderwire.aio.total.relay import ChannelRelay
+from orderwire.aio.total.voter_file import VoterFile
 from orderwire.aio.total.voting import VotingNode
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.ordering.total.voting.messages import Message, decode, encode
@@ -22,47 +27,93 @@ from orderwire.participant.members import Members
 from orderwire.participant.qos import SelectiveTotal
 from orderwire.participant.total.payload import digest
 
+_LOG = logging.getLogger(__name__)
+
 VOTING_PREFIX = b"\xc2"
+_VERSION = 2
 _HEAD_BYTES = 9
+_OLDER_HEARTBEAT = b"\x9c\x06\x92", b"\x00\x92\x00\x00\x00\xc2\x90\xc2\xc0\x00\xc0\xff\x90"
+"""A heartbeat of release 0.7.0 around its sender's name, with the unused incarnation 0."""
 
 
 class _Links:
     """The connections of one group. See `Links`."""
 
-    def __init__(
-        self, endpoint: Endpoint, names: Sequence[str], voters: tuple[str, ...], head: bytes
-    ) -> None:
+    def __init__(self, endpoint: Endpoint, members: Members | Discovering, order: SelectiveTotal):
         self.host = endpoint.address[0]
         self.credentials = endpoint.connections.credentials
+        self.head = VOTING_PREFIX + digest(f"{_VERSION}\n{order.key}", members.group)
+        self.older_head = VOTING_PREFIX + digest(order.key, members.group)
+        self.older: set[ProcessId] = set()
+        """The connected peers that have sent a message with `older_head`."""
         self._endpoint = endpoint
-        self._names = names
-        self._voters = voters
-        self._head = head
+        self._members = members
+        self._order = order
+        self._has_logged = False
 
     def voters(self) -> list[ProcessId]:
-        return [peer for peer in self._endpoint.peers if self._names[peer] in self._voters]
+        names = self._members.names
+        return [peer for peer in self._endpoint.peers if names[peer] in self._order.voters]
 
     def host_of(self, peer: ProcessId) -> str:
         return self._endpoint._listed[peer][0]
 
     def send(self, peers: Iterable[ProcessId], message: Message) -> None:
+        self._send(peers, self.head + encode(message))
+
+    def _send(self, peers: Iterable[ProcessId], data: bytes) -> None:
         endpoint = self._endpoint
-        data = self._head + encode(message)
         for peer in peers:
             if endpoint.is_connected(peer) and peer in endpoint._listed:
                 endpoint.send_control(peer, data)
 
+    def inquire(self, peers: Iterable[ProcessId]) -> None:
+        """Make the voters of release 0.7.0 among these respond, as they do to an idle client."""
+        own = msgspec.msgpack.encode(self._members.names[self._endpoint.me])
+        heartbeat = _OLDER_HEARTBEAT[0] + own + _OLDER_HEARTBEAT[1]
+        self._send(set(peers).intersection(self.voters()), self.older_head + heartbeat)
+
+    def note_older(self, peer: ProcessId, message: memoryview) -> None:
+        """Take a message with `older_head`."""
+        if bytes(message).endswith(_OLDER_HEARTBEAT[1]):  # another member's `inquire`
+            return
+        self.older.add(peer)
+        if not self._has_logged:
+            self._has_logged = True
+            _LOG.error("%s", self._refusal(self.older))
+
+    def older_release(self) -> str:
+        voters = self.older.intersection(self.voters())
+        return self._refusal(voters) if voters else ""
+
+    def _refusal(self, peers: Iterable[ProcessId]) -> str:
+        names = ", ".join(sorted(repr(self._members.names[peer]) for peer in peers))
+        return (
+            f"group {self._order.group!r} refuses {names}: members of Orderwire 0.7.0 cannot join "
+            "a group with voters of a later release; stop all members, and upgrade them together"
+        )
+
 
 class VotingGroups:
-    """A participant's nodes, one for each group with voters that it has joined."""
+    """A participant's nodes, one for each group in which it is a voter."""
 
     def __init__(self, endpoint: Endpoint, members: Members | Discovering) -> None:
+        self.directory: Path | None = None
+        """Where the nodes keep their state."""
         self._endpoint = endpoint
         self._members = members
+        self._links: dict[str, _Links] = {}
+        """By `SelectiveTotal.key`, also of the groups in which it is a client."""
+        self._files: dict[str, VoterFile] = {}
         self._nodes: dict[bytes, VotingNode] = {}
 
+    @property
+    def nodes(self) -> list[VotingNode]:
+        """The nodes that have been started."""
+        return list(self._nodes.values())
+
     def check(self, order: SelectiveTotal, name: str) -> None:
-        """Raise LocalProtocolError if this participant could never join the group."""
+        """Raise LocalProtocolError if this participant cannot join the group, or use its state."""
         members = self._members
         credentials = self._endpoint.connections.credentials
         if isinstance(members, Members) and (unknown := set(order.voters) - set(members.names)):
@@ -78,43 +129,59 @@ class VotingGroups:
             )
         if why := why_no_member(identity):
             raise LocalProtocolError(why)
+        if name in order.voters and self.directory is not None and order.key not in self._files:
+            self._files[order.key] = VoterFile(self.directory, order.group, (name, order.voters))
+        if order.key not in self._links:
+            links = self._links[order.key] = _Links(self._endpoint, members, order)
+            links.inquire(links.voters())
+
+    def older_release(self, order: SelectiveTotal) -> str:
+        """Describe the group's voters of release 0.7.0, or return an empty string."""
+        links = self._links[order.key]
+        links.inquire(links.voters())  # they ignore it until they have joined
+        return links.older_release()
 
     async def node(self, order: SelectiveTotal, name: str) -> VotingNode:
-        """Return the node of a group, started if need be. Raises OSError."""
-        head = VOTING_PREFIX + digest(order.key, self._members.group)
-        if head not in self._nodes:
-            links = _Links(self._endpoint, self._members.names, order.voters, head)
-            relay = None
-            if name in order.voters:
-                address = links.host, order.relay_port
-                relay = await ChannelRelay.open(address, credentials=links.credentials)
-                relay.reuses_ids = True
-                if isinstance(self._members, Discovering):  # a client may share no topic with it
-                    self._members.connect_to_all()
+        """Return a voter's node, started if need be. Call `check` first. Raises OSError."""
+        links = self._links[order.key]
+        if links.head not in self._nodes:
+            address = links.host, order.relay_port
+            relay = await ChannelRelay.open(address, credentials=links.credentials)
+            relay.reuses_ids = True
+            if isinstance(self._members, Discovering):  # a client may share no topic with it
+                self._members.connect_to_all()
             settings = VotingSettings(
                 name=name,
                 voters=order.voters,
                 session_ns=order.session_ns,
-                relay="" if relay is None else join_address(*relay.address),
-                least=order.least,
+                relay=join_address(*relay.address),
             )
-            self._nodes[head] = VotingNode(order.group, settings, links, relay)
-        return self._nodes[head]
+            file = self._files.get(order.key)
+            self._nodes[links.head] = VotingNode(order.group, settings, links, relay, file)
+        return self._nodes[links.head]
 
     def connected(self, peer: ProcessId) -> None:
         """Send a voter that has connected the state of each node, ahead of the next heartbeat."""
+        for links in self._links.values():
+            links.inquire([peer])
         for node in self._nodes.values():
             if self._members.names[peer] in node.settings.voters:
-                node.links.send([peer], node.core.heartbeat())
+                node.greet([peer])
 
     def disconnected(self, peer: ProcessId) -> None:
         """Suspect a peer soon, because its process has probably ended."""
+        for links in self._links.values():
+            links.older.discard(peer)
         for node in self._nodes.values():
             node.submit(Disconnected(peer))
 
     def receive(self, peer: ProcessId, data: memoryview) -> None:
         """Take a control message with `VOTING_PREFIX`. Raises RemoteProtocolError."""
-        node = self._nodes.get(bytes(data[:_HEAD_BYTES]))
+        head = bytes(data[:_HEAD_BYTES])
+        for links in self._links.values():
+            if head == links.older_head:
+                links.note_older(peer, data)
+        node = self._nodes.get(head)
         if node is None or peer not in self._endpoint._listed:
             return  # this participant has not joined that group yet, or the peer was removed
         message = decode(data[_HEAD_BYTES:])
@@ -122,11 +189,15 @@ class VotingGroups:
         identity = self._endpoint.connections.identities.get(peer, Identity())
         if name != self._members.names[peer] or not identity.allows_name(name):
             raise RemoteProtocolError(f"it claims to be {name!r} in group {node.group!r}")
-        if why_no_member(identity) or (identity.restricted and name in node.settings.voters):
+        if identity.restricted:
             raise RemoteProtocolError(f"its certificate does not allow its role in {node.group!r}")
         node.receive(peer, message)
 
     async def close(self) -> None:
         """Stop all nodes, after their members have left."""
-        while self._nodes:
-            await self._nodes.popitem()[1].close()
+        try:
+            while self._nodes:
+                await self._nodes.popitem()[1].close()
+        finally:
+            while self._files:
+                self._files.popitem()[1].close()

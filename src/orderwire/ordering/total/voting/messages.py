@@ -9,7 +9,9 @@ from orderwire.ordering.total.pdu import ChangeView, Member
 from orderwire.ordering.total.view_rules import StoredView
 
 INCARNATION_BITS = 48
+ANCESTORS_MAX = 16
 _Number = Annotated[int, msgspec.Meta(ge=0, le=1 << INCARNATION_BITS)]
+_Lineages = Annotated[tuple[_Number, ...], msgspec.Meta(max_length=ANCESTORS_MAX)]
 
 Slot: TypeAlias = tuple[_Number, _Number]
 """The lineage and version of a `Decision`."""
@@ -20,11 +22,24 @@ NO_BALLOT: Ballot = (0, "")
 
 
 class Node(msgspec.Struct, frozen=True, array_like=True):
-    """One run of a voter or a client."""
+    """A voter, for as long as it remembers its promises."""
 
     name: str
     incarnation: _Number
     """Random and never 0, so that it does not depend on a clock."""
+    is_durable: bool = False
+    """Whether it keeps its promises on disk, and so outlasts a restart."""
+
+
+class Founding(msgspec.Struct, frozen=True, array_like=True):
+    """The beginning of a lineage."""
+
+    number: _Number
+    """Higher than that of every founding that the founders or the log know."""
+    lineage: _Number
+    """The incarnation of the founder."""
+    ancestors: _Lineages = ()
+    """The lineages that it is known to supersede, newest first."""
 
 
 class Admission(msgspec.Struct, frozen=True, array_like=True):
@@ -44,6 +59,8 @@ class VotedView(StoredView, frozen=True, kw_only=True):
     voters: tuple[ProcessId, ...] = ()
     quorum: int = 0
     """See `ChangeView`."""
+    failed: tuple[str, ...] = ()
+    """The voters whose members this view excludes, although they have not asked to leave."""
 
     def newest(self) -> ChangeView:
         """Return this view as a command for ST."""
@@ -53,12 +70,16 @@ class VotedView(StoredView, frozen=True, kw_only=True):
 class Decision(msgspec.Struct, frozen=True, array_like=True):
     """One version of the replicated register."""
 
-    lineage: _Number
-    """The incarnation of the group's founder."""
+    founding: Founding
     version: _Number
     acceptors: tuple[Node, ...]
     """One incarnation of each voter, oldest first. They decide the next version."""
     view: VotedView
+
+    @property
+    def lineage(self) -> int:
+        """Identifies the versions that descend from one founding."""
+        return self.founding.lineage
 
     @property
     def slot(self) -> Slot:
@@ -116,14 +137,24 @@ class Decided(_Message, frozen=True, tag=5):
 
 
 class Heartbeat(_Message, frozen=True, tag=6):
-    """A node's state. Voters send it to all nodes, and clients to the voters."""
+    """A voter's state."""
 
+    run: _Number
+    """Identifies the sender's process, and so its relay."""
+    relay: str
+    """The address of that relay."""
     slot: Slot
     view_number: _Number
     is_bound: bool
     """See `Register.is_bound`."""
+    founding: Founding | None
+    fenced: _Lineages
+    may_found: bool
+    """See `Ancestry`."""
     hears: tuple[_Number, ...]
-    """The incarnations of the voters that the sender, if it is a voter, does not suspect."""
+    """The incarnations of the voters that the sender does not suspect."""
+    reaches: tuple[_Number, ...]
+    """The runs whose relays respond to the sender."""
     is_candidate: bool
     """Whether the sender could coordinate the group."""
     supports: Node | None

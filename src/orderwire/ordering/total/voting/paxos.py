@@ -3,14 +3,15 @@
 One instance of single-decree Paxos decides each version. Its acceptors are listed in the version
 before, which is that paper's reconfiguration with α = 1.
 
-Nothing is stored on disk. A restarted voter has forgotten its promises, so it is a different
-acceptor, which has no vote until a version lists it. A version lists one incarnation of every
-voter, alive or not, so a quorum is always a majority of all voters.
+A voter that restarts with its `Votes` is the same acceptor. Without them it is a different one,
+which has no vote until a version lists it. A version lists one incarnation of every voter, alive or
+not, so a quorum is always a majority of all voters.
 
 Version 0 is not decided, but declared by a founder. The versions that descend from it form a
-*lineage*. An incarnation votes only in the first lineage that lists it, so two lineages cannot both
-have a majority of the running voters.
+*lineage*. An incarnation votes only in the first lineage that lists it.
 """
+
+import msgspec
 
 from orderwire.ordering.total.voting.messages import (
     NO_BALLOT,
@@ -20,6 +21,7 @@ from orderwire.ordering.total.voting.messages import (
     Ballot,
     Decided,
     Decision,
+    Founding,
     Node,
     PaxosMessage,
     Prepare,
@@ -29,6 +31,17 @@ from orderwire.ordering.total.voting.messages import (
 )
 
 
+class Votes(msgspec.Struct, frozen=True):
+    """What an acceptor must have synced before any message of it leaves. See `Register`."""
+
+    me: Node
+    decision: Decision | None = None
+    is_bound: bool = False
+    promised: Ballot = NO_BALLOT
+    accepted_in: Ballot = NO_BALLOT
+    accepted: Decision | None = None
+
+
 class Register:
     """One node's proposer, acceptor and learner.
 
@@ -36,13 +49,22 @@ class Register:
     the request, and the others go to all voters. Messages may be lost, repeated and reordered.
     """
 
-    def __init__(self, me: Node) -> None:
-        self.me = me
-        self.decision: Decision | None = None
+    def __init__(self, votes: Votes) -> None:
+        self.me = votes.me
+        self.decision = votes.decision
         """The newest version that this node knows."""
-        self.is_bound = False
+        self.is_bound = votes.is_bound
         """Whether a version has listed this node, which then never changes its lineage."""
         self._start_instance()
+        self._promised = votes.promised
+        self._accepted_in = votes.accepted_in
+        self._accepted = votes.accepted
+
+    def votes(self) -> Votes:
+        """Return the state from which this acceptor can resume."""
+        return Votes(
+            self.me, self.decision, self.is_bound, self._promised, self._accepted_in, self._accepted
+        )
 
     def _start_instance(self) -> None:
         # The acceptor.
@@ -71,12 +93,11 @@ class Register:
         """Whether a request of this node waits for a majority."""
         return self._request is not None
 
-    def found(self, acceptors: tuple[Node, ...], view: VotedView) -> Decided:
+    def found(self, founding: Founding, acceptors: tuple[Node, ...], view: VotedView) -> Decided:
         """Begin a lineage."""
         assert not self.is_bound
         assert self.me in acceptors
-        first = Decision(lineage=self.me.incarnation, version=0, acceptors=acceptors, view=view)
-        return self._decide(first)
+        return self._decide(Decision(founding, 0, acceptors, view))
 
     def compare_and_set(self, proposal: Decision) -> PaxosMessage | None:
         """Propose the successor of `decision`. Call it again to retransmit or retry.

@@ -11,6 +11,7 @@ from orderwire.ordering.total.view_rules import Entrant, RelayAt, next_view
 from orderwire.ordering.total.voting.messages import (
     Admission,
     Decision,
+    Founding,
     Heartbeat,
     Node,
     VotedView,
@@ -27,12 +28,10 @@ class Coordinator:
     """The nodes that it does not suspect, including itself."""
     awaited: Collection[Node]
     """Further nodes that it has not had the time to hear from."""
+    on_probation: Collection[str]
+    """The voters that are admitted only if the majority needs them."""
     ids_in_use: Collection[ProcessId]
     """Member ids that an excluded node may still be using."""
-    relay: str
-    """The address of its relay."""
-    least: int
-    """The number of members required for the first view."""
 
     def proposal(self) -> Decision | None:
         """Return the next version, or None if no change is needed or allowed."""
@@ -41,15 +40,24 @@ class Coordinator:
         unresponsive = {
             member
             for each in self.alive.values()
-            if each.unresponsive and each.member in decision.view.members
+            if each.member in decision.view.members
             for member in each.unresponsive
         }
-        view = self._view(acceptors, unresponsive)
-        if view is None and unresponsive:  # the majority needs one of them
-            view = self._view(acceptors, ())
-        if view is None and acceptors == decision.acceptors:
+        admitted = self._admissions(acceptors, unresponsive, self.on_probation)
+        if not self._suffice(admitted):
+            admitted = self._admissions(acceptors, (), ())
+        view = self._view_of(admitted, acceptors) or decision.view
+        founding = self._founding()
+        if (founding, acceptors, view) == (decision.founding, decision.acceptors, decision.view):
             return None
-        return Decision(decision.lineage, decision.version + 1, acceptors, view or decision.view)
+        return Decision(founding, decision.version + 1, acceptors, view)
+
+    def _founding(self) -> Founding:
+        """Return this lineage's founding, with the highest number that the log has given it."""
+        founding = self.decision.founding
+        known = [each.founding for each in self.alive.values() if each.founding]
+        same = [each for each in known if each.lineage == founding.lineage]
+        return max([founding, *same], key=lambda each: each.number)
 
     def _acceptors(self) -> tuple[Node, ...]:
         """Replace each suspected acceptor of which another incarnation is running."""
@@ -63,17 +71,14 @@ class Coordinator:
         kept = [each for each in decision.acceptors if each.name not in successors]
         return (*kept, *successors.values())
 
-    def _view(self, acceptors: tuple[Node, ...], expelled: Collection[Member]) -> VotedView | None:
+    def _admissions(
+        self, acceptors: tuple[Node, ...], expelled: Collection[Member], barred: Collection[str]
+    ) -> list[Admission]:
         view = self.decision.view
-        names = {each.name for each in acceptors}
-
-        def is_eligible(node: Node) -> bool:
-            return node.name not in names or node in acceptors
-
         admitted = [
             each
             for each in view.admissions
-            if is_eligible(each.node) and each.member not in expelled and self._stays(each)
+            if each.node in acceptors and each.member not in expelled and self._stays(each)
         ]
         installed = min(map(self._installed, admitted), default=view.number)
         must_change = len(admitted) < len(view.admissions) or view.host != self.me
@@ -83,36 +88,42 @@ class Coordinator:
             free = self._free_ids(installed)
             for node, state in self.alive.items():
                 asks = state.request and state.member is None and (node, state.request) not in known
-                if asks and is_eligible(node) and (process := next(free, None)) is not None:
+                is_welcome = node in acceptors and node.name not in barred and self._reaches(state)
+                if asks and is_welcome and (process := next(free, None)) is not None:
                     member = Member(process, self._next_incarnation)
                     admitted.append(Admission(member, node, state.request))
-        return self._view_of(sorted(admitted, key=lambda each: each.member), acceptors)
+        return sorted(admitted, key=lambda each: each.member)
+
+    def _suffice(self, admitted: list[Admission]) -> bool:
+        return len(admitted) >= self.decision.quorum and any(it.node == self.me for it in admitted)
 
     def _view_of(self, admitted: list[Admission], acceptors: tuple[Node, ...]) -> VotedView | None:
+        if not self._suffice(admitted):
+            return None
         view = self.decision.view
-        quorum = self.decision.quorum
         ids = {each.node: each.member.process for each in admitted}
         others = [ids[each] for each in acceptors if each in ids and each != self.me]
-        if self.me not in ids or 1 + len(others) < quorum:
-            return None
-        relay = view.relay if view.host == self.me else None
+        own = self.alive[self.me]
+        # A host that has restarted is a new member, and its relay has lost the channel's state.
+        relay = view.relay if view.host == self.me and own.member in view.members else None
         following = next_view(
             view,
             {each.member.process: Entrant(each.member, self._installed(each)) for each in admitted},
-            [relay or RelayAt(self.relay, self._next_incarnation)],
+            [relay or RelayAt(own.relay, self._next_incarnation)],
             ids[self.me],
-            least=self.least,
             unanimous={member for each in view.since() for member in each.members},
         )
         if following is None:
             return None
         assert len(following.members) == len(admitted)
+        gone = [each.node for each in view.admissions if each not in admitted]
         return VotedView(
             **msgspec.structs.asdict(following),
             admissions=tuple(admitted),
             host=self.me,
             voters=(ids[self.me], *others),
-            quorum=quorum,
+            quorum=self.decision.quorum,
+            failed=tuple(it.name for it in gone if it not in self.alive or self.alive[it].request),
         )
 
     @property
@@ -127,7 +138,12 @@ class Coordinator:
         state = self.alive.get(admission.node)
         if state is None:
             return admission.node in self.awaited
-        return state.request == admission.request
+        is_reached = self._reaches(state) or admission.node in self.awaited
+        return state.request == admission.request and is_reached
+
+    def _reaches(self, state: Heartbeat) -> bool:
+        """Whether a node has a path to this coordinator's relay."""
+        return state.sender == self.me or self.alive[self.me].run in state.reaches
 
     def _installed(self, admission: Admission) -> int:
         state = self.alive.get(admission.node)

@@ -1,10 +1,11 @@
 """One node of the view service: failure detection, the choice of a coordinator, and founding.
 
-Every node sends heartbeats to the voters, and the voters to every node. A voter that exchanges them
-with a majority is a *candidate*. Each voter supports the relay's host while that is a candidate,
-and otherwise the oldest one. The voter with a majority's support is the *coordinator*: it proposes
-a view of the nodes that it hears, and hosts that view's relay. A broken link between two voters
-therefore excludes at most one of them, instead of making each exclude the other in turn.
+The voters send heartbeats to each other, and probe each other's relays, because heartbeats may take
+another path than the data. A voter whose heartbeats and relay reach a majority is a *candidate*.
+Each voter supports the relay's host while that is a candidate, and otherwise the oldest one. The
+voter with a majority's support is the *coordinator*: it proposes a view of the voters that reach
+its relay. A broken link between two voters therefore excludes at most one of them, instead of
+making each exclude the other in turn.
 
 Safety depends only on `paxos`, and not on any timeout here. Time is counted in ticks of this node's
 own timer, so a node that was frozen does not blame the others for their silence.
@@ -15,6 +16,7 @@ from random import Random
 from typing import TypeAlias, assert_never
 
 import msgspec
+from msgspec.structs import replace
 
 from orderwire.kernel import (
     NS_PER_S,
@@ -28,6 +30,7 @@ from orderwire.kernel import (
     ms,
 )
 from orderwire.ordering.total.pdu import Member
+from orderwire.ordering.total.voting.ancestry import Ancestry, next_founding
 from orderwire.ordering.total.voting.messages import (
     INCARNATION_BITS,
     Accepted,
@@ -40,7 +43,8 @@ from orderwire.ordering.total.voting.messages import (
     Promise,
     VotedView,
 )
-from orderwire.ordering.total.voting.paxos import Register
+from orderwire.ordering.total.voting.paxos import Register, Votes
+from orderwire.ordering.total.voting.probation import Probation
 from orderwire.ordering.total.voting.proposals import Coordinator
 
 TICK_NS = ms(100)
@@ -55,17 +59,30 @@ GIVE_UP_SESSIONS = 50
 
 
 class VotingSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings of one node."""
+    """The settings of one voter."""
 
     name: str
     voters: tuple[str, ...]
-    """The voters' names, in the same order at every node. The first founds the group."""
+    """The voters' names, in the same order at every voter. The first founds the group."""
     session_ns: int
-    """A node that is silent for this long is suspected."""
-    relay: str = ""
+    """A voter that is silent for this long is suspected."""
+    relay: str
     """The address of this voter's relay."""
-    least: int = 1
-    """The number of members required for the first view."""
+
+
+class Memory(msgspec.Struct, frozen=True):
+    """What a voter keeps on disk. It must be synced before the effects of a call are applied."""
+
+    votes: Votes | None = None
+    """None if the voter must begin as a new incarnation."""
+    ancestry: Ancestry = Ancestry()
+
+    def founding_again(self) -> "Memory":
+        """Return the state of a voter that fences its lineage, and founds the next one."""
+        ancestry = self.ancestry
+        if ancestry.founding is not None:
+            ancestry = ancestry.without(ancestry.founding.lineage)
+        return Memory(None, replace(ancestry, is_told_to_found=True))
 
 
 class Join(msgspec.Struct, frozen=True):
@@ -94,13 +111,40 @@ class Disconnected(msgspec.Struct, frozen=True):
     peer: ProcessId
 
 
+class Reached(msgspec.Struct, frozen=True):
+    """Command: the relay of another voter has responded. Repeat it for as long as it does."""
+
+    run: int
+
+
+class Outrank(msgspec.Struct, frozen=True):
+    """Command: the log has given the current founding a higher number."""
+
+    number: int
+
+
+class Fence(msgspec.Struct, frozen=True):
+    """Command: the log shows that a lineage is superseded."""
+
+    lineage: int
+    why: str
+
+
 class Removed(msgspec.Struct, frozen=True):
     """Indication: this node's member must stop."""
 
     why: str
 
 
-Command: TypeAlias = Join | Leave | HasInstalled | Unresponsive | Disconnected
+class Fenced(msgspec.Struct, frozen=True):
+    """Indication: a founding in which this voter had no part has superseded its own."""
+
+    why: str
+
+
+Command: TypeAlias = (
+    Join | Leave | HasInstalled | Unresponsive | Disconnected | Reached | Outrank | Fence
+)
 
 
 @dataclass
@@ -112,28 +156,36 @@ class _Peer:
 
 
 class VotingService:
-    """The protocol core of one node of the view service.
+    """The protocol core of one voter.
 
-    Its `Broadcast` goes to the voters, and it indicates `VotedView` and `Removed`.
+    Its `Broadcast` goes to the other voters, and it indicates `VotedView`, `Removed` and `Fenced`.
 
     The ids of peers are addresses of the transport, and unrelated to the member ids of a view.
     """
 
-    def __init__(self, settings: VotingSettings, chance: Random, now: Instant) -> None:
-        self._settings = settings
+    def __init__(
+        self, settings: VotingSettings, chance: Random, now: Instant, memory: Memory | None = None
+    ) -> None:
+        """`memory` is None for a voter without a disk."""
+        self.settings = settings
         self._chance = chance
-        self.is_voter = settings.name in settings.voters
-        self.register = self._new_register()
+        self._is_durable = memory is not None
+        memory = memory or Memory()
+        self.register = Register(memory.votes) if memory.votes else self._new_register()
+        self.ancestry = memory.ancestry
+        self._run = self._draw()
         self.view = VotedView()
         self.member: Member | None = None
         """Set from the first view that admits this node until `Leave`."""
         self._request = 0
         self._installed = -1
         self._unresponsive: dict[Member, int] = {}
+        self._reached: dict[int, int] = {}
         """The tick at which each report expires."""
         self._peers: dict[ProcessId, _Peer] = {}
         self._sent: Heartbeat | None = None
         self._session = -(-settings.session_ns // TICK_NS)
+        self._probation = Probation(self._session)
         self._tick = 0
         self._tick_at = Instant(now + TICK_NS)
         self._ticks_with_majority = self._ticks_without_majority = self._ticks_doomed = 0
@@ -142,12 +194,17 @@ class VotingService:
         return self._chance.randrange(1, 1 << INCARNATION_BITS)
 
     def _new_register(self) -> Register:
-        return Register(Node(self._settings.name, self._draw()))
+        return Register(Votes(Node(self.settings.name, self._draw(), self._is_durable)))
+
+    def memory(self) -> Memory:
+        """Return the state from which this voter can resume."""
+        return Memory(self.register.votes(), self.ancestry)
 
     # ------------------------------------------------------------------ contract
 
     def submit(self, command: Command, now: Instant) -> Effects:
         """Handle a command."""
+        effects: Effects = []
         match command:
             case Join() | Leave():
                 self._request = self._draw() if isinstance(command, Join) else 0
@@ -162,23 +219,34 @@ class VotingService:
                 if (peer := self._peers.get(command.peer)) is not None:
                     peer.is_closed = True
                     peer.suspected_at = min(peer.suspected_at, self._tick + RECONNECT_TICKS)
+            case Reached():
+                self._reached[command.run] = self._tick + self._session + 1
+            case Outrank():
+                if (decision := self.register.decision) is not None:
+                    founding = replace(decision.founding, number=command.number)
+                    self.ancestry = self.ancestry.following(founding)
+            case Fence():
+                if self.register.decision is not None and self.register.slot[0] == command.lineage:
+                    self._fence(effects, command.why)
             case _:
                 assert_never(command)
-        return self._step([])
+        return self._step(effects)
 
     def receive(self, source: ProcessId, pdu: Message, now: Instant) -> Effects:
         """Handle a message whose sender's name is authentic. Raises RemoteProtocolError."""
+        if pdu.sender.name not in self.settings.voters:
+            raise RemoteProtocolError(f"{pdu.sender.name!r} is not a voter, but sent a vote")
         if isinstance(pdu, Heartbeat):
             return self._receive_heartbeat(source, pdu)
-        if pdu.sender.name not in self._settings.voters:
-            raise RemoteProtocolError(f"{pdu.sender.name!r} is not a voter, but sent a vote")
+        if isinstance(pdu, Decided) and self.ancestry.is_superseded(pdu.decision.lineage):
+            return []
         effects: Effects = []
         before = self.register.slot
         response = self.register.receive(pdu)
         if isinstance(response, Promise | Accepted):
             effects.append(Send(source, response))
         else:
-            self._publish(effects, response)
+            _publish(effects, response)
         return effects if self.register.slot == before else self._step(effects)
 
     def wake(self, now: Instant) -> Effects:
@@ -190,6 +258,7 @@ class VotingService:
         horizon = self._tick - QUARANTINE_SESSIONS * self._session
         self._peers = {at: each for at, each in self._peers.items() if each.suspected_at > horizon}
         self._unresponsive = {m: end for m, end in self._unresponsive.items() if end > self._tick}
+        self._reached = {run: end for run, end in self._reached.items() if end > self._tick}
         if self._tick % HEARTBEAT_TICKS == 0:
             self._sent = None
         effects: Effects = []
@@ -202,54 +271,61 @@ class VotingService:
 
     def _receive_heartbeat(self, source: ProcessId, state: Heartbeat) -> Effects:
         effects: Effects = []
-        before = self._peers.get(source)
+        # A voter that has restarted with its disk may have another address.
+        self._peers = {at: it for at, it in self._peers.items() if it.state.sender != state.sender}
         self._peers[source] = _Peer(state, self._tick + self._session + 1)
+        self._check_founding(effects, state)
         decision = self.register.decision
         if decision is not None and self.register.is_bound and _lacks(state, decision):
             effects.append(Send(source, Decided(self.register.me, decision)))
-        if before is not None and before.state == state and before.suspected_at > self._tick:
-            return effects
         return self._step(effects)
+
+    def _check_founding(self, effects: Effects, state: Heartbeat) -> None:
+        """Give up this incarnation if another voter's state shows that it must not vote."""
+        name = state.sender.name
+        lineage, version = self.register.slot
+        if state.sender == self.register.me:
+            self._renounce(effects, "another process uses a copy of this voter's directory")
+        elif self.register.decision is None:
+            return
+        elif state.founding is not None and self.ancestry.yields_to(state, version):
+            self._fence(effects, f"the group was founded again, as voter {name!r} reports")
+            self.ancestry = self.ancestry.following(state.founding)
+        elif lineage in state.fenced:
+            self._fence(effects, f"its founding is superseded, as voter {name!r} reports")
 
     def _step(self, effects: Effects, *, retries: bool = False) -> Effects:
         """Act on the current state. Only a tick `retries` a proposal."""
         self._follow(effects)
-        while self.is_voter:
+        while True:
             before = self.register.slot
             if not self.register.is_bound:
-                self._publish(effects, self._found())
+                _publish(effects, self._found())
             elif retries or not self.register.is_proposing:
-                self._publish(effects, self._propose())
+                _publish(effects, self._propose())
             if self.register.slot == before:
                 break
             self._follow(effects)
         if (state := self.heartbeat()) != self._sent:
-            is_periodic = self._sent is None
             self._sent = state
             effects.append(Broadcast(state))
-            if is_periodic:
-                self._send_to_clients(effects, state)
         return effects
-
-    def _publish(self, effects: Effects, message: PaxosMessage | None) -> None:
-        if message is not None:
-            effects.append(Broadcast(message))
-            if isinstance(message, Decided):
-                self._send_to_clients(effects, message)
-
-    def _send_to_clients(self, effects: Effects, message: Message) -> None:
-        for at, peer in self._peers.items():
-            if peer.state.sender.name not in self._settings.voters:
-                effects.append(Send(at, message))
 
     # ------------------------------------------------------------------ this node's membership
 
     def _follow(self, effects: Effects) -> None:
         """Indicate a new view, and what it means for this node's member."""
         decision = self.register.decision
-        if decision is None or decision.view == self.view:
+        if decision is None:
             return
+        self.ancestry = self.ancestry.following(decision.founding)
+        if decision.view == self.view:
+            return
+        if decision.view.relay != self.view.relay:
+            self._unresponsive.clear()
         self.view = decision.view
+        for name in self.view.failed:
+            self._probation.note_failure(name, self._tick)
         if self._request:
             members = {each.request: each.member for each in self.view.admissions}
             if self.member is None:
@@ -258,9 +334,7 @@ class VotingService:
                 self._remove(
                     effects,
                     f"view {self.view.number} excludes it, because it did not respond in time; it "
-                    "was stopped or cut off, or its event loop was blocked"
-                    if self.member.incarnation - decision.lineage in range(self.view.number)
-                    else "the voters have founded the group again",
+                    "was stopped or cut off, or its event loop was blocked",
                 )
         effects.append(Indicate(self.view))
 
@@ -269,43 +343,53 @@ class VotingService:
             self._request = 0
             effects.append(Indicate(Removed(why)))
 
+    def _renounce(self, effects: Effects, why: str) -> None:
+        """Become a new incarnation, which has no vote until a version lists it."""
+        self._remove(effects, why)
+        self.register = self._new_register()
+
+    def _fence(self, effects: Effects, why: str) -> None:
+        self.ancestry = self.ancestry.without(self.register.slot[0])
+        if self.register.is_bound:
+            effects.append(Indicate(Fenced(why)))
+        self._renounce(effects, why)
+
     def _check_majority(self, effects: Effects) -> None:
-        has_majority = self.has_majority()
-        self._ticks_with_majority = self._ticks_with_majority + 1 if has_majority else 0
-        self._ticks_without_majority = 0 if has_majority else self._ticks_without_majority + 1
+        is_served = self.is_served()
+        self._ticks_with_majority = self._ticks_with_majority + 1 if is_served else 0
+        self._ticks_without_majority = 0 if is_served else self._ticks_without_majority + 1
         self._ticks_doomed = self._ticks_doomed + 1 if self._is_doomed() else 0
         if self._ticks_without_majority == GIVE_UP_SESSIONS * self._session:
             waited_s = self._ticks_without_majority * TICK_NS / NS_PER_S
             self._remove(effects, f"it has not reached a majority of the voters for {waited_s:g} s")
         if self._ticks_doomed > self._session:
-            self._remove(effects, "the group has lost its majority: too many voters have restarted")
-            self.register = self._new_register()
+            self._renounce(effects, "the group has lost its majority: too many voters restarted")
 
     @property
     def is_cut_off(self) -> bool:
         """Whether this node has had no majority for longer than closing a group takes."""
         return self._ticks_without_majority >= CUT_OFF_SESSIONS * self._session
 
+    @property
+    def on_probation(self) -> list[str]:
+        """The voters whose readmission is delayed."""
+        return self._probation.names(self._tick)
+
     def is_handing_over(self) -> bool:
         """Whether this voter is in the view, and the others could form one without it."""
         others = {node.name for node, state in self.voters_heard().items() if state.request}
         return (
-            self.is_voter
-            and any(each.node == self.register.me for each in self.view.admissions)
-            and 2 * len(others) > len(self._settings.voters)
+            any(each.node == self.register.me for each in self.view.admissions)
+            and self._is_majority(len(others))
             and self.has_majority()
         )
 
     # ------------------------------------------------------------------ failure detection
 
-    def _heard(self) -> dict[Node, Heartbeat]:
-        peers = self._peers.values()
-        return {each.state.sender: each.state for each in peers if each.suspected_at > self._tick}
-
     def voters_heard(self) -> dict[Node, Heartbeat]:
         """Return the other voters that this node does not suspect."""
-        voters = self._settings.voters
-        return {node: state for node, state in self._heard().items() if node.name in voters}
+        peers = self._peers.values()
+        return {each.state.sender: each.state for each in peers if each.suspected_at > self._tick}
 
     def _partners(self) -> dict[Node, Heartbeat]:
         """Return the other acceptors that exchange heartbeats with this one in both directions."""
@@ -322,25 +406,44 @@ class VotingService:
         }
 
     def has_majority(self) -> bool:
-        """Whether this acceptor is in touch with a majority, or this client with such a voter."""
-        if not self.register.is_acceptor:
-            return any(each.is_candidate for each in self.voters_heard().values())
-        return 2 * (1 + len(self._partners())) > len(self._settings.voters)
+        """Whether this acceptor exchanges heartbeats with a majority."""
+        return self.register.is_acceptor and self._is_majority(1 + len(self._partners()))
+
+    def is_served(self) -> bool:
+        """Whether this acceptor reaches the relay of a voter that a majority reaches."""
+        return self.heartbeat().supports is not None
+
+    def _is_majority(self, voters: int) -> bool:
+        return 2 * voters > len(self.settings.voters)
 
     def heartbeat(self) -> Heartbeat:
         """Return this node's state."""
         register = self.register
-        is_candidate = register.is_acceptor and bool(self._request) and self.has_majority()
-        candidates = {node for node, state in self._partners().items() if state.is_candidate}
+        partners = self._partners()
+        served = sum(self._run in each.reaches for each in partners.values())
+        is_candidate = register.is_acceptor and self._request > 0 and self._is_majority(1 + served)
+        candidates = {
+            node
+            for node, state in partners.items()
+            if state.is_candidate and state.run in self._reached
+        }
         if is_candidate:
             candidates.add(register.me)
-        ranked = (self.view.host, *register.decision.acceptors) if register.decision else ()
+        acceptors = register.decision.acceptors if register.decision else ()
+        members = {each.node for each in self.view.admissions}
+        ranked = (self.view.host, *sorted(acceptors, key=lambda each: each not in members))
         return Heartbeat(
             sender=register.me,
+            run=self._run,
+            relay=self.settings.relay,
             slot=register.slot,
             view_number=self.view.number,
             is_bound=register.is_bound,
-            hears=tuple(each.incarnation for each in self.voters_heard()) if self.is_voter else (),
+            founding=self.ancestry.founding,
+            fenced=self.ancestry.fenced,
+            may_found=self.ancestry.may_found(is_durable=self._is_durable),
+            hears=tuple(each.incarnation for each in self.voters_heard()),
+            reaches=tuple(self._reached),
             is_candidate=is_candidate,
             supports=next((each for each in ranked if each in candidates), None),
             request=self._request,
@@ -352,23 +455,37 @@ class VotingService:
     # ------------------------------------------------------------------ founding and coordinating
 
     def _found(self) -> Decided | None:
-        """Found the group, once all voters have confirmed to this incarnation that none exists."""
-        me = self.register.me
-        voters = self._settings.voters
-        heard = self.voters_heard()
-        if me.name != voters[0] or any(each.is_bound for each in heard.values()):
+        """Found the group, once all voters have confirmed to this incarnation that none exists.
+
+        After an operator's command, a majority is enough.
+        """
+        own = self.heartbeat()
+        me = own.sender
+        voters = self.settings.voters
+        heard = self.voters_heard().values()
+        if any(each.is_bound for each in heard):
             return None
-        nodes = {node.name: node for node, state in heard.items() if me.incarnation in state.hears}
-        nodes[me.name] = me
-        if len(nodes) < len(voters):
+        confirmed = [each for each in heard if me.incarnation in each.hears]
+        founders = {each.sender.name: each for each in (*confirmed, own)}
+        if self.ancestry.is_told_to_found:
+            is_due = self._is_majority(len(founders))
+        else:
+            agreed = sum(each.may_found for each in founders.values())
+            is_due = me.name == voters[0] and agreed == len(voters)
+        if not is_due:
             return None
-        number = max([self.view.number, *(each.view_number for each in self._heard().values())])
-        return self.register.found(tuple(nodes[name] for name in voters), VotedView(number=number))
+        absent = [Node(name, self._draw()) for name in voters if name not in founders]
+        present = [founders[name].sender for name in voters if name in founders]
+        view = VotedView(number=max(each.view_number for each in (*heard, own)))
+        founding = next_founding(me.incarnation, (*heard, own))
+        return self.register.found(founding, (*present, *absent), view)
 
     def _is_doomed(self) -> bool:
         """Whether so many acceptors are gone for good that this lineage cannot decide again."""
         decision = self.register.decision
         if decision is None or not self.register.is_bound:
+            return False
+        if any(each.is_durable for each in decision.acceptors):  # only an operator can know
             return False
         heard = self.voters_heard()
         usable = {
@@ -376,7 +493,7 @@ class VotingService:
             for node, state in heard.items()
             if (state.slot[0] == decision.lineage if state.is_bound else node in decision.acceptors)
         }
-        gone = {node.name for node in heard} - usable - {self._settings.name}
+        gone = {node.name for node in heard} - usable - {self.settings.name}
         return len(decision.acceptors) - len(gone) < decision.quorum
 
     def _propose(self) -> PaxosMessage | None:
@@ -395,13 +512,17 @@ class VotingService:
         proposal = Coordinator(
             me=me,
             decision=decision,
-            alive={me: own} | self._heard(),
+            alive={me: own} | self.voters_heard(),
             awaited=awaited,
+            on_probation=self.on_probation,
             ids_in_use={each.state.member.process for each in peers if each.state.member},
-            relay=self._settings.relay,
-            least=self._settings.least,
         ).proposal()
         return None if proposal is None else self.register.compare_and_set(proposal)
+
+
+def _publish(effects: Effects, message: PaxosMessage | None) -> None:
+    if message is not None:
+        effects.append(Broadcast(message))
 
 
 def _lacks(state: Heartbeat, decision: Decision) -> bool:
