@@ -95,6 +95,10 @@ class TopicDomain(ABC):
     def peer_changed(self, peer: ProcessId, reachable: bool) -> None:  # noqa: B027
         """React to a peer that connected or disconnected, if the order depends on that."""
 
+    def unready(self) -> str:
+        """Return why this domain cannot deliver messages now, or an empty string."""
+        return ""
+
     @property
     def hint(self) -> str:
         """Why a topic may have no readers."""
