@@ -51,6 +51,8 @@ class Entry(msgspec.Struct, gc=False):
 
     They and both entries have one stream, equal causes and consecutive offsets.
     """
+    group: bytes = b""
+    """The record's `GROUP_HEADER`."""
 
     def split(self) -> "list[Entry]":
         """Return one entry for each of the samples."""
@@ -67,6 +69,7 @@ class Entry(msgspec.Struct, gc=False):
                 overhead + len(sample.data),
                 self.offset + distance,
                 sample,
+                group=self.group,
             )
             for distance, sample in enumerate(samples, -len(self.preceding))
         ]

@@ -42,6 +42,10 @@ class TotalMerge(Merge):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.agreed = True
+        self.group = b""
+        """Set by the runtime: the `GROUP_HEADER` of the group's records."""
+        self.is_exclusive = False
+        """Set by the runtime: whether every new record of the group has that header."""
         self.is_pending: Callable[[int, int], bool] = lambda stream, sequence: False
         """Set by the runtime: whether a running member has yet to append this sample."""
         self._resumed_at: int | None = None

@@ -22,9 +22,9 @@ cdef class Buffer:
 cdef class Stream:
     cdef public object id, topic, durability, kafka_topic, header, prepared, producer
     cdef public object ending, failure, sizes, schema, schema_header, router
-    cdef public object may_overtake, timeline, timestamps
+    cdef public object may_overtake, timeline, timestamps, on_logged_elsewhere
     cdef public int64_t record_bytes_max, written, ordered, acknowledged, doubtful, produced, stamp
-    cdef public bint compacted, failure_raised, has_inline_schema, is_background
+    cdef public bint compacted, failure_raised, has_inline_schema, is_background, needs_authorisation
     cdef public double compression_ratio
     cdef public int64_t estimated_at
     cdef public list errors, outbox

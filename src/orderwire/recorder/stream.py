@@ -148,7 +148,10 @@ class Stream:
         """The value of `produced` at that estimate."""
         self.may_overtake: Callable[[Cause], bool] = lambda cause: False
         """Whether a record could reach this Kafka topic before that cause does."""
+        self.needs_authorisation = False
+        """Whether it fails before it is `prepared`, unless the login may write the Kafka topic."""
         self.prepared = asyncio.Event()
+        self.on_logged_elsewhere: Callable[[], None] = lambda: None
         self.producer: Any = None
         self.written = self.ordered = self.acknowledged = 0
         """Sample counts. With total order, a sample is ordered when the group delivers it."""
@@ -229,6 +232,15 @@ class Stream:
         """Like `add`, for a sample that is already a `Record`."""
         self.ordered += 1
         self._records.append(record)
+
+    def logged_elsewhere(self, count: int) -> None:
+        """Free the next reserved samples, which another process has logged. None is queued."""
+        assert not self._records
+        if not self.failure:
+            self.ordered += count
+            self.acknowledged += count
+            self.release()
+            self.on_logged_elsewhere()
 
     def unreleased(
         self, after: int, count: int

@@ -8,7 +8,7 @@ from orderwire.bridges.mqtt.names import STRING_BYTES_MAX, is_mqtt_text, is_topi
 from orderwire.kernel import MessageTooLargeError
 from orderwire.participant import Sample
 from orderwire.persistence.bridged import MQTT
-from orderwire.persistence.records import HEADER, SCHEMA_HEADER
+from orderwire.persistence.records import RESERVED_HEADERS
 
 KEY = "orderwire-key"
 """User property with the sample's key."""
@@ -38,7 +38,7 @@ def headers_of(properties: Any) -> dict[str, bytes]:
             with contextlib.suppress(ValueError):
                 value = base64.b64decode(value, validate=True)
                 name = name.removesuffix(_BINARY)
-        if name in (HEADER, SCHEMA_HEADER, RETAIN):
+        if name in (*RESERVED_HEADERS, RETAIN):
             name = f"mqtt-{name}"
         unique = name
         while unique in headers:

@@ -12,8 +12,10 @@ from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge
 from orderwire.persistence.names import split_key
 from orderwire.persistence.records import (
     CORRECTED_END,
+    GROUP_HEADER,
     HEADER,
     PARTITION,
+    RESERVED_HEADERS,
     SCHEMA_HEADER,
     Cause,
     SpreadHeader,
@@ -23,8 +25,6 @@ from orderwire.persistence.records import (
 )
 
 _LOG = logging.getLogger(__name__)
-
-_RESERVED = (HEADER, SCHEMA_HEADER)
 
 
 class Schemas(Protocol):
@@ -103,6 +103,11 @@ def entries_of(
         data, key, headers, meta = message.value(), message.key(), NO_HEADERS, None
         if data is None:
             data, meta = b"", TOMBSTONE
+        schema, group = None, b""
+        if pairs and pairs[0][0] == SCHEMA_HEADER:
+            schema = pairs.pop(0)[1]
+        if pairs and pairs[0][0] == GROUP_HEADER:
+            group = pairs.pop(0)[1] or b""
         name = topic
         if "*" in topic:
             name, key = split_key(key)
@@ -111,15 +116,13 @@ def entries_of(
                 name = ""
             if not (name and matches(name)):
                 ordering = stream, sequence, topic, source, latest, causes, size, offset
-                entries.append(Entry(*ordering, None, spread, correction_ns=correction_ns))
+                entry = Entry(*ordering, None, spread, correction_ns=correction_ns, group=group)
+                entries.append(entry)
                 continue
         if key is not None:
             size += len(key)
-        schema = None
-        if pairs and pairs[0][0] == SCHEMA_HEADER:
-            schema = pairs.pop(0)[1]
         if pairs:
-            headers = Headers({k: v or b"" for k, v in pairs if k not in _RESERVED})
+            headers = Headers({k: v or b"" for k, v in pairs if k not in RESERVED_HEADERS})
             size += sum(map(len, headers.values()))
         sample = Sample(
             name, data, source, number, stamp, now, now, 0, place, None, key, headers, True, meta
@@ -129,6 +132,7 @@ def entries_of(
         size += len(data)
         entry = Entry(stream, sequence, topic, source, latest, causes, size, offset, sample, spread)
         entry.correction_ns = correction_ns
+        entry.group = group
         entries.append(entry)
     return entries
 

@@ -217,6 +217,7 @@ def _successor(first: Entry, distance: int, sample: Sample, size: int) -> Entry:
         size,
         first.offset + distance,
         sample,
+        group=first.group,
     )
 
 

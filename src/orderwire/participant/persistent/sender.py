@@ -15,7 +15,7 @@ from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.persistence.past import REPEATED
-from orderwire.persistence.records import HEADER, SCHEMA_HEADER, Cause, encode_header
+from orderwire.persistence.records import RESERVED_HEADERS, Cause, encode_header
 from orderwire.persistence.samples import FIXED, TAG, Envelope, decode_headers
 from orderwire.recorder.record import Record
 from orderwire.recorder.stream import Stream
@@ -33,9 +33,9 @@ def _headers_size(headers: dict[str, bytes]) -> int:
     """Return the most that headers take in a record. Raises if the log would refuse a name."""
     size = 0
     for name, value in headers.items():
-        if name in (HEADER, SCHEMA_HEADER) or "\0" in name:
+        if name in RESERVED_HEADERS or "\0" in name:
             raise LocalProtocolError(
-                f"invalid header names {list(headers)}: {HEADER!r} and {SCHEMA_HEADER!r} "
+                f"invalid header names {list(headers)}: {list(RESERVED_HEADERS)} "
                 "are reserved on a persistent topic, and names cannot contain NUL"
             )
         size += len(name if name.isascii() else name.encode()) + len(value) + _HEADER_FRAMING_BYTES

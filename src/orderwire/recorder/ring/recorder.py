@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 
 from orderwire.kernel import BufferFullError, Instant, LocalProtocolError, MessageTooLargeError
 from orderwire.persistence.durability import Persistent, SpoolSettings
-from orderwire.persistence.records import HEADER, SCHEMA_HEADER, encode_header
+from orderwire.persistence.records import RESERVED_HEADERS, encode_header
 from orderwire.persistence.samples import Envelope
 from orderwire.persistence.status.records import Drop
 from orderwire.recorder.ring.files import KeptState
@@ -100,7 +100,7 @@ class KeptTopic:
         """Return the most that a sample's record can take. Raises if the log would refuse it."""
         size = self._overhead + len(envelope.data) + len(envelope.key or b"")
         for name, value in (envelope.headers or {}).items():
-            if name in (HEADER, SCHEMA_HEADER) or "\0" in name:
+            if name in RESERVED_HEADERS or "\0" in name:
                 raise LocalProtocolError(f"the header name {name!r} is reserved or contains NUL")
             size += len(name.encode()) + len(value) + _HEADER_FRAMING_BYTES
         if size > (limit := self.template.durability.record_bytes_max):

@@ -15,6 +15,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -24,6 +25,7 @@ from orderwire.persistence.durability import SpoolSettings, SpoolStatus
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import Cause
 from orderwire.recorder.earlier_boots import end_ns, move_out_of_future
+from orderwire.recorder.failures import AppendDeniedError, kind_of
 from orderwire.recorder.ring.recorder import FOLDER, Ring
 from orderwire.recorder.ring.requests import Requests
 from orderwire.recorder.series import Interleaver
@@ -197,7 +199,15 @@ class SpoolAppender(Appender):
     def open(self, stream: Stream) -> None:
         """Upload a stream of `incoming`, after the earlier ones of its topic."""
         self._number += 1
-        self._add(Backlog(self._number, stream))
+        self._add(backlog := Backlog(self._number, stream))
+        stream.on_logged_elsewhere = partial(self._skip_logged_elsewhere, backlog)
+
+    def _skip_logged_elsewhere(self, backlog: Backlog) -> None:
+        backlog.acknowledged = backlog.sent = backlog.source.acknowledged
+        self._progress_at = self._loop.time()
+        if backlog.acknowledged >= backlog.end:
+            self._pending.pop(backlog, None)
+        self._wake()
 
     def backlog_of(self, stream: Stream) -> Backlog:
         """Return the backlog of a stream that has been opened."""
@@ -652,6 +662,7 @@ class SpoolAppender(Appender):
             if await move_out_of_future(source, self._backlogs, self._log_clock):
                 self._store_timelines()
             upload = backlog.new_upload(self.buffer)
+            upload.needs_authorisation = source.needs_authorisation and not source.prepared.is_set()
             self.streams.append(upload)
             try:
                 await self._prepare(upload, None)
@@ -665,7 +676,9 @@ class SpoolAppender(Appender):
                 await asyncio.sleep(RETRY_S)
             finally:
                 self.streams.remove(upload)
-            if upload.failure and not isinstance(upload.failure, Superseded):
+            if upload.needs_authorisation and kind_of(upload.failure) is AppendDeniedError:
+                self.fail(source, upload.failure)
+            elif upload.failure and not isinstance(upload.failure, Superseded):
                 if self._is_verified.is_set() and upload.failure not in _RESTARTS:
                     self._refusals[source.kafka_topic] = (
                         f"cannot append {source.topic!r} to Kafka topic {source.kafka_topic!r}: "

@@ -5,6 +5,7 @@ fails; the others continue on a new producer after their last delivery report.
 """
 
 import asyncio
+import contextlib
 import logging
 import secrets
 from collections import Counter
@@ -198,6 +199,7 @@ class Appender:
         self._lane_client_id = f"orderwire-{secrets.token_hex(4)}"
         """Brokers send all clients of one host that have the same id to one replication lane."""
         self._following: asyncio.Task[None] | None = None
+        self._logged_elsewhere = asyncio.Event()
         self._failures = 0
         self._has_abandoned = False
         self._request_slots = asyncio.Semaphore(REQUESTS_MAX)
@@ -216,6 +218,7 @@ class Appender:
             self.streams = [each for each in self.streams if not _is_reported(each)]
             self._failures = sum(bool(each.failure) for each in self.streams)
         self.streams.append(stream)
+        stream.on_logged_elsewhere = self._wake
         self._brokers.rejection = None
         self._spawn(self._prepare(stream, self._latest.get(stream.topic)))
         self._latest[stream.topic] = stream
@@ -401,8 +404,17 @@ class Appender:
         while not done():
             more = self._step()
             if not done():
-                await asyncio.sleep(0 if more else pause_s)
+                await (asyncio.sleep(0) if more else self._pause(pause_s))
                 pause_s = POLL_S if more else min(pause_s * 1.2, 20 * POLL_S)
+
+    async def _pause(self, pause_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(pause_s):
+                await self._logged_elsewhere.wait()
+
+    def _wake(self) -> None:
+        self._logged_elsewhere.set()
+        self._logged_elsewhere.clear()
 
     def _start_timer(self) -> None:
         if self._timer is None:
@@ -520,6 +532,8 @@ class Appender:
         self._own.add(stream.id)
         try:
             settings = await self._topics.ensure(stream.kafka_topic, stream.durability)
+            if stream.needs_authorisation:
+                await self._require_write(stream.kafka_topic)
             stream.set_limits(settings.record_bytes_max, settings.compacted)
             this_boot = stream.timeline.wall is not None
             stream.timestamps = Timestamps(
@@ -559,9 +573,24 @@ class Appender:
             and self._wall.is_since_opening(cause.stamp)
         )
 
-    async def _describe_topic(self, name: str) -> Any:
+    async def _require_write(self, name: str) -> None:
+        """Raise KafkaException unless the ACLs allow appends to a Kafka topic."""
+        while True:
+            try:
+                description = await self._describe_topic(name, include_authorized_operations=True)
+                break
+            except kafka().KafkaException as failure:
+                if failure.args[0].name() in REFUSALS or is_denied(failure.args[0]):
+                    raise
+            await asyncio.sleep(RETRY_S)
+        allowed = description.authorized_operations  # `None` if the brokers do not tell
+        if allowed is not None and kafka().admin.AclOperation.WRITE not in allowed:
+            error = kafka().KafkaError
+            raise kafka().KafkaException(error(error.TOPIC_AUTHORIZATION_FAILED))
+
+    async def _describe_topic(self, name: str, **wanted: bool) -> Any:
         def describe(names: list[str], **options: Any) -> Any:
-            return self._admin.describe_topics(kafka().TopicCollection(names), **options)
+            return self._admin.describe_topics(kafka().TopicCollection(names), **wanted, **options)
 
         return await self._request(describe, name)
 

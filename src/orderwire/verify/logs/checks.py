@@ -244,7 +244,7 @@ class _StreamCheck:
         if self._traced is None or self._writer is None or not self._writer[2]:
             yield Finding("unknown")
             return
-        if header.sequence > self._traced.produced:
+        if header.sequence > max(self._traced.produced, self._traced.acknowledged):
             yield Finding("untraced")
         if header.number != -1:
             record = record._replace(past=self._past, from_start=self._from_start)

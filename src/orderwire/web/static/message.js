@@ -1,7 +1,7 @@
 // One message, as a line that opens to show all its parts.
 import { badge, bytes, count, h, link, query } from "./elements.js";
 
-const OWN_HEADERS = ["orderwire", "orderwire.schema"];
+const OWN_HEADERS = ["orderwire", "orderwire.schema", "orderwire-group"];
 const BRIEF_MAX = 255; // the longest name of a topic
 
 export function utc(ms) {

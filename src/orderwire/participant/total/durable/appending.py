@@ -100,7 +100,8 @@ class Takeover:
         """
         self._claimant = secrets.token_hex(16 if fences else 8)
         self.remainders = {each.info.id: Remainder(each) for each in streams}
-        self._brokers, self._wall = log
+        self._brokers = log.brokers
+        self._wall = log.wall
         self._kafka_topic = streams[0].kafka_topic
         self._searched: dict[Key, int] = {}
         self._can_read = True
