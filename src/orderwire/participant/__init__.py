@@ -20,6 +20,7 @@ from orderwire.kernel import (
     ReaderStoppedError,
     SpoolFullError,
 )
+from orderwire.kernel.errors import ForeignRecordError, UnknownOrderError
 from orderwire.ordering.clock_sync import PeerClock
 from orderwire.ordering.total.pdu import Installed
 from orderwire.ordering.total.settings import Delivery
@@ -76,6 +77,7 @@ __all__ = [
     "EndpointSettings",
     "Fifo",
     "ForeignPeer",
+    "ForeignRecordError",
     "GatewayState",
     "HandlerError",
     "Impairment",
@@ -118,6 +120,7 @@ __all__ = [
     "TotalMessage",
     "Trace",
     "TransientLocal",
+    "UnknownOrderError",
     "Unordered",
     "Volatile",
     "Writer",
