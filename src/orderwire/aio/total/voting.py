@@ -96,7 +96,8 @@ class VotingNode:
         self.group = group
         self.settings = settings
         self.links = links
-        self.core = VotingService(settings, SystemRandom(), _now(), file and file.memory)
+        memory = None if file is None else file.memory
+        self.core = VotingService(settings, SystemRandom(), _now(), memory)
         self.view = VotedView()
         """The core's view, with the address at which this node reaches the relay."""
         self.founding: Founding | None = None
@@ -211,7 +212,7 @@ class VotingNode:
                 peers = [effect.to] if isinstance(effect, Send) else self.links.voters()
                 self.links.send(peers, effect.pdu)
         decision = self.core.register.decision
-        self.founding = decision and decision.founding
+        self.founding = None if decision is None else decision.founding
         while self._indications:  # last, because the member may submit newer state
             match self._indications.popleft():
                 case VotedView() as view:

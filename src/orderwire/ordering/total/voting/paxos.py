@@ -70,7 +70,7 @@ class Register:
         # The acceptor.
         self._promised = NO_BALLOT
         self._accepted_in = NO_BALLOT
-        self._accepted: Decision | None = None
+        self._accepted = None
         # The proposer.
         self._request: Prepare | Accept | None = None
         self._responders: frozenset[Node] = frozenset()

@@ -442,7 +442,7 @@ class VotingService:
             founding=self.ancestry.founding,
             fenced=self.ancestry.fenced,
             may_found=self.ancestry.may_found(is_durable=self._is_durable),
-            hears=tuple(each.incarnation for each in self.voters_heard()),
+            hears=tuple(sorted(each.incarnation for each in self.voters_heard())),
             reaches=tuple(self._reached),
             is_candidate=is_candidate,
             supports=next((each for each in ranked if each in candidates), None),
