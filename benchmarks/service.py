@@ -1,51 +1,218 @@
-"""Pauses of the reference service, the order book of examples/book_service, when members fail.
+"""The reference service, the store of examples/kv_store, in network namespaces. Needs root.
 
-Three voters, a late replica and ten clients run in network namespaces, with tracing. Each round
-kills, closes, freezes or cuts off a member. Its pause is the longest time without a command at any
-other replica, from the fault until a view without that member works; shorter ones than 0.1 s count
-as that. At the end, all books must equal a replay of the log, and the audit must be VALID. Needs
-root.
+rounds      All disruptions, spread over 3 and 5 voters and over Orderwire's broker and Apache
+            Kafka, then without directories. Fails unless Porcupine and all other checks pass.
+            Needs Go and Maven.
+stall       The voters' median command while a client stalls for 0.8 s of every second.
+idle        Packets per command, of all hosts, with 0, 25 and 200 idle clients.
+clients     The others' longest command when a client joins, is killed or flaps.
+voters      The others' longest command when a voter is killed, frozen or cut off.
+throughput  Confirmed commands per second, and their median time, against PySyncObj with its
+            journal. Each of three voters submits. Needs `uv sync --group bench`.
 """
 
+import itertools
 import statistics
 import sys
 import tempfile
+import time
+from collections import defaultdict
 from pathlib import Path
 
 import harness
+from peers.prerequisites import missing
 
 sys.path.append(str(Path(__file__).parents[1] / "tests/support"))
 
-from service_harness.faults import ROUNDS, play_rounds
-from service_harness.service import running_service
+from service_harness import faults
+from service_harness.checks import finish
+from service_harness.service import TILL, Shape, now, running_service, running_voters
+
+PROBING = Shape(think_s=0.005)
+"""Some command is nearly always in progress, so the longest one shows any pause."""
+VOTER_FAULTS = [
+    *itertools.product(("kill", "freeze", "cut off"), ("relay's host", "voter")),
+    ("broken link", "voter"),
+]
+PYSYNCOBJ = Path(__file__).parent / "peers/pysyncobj_store.py"
+
+
+def measure(service, during):
+    """Return the times of the voters' commands while a function runs, and their rate."""
+    since = now()
+    during()
+    ended = now()
+    service.wait_working(*service.voters)
+    processes = {service.running[name].id for name in service.voters}
+    durations = service.history.durations_ms(processes, since, ended)
+    confirmed = sum(
+        each.process in processes and since < (each.ended or 0) <= ended
+        for each in service.history.operations()
+    )
+    return durations, confirmed * 1e9 / (ended - since)
+
+
+def pauses_of(pauses):
+    return {
+        name: {"median_ms": round(statistics.median(each)), "longest_ms": round(max(each))}
+        for name, each in sorted(pauses.items())
+    }
+
+
+def rounds(options, folders):
+    shapes = [Shape(voters=count, log=log) for log in ("orderwire", "kafka") for count in (3, 5)]
+    plans = [(shape, faults.rounds(options.rounds // len(shapes))) for shape in shapes]
+    plans.append((Shape(directories=False), faults.MAJORITY_LOST))
+    ours = {}
+    for seed, (shape, names) in enumerate(plans, options.seed):
+        with running_service(next(folders), shape, options.clients) as service:
+            faults.play(service, names, seed)
+            title = f"{shape.voters} voters{'' if shape.directories else ' without directories'}"
+            ours[f"{title}, {shape.log}"] = {"rounds": len(names), **finish(service)}
+    return {"ours": ours}
+
+
+def stall(options, folders):
+    medians = defaultdict(list)
+    phases = {
+        "undisturbed_ms": lambda: time.sleep(options.seconds),
+        "stalling_ms": lambda: next(faults.stall(service, TILL, options.seconds)),
+    }
+    with running_voters(next(folders), PROBING) as service:
+        service.add(TILL, think_s=0.1)
+        for _, (name, during) in itertools.product(range(options.repeats), phases.items()):
+            service.wait_working()
+            medians[name].append(statistics.median(measure(service, during)[0]))
+    ours = {name: round(statistics.median(each), 2) for name, each in medians.items()}
+    ratio = round(ours["stalling_ms"] / ours["undisturbed_ms"], 2)
+    return {"ours": ours, "ratios": {"stalling / undisturbed": ratio}}
+
+
+def idle(options, folders):
+    """An idle client has had one command confirmed, and keeps its writer."""
+    ours = {}
+    with running_voters(next(folders), PROBING) as service:
+
+        def count_packets():
+            before, began = service.packets(), time.monotonic()
+            time.sleep(options.seconds)
+            packets_per_s.append((service.packets() - before) / (time.monotonic() - began))
+
+        for before, count in itertools.pairwise([0, 0, *options.idle]):
+            packets_per_s, began = [], time.monotonic()
+            service.add_writers(count - before, workers=0)
+            joining_s = time.monotonic() - began
+            time.sleep(options.seconds)  # the traffic of their joining ends
+            _, rate = measure(service, count_packets)
+            ours[f"{count} idle"] = {
+                "packets_per_command": round(packets_per_s[0] / rate, 1),
+                "commands_per_s": round(rate),
+                "joining_s": round(joining_s, 1),
+            }
+    packets = {name: each["packets_per_command"] for name, each in ours.items()}
+    ratios = {
+        f"{name} / none": round(each / packets["0 idle"], 2) for name, each in packets.items()
+    }
+    return {"ours": ours, "ratios": ratios}
+
+
+def clients(options, folders):
+    def join():
+        service.add(TILL, think_s=0.1)
+        service.wait_working(TILL)
+
+    def flap():
+        next(faults.flap(service, TILL))
+        service.wait_working(TILL)
+
+    def kill():
+        service.stop(TILL)
+        time.sleep(faults.FLAP_S)
+
+    phases = {"undisturbed": lambda: time.sleep(2), "join": join, "flap": flap, "kill": kill}
+    pauses = defaultdict(list)
+    with running_voters(next(folders), PROBING) as service:
+        for _, (name, during) in itertools.product(range(options.repeats), phases.items()):
+            pauses[name].append(max(measure(service, during)[0]))
+    return {"ours": pauses_of(pauses)}
+
+
+def voters(options, folders):
+    with running_voters(next(folders), PROBING) as service:
+        service.add(TILL)
+        service.wait_working()
+        names = [": ".join(each) for each in VOTER_FAULTS]
+        pauses = faults.play(service, names * options.repeats, options.seed)
+    return {"ours": pauses_of(pauses) | {"problems": service.problems}}
+
+
+def throughput(options, folders):
+    if problem := missing("pysyncobj"):
+        sys.exit(problem)
+    shapes = {"orderwire": Shape()} | {
+        f"pysyncobj {each}": Shape(program=(PYSYNCOBJ, each))
+        for each in ("default", "tuned", "unbatched")
+    }
+    results = defaultdict(dict)
+    for name, shape in shapes.items():
+        with running_voters(next(folders), shape) as service:
+            for workers in options.workers:
+                service.load(service.voters, workers, 0)
+                service.wait_working()
+                time.sleep(0.5)
+                durations, rate = measure(service, lambda: time.sleep(options.seconds))
+                results[name][f"{3 * workers} at once"] = {
+                    "commands_per_s": round(rate),
+                    "median_ms": round(statistics.median(durations), 2),
+                }
+    ours = results.pop("orderwire")
+    ratios = {
+        f"{load}: {figure} / the best of PySyncObj": round(
+            ours[load][figure] / best(each[load][figure] for each in results.values()), 2
+        )
+        for load in ours
+        for figure, best in (("commands_per_s", max), ("median_ms", min))
+    }
+    return {"ours": ours, "rivals": results, "ratios": ratios}
+
+
+def new_folders(parent):
+    for number in itertools.count():
+        (folder := Path(parent, str(number))).mkdir(parents=True)
+        yield folder
 
 
 def main() -> None:
-    parser = harness.arguments(__doc__, repeats=50)
+    parts = {each.__name__: each for each in (rounds, stall, idle, clients, voters, throughput)}
+    positive = harness.at_least(1)
+    parser = harness.arguments(__doc__, repeats=3)
+    parser.add_argument("part", nargs="?", choices=parts, default="rounds")
+    parser.add_argument("--rounds", type=harness.at_least(4), default=100, help="in all")
+    parser.add_argument("--clients", type=harness.at_least(5), default=10, help="in the rounds")
+    parser.add_argument("--idle", type=positive, nargs="+", default=[25, 200], help="ascending")
     parser.add_argument(
-        "--rate", type=float, default=40, help="commands per second, between flushes"
+        "--workers",
+        type=positive,
+        nargs="+",
+        default=[1, 20, 300],
+        help="commands per voter at once",
     )
+    parser.add_argument("--seconds", type=positive, default=3, help="of one measurement")
     parser.add_argument("--seed", type=int, default=0, help="selects the victims")
-    parser.add_argument("--keep", type=Path, help="keep the logs and the trace in this new folder")
+    parser.add_argument("--keep", type=Path, help="keep the logs and histories in this new folder")
     options = parser.parse_args()
-    rounds = len(ROUNDS) if options.quick else options.repeats
+    if options.quick:
+        vars(options).update(repeats=1, rounds=8, idle=[5], workers=[20], seconds=1)
     with tempfile.TemporaryDirectory() as scratch:
-        folder = options.keep or Path(scratch, "service")
-        folder.mkdir(parents=True)
-        with running_service(folder, options.rate) as service:
-            pauses = play_rounds(service, rounds, options.seed)
-            counts = service.finish()
-    ours = {
-        f"{fault}: {role}": {
-            "rounds": len(each),
-            "median_s": round(statistics.median(each), 2),
-            "longest_s": round(max(each), 2),
-        }
-        for (fault, role), each in sorted(pauses.items())
-    }
+        result = parts[options.part](options, new_folders(options.keep or scratch))
     harness.report(
-        "service", ours=ours | counts, rivals={}, ratios={}, repeats=rounds, as_json=options.json
+        f"service {options.part}",
+        **{"rivals": {}, "ratios": {}} | result,
+        repeats=options.repeats,
+        as_json=options.json,
     )
+    if options.part == "rounds" and any(each["problems"] for each in result["ours"].values()):
+        sys.exit("A check has failed.")
 
 
 if __name__ == "__main__":

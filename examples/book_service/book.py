@@ -78,5 +78,9 @@ def participant(options: argparse.Namespace) -> Participant:
     logging.basicConfig(level=level, format="%(asctime)s %(message)s")
     trace = Trace(run="service", path=options.trace) if options.trace else None
     return Participant(
-        options.name, address=options.address, insecure=options.insecure, trace=trace
+        options.name,
+        address=options.address,
+        state=f"{options.name}.votes" if options.name in ORDER.voters else None,
+        insecure=options.insecure,
+        trace=trace,
     )

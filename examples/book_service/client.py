@@ -1,6 +1,7 @@
 """Write random commands to the order book, until a count is reached or Ctrl-C.
 
-Prints `writing ID` before each command, and `stored ID` once the replicas and the log have it.
+Prints `writing ID` before each command, and `stored ID` once the log has it. It needs no
+results, so it is a plain writer and keeps no book.
 """
 
 import argparse

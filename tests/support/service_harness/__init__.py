@@ -1,1 +1,1 @@
-"""Replicated services whose members fail, among them that of examples/book_service."""
+"""Replicated services whose members fail, among them the store of examples/kv_store."""

@@ -1,202 +1,298 @@
-"""The service's processes, each replica on a host of its own."""
+"""The reference service: the store of examples/kv_store, on hosts in network namespaces.
+
+Each voter and the late replica have a host of their own, and so has the client `till`. The other
+clients share a host, several in each process. Every replica is also a client.
+"""
 
 import contextlib
+import itertools
 import json
+import os
 import re
-import runpy
+import select
+import shutil
 import signal
+import subprocess
 import sys
-from http.client import HTTPConnection
+import time
+from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 import msgspec
-from broker_harness.persistent_topics import consume
 from namespaces import network
 from polling import DEADLINE_S, Poller
 
-from orderwire import Trace
-from orderwire.sync import Participant
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import open_source
+from service_harness.history import History
+from service_harness.logs import ApacheKafka, Up
+from service_harness.member import GROUP, STOPPED
+from service_harness.workload import Plan
 
-EXAMPLE = Path(__file__).parents[3] / "examples/book_service"
-VOTERS = ("a", "b", "c")
-LATE = "late"
-CLIENTS = tuple(f"client{number}" for number in range(10))
-LOG_PORT, HTTP_PORT = 9092, 8000
-WITHOUT_JAVA = ("env", "-u", "JAVA_HOME", "PATH=/nonexistent", sys.executable)
+LATE, TILL, VISITOR = "late", "till", "visitor"
+CLIENTS_PER_PROCESS = 25
+PATIENCE_S = 60
+"""A service that has not returned after this long needs an operator."""
+UNREADY_S = 10
+"""How long `/readyz` may take to report a failure."""
 
-until = Poller(interval_s=0.1).blocking
+until = Poller(seconds=PATIENCE_S, interval_s=0.05).blocking
+now = time.monotonic_ns
+
+
+@dataclass(frozen=True, kw_only=True)
+class Shape:
+    voters: int = 3
+    directories: bool = True
+    log: str = "orderwire"
+    """Or `kafka`."""
+    think_s: float = 0.05
+    """Each replica's mean pause between its commands."""
+    traced: bool = False
+    program: tuple = ("-m", "service_harness.member")
+    """Python's arguments for a member's process."""
+
+
+class Process:
+    """One run of a member's program."""
+
+    def __init__(self, host, plan, program, log):
+        self.host, self.plan, self.log = host, plan, log
+        self.id = plan.process
+        path = os.pathsep.join([*os.environ.get("PYTHONPATH", "").split(os.pathsep), *sys.path])
+        with open(log, "w") as errors:
+            self.popen = host.python(
+                *(*program, msgspec.json.encode(plan).decode()),
+                stderr=errors,
+                env=os.environ | {"PYTHONPATH": path},
+            )
+
+    def signal(self, number):
+        self.popen.send_signal(number)
+
+    def ask(self, *request):
+        """Call a function of the member's program."""
+        print(json.dumps(request), file=self.popen.stdin, flush=True)
+        select.select([self.popen.stdout], [], [], DEADLINE_S)
+        line = self.popen.stdout.readline()
+        assert line, self.describe_end()
+        return json.loads(line)
+
+    def is_ready(self):
+        connection = HTTPConnection(self.plan.http, timeout=DEADLINE_S)
+        with self.host.entered(), contextlib.closing(connection):
+            try:
+                connection.request("GET", "/readyz")
+                return connection.getresponse().status == 200
+            except (ConnectionError, HTTPException):
+                return False
+
+    def describe_end(self):
+        return f"{self.id} has ended; {self.log} has: {self.log.read_text()[-2_000:]}"
 
 
 class Service:
-    """`client0` has a host of its own, and the other clients share one."""
-
-    def __init__(self, folder, hosts, rate):
-        self.folder, self._rate = folder, rate
-        self.server, shared, *own = hosts
-        self.hosts = dict.fromkeys(CLIENTS, shared)
-        self.hosts.update(zip((*VOTERS, LATE, CLIENTS[0]), own, strict=True))
-        self.address = f"{self.server.address}:{LOG_PORT}"
+    def __init__(self, folder, hosts, shape):
+        self.folder, self.shape = folder, shape
+        self.voters = tuple("abcdefghi"[: shape.voters])
+        self.majority = shape.voters // 2 + 1
+        self.all_hosts = hosts
+        for_up, for_kafka, self._shared_host, *own = hosts
+        self.up = Up(for_up, folder / "up")
+        self.log = ApacheKafka(for_kafka, folder / "kafka") if shape.log == "kafka" else self.up
+        self.servers = list(dict.fromkeys([self.up, self.log]))
+        self.hosts = dict(zip((*self.voters, LATE, TILL), own, strict=False))
+        self.spare_hosts = own[len(self.hosts) :]
+        self.history = History(folder / "history.jsonl")
         self.running = {}
-        self.placed, self.in_doubt = set(), set()
-        """The ids of the orders that were sent over HTTP."""
+        self.problems = []
+        """What was wrong, but did not end the run."""
+        self.foreign_records = 0
+        self.restarts_stopped = False
+        """Whether a member may stop after a new founding. It is then restarted, as by systemd."""
+        self._roles = {}
+        self._numbers = itertools.count()
 
-    def start_server(self):
-        """Without Java on its PATH, `up` runs only a broker and discovery."""
-        options = ("--data", self.folder / "data", "--listen", self.address, "--insecure")
-        command = ("-m", "orderwire", "up", *options, "--no-web", "--json", "--end-with-input")
-        with open(self.folder / "up.err", "a") as errors:
-            self.up = self.server.start(*WITHOUT_JAVA, *command, stderr=errors)
-        assert self.up.stdout.readline(), (self.folder / "up.err").read_text()
+    # Processes.
 
-    def start(self, name, *options):
-        if name in CLIENTS:
-            program = ("client.py", "--rate", self._rate / len(CLIENTS))
-        else:
-            program = ("replica.py", "--port", HTTP_PORT)
-        common = ("--address", self.address, "--insecure", "--trace", self.folder / "trace")
-        files = self.folder / f"{name}.out", self.folder / f"{name}.err"
-        with open(files[0], "a") as output, open(files[1], "a") as errors:
-            self.running[name] = self.hosts[name].python(
-                *(EXAMPLE / program[0], name, *program[1:], *common, "--verbose", *options),
-                stdout=output,
-                stderr=errors,
+    def disk(self, name):
+        return self.folder / "disks" / self.hosts[name].address
+
+    def add(self, name, role="replica", participants=1, workers=1, think_s=None):
+        """Start a process for the first time. `start` starts it again."""
+        think_s = self.shape.think_s if think_s is None else think_s
+        names = [name] if participants == 1 else [f"{name}-{at}" for at in range(participants)]
+        self._roles[name] = {"role": role, "names": names, "workers": workers, "think_s": think_s}
+        self.hosts.setdefault(name, self._shared_host)
+        self.start(name)
+
+    def add_writers(self, count, **load):
+        """Start clients that only write, and wait until each has had a command confirmed."""
+        for first in range(0, count, CLIENTS_PER_PROCESS):
+            name, size = f"writers{len(self._roles)}", min(CLIENTS_PER_PROCESS, count - first)
+            self.add(name, "writer", size, **load)
+            has_joined = lambda name=name, size=size: self.running[name].ask("joined") == size  # noqa: E731
+            until(has_joined, f"{name} has not joined; see {self.folder}", DEADLINE_S)
+
+    def start(self, *names):
+        for name in names:
+            number = next(self._numbers)
+            plan = Plan(
+                process=f"{name}.{number}",
+                voters={each: self.hosts[each].address for each in self.voters},
+                address=self.up.address,
+                brokers=None if self.log is self.up else self.log.address,
+                folder=str(self.disk(name)),
+                has_directory=self.shape.directories and name in self.voters,
+                http=f"127.0.0.1:{10_000 + number}",
+                history=str(self.history.path),
+                trace=str(self.folder / "trace") if self.shape.traced else None,
+                keys=32,
+                **self._roles[name],
             )
+            self.disk(name).mkdir(parents=True, exist_ok=True)
+            log = self.folder / f"{plan.process}.log"
+            self.running[name] = Process(self.hosts[name], plan, self.shape.program, log)
 
-    def start_from_snapshot(self, name, source):
-        file = self.folder / f"{name}.json"
-        file.write_text(json.dumps(self.request(source, "/snapshot")))
-        self.start(name, "--snapshot", file)
+    def copy_snapshot(self, source, name):
+        file = self.disk(source) / f"{source}.snapshot"
+        until(file.exists, f"{source} saves no snapshot")
+        self.disk(name).mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, self.disk(name) / f"{name}.snapshot")
 
-    def stop(self, *names, how=signal.SIGINT):
-        self.check_alive()
+    def stop(self, *names, how=signal.SIGKILL):
+        self.supervise()
         for name in names:
-            self.running[name].send_signal(how)
+            self.running[name].signal(how)
         for name in names:
-            self.running.pop(name).wait(DEADLINE_S)
+            self.running.pop(name).popen.wait(DEADLINE_S)
 
-    def check_alive(self):
-        for name, process in self.running.items():
-            if process.poll() is not None:
-                errors = (self.folder / f"{name}.err").read_text()
-                raise AssertionError(f"{name} has ended: {errors[-3_000:]}")
+    def found_again(self, survivor):
+        """Do what the recovery page says after the loss of a majority."""
+        self.stop(survivor, how=signal.SIGINT)
+        command = ("-m", "orderwire", "group", "found", "--state", self.disk(survivor) / "votes")
+        subprocess.run([sys.executable, *command], check=True, stdout=subprocess.DEVNULL)
+        self.start(survivor)
+
+    def supervise(self):
+        for name, process in list(self.running.items()):
+            if (status := process.popen.poll()) is not None:
+                assert status == STOPPED, process.describe_end()
+                assert self.restarts_stopped, process.describe_end()
+                self.start(name)
+
+    def load(self, names, workers, think_s):
+        for name in names:
+            self.running[name].ask("load", workers, think_s)
 
     @property
     def replicas(self):
-        return [name for name in self.running if name not in CLIENTS]
+        return [name for name, each in self.running.items() if each.plan.role == "replica"]
 
-    def request(self, name, path, method="GET"):
-        """Return a replica's response, or None if it does not listen yet."""
-        self.check_alive()
-        connection = HTTPConnection("127.0.0.1", HTTP_PORT, timeout=DEADLINE_S)
-        with self.hosts[name].entered(), contextlib.closing(connection):
-            try:
-                connection.request(method, path)
-            except ConnectionRefusedError:
-                return None
-            return json.load(connection.getresponse())
+    @property
+    def clients(self):
+        return [name for name in self.running if name not in (*self.voters, LATE)]
 
-    def place(self, name):
-        """Send an order over HTTP. True shows that the replica is a member, and has caught up."""
-        side = ("buy", "sell")[len(self.placed) % 2]
-        response = self.request(name, f"/orders?side={side}&price=725&quantity=9", "POST")
-        if response is not None and "id" not in response:
-            self.in_doubt.add(response["detail"].split()[1])
-        elif response is not None:
-            self.placed.add(response["id"])
-            return True
-        return False
+    def others(self, *names):
+        return [name for name in self.running if name not in names]
 
-    def printed(self, client, word):
-        return re.findall(rf"^{word} (\S+)\n", (self.folder / f"{client}.out").read_text(), re.M)
+    def relay_host(self):
+        """The voter that runs the relay in the newest view."""
+        logs = "".join(self.running[each].log.read_text() for each in self.voters)
+        return max(
+            re.findall(rf"^(.*) INFO view \d+ of group '{GROUP}'.* relay at (\w+)", logs, re.M)
+        )[1]
+
+    # The network.
+
+    def cut(self, senders, receivers, match=""):
+        """Silently drop what some hosts send to others, if it fits an nftables match."""
+        inputs, outputs = (", ".join(each.port for each in side) for side in (senders, receivers))
+        self.up.host.switch.run(
+            "nft -f -",
+            "add table bridge cuts",
+            "add chain bridge cuts frames { type filter hook forward priority 0; }",
+            f"add rule bridge cuts frames iifname {{ {inputs} }} oifname {{ {outputs} }} "
+            f"ether type ip {match} drop",
+        )
+
+    def separate(self, some, others):
+        self.cut(some, others)
+        self.cut(others, some)
+
+    def heal(self):
+        self.up.host.switch.run("nft flush ruleset")
+
+    def packets(self):
+        """The number of packets that all hosts have sent."""
+        lines = Path(f"/proc/{self.up.host.switch.pid}/net/dev").read_text().splitlines()
+        return sum(int(line.split()[2]) for line in lines if line.strip().startswith("port"))
+
+    # What must hold.
 
     def wait_working(self, *names):
-        """Wait until each of these processes has had a new command applied."""
-        clients = {name: set(self.printed(name, "writing")) for name in names if name in CLIENTS}
+        """Wait until these processes, by default all, have had a new command confirmed."""
+        since = now()
 
         def works(name):
-            self.check_alive()
-            if name in clients:
-                return set(self.printed(name, "stored")) - clients[name]
-            return self.place(name)
+            self.supervise()
+            return self.history.has_confirmed(self.running[name].id, since)
 
-        for name in names:
+        for name in names or list(self.running):
             until(lambda name=name: works(name), f"{name} does not work; see {self.folder}")
 
-    def view(self):
-        """Return the names in the newest view, and that of the relay's host."""
-        logs = "".join((self.folder / f"{name}.err").read_text() for name in VOTERS)
-        views = re.findall(r"view (\d+) of group 'book': (.*); relay at (\w+)", logs)
-        _, names, host = max(views, key=lambda each: int(each[0]))
-        return names.split(", "), host
+    def expect_working(self, *names):
+        """These processes, by default all, work and report that they are ready."""
+        self.wait_working(*names)
+        for name in set(names or self.running) - {VISITOR}:
+            self._expect(lambda name=name: self._is_ready(name), f"{name} works, but is not ready")
 
-    def pause_s(self, replicas, since):
-        """The longest time without a command at any of these replicas, once it has ended."""
-        self.wait_working(*replicas)
-        pauses = [each for name in replicas for each in self.request(name, "/pauses")]
-        return max([0.1, *(end - max(start, since) for start, end in pauses)])
+    def _is_ready(self, name):
+        self.supervise()
+        return self.running[name].is_ready()
 
-    def replay(self, last):
-        """Return the commands in the log up to this id, and the book that they give."""
-        example = runpy.run_path(EXAMPLE / "book.py")
-        book, ids = example["Book"](), []
-        trace = Trace(run="service", path=self.folder / "trace")
-        with (
-            self.server.entered(),
-            Participant("replay", address=self.address, insecure=True, trace=trace) as member,
-        ):
-            reader = member.reader(example["COMMANDS"], start="earliest")
-            while last not in ids[-1:]:
-                command = reader.read(DEADLINE_S).data
-                ids.append(command.id)
-                book.apply(command)
-        return ids, msgspec.to_builtins(book)
+    def expect_unready(self, processes, why):
+        """These processes report that they are not ready, and confirm no new command."""
+        since = now()
+        self._expect(lambda: not any(each.is_ready() for each in processes), f"ready {why}")
+        if any(self.history.has_confirmed(each.id, since) for each in processes):
+            self.problems.append(f"a command was confirmed {why}")
 
-    def finish(self):
-        """Stop everything, and check the books, the log and the trace. Return the counts."""
-        self.wait_working(*self.running)
-        self.stop(*CLIENTS)
-        self.wait_working(*self.replicas)
-        earlier = set(self.placed)
-        self.wait_working(VOTERS[0])
-        (last,) = self.placed - earlier
-        ids, replayed = self.replay(last)
-        for name in self.replicas:
-            until(lambda at=name: self.request(at, "/snapshot")["book"]["commands"] >= len(ids))
-            assert self.request(name, "/snapshot")["book"] == replayed, name
-        stored = self.placed.union(*(self.printed(each, "stored") for each in CLIENTS))
-        written = stored.union(self.in_doubt, *(self.printed(each, "writing") for each in CLIENTS))
-        with self.server.entered():
-            records = consume(self.address, "book.commands")
-        assert len(set(ids)) == len(ids) == len(records)
-        assert stored - set(ids) == set() == set(ids) - written
-        assert replayed["traded"] > 0
-        for name in sorted(self.replicas, reverse=True):
-            self.stop(name)
-        report, violations = audit(open_source(self.folder / "trace"))
-        (run,) = (each for each in report.runs if each.run_id == "service/book")
-        found = [each for each in violations.to_pylist() if each["run_id"] == run.run_id]
-        assert run.verdict.value == "VALID", (run.incomplete, found[:5])
-        return {
-            "written": len(written),
-            "confirmed": len(stored),
-            "applied": len(ids),
-            "audit": run.verdict.value,
-        }
+    def _expect(self, condition, problem):
+        try:
+            until(condition, seconds=UNREADY_S)
+        except AssertionError:
+            self.supervise()
+            self.problems.append(problem)
 
 
 @contextlib.contextmanager
-def running_service(folder, rate):
-    """Yield the service at full width. `rate` is that of all clients, in commands per second."""
-    with network(7) as hosts:
-        service = Service(folder, hosts, rate)
-        service.start_server()
-        for names in (VOTERS, CLIENTS):
-            for name in names:
-                service.start(name)
-            service.wait_working(*names)
-        service.start_from_snapshot(LATE, VOTERS[0])
-        service.wait_working(LATE)
+def running_voters(folder, shape):
+    """Yield a service with only its servers and its voters."""
+    with (
+        network(5 + shape.voters + shape.voters // 2 + 1) as hosts,
+        contextlib.ExitStack() as stack,
+    ):
+        service = Service(folder, hosts, shape)
+        for server in service.servers:
+            server.start()
+            stack.callback(server.kill)
+        for server in service.servers:
+            server.wait()
+        for name in service.voters:
+            service.add(name)
+        service.wait_working()
         yield service
-        service.up.communicate(timeout=DEADLINE_S)
+
+
+@contextlib.contextmanager
+def running_service(folder, shape, clients=10):
+    """Yield the whole service. Four of its clients are special, and the others only write."""
+    with running_voters(folder, shape) as service:
+        service.add(TILL)
+        service.add("shops", participants=2)
+        service.add(VISITOR, "visitor", think_s=0.5)
+        service.add_writers(clients - 4, think_s=clients * shape.think_s)
+        service.copy_snapshot(service.voters[0], LATE)
+        service.add(LATE)
+        service.expect_working()
+        yield service

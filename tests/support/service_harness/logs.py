@@ -1,0 +1,65 @@
+"""The service's servers: `orderwire up`, and optionally Apache Kafka as the log."""
+
+import contextlib
+import subprocess
+import sys
+
+import psutil
+from apache_kafka import PROPERTIES, java
+from confluent_kafka.admin import AdminClient
+from polling import DEADLINE_S
+
+PORT = 9092
+WITHOUT_JAVA = ("env", "-u", "JAVA_HOME", "PATH=/nonexistent", sys.executable)
+QUICK_RESTART = "broker.session.timeout.ms=2000\nbroker.heartbeat.interval.ms=400\n"
+"""Otherwise Kafka waits 9 s for the registration of its killed process to expire."""
+
+
+class Server:
+    def __init__(self, host, folder):
+        self.host, self.folder = host, folder
+        self.address = f"{host.address}:{PORT}"
+        folder.mkdir()
+
+    def _start(self, *command, **options):
+        with open(self.folder / "server.log", "a") as log:
+            self._process = self.host.start(*command, **{"stderr": log, **options})
+
+    def kill(self):
+        """Kill the server's processes, before any of them can react to another's end."""
+        if self._process.poll() is None:
+            parent = psutil.Process(self._process.pid)
+            parent.suspend()
+            for each in [*parent.children(recursive=True), parent]:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    each.kill()
+            self._process.wait(DEADLINE_S)
+
+
+class Up(Server):
+    """Without Java on its PATH, it runs only a broker and discovery."""
+
+    def start(self):
+        options = ("--data", self.folder / "data", "--listen", self.address, "--insecure")
+        command = ("-m", "orderwire", "up", *options, "--no-web", "--json", "--end-with-input")
+        self._start(*WITHOUT_JAVA, *command)
+
+    def wait(self):
+        assert self._process.stdout.readline(), (self.folder / "server.log").read_text()
+
+
+class ApacheKafka(Server):
+    def start(self):
+        settings = self.folder / "server.properties"
+        if not settings.exists():
+            addresses = {"broker": self.address, "controller": f"127.0.0.1:{PORT + 1}"}
+            settings.write_text(PROPERTIES.format(folder=self.folder, **addresses) + QUICK_RESTART)
+            storage = ["kafka.tools.StorageTool", "format", "-t", "b3JkZXJ3aXJlLXRlc3RzIQ"]
+            command = [*java("kafka_2.13"), *storage, "-c", settings]
+            subprocess.run(command, check=True, capture_output=True)
+        self._start(*java("kafka_2.13"), "kafka.Kafka", settings, stdout=subprocess.DEVNULL)
+
+    def wait(self):
+        config = {"bootstrap.servers": self.address, "reconnect.backoff.max.ms": 200}
+        with self.host.entered():
+            AdminClient(config | {"log_level": 0}).list_topics(timeout=DEADLINE_S)
