@@ -12,6 +12,7 @@ throughput  Confirmed commands per second, and their median time, against PySync
 """
 
 import itertools
+import shutil
 import statistics
 import sys
 import tempfile
@@ -80,6 +81,8 @@ def stall(options, folders):
     }
     with running_voters(next(folders), PROBING) as service:
         service.add(TILL, think_s=0.1)
+        # With few workers, few commands would begin during a pause, and the median would hide it.
+        service.load(service.voters, workers=500, think_s=5)
         for _, (name, during) in itertools.product(range(options.repeats), phases.items()):
             service.wait_working()
             medians[name].append(statistics.median(measure(service, during)[0]))
@@ -199,12 +202,14 @@ def main() -> None:
     )
     parser.add_argument("--seconds", type=positive, default=3, help="of one measurement")
     parser.add_argument("--seed", type=int, default=0, help="selects the victims")
-    parser.add_argument("--keep", type=Path, help="keep the logs and histories in this new folder")
+    parser.add_argument(
+        "--keep", type=Path, help="keep the logs in this new folder, also on success"
+    )
     options = parser.parse_args()
     if options.quick:
         vars(options).update(repeats=1, rounds=8, idle=[5], workers=[20], seconds=1)
-    with tempfile.TemporaryDirectory() as scratch:
-        result = parts[options.part](options, new_folders(options.keep or scratch))
+    folder = options.keep or tempfile.mkdtemp(prefix="orderwire-service-")
+    result = parts[options.part](options, new_folders(folder))
     harness.report(
         f"service {options.part}",
         **{"rivals": {}, "ratios": {}} | result,
@@ -212,7 +217,9 @@ def main() -> None:
         as_json=options.json,
     )
     if options.part == "rounds" and any(each["problems"] for each in result["ours"].values()):
-        sys.exit("A check has failed.")
+        sys.exit(f"A check has failed. The logs are in {folder}.")
+    if not options.keep:
+        shutil.rmtree(folder)
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ EXAMPLE = runpy.run_path(Path(__file__).parents[3] / "examples/kv_store/store.py
 Command = EXAMPLE["Command"]
 GROUP = "store"
 SNAPSHOT_S = 1
+STALLED_S = 5
 OPERATIONS_PER_VISIT = 3
 STOPPED = 3
 """The exit status after the group was founded again without this member."""
@@ -94,7 +95,7 @@ class Member:
         ):
             self._replicas.append(replica)
             work = self._work(lambda *fields: replica.submit(Command(*fields)))
-            await asyncio.gather(work, replica.wait_stopped())
+            await asyncio.gather(work, replica.wait_stopped(), log_stalls(name, replica))
 
     async def writer(self, name):
         async with self._participant(name) as participant:
@@ -115,6 +116,18 @@ class Member:
             answer(*requests, self._workload.load, self._workload.unfinished),
             *map(getattr(self, self._plan.role), self._plan.names),
         )
+
+
+async def log_stalls(name, replica):
+    """Explain in the log why a command takes long."""
+    before = {}
+    while True:
+        await asyncio.sleep(STALLED_S)
+        unfinished = replica._session._unfinished
+        for number in list(before.keys() & unfinished.keys())[:1]:
+            details = unfinished[number], replica.state.commands, replica._reader.obstacles
+            logging.warning("%s waits for %s after %d commands: %s", name, *details)
+        before = dict(unfinished)
 
 
 class PlainWriter:

@@ -16,6 +16,7 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
@@ -30,12 +31,8 @@ from service_harness.workload import Plan
 
 LATE, TILL, VISITOR = "late", "till", "visitor"
 CLIENTS_PER_PROCESS = 25
-PATIENCE_S = 60
-"""A service that has not returned after this long needs an operator."""
-UNREADY_S = 10
-"""How long `/readyz` may take to report a failure."""
 
-until = Poller(seconds=PATIENCE_S, interval_s=0.05).blocking
+until = Poller(interval_s=0.05).blocking
 now = time.monotonic_ns
 
 
@@ -47,6 +44,10 @@ class Shape:
     """Or `kafka`."""
     think_s: float = 0.05
     """Each replica's mean pause between its commands."""
+    recovery_s: float = 60
+    """How long the service may take to return. These limits need an idle machine."""
+    readiness_s: float = 10
+    """How long `/readyz` may take to report a change."""
     traced: bool = False
     program: tuple = ("-m", "service_harness.member")
     """Python's arguments for a member's process."""
@@ -130,8 +131,11 @@ class Service:
         for first in range(0, count, CLIENTS_PER_PROCESS):
             name, size = f"writers{len(self._roles)}", min(CLIENTS_PER_PROCESS, count - first)
             self.add(name, "writer", size, **load)
-            has_joined = lambda name=name, size=size: self.running[name].ask("joined") == size  # noqa: E731
-            until(has_joined, f"{name} has not joined; see {self.folder}", DEADLINE_S)
+            until(partial(self._has_joined, name), f"{name} has not joined; see {self.folder}")
+
+    def _has_joined(self, name):
+        process = self.running[name]
+        return process.ask("joined") == len(process.plan.names)
 
     def start(self, *names):
         for name in names:
@@ -231,20 +235,20 @@ class Service:
 
     def wait_working(self, *names):
         """Wait until these processes, by default all, have had a new command confirmed."""
-        since = now()
+        since, limit_s = now(), self.shape.recovery_s
 
         def works(name):
             self.supervise()
             return self.history.has_confirmed(self.running[name].id, since)
 
         for name in names or list(self.running):
-            until(lambda name=name: works(name), f"{name} does not work; see {self.folder}")
+            until(partial(works, name), f"{name} does not work; see {self.folder}", limit_s)
 
     def expect_working(self, *names):
         """These processes, by default all, work and report that they are ready."""
         self.wait_working(*names)
         for name in set(names or self.running) - {VISITOR}:
-            self._expect(lambda name=name: self._is_ready(name), f"{name} works, but is not ready")
+            self._expect(partial(self._is_ready, name), f"{name} works, but is not ready")
 
     def _is_ready(self, name):
         self.supervise()
@@ -259,7 +263,7 @@ class Service:
 
     def _expect(self, condition, problem):
         try:
-            until(condition, seconds=UNREADY_S)
+            until(condition, seconds=self.shape.readiness_s)
         except AssertionError:
             self.supervise()
             self.problems.append(problem)

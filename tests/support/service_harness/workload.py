@@ -74,10 +74,12 @@ class Workload:
         """Keep as many workers busy as the plan has, also after it changes."""
 
         async def work(changed):
-            while not changed.is_set():
-                await self.operate(execute)
+            while True:
                 if self._plan.think_s:
                     await asyncio.sleep(random.uniform(0, 2 * self._plan.think_s))
+                if changed.is_set():
+                    return
+                await self.operate(execute)
 
         while True:
             changed = self._changed
