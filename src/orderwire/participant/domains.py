@@ -21,6 +21,9 @@ from orderwire.participant.qos import Order, SelectiveTotal
 from orderwire.participant.quiet import Quiet
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.total.domain import TotalDomain, TotalPlace
+from orderwire.participant.total.group_domain import GroupDomain
+from orderwire.participant.total.hub.domain import VoterDomain
+from orderwire.participant.total.hub.links import HubLinks
 from orderwire.participant.total.durable.log_access import LogAccess
 from orderwire.participant.total.voting import VotingGroups
 from orderwire.participant.tracing import Trace
@@ -53,6 +56,7 @@ class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
     clocks: Clocks | None = None
     voting: VotingGroups | None = None
     brokers: Brokers | None = None
+    links: HubLinks | None = None
 
 
 class Domains:
@@ -90,7 +94,7 @@ class Domains:
             if isinstance(domain, Domain):
                 domain.renumber(me)
                 self._trace(domain)
-            elif isinstance(domain, TotalDomain):
+            elif isinstance(domain, GroupDomain):
                 domain.renumber(me)
 
     def current(self) -> list[TopicDomain]:
@@ -105,7 +109,7 @@ class Domains:
                 f"this participant already joined group {order.group!r} as {domain.order!r} and "
                 f"cannot also join it as {order!r}"
             )
-        if isinstance(domain, TotalDomain):
+        if isinstance(domain, GroupDomain):
             domain.reopen()
         if domain is None:
             domain = self._open(order)
@@ -141,10 +145,10 @@ class Domains:
             self._clocks,
         )
 
-    def _open_total(self, order: SelectiveTotal) -> TotalDomain:
+    def _open_total(self, order: SelectiveTotal) -> GroupDomain:
         around = self._around
         for other in self._domains.values():
-            if isinstance(other, TotalDomain) and other.order.group == order.group:
+            if isinstance(other, GroupDomain) and other.order.group == order.group:
                 raise LocalProtocolError(
                     f"this participant already joined group {order.group!r} with another delivery "
                     "mode or other voters; use the same ones or another group='…'"
@@ -163,8 +167,9 @@ class Domains:
             credentials=around.endpoint.connections.credentials,
             listed=isinstance(around.members, Members),
             voting=around.voting,
+            links=around.links,
         )
-        return TotalDomain(
+        return (VoterDomain if order.voters else TotalDomain)(
             order,
             around.me,
             around.members.names,

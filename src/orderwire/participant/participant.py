@@ -71,7 +71,7 @@ from orderwire.participant.services.exchange import REQUESTS, Exchange
 from orderwire.participant.services.requesting import Requesting
 from orderwire.participant.subscriber.subscribing import Subscribing
 from orderwire.participant.topics import Topic
-from orderwire.participant.total.domain import TotalDomain
+from orderwire.participant.total.group_domain import GroupDomain
 from orderwire.participant.tracing import Trace
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.participant.transient.writer import TransientWriter
@@ -477,6 +477,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
                 out=self._notify_membership_lost,
                 clocks=self._clocks,
                 voting=self._control.voting,
+                links=self._control.hub_links,
                 brokers=self._brokers,
             )
         )
@@ -692,8 +693,8 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
                     waiting = None
                     await self._transfers.sent()
         except MembershipLostError:
-            if isinstance(waiting, TotalDomain):
-                waiting.log.own.doubts_reported()
+            if isinstance(waiting, GroupDomain):
+                waiting.doubts_reported()
             raise
         except TimeoutError:
             pending = waiting.unacknowledged if waiting else "histories are still being sent"

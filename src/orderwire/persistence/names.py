@@ -19,6 +19,8 @@ ALIASES_TOPIC = "_orderwire_aliases"
 """Lists the mappings that `topic_name` cannot reverse. Key: topic name; value: Kafka topic."""
 CLOCK_TOPIC = "_orderwire_clock"
 """Writers append an empty record to it to read the brokers' clock."""
+GROUPS_PREFIX = "_orderwire_group_"
+"""Begins the Kafka topic and the transactional id of each group with voters."""
 
 _LENGTH_MAX = 249
 _ESCAPED = re.compile(rb"[^A-Za-z0-9/-]|(?<![A-Za-z0-9])-|-(?![A-Za-z0-9])")

@@ -7,7 +7,7 @@ one PDU carries many messages to the same destinations.
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, assert_never
 
 from orderwire.aio.net.clock import GroupClock
@@ -56,6 +56,7 @@ _EARLY_NS = 200 * NS_PER_US
 _REQUEST_GAP_MAX_NS = 250 * NS_PER_MS
 """Of a longer gap between this member's requests, only this much counts as others' silence."""
 _POLL_KEY = "poll"
+_NEVER = 1 << 62
 EVERYBODY = -1
 """Destinations: all members of the view in which a message goes to the channel."""
 
@@ -95,6 +96,7 @@ class TotalMemberBase:
         """Destinations, payload and number."""
         self._queue_bytes = 0
         self.next_number = 0
+        self._held_from = _NEVER
         self._space_available = asyncio.Event()
         self._space_available.set()
         self._settling = self._turn = self._closed = False
@@ -181,6 +183,19 @@ class TotalMemberBase:
             self._settling = True
             self._loop.call_soon(self._settle_soon)
         return number
+
+    def hold_from(self, number: int | None) -> None:
+        """Keep the queued messages from this number on, or with None send them all."""
+        self._held_from = _NEVER if number is None else number
+        if not self._settling:
+            self._settling = True
+            self._loop.call_soon(self._settle_soon)
+
+    def withdraw(self, numbers: Container[int]) -> None:
+        """Send these queued messages to no member."""
+        self._queue = deque(
+            [(0 if each[2] in numbers else each[0], each[1], each[2]) for each in self._queue]
+        )
 
     def change_view(self, view: ChangeView) -> None:
         """Pass a new membership view to the core."""
@@ -271,14 +286,15 @@ class TotalMemberBase:
         core = self.core
         limits = self.limits
         queue = self._queue  # No view is installed while the core takes a message.
-        while queue and core.may_send_to(queue[0][0]):
+        held_from = self._held_from
+        while queue and queue[0][2] < held_from and core.may_send_to(queue[0][0]):
             asked, payload, first = queue.popleft()
             size = len(payload)
             pack = [payload]
             while (
                 queue
                 and queue[0][0] == asked
-                and queue[0][2] == first + len(pack)
+                and queue[0][2] == first + len(pack) < held_from
                 and size + len(queue[0][1]) <= limits.pack_bytes
                 and len(pack) < PACK_MESSAGES_MAX
             ):
@@ -297,7 +313,7 @@ class TotalMemberBase:
             if self.trace is not None:
                 self.trace.sent(first, [*map(len, pack)], mask, now)
             self._apply(effects)
-        core.await_window(bool(queue), self.now())
+        core.await_window(bool(queue) and queue[0][2] < held_from, self.now())
         if (
             len(queue) * 2 <= limits.queue_messages_max
             and self._queue_bytes * 2 <= limits.queue_bytes_max

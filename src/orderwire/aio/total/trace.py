@@ -5,7 +5,7 @@ A pack's messages are sent and delivered in order. A PDU is identified by its fi
 
 from typing import TYPE_CHECKING
 
-from orderwire.aio.total.pack import decode_pack
+from orderwire.aio.total.pack import TotalMessage, decode_pack
 from orderwire.kernel import Instant, ProcessId, RemoteProtocolError, read_varint
 from orderwire.ordering.pdu import Delivered
 from orderwire.ordering.total.pdu import Data, Excluded, Installed, Pdu, Rtx, traced_kind
@@ -54,6 +54,20 @@ class TotalTrace:
             send, at = self._tracer.send, self._at
             for number, size in enumerate(sizes, first):
                 send(at, number, now, destinations, 0, size)
+
+    def submitted(self, number: int, size: int, destinations: int, stamp: int, now: int) -> None:
+        """Record a message of a hub's client, once it has its position in the order."""
+        if self._runs(now):
+            self._tracer.send(self._at, number, stamp, destinations, 0, size)
+
+    def forwarded(self, message: TotalMessage, now: int) -> None:
+        """Record that a hub's client has delivered a message."""
+        if self._runs(now):
+            size = len(message.payload)
+            source = message.source
+            self._tracer.deliver(
+                self._at, source, message.number, message.stamp, now, 0, size, message.destinations
+            )
 
     def received(
         self, source: ProcessId, pdu: Pdu, incarnation: int, csn: int, now: Instant

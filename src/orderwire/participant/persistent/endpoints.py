@@ -20,7 +20,7 @@ from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.serialization import inline_schema
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
-from orderwire.participant.total.domain import TotalDomain
+from orderwire.participant.total.group_domain import GroupDomain
 from orderwire.participant.transient.history import History
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.participant.transient.transfers import Transfers
@@ -213,8 +213,8 @@ class PersistentEndpoints:
         stream = self._streams.get(key)
         if (
             stream is not None
-            and isinstance(domain, TotalDomain)
-            and stream.id not in domain.log.own.current
+            and isinstance(domain, GroupDomain)
+            and stream.id not in domain.own_streams
         ):
             self._keepers.pop(stream.id, None)
             if not stream.written:
@@ -228,6 +228,10 @@ class PersistentEndpoints:
                 stream.header.run = f"{self._run}/{topic.order.label}"
             stream.header.process = process
             stream.timeline = Timeline.begin(self._wall)
+            # A spool lets a member of a group without voters write while the log is away.
+            stream.needs_authorisation = isinstance(domain, GroupDomain) and (
+                self.spool is None or bool(domain.order.voters)
+            )
             self._streams[key] = stream
             self._own.add(stream.id)
             self._appender.open(stream)
@@ -245,8 +249,8 @@ class PersistentEndpoints:
                 self._keepers[history.id] = Keeper(domain, outlet, history, transfers)
             return self._keepers[history.id]
 
-        if isinstance(domain, TotalDomain):
-            domain.log.own.add(stream, self._appender)
+        if isinstance(domain, GroupDomain):
+            domain.add_stream(stream, self._appender)
         return stream, keeper_of
 
     def reader(
@@ -298,7 +302,9 @@ class PersistentEndpoints:
             merge.restore_token(token)
         journal = Journal(merge, pattern.text, since)
         tail = Tail(self.brokers, merge, matches, only, since, group, journal, token)
-        if isinstance(merge, TotalMerge) and isinstance(domain, TotalDomain):
+        if isinstance(merge, TotalMerge) and isinstance(domain, GroupDomain):
+            merge.group = domain.log_id
+            merge.is_exclusive = bool(domain.order.voters)
             merge.is_pending = domain.is_pending
             merge.on_forget = tail.sightings.forget
         tail.finds_shared = not durability.kafka_topic

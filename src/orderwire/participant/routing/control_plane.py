@@ -15,6 +15,7 @@ from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members
 from orderwire.participant.permissions import Permissions
 from orderwire.participant.quiet import VACANCY_PREFIX, Quiet
+from orderwire.participant.total.hub.links import HUB_PREFIX, HubLinks
 from orderwire.participant.total.voting import VOTING_PREFIX, VotingGroups
 
 _LOG = logging.getLogger("orderwire.participant.participant")
@@ -45,6 +46,7 @@ class ControlPlane:
         matching.incarnations[endpoint.me] = endpoint.session
         self.quiet = Quiet(endpoint, matching, self._restarted, clocks.skew_ns)
         self.voting = VotingGroups(endpoint, members)
+        self.hub_links = HubLinks(endpoint, members.names)
         matching.connection_failures = self._connection_failures
         clocks.on_refused = matching.revoke
         endpoint.connections.name_of = members.names.__getitem__
@@ -111,12 +113,14 @@ class ControlPlane:
             self._first_writes.connected(peer)
         self.quiet.met()
         self.voting.connected(peer)
+        self.hub_links.reset(peer)
         self._notify_member_change(peer, reachable=True)
 
     def _disconnected(self, peer: ProcessId) -> None:
         self._clocks.disconnected(peer)
         self._matching.disconnected(peer)
         self.voting.disconnected(peer)
+        self.hub_links.reset(peer)
         self._notify_member_change(peer, reachable=False)
 
     def _notify_member_change(self, peer: ProcessId, reachable: bool) -> None:
@@ -139,6 +143,8 @@ class ControlPlane:
                 self.quiet.receive_vacancy(peer, data)
             elif data[:1] == VOTING_PREFIX:
                 self.voting.receive(peer, data)
+            elif data[:1] == HUB_PREFIX:
+                self.hub_links.receive(peer, data)
             elif peer not in self._clocks.refused:
                 self._matching.control(peer, data)
         except RemoteProtocolError as error:

@@ -13,7 +13,7 @@ from orderwire.ordering.bursts import BurstBuilder
 from orderwire.participant.control import VOLATILE
 from orderwire.participant.samples import Written
 from orderwire.participant.subscriptions import name_prefix
-from orderwire.participant.total.group import TotalGroup
+from orderwire.participant.total.groups import Group
 from orderwire.participant.total.payload import BURST, encode_stamp
 from orderwire.persistence.samples import Envelope, encode_headers
 
@@ -30,13 +30,13 @@ class OpenBurst:
 
     def __init__(self) -> None:
         self._builder = BurstBuilder(1)
-        self._group: TotalGroup | None = None
+        self._group: Group | None = None
         """None while no burst is open."""
         self._mask = 0
         self._loop = asyncio.get_running_loop()
 
     def add(
-        self, group: TotalGroup, mask: int, topic: str, sample: Envelope, now: int
+        self, group: Group, mask: int, topic: str, sample: Envelope, now: int
     ) -> Written | None:
         """Take a sample, unless it is large, need not wait, or the send buffer is nearly full."""
         builder, field = self._builder, _topic_field(topic)

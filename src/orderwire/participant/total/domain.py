@@ -1,68 +1,70 @@
-"""The ordering domain of `SelectiveTotal` topics. [S003]
+"""The ordering domain of a total-order group without voters: a fixed one, or one in ZooKeeper.
 
-The participant joins a total-order group. It learns of readers from control messages, as with any
-order, and from announcements in the group. A message goes to the readers' participants that are
-identified members (see `seats`), and the group delivers it in total order.
-
-After an exclusion, the participant joins again as a new member. Persistent readers stay open,
-because the log has what they miss. So do persistent writers whose samples were all delivered.
+Such a group has no member that is known to run for long. So every participant is in the view, each
+writer appends its own samples, and the others take over if it fails (see `durable`).
 """
 
-import asyncio
-import logging
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
-
-import msgspec
+from functools import partial
 
 from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.total.member import TotalMessage
-from orderwire.kernel import (
-    LocalProtocolError,
-    MembershipLostError,
-    OrderwireError,
-    ProcessId,
-)
-from orderwire.kernel.backoff import Backoff
-from orderwire.kernel.errors import SettingsProblem
+from orderwire.aio.total.member import EVERYBODY, TotalMessage
+from orderwire.kernel import ClosedError, Instant, MembershipLostError, ProcessId
+from orderwire.ordering.total.pdu import Member
+from orderwire.participant.bursts.sending import count_written
 from orderwire.participant.control import PERSISTENT
+from orderwire.participant.envelopes import pack_envelopes, unpack_envelopes
 from orderwire.participant.matching import Matching
-from orderwire.participant.persistent.writer import PersistentWriter
+from orderwire.participant.permissions import allows
+from orderwire.participant.persistent.meta import encode_causes
 from orderwire.participant.qos import SelectiveTotal
-from orderwire.participant.reader import TURN_S
-from orderwire.participant.samples import Counters, add_rejected
+from orderwire.participant.reader import Reader
+from orderwire.participant.routing.outlet import Outlet
+from orderwire.participant.samples import Written
+from orderwire.participant.total.durable.group_log import GroupLog
 from orderwire.participant.total.durable.log_access import LogAccess
+from orderwire.participant.total.durable.reports import Report, encode_report
+from orderwire.participant.total.durable.splitting import (
+    BODIES,
+    SPLIT_BYTES_MIN,
+    OpenBodies,
+    decode_bodies,
+    header_samples,
+    is_header,
+)
+from orderwire.participant.total.founding import Founding
+from orderwire.participant.total.fragments import fragments
 from orderwire.participant.total.group import TotalGroup
+from orderwire.participant.total.group_domain import HOLD_PAUSE_S as HOLD_PAUSE_S
+from orderwire.participant.total.groups import Group
 from orderwire.participant.total.joining import TotalPlace as TotalPlace
-from orderwire.participant.total.joining import check_place, join_group
-from orderwire.participant.total.membership import EXCLUSION_ADVICE
+from orderwire.participant.total.joining import join_group
+from orderwire.participant.total.payload import (
+    HANDOVER_TOPIC,
+    HOLDS_SAMPLES,
+    TAKES_HEADERS,
+    Entry,
+    encode_stamp,
+    head,
+)
 from orderwire.participant.total.receiving import ROUTES_MAX as ROUTES_MAX
-from orderwire.participant.total.receiving import Receiving
+from orderwire.participant.total.receiving import sample_at, with_causes
+from orderwire.participant.total.seats import Seat
 from orderwire.participant.total.sending import BATCH_BYTES as BATCH_BYTES
-from orderwire.participant.total.sending import Sending
-from orderwire.participant.tracing import Trace
-from orderwire.recorder.upload.brokers import Brokers
-from orderwire.recorder.wall_time import WallTime
-from orderwire.trace.errors import TraceError
+from orderwire.participant.transient.history import origin_of
+from orderwire.persistence.records import Cause
+from orderwire.persistence.samples import Envelope
+from orderwire.recorder.stream import Stream
+from orderwire.recorder.upload.appender import Appender
+from orderwire.schemas import Schema
 
-if TYPE_CHECKING:
-    from orderwire.trace.sinks import Sink
-
-_LOG = logging.getLogger(__name__)
-
-HOLD_PAUSE_S = 0.002
-"""Interval between checks whether a full reader has space again."""
-REJOIN_MIN_S = 0.05
-REJOIN_MAX_S = 2.0
-"""Limits of the pause before an attempt to rejoin."""
-STABLE_S = 10.0
-"""A membership that lasts this long resets that pause."""
 TAKEOVER_LINGERS = 5
 """Closing waits this many times `linger_s` for the samples of writers that are gone."""
+_ONE_MESSAGE = 1
 
 
-class TotalDomain(Sending, Receiving):
-    """The topics of one total-order group."""
+class TotalDomain(Founding):
+    """The topics of one total-order group without voters."""
 
     def __init__(
         self,
@@ -75,224 +77,238 @@ class TotalDomain(Sending, Receiving):
         out: Callable[[str], None],
         log: LogAccess | None = None,
     ) -> None:
-        """Join the group in the background. `out(why)` reports lost writers, readers or writes.
-
-        Raises LocalProtocolError if the settings provide no way to join.
-        """
-        check_place(order, place)
-        log = log or LogAccess(
-            Brokers(servers=None, config=None), WallTime(clock, tuple, trusted=True)
+        """See `GroupDomain`."""
+        super().__init__(order, me, members, clock, matching, place, out, log)
+        self._split = OpenBodies()
+        self.log = GroupLog(
+            order, self._log_access, self._write_report, self._connection, self._uses_log
         )
-        super().__init__(order, me, members, clock, matching, place, log)
-        self._out = out
-        self._was_member = False
-        self._running = self._loop.create_task(self._run())
 
-    def reopen(self) -> None:
-        """Prepare for a new writer or reader, with which the application accepts a loss."""
-        self.lost = ""
-        if self._running.done():
-            self._running = self._loop.create_task(self._run())
+    def _begin_term(self) -> None:
+        self._splitting_view = -1
+        """The number of a view whose members all take headers."""
+        self._bodies: dict[ProcessId, dict[int, bytes]] = {}
+        """By source and number, the bodies whose headers are still to come."""
+        self._returned_number = -1
+        """That of the last own durable message that was delivered here."""
+        super()._begin_term()
 
-    def is_pending(self, stream: int, sequence: int) -> bool:
-        """Return whether a running member may still append a sample that the log lacks."""
-        return (self._was_member and self._group is None) or self.log.is_pending(stream, sequence)
-
-    @property
-    def counters(self) -> Counters:
-        """The counts so far, including rejected datagrams."""
-        counters = msgspec.structs.replace(self._counters)
-        if self._group is not None:
-            add_rejected(counters, self._group.counters())
-        return counters
-
-    # Joining.
-
-    async def _run(self) -> None:
-        """Be a member for as long as this participant needs the group."""
-        backoff = Backoff(REJOIN_MIN_S, REJOIN_MAX_S)
-        while True:
-            if (group := await self._join()) is not None:
-                joined_at = self._loop.time()
-                await self._serve(group)
-                if self._loop.time() > joined_at + STABLE_S:
-                    backoff.reset()
-            await asyncio.sleep(backoff.next())
-            if self._leaving or not self._is_needed():
-                return
-
-    def _is_needed(self) -> bool:
-        is_voter = self._place.name in self.order.voters
-        has_writers = any(not each._lost for each in self.writers)
-        return is_voter or has_writers or bool(self.readers or self._term.backlog)
-
-    async def _join(self) -> TotalGroup | None:
-        try:
-            try:
-                return await self._enter()
-            except MembershipLostError as error:  # a group that has ended can be started afresh
-                _LOG.warning("%s retries joining once: %s", self._place.name, error)
-                return await self._enter()
-        except (TimeoutError, OSError, OrderwireError) as error:
-            why = f"{self._place.name!r} could not join group {self.order.group!r}: {error}"
-            if type(error) is LocalProtocolError:
-                self._end_term(SettingsProblem(why), recovers=False)
-            elif self._was_member and self.order.relay is None and self._has_persistent_users():
-                is_loss = self._lose_endpoints(why, spares=True)
-                self._close_lost_writers()
-                self._report(why, is_loss=is_loss)
-            else:
-                self._end_term(why, recovers=False)
-            return None
-
-    def _has_persistent_users(self) -> bool:
-        has_writers = any(isinstance(each, PersistentWriter) for each in self.writers)
-        return has_writers or any(each.durability == PERSISTENT for each in self.readers)
+    # Membership.
 
     async def _enter(self) -> TotalGroup:
         group = await join_group(self.order, self._place, self._me, len(self.members), self._trace)
         group.name_of = lambda each: repr(seat.name if (seat := self._seats.at(each)) else each)
         return group
 
-    async def _serve(self, group: TotalGroup) -> None:
-        """Deliver messages until this member leaves or is excluded."""
-        if self._was_member:
-            _LOG.warning("%r has rejoined group %r", self._place.name, self.order.group)
-        self._group = group
-        self._was_member = True
-        try:
-            await self._read(group)
-            if self._group is group and not self._leaving:
-                self._end_term(self._exclusion(group), recovers=self.order.relay is None)
-        finally:
-            try:
-                await group.close(wait_s=0.0)
-            except TraceError as error:
-                _LOG.error("%s", error)
+    def _recovers(self, group: Group) -> bool:
+        return self.order.relay is None
 
-    async def _read(self, group: TotalGroup) -> None:
-        if self.order.relay is not None:  # A fixed group has one view, and no event for it.
-            self._install(group, group.view.members)
-        turn_ends = self._loop.time() + TURN_S
-        async for event in group.events():
-            if self._group is not group:
-                return
-            if isinstance(event, TotalMessage):
-                position = group._tallies[event.source].unpacked - len(group._ready) - 1
-                self._take(group, event, position)
-            else:
-                self._position = event.number, 0
-                self._install(group, event.members)
-            if not self.agreed.complete:
-                self._continue_joining()
-            while self._full.must_pause and group.excluded is None:
-                await asyncio.sleep(HOLD_PAUSE_S)
-            if self._loop.time() > turn_ends:
-                await asyncio.sleep(0)
-                turn_ends = self._loop.time() + TURN_S
+    def _keep_members(self, members: tuple[Member, ...]) -> set[ProcessId]:
+        stayed = super()._keep_members(members)
+        self._bodies = {key: each for key, each in self._bodies.items() if key in stayed}
+        return stayed
 
-    # Losing the membership.
+    def _send_announcement(self, group: Group, greeting: bytes) -> None:
+        if members := self._seats.handshake_sent_among(group.view.members):
+            group.write_parts(fragments(greeting), members)
 
-    def renumber(self, me: ProcessId) -> None:
-        """Take another member id. A group that knows this participant by the old one is left."""
-        self._me = me
-        if (group := self._group) is not None:
-            why = (
-                f"{self._place.name!r} has left group {self.order.group!r}, because its discovery "
-                "domain gave it another id; create new writers and readers"
-            )
-            group._exclude(why)
-            self._end_term(why, recovers=False)
+    async def _before_leaving(self, linger_s: float) -> None:
+        await self.log.close(TAKEOVER_LINGERS * linger_s)
 
-    def _end_term(self, why: str, *, recovers: bool) -> None:
-        """End a membership and prepare for the next. Without `recovers`, all endpoints are lost."""
-        term = self._term
-        group = self._group
-        is_unsent = group is not None and bool(group.waiting or not group._member.core.has_sent_all)
-        self._seal()
-        self._drop_backlog(why)
+    # The log.
+
+    @property
+    def own_streams(self) -> dict[int, Stream]:
+        """See `Membership`."""
+        return self.log.own.current
+
+    def add_stream(self, stream: Stream, appender: Appender) -> None:
+        """See `GroupDomain`."""
+        self.log.own.add(stream, appender)
+
+    def is_pending(self, stream: int, sequence: int) -> bool:
+        """See `GroupDomain`."""
+        return (self._was_member and self._group is None) or self.log.is_pending(stream, sequence)
+
+    def doubts_reported(self) -> None:
+        """See `GroupDomain`."""
+        self.log.own.doubts_reported()
+
+    def _end_streams(self, why: str) -> bool:
         self._remember_past()
-        self.flush_trace()
-        self._counters = self.counters
-        self._group = None
-        for task in self._tasks:
-            task.cancel()
-        if self.log.leave(why) or (is_unsent and self._returned_number < self._last_number):
-            term.failure = why
-        self.streams.clear()  # each membership has its own trace
-        is_loss = self._lose_endpoints(why, spares=recovers)
-        self._keep_members(())
-        self._begin_term()
-        for writer in list(self.writers):
-            if isinstance(writer, PersistentWriter) and not writer._lost:
-                writer.renew_stream()
-        self._close_lost_writers()
-        term.ended.set()
-        self._report(why, is_loss=is_loss or bool(term.failure) or not self._is_needed())
+        return self.log.leave(why)
 
-    def _lose_endpoints(self, why: str, *, spares: bool) -> bool:
-        """Return whether any writer or reader was lost. `spares`: except those that can recover."""
-        writers = [
-            each
-            for each in self.writers
-            if not (spares and isinstance(each, PersistentWriter) and each.can_continue)
-        ]
-        readers = [each for each in self.readers if not (spares and each.durability == PERSISTENT)]
-        for writer in writers:
-            writer.exclude(why)
-        for reader in readers:
-            reader.lose(why)
-        return bool(writers or readers)
+    def _connection(self, seat: Seat) -> int:
+        return (
+            self.matching.incarnations.get(seat.participant, 0) if self._is_connected(seat) else 0
+        )
 
-    def _close_lost_writers(self) -> None:
-        """Close the writers that were lost with a membership.
-
-        This may send the queued writes of the other writers, which must have their new streams.
-        """
-        for writer in [each for each in self.writers if each._lost]:
-            writer.close()
-
-    def _report(self, why: str, *, is_loss: bool) -> None:
-        if is_loss:
-            _LOG.error("%s", why)
-            self.lost = why
-            self._out(why)
-        else:
-            _LOG.warning("%s; rejoining", why.removesuffix(EXCLUSION_ADVICE))
-
-    # Tracing and closing.
-
-    def trace(
-        self, run: str, sink: "Sink", *, one_clock: bool, timer_slack_ns: int, found: bool
-    ) -> None:
-        """Trace this member as the run `run/domain`. Call it before joining starts."""
-        self._trace = Trace(run=f"{run}/{self.order.label}", sink=sink)
-
-    def trace_gone(self, member: ProcessId) -> None:
-        """Do nothing: the traced views already show which members have left."""
-
-    def flush_trace(self) -> None:
-        """Record the log's progress. The group flushes its trace by itself."""
-        if self._group is not None and (tracing := self._group._tracing) is not None:
-            for progress in self._log_progress():
-                tracing.trace.log_progress(progress)
-
-    async def close(self, linger_s: float) -> None:
-        """Wait up to `linger_s` for messages in flight, then leave the group."""
+    def _write_report(self, report: Report) -> bool:
+        group = self._group
+        members = None
+        if group is None or not self._term.joined.is_set():
+            return False
+        if self.order.relay is not None and report.past is None:
+            # No view removes a member that has closed, so a message to it would never arrive.
+            members = [
+                it.process for it in group.view.members if self.matching.is_known(it.process)
+            ]
         self._seal()
-        if self._term.backlog:
-            self.lost = f"{self._place.name!r} closed before it joined group {self.order.group!r}"
-            self._running.cancel()
-            self._drop_backlog(self.lost)
         try:
-            await self.log.close(TAKEOVER_LINGERS * linger_s)
-            self._leaving = True
-            if self._group is not None:
-                self.flush_trace()
-                await self._group.close(wait_s=linger_s)
-        finally:
-            self._leaving = True
-            self._term.ended.set()
-            for task in (self._running, *self._tasks):
-                task.cancel()
-            await asyncio.gather(self._running, *self._tasks, return_exceptions=True)
+            group.write_parts(fragments(encode_report(report, self.clock.now())), members)
+        except (MembershipLostError, ClosedError):
+            return False
+        return True
+
+    # Sending.
+
+    def _seal(self) -> None:
+        super()._seal()
+        self._split.seal()
+
+    def _destinations(self, outlet: Outlet, samples: int) -> tuple[Group | None, int] | None:
+        self._split.seal()
+        return super()._destinations(outlet, samples)
+
+    def _has_sent_samples(self, group: Group) -> bool:
+        assert isinstance(group, TotalGroup)
+        is_idle = not group.waiting and group._member.core.has_sent_all
+        return is_idle or self._returned_number >= self._last_number
+
+    def _write_durable(
+        self, outlet: Outlet, envelopes: Sequence[Envelope], first: tuple[int, int]
+    ) -> list[tuple[Written, int]]:
+        """Send at least a header to every member, because all track the order of these samples."""
+        group = self._group if self._term.joined.is_set() else None
+        self._burst.seal()
+        messages = pack_envelopes(envelopes, BATCH_BYTES)
+        size = sum(len(each[0]) for each in messages)
+        self._require_buffer_space(group, outlet, len(messages), size)
+        outlet.samples += len(envelopes)
+        if (report := self.log.own.introduction(first[0])) is not None:
+            self._queue(group, EVERYBODY, encode_report(report))
+        described = (
+            outlet.name,
+            outlet.schema,
+            -1 if group is None else group.view.number,
+            EVERYBODY,
+        )
+        if self._schemas.is_due(*described):
+            self._queue(
+                group, EVERYBODY, self._schemas.announce(*described) + encode_report(Report())
+            )
+        mask = EVERYBODY
+        may_split = size >= SPLIT_BYTES_MIN or self._split.group is not None
+        if (
+            group is not None
+            and may_split
+            and not self._authorising.holds(self.own_streams.get(first[0]))
+        ):
+            mask = self._holders(group, outlet)
+        self._starts.skips.record(outlet.name, mask)
+        if group is None or mask == EVERYBODY:
+            return self._write_whole(group, mask, outlet.name, messages, first)
+        assert isinstance(group, TotalGroup)
+        prefix = head(outlet.name, several=True)
+        sent = []
+        end = 0
+        for body, count, data_bytes in messages:
+            stamp = Instant(self.clock.now())
+            end = end + count
+            header = prefix + encode_stamp(stamp) + header_samples(envelopes[end - 1])
+            self._last_number = self._split.add(group, mask, header, body)
+            count_written(self._counters, _ONE_MESSAGE, mask.bit_count(), data_bytes)
+            sent.append((Written(self._last_number, stamp, mask.bit_count()), count))
+        return sent
+
+    def _holders(self, group: Group, outlet: Outlet) -> int:
+        """Return the members that get a durable message's body."""
+        view = group.view
+        if view.number != self._splitting_view:
+            ours = [each for each in view.members if each.process not in self._rejected_members]
+            if len(self._seats.handshake_sent_among(ours)) < len(ours) or not all(
+                TAKES_HEADERS in self._features.get(each, ()) for each in ours
+            ):
+                return EVERYBODY
+            self._splitting_view = view.number
+        mask = self._reading_members(group, outlet) | 1 << group.me
+        if outlet.durability == PERSISTENT:
+            mask |= self._second_holder(group, outlet.name, mask)
+        return EVERYBODY if mask.bit_count() == len(view.members) else mask
+
+    def _second_holder(self, group: Group, topic: str, readers: int) -> int:
+        """Return a member that can append for this one, unless a reader can."""
+        candidates = []
+        for member, features in self._features.items():
+            process = member.process
+            if process == group.me or HOLDS_SAMPLES not in features:
+                continue
+            if readers >> process & 1:
+                return 0
+            if allows(self._identities[process].subscribe, topic):
+                candidates.append(process)
+        return 1 << min(candidates) if candidates else 0
+
+    # Receiving.
+
+    def _take_payload(self, group: Group, message: TotalMessage, payload: bytes) -> int:
+        if not payload.startswith(BODIES):
+            return super()._take_payload(group, message, payload)
+        self._bodies[message.source] = decode_bodies(payload, message.number)
+        return 1
+
+    def _take_entry(self, message: TotalMessage, entry: Entry, *, own: bool) -> None:
+        source = message.source
+        if entry.topic == HANDOVER_TOPIC:
+            self._take_handover(source, entry)
+            return
+        if is_header(entry):
+            if (body := self._bodies.get(source, {}).pop(message.number, None)) is None:
+                self._count_durable(message, entry.envelopes)
+                if self._may_publish(source, entry.topic) and (last := sample_at(entry, 0)):
+                    self._count_sample(last)
+                return
+            entry = Entry(entry.topic, entry.stamp, (), unpack_envelopes(body, 0))
+        if own and entry.envelopes and origin_of(entry.envelopes[0].meta):
+            self._returned_number = message.number
+        self._take_samples(message, entry, own=own)
+
+    def _count_after(self, message: TotalMessage) -> int:
+        return self._position[1] + 1
+
+    def _take_persistent(
+        self,
+        message: TotalMessage,
+        last: Cause,
+        readers: Sequence[Reader],
+        entry: Entry,
+        schema: Schema | None,
+    ) -> None:
+        seat = self._seats.at(message.source)
+        number = message.number
+        if seat is None:
+            self._count_sample(last)
+        elif self.agreed.complete:
+            self._order(last, readers, seat, entry, number, schema)
+        else:  # persistent readers need the causes, which are not known yet
+            self.agreed.add(last)
+            later = [each for each in readers if each.durability == PERSISTENT]
+            self._early.append(partial(self._order, last, later, seat, entry, number, schema))
+            self._put_entry([it for it in readers if it not in later], seat, entry, number, schema)
+
+    def _order(
+        self,
+        last: Cause,
+        readers: Sequence[Reader],
+        seat: Seat,
+        entry: Entry,
+        number: int,
+        schema: Schema | None,
+    ) -> None:
+        """Give a persistent message its causes, and pass it to the log and to these readers."""
+        causes = self.agreed.causes_of(last.stream)
+        self.agreed.add(last)
+        self.log.deliver(seat, last, entry, number, causes)
+        if causes and readers:
+            entry = with_causes(entry, encode_causes(causes))
+        self._put_entry([it for it in readers if not it.closed], seat, entry, number, schema)

@@ -10,15 +10,25 @@ from collections.abc import Callable
 from functools import partial
 
 from orderwire.kernel import (
+    LocalProtocolError,
     ProcessId,
 )
+from orderwire.ordering.total.pdu import Member
 from orderwire.participant.control import PERSISTENT
-from orderwire.participant.persistent.agreed import beyond, may_omit, merged
+from orderwire.participant.persistent.agreed import AgreedOrder, beyond, may_omit, merged
+from orderwire.participant.total.durable.group_log import GroupLog
 from orderwire.participant.total.durable.log_tail import find_last_samples
-from orderwire.participant.total.durable.reports import Report, decode_report
-from orderwire.participant.total.membership import Membership
+from orderwire.participant.total.durable.reports import Report, decode_report, encode_report
+from orderwire.participant.total.fragments import fragments
+from orderwire.participant.total.group_domain import GroupDomain
+from orderwire.participant.total.groups import Group
 from orderwire.participant.total.payload import (
+    HOLDS_SAMPLES,
+    KNOWS_PAST,
+    SENDS_PAST,
+    TAKES_HEADERS,
     Entry,
+    Greeting,
 )
 from orderwire.persistence.records import Cause
 
@@ -29,9 +39,12 @@ REUNION_S = 5.0
 _POLL_S = 0.02
 
 
-class Founding(Membership):
+class Founding(GroupDomain):
     """The part of `TotalDomain` that continues the order of persistent samples."""
 
+    log: GroupLog
+    _former_past: tuple[Cause, ...] = ()
+    """The past at the end of the last membership."""
     _former_names: frozenset[str] = frozenset()
     _former_unlogged: tuple[Cause, ...] = ()
     """The part of the former past that the log was not known to have."""
@@ -39,8 +52,78 @@ class Founding(Membership):
     def _begin_term(self) -> None:
         self._early: list[Callable[[], None]] = []
         """The deliveries that wait for the handover."""
-        self._is_searching = False
+        self._is_searching = self._owes_past = False
+        self.agreed = AgreedOrder()
         super()._begin_term()
+
+    def _install(self, group: Group, members: tuple[Member, ...]) -> None:
+        joined = [each.process for each in members if each not in self._view]
+        stayed = self._keep_members(members)
+        self.agreed.keep(stayed)
+        self.log.install(group.me, members, stayed)
+        strangers = self._seats.strangers
+        if not self._term.joined.is_set():
+            replays = any(each.durability == PERSISTENT for each in self.readers)
+            self._owes_past = bool(replays or self.own_streams or self._former_past)
+            is_durable = bool(self.own_streams or self.histories)
+            self._send_backlog(group, strangers, greets_later=is_durable)
+        elif strangers:
+            handover = self._handover() if joined else []
+            self._spawn(self._send_handshake(group, strangers, joined, handover))
+
+    def _own_features(self) -> list[int]:
+        features = [*super()._own_features(), TAKES_HEADERS]
+        if self.log.access.is_usable:
+            features.append(HOLDS_SAMPLES)
+        if self.agreed.is_founded:
+            features.append(KNOWS_PAST)
+        if self._owes_past:
+            features.append(SENDS_PAST)
+        return features
+
+    def _handover(self) -> list[bytes]:
+        handover = self.agreed.handover()
+        if unordered := self.agreed.unordered:
+            handover.append(encode_report(Report(unordered=unordered)))
+        return handover
+
+    async def _send_handshake(
+        self,
+        group: Group,
+        members: list[Member],
+        joined: list[ProcessId],
+        handover: list[bytes],
+    ) -> None:
+        """Send our greeting to new members, which only then become destinations."""
+        self._seal()
+        processes = [each.process for each in members]
+        try:
+            for payload in handover:
+                group.write_parts(fragments(payload), joined)
+            if claims := self.log.takeovers.claimed:
+                group.write_parts(fragments(encode_report(Report(claims=claims))), processes)
+            group.write_parts(fragments(self._own_handshake()), processes)
+            if (report := self.log.own.introductions()).streams:
+                group.write_parts(fragments(encode_report(report)), processes)
+        except LocalProtocolError:
+            return  # This member has left the group.
+        self._seats.greeted(members)
+        self._update_view_members()
+
+    def _greeted_by(self, source: ProcessId, greeting: Greeting) -> None:
+        is_first = self._seats.at(source) is None
+        super()._greeted_by(source, greeting)
+        self.agreed.greeted(source)
+        if is_first and self._seats.at(source) is not None:
+            features = greeting.closed
+            # A member of an older release waits for no past.
+            self.agreed.is_founded |= KNOWS_PAST in features or TAKES_HEADERS not in features
+            if SENDS_PAST in features:
+                self.agreed.awaited.add(source)
+
+    def _after_event(self) -> None:
+        if not self.agreed.complete:
+            self._continue_joining()
 
     def _remember_past(self) -> None:
         if self.agreed.complete:

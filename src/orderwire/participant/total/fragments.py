@@ -5,7 +5,7 @@ of the message. The message takes the position and the number of its last fragme
 """
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from orderwire.aio.pubsub.streaming import Reassembly
 from orderwire.aio.total.member import PackLimits
@@ -32,6 +32,15 @@ def fragments(payload: bytes) -> Iterator[bytes]:
     view = memoryview(payload)
     for offset in range(0, len(view), FRAGMENT_BYTES):
         yield _HEADER.pack(_MARK, offset, len(view)) + view[offset : offset + FRAGMENT_BYTES]
+
+
+def joined(parts: Iterable[bytes]) -> bytes:
+    """Reverse `fragments`. Raises RemoteProtocolError."""
+    defragmenter = Defragmenter()
+    for part in parts:
+        if (whole := defragmenter.add(ProcessId(0), part)) is not None:
+            return whole
+    raise RemoteProtocolError("the last fragment of a message is missing")
 
 
 class Defragmenter:

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Container, Iterable
 from threading import get_ident
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, cast
@@ -497,6 +497,19 @@ class TotalGroup:
         for part in parts:
             number = self._member.write(part, mask, begun=True, numbers=numbers)
         return number
+
+    def hold_from(self, number: int | None) -> None:
+        """Internal: keep the queued messages from this number on, or with None send them all."""
+        self._member.hold_from(number)
+
+    def withdraw(self, numbers: Container[int]) -> None:
+        """Internal: send these held messages to no member."""
+        self._member.withdraw(numbers)
+
+    def tally(self, message: TotalMessage) -> tuple[MemberTally, int]:
+        """Internal: return the tally of the last message's source, and the message's position."""
+        tally = self._tallies[message.source]
+        return tally, tally.unpacked - len(self._ready) - 1
 
     async def wait_room(self) -> None:
         """Wait for space in the send buffer.

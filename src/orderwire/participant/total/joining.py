@@ -1,13 +1,13 @@
-"""Joins the group of a `SelectiveTotal` order: a fixed one, one with voters or one in ZooKeeper."""
+"""Where a participant joins a total-order group, and how it enters one without voters."""
 
 import msgspec
 
 from orderwire.aio.net.tls import Credentials
-from orderwire.aio.total.voting import VoterViews
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.kernel import LocalProtocolError, ProcessId
 from orderwire.participant.qos import SelectiveTotal
 from orderwire.participant.total.group import TotalGroup
+from orderwire.participant.total.hub.links import HubLinks
 from orderwire.participant.total.settings import TotalGroupSettings
 from orderwire.participant.total.voting import VotingGroups
 from orderwire.participant.tracing import Trace
@@ -28,6 +28,7 @@ class TotalPlace(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the participants come from a static member list."""
     credentials: Credentials | None = None
     voting: VotingGroups | None = None
+    links: HubLinks | None = None
 
 
 def check_place(order: SelectiveTotal, place: TotalPlace) -> None:
@@ -49,6 +50,16 @@ def check_place(order: SelectiveTotal, place: TotalPlace) -> None:
         )
 
 
+def member_settings(order: SelectiveTotal, place: TotalPlace) -> TotalGroupSettings:
+    """Return the settings of a member of the view."""
+    return TotalGroupSettings(
+        delivery=order.delivery,
+        insecure=place.insecure,
+        credentials=place.credentials,
+        multicast_interface="0.0.0.0" if ":" in place.host else place.host,
+    )
+
+
 async def join_group(
     order: SelectiveTotal, place: TotalPlace, me: ProcessId, members: int, trace: Trace | None
 ) -> TotalGroup:
@@ -58,17 +69,8 @@ async def join_group(
     """
     if trace is not None:
         trace.load()
-    settings = TotalGroupSettings(
-        delivery=order.delivery,
-        insecure=place.insecure,
-        credentials=place.credentials,
-        multicast_interface="0.0.0.0" if ":" in place.host else place.host,
-    )
+    settings = member_settings(order, place)
     wait_s = order.enter_ms / 1_000
-    if order.voters:
-        assert place.voting is not None
-        views = VoterViews(await place.voting.node(order, place.name))
-        return await TotalGroup.enter_through(views, place.host, settings, trace, wait_s)
     if order.relay is not None:
         return await TotalGroup.join(
             order.relay,

@@ -94,6 +94,11 @@ def encode_greeting(greeting: Greeting) -> bytes:
     return b"\x00" + _encoder.encode(greeting)
 
 
+def is_greeting(payload: bytes) -> bool:
+    """Return whether `encode_greeting` has made this message."""
+    return payload[:1] == b"\x00"
+
+
 def encode_starts(starts: list[Start]) -> bytes:
     """Return the message with these responses."""
     return STARTS + _encoder.encode(starts)

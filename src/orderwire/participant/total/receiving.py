@@ -1,5 +1,6 @@
-"""Passes the messages that a group delivers to a participant's readers and to its log."""
+"""Passes the messages that a group delivers to a participant's readers."""
 
+from abc import abstractmethod
 from collections.abc import Sequence
 from functools import partial
 from typing import cast
@@ -15,22 +16,19 @@ from orderwire.kernel import (
 from orderwire.ordering.pdu import Delivered
 from orderwire.participant.bursts.receiving import Delivery, samples_of
 from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE
-from orderwire.participant.envelopes import unpack_envelopes
 from orderwire.participant.flow.gaps import Source
 from orderwire.participant.permissions import allows
-from orderwire.participant.persistent.meta import decode_meta, encode_causes
+from orderwire.participant.persistent.meta import decode_meta
 from orderwire.participant.reader import Reader
 from orderwire.participant.routing.route_table import Route
 from orderwire.participant.samples import Sample
-from orderwire.participant.total.durable.splitting import BODIES, decode_bodies, is_header
-from orderwire.participant.total.founding import Founding
-from orderwire.participant.total.group import TotalGroup
+from orderwire.participant.total.groups import Group
 from orderwire.participant.total.holding import (
     FULL_READERS,
 )
+from orderwire.participant.total.membership import Membership
 from orderwire.participant.total.payload import (
     BURST,
-    HANDOVER_TOPIC,
     STARTS,
     Entry,
     Greeting,
@@ -53,17 +51,17 @@ _NEVER_LATE = 0
 """The `not_before` with which a `Delivery` leaves out no message."""
 
 
-class Receiving(Founding):
-    """The part of `TotalDomain` that decodes delivered messages."""
+class Receiving(Membership):
+    """The part of `GroupDomain` that decodes delivered messages."""
 
     def _begin_term(self) -> None:
         self._position = 0, 0
-        """The view's number, and how many durable messages were delivered in it."""
+        """The view's number, and the position in it of the last durable message."""
         super()._begin_term()
 
-    def _take(self, group: TotalGroup, message: TotalMessage, position: int) -> None:
+    def _take(self, group: Group, message: TotalMessage) -> None:
         """Process a message. One that is malformed becomes a hole before its successor."""
-        tally = group._tallies[message.source]
+        tally, position = group.tally(message)
         if position > tally.entered:
             missing = tally.close_hole(position, message.number)
             if (seat := self._seats.at(message.source)) is not None:
@@ -85,7 +83,7 @@ class Receiving(Founding):
                 source = Source(seat.name, seat.incarnation)
                 reader.missed(source, samples, stamp=0, delivered=self.clock.now())
 
-    def _deliver(self, group: TotalGroup, message: TotalMessage) -> int:
+    def _deliver(self, group: Group, message: TotalMessage) -> int:
         """Return how many numbers the message takes. Raises RemoteProtocolError."""
         source = message.source
         payload = self._defragmenter.add(source, message.payload)
@@ -93,12 +91,14 @@ class Receiving(Founding):
             return 1
         if payload.startswith(ANNOUNCED):
             payload = self._schemas.learn(source, payload)
+        return self._take_payload(group, message, payload)
+
+    def _take_payload(self, group: Group, message: TotalMessage, payload: bytes) -> int:
+        source = message.source
         if payload.startswith(BURST):
             return self._take_burst(message, source == group.me, *decode_burst(payload))
         if payload.startswith(STARTS):
             self._starts.receive(source, decode_starts(payload))
-        elif payload.startswith(BODIES):
-            self._bodies[source] = decode_bodies(payload, message.number)
         elif payload.startswith(FULL_READERS):
             if (seat := self._seats.at(source)) is not None:
                 may_read = partial(allows, self._identities[source].subscribe)
@@ -107,26 +107,19 @@ class Receiving(Founding):
             self._take_single(group, message, decode(payload))
         return 1
 
-    def _take_single(
-        self, group: TotalGroup, message: TotalMessage, decoded: Greeting | Entry
-    ) -> None:
+    def _take_single(self, group: Group, message: TotalMessage, decoded: Greeting | Entry) -> None:
         source = message.source
         if isinstance(decoded, Greeting):
             if self._authenticate(group, source, decoded.name):
                 self._on_handshake(group, source, decoded)
             else:
                 self._rejected_members.add(source)
-        elif decoded.topic == HANDOVER_TOPIC:
-            self._take_handover(source, decoded)
-        elif not is_header(decoded):
-            self._take_samples(message, decoded, own=source == group.me)
-        elif (body := self._bodies.get(source, {}).pop(message.number, None)) is not None:
-            whole = Entry(decoded.topic, decoded.stamp, (), unpack_envelopes(body, 0))
-            self._take_samples(message, whole, own=source == group.me)
         else:
-            self._count_durable(decoded.envelopes)
-            if self._may_publish(source, decoded.topic) and (last := _sample_at(decoded, 0)):
-                self._count_sample(last)
+            self._take_entry(message, decoded, own=source == group.me)
+
+    @abstractmethod
+    def _take_entry(self, message: TotalMessage, entry: Entry, *, own: bool) -> None:
+        """Process the samples of one write. Raises RemoteProtocolError."""
 
     def _may_publish(self, source: ProcessId, topic: str) -> bool:
         if self._seats.at(source) is None:
@@ -135,52 +128,33 @@ class Receiving(Founding):
 
     def _take_samples(self, message: TotalMessage, entry: Entry, *, own: bool) -> None:
         source = message.source
-        number = message.number
         counters = self._counters
-        durable = self._count_durable(entry.envelopes)
+        durable = self._count_durable(message, entry.envelopes)
         seat = self._seats.at(source)
         may_publish = self._may_publish(source, entry.topic)
         if seat is not None and not may_publish:
             counters.malformed += 1
             return
-        if own and durable:
-            self._returned_number = number
         readers = () if seat is None else self._readers_of(entry.topic, own)
         counters.delivered += 1
         counters.unclaimed += not (readers or durable)
-        last = _sample_at(entry, -1) if durable and may_publish else None
+        last = sample_at(entry, -1) if durable and may_publish else None
         schema = self._schemas.of(source, entry.topic)
-        if seat is None:
-            if last is not None:
-                self._count_sample(last)
-        elif last is None:
-            self._put_entry(readers, seat, entry, number, schema)
-        elif self.agreed.complete:
-            self._order(last, readers, seat, entry, number, schema)
-        else:  # persistent readers need the causes, which are not known yet
-            self.agreed.add(last)
-            later = [each for each in readers if each.durability == PERSISTENT]
-            self._early.append(partial(self._order, last, later, seat, entry, number, schema))
-            self._put_entry([it for it in readers if it not in later], seat, entry, number, schema)
+        if last is not None:
+            self._take_persistent(message, last, readers, entry, schema)
+        elif seat is not None:
+            self._put_entry(readers, seat, entry, message.number, schema)
 
-    def _order(
+    @abstractmethod
+    def _take_persistent(
         self,
+        message: TotalMessage,
         last: Cause,
         readers: Sequence[Reader],
-        seat: Seat,
         entry: Entry,
-        number: int,
         schema: Schema | None,
     ) -> None:
-        """Give a persistent message its causes, and pass it to the log and to these readers."""
-        causes = self.agreed.causes_of(last.stream)
-        self.agreed.add(last)
-        self.log.deliver(seat, last, entry, number, causes)
-        if causes and readers:
-            first, *rest = entry.envelopes
-            first = msgspec.structs.replace(first, meta=(first.meta or b"") + encode_causes(causes))
-            entry = Entry(entry.topic, entry.stamp, (), [first, *rest])
-        self._put_entry([it for it in readers if not it.closed], seat, entry, number, schema)
+        """Give a persistent message its causes, and pass it to these readers."""
 
     def _put_entry(
         self,
@@ -244,15 +218,19 @@ class Receiving(Founding):
             if reader.holds:
                 self._full.filled(reader, samples)
 
-    def _count_durable(self, envelopes: Sequence[Envelope]) -> bool:
+    def _count_durable(self, message: TotalMessage, envelopes: Sequence[Envelope]) -> bool:
         """Give durable samples their position in the local histories; return whether they are."""
         origins = [origin for each in envelopes if (origin := origin_of(each.meta))]
         if origins:
-            self._position = self._position[0], self._position[1] + 1
+            self._position = self._position[0], self._count_after(message)
         for history, sequence in origins:
             if history in self.histories:
                 self.histories[history].set_agreed(sequence, self._position)
         return bool(origins)
+
+    @abstractmethod
+    def _count_after(self, message: TotalMessage) -> int:
+        """Return a durable message's position in its view, on which all members agree."""
 
     def _readers_of(self, topic: str, own: bool) -> tuple[Reader, ...]:
         readers = self._routes.get((topic, own))
@@ -269,7 +247,14 @@ class Receiving(Founding):
         return readers
 
 
-def _sample_at(entry: Entry, index: int) -> Cause | None:
+def with_causes(entry: Entry, causes: bytes) -> Entry:
+    """Add encoded causes to the metadata of a persistent message."""
+    first, *rest = entry.envelopes
+    first = msgspec.structs.replace(first, meta=(first.meta or b"") + causes)
+    return Entry(entry.topic, entry.stamp, (), [first, *rest])
+
+
+def sample_at(entry: Entry, index: int) -> Cause | None:
     """Identify a message's sample, if it is persistent."""
     meta = decode_meta(entry.envelopes[index].meta)
     return None if meta is None else Cause(meta[0], meta[1], entry.topic, entry.stamp)

@@ -1,5 +1,6 @@
 """Addresses a participant's writes to the members of its group that need them."""
 
+from abc import abstractmethod
 from collections.abc import Sequence
 
 from orderwire.aio.total.member import EVERYBODY
@@ -18,14 +19,11 @@ from orderwire.participant.permissions import allows
 from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
-from orderwire.participant.total.durable.reports import Report, encode_report
-from orderwire.participant.total.durable.splitting import SPLIT_BYTES_MIN, header_samples
-from orderwire.participant.total.fragments import fragment_count, fragments
-from orderwire.participant.total.group import TotalGroup
-from orderwire.participant.total.membership import Membership
+from orderwire.participant.total.authorising import Samples
+from orderwire.participant.total.fragments import fragment_count
+from orderwire.participant.total.groups import Group
+from orderwire.participant.total.membership import Membership, Queued
 from orderwire.participant.total.payload import (
-    HOLDS_SAMPLES,
-    TAKES_HEADERS,
     encode_stamp,
     head,
 )
@@ -42,14 +40,12 @@ _ONE_MESSAGE = 1
 
 
 class Sending(Membership):
-    """The part of `TotalDomain` that writers use."""
+    """The part of `GroupDomain` that writers use."""
 
     def _begin_term(self) -> None:
         self._sent_to_unidentified: set[str] = set()
         """Topics with samples for members of the first view that had not greeted us. These stay
         destinations until they have, or a reader that we do not know yet would see a gap."""
-        self._splitting_view = -1
-        """The number of a view whose members all take headers."""
         super()._begin_term()
 
     @property
@@ -69,9 +65,7 @@ class Sending(Membership):
         if self._held.holders:
             self._held.require_free(outlet.name)
         if (origin := origin_of(envelopes[0].meta)) is not None:
-            return self._write_durable(outlet, envelopes, origin[0])
-        if self._split.group is not None:
-            self._split.seal()
+            return self._write_durable(outlet, envelopes, origin)
         to = self._destinations(outlet, len(envelopes))
         if to is None:
             return []
@@ -102,79 +96,32 @@ class Sending(Membership):
             for prefix, (body, count, size) in zip(prefixes, messages, strict=True)
         ]
 
+    @abstractmethod
     def _write_durable(
-        self, outlet: Outlet, envelopes: Sequence[Envelope], stream: int
+        self, outlet: Outlet, envelopes: Sequence[Envelope], first: tuple[int, int]
     ) -> list[tuple[Written, int]]:
-        """Send at least a header to every member, because all track the order of these samples."""
-        group = self._group if self._term.joined.is_set() else None
-        self._burst.seal()
-        messages = pack_envelopes(envelopes, BATCH_BYTES)
-        size = sum(len(each[0]) for each in messages)
-        self._require_buffer_space(group, outlet, len(messages), size)
-        outlet.samples += len(envelopes)
-        if (report := self.log.own.introduction(stream)) is not None:
-            self._queue(group, EVERYBODY, encode_report(report))
-        described = (
-            outlet.name,
-            outlet.schema,
-            -1 if group is None else group.view.number,
-            EVERYBODY,
-        )
-        if self._schemas.is_due(*described):
-            self._queue(
-                group, EVERYBODY, self._schemas.announce(*described) + encode_report(Report())
-            )
-        mask = EVERYBODY
-        if group is not None and (size >= SPLIT_BYTES_MIN or self._split.group is not None):
-            mask = self._holders(group, outlet)
-        self._starts.skips.record(outlet.name, mask)
-        prefix = head(outlet.name, several=True)
-        if group is None or mask == EVERYBODY:
-            return [
-                (self._write(group, mask, prefix, body, data_bytes), count)
-                for body, count, data_bytes in messages
-            ]
+        """`write_envelopes` for the samples of a stream or a history."""
+
+    def _write_whole(
+        self,
+        group: Group | None,
+        mask: int,
+        topic: str,
+        messages: list[tuple[bytes, int, int]],
+        first: tuple[int, int],
+    ) -> list[tuple[Written, int]]:
+        """Send packed durable samples. `first` is the stream and the number of the first."""
+        prefix = head(topic, several=True)
+        stream = self.own_streams.get(first[0])
+        sequence = first[1]
         sent = []
-        end = 0
-        for body, count, data_bytes in messages:
-            stamp = Instant(self.clock.now())
-            end = end + count
-            header = prefix + encode_stamp(stamp) + header_samples(envelopes[end - 1])
-            self._last_number = self._split.add(group, mask, header, body)
-            count_written(self._counters, _ONE_MESSAGE, mask.bit_count(), data_bytes)
-            sent.append((Written(self._last_number, stamp, mask.bit_count()), count))
+        for body, count, size in messages:
+            samples = None if stream is None else Samples(stream, range(sequence, sequence + count))
+            sequence += count
+            sent.append((self._write(group, mask, prefix, body, size, samples), count))
         return sent
 
-    def _holders(self, group: TotalGroup, outlet: Outlet) -> int:
-        """Return the members that get a durable message's body."""
-        view = group.view
-        if view.number != self._splitting_view:
-            ours = [each for each in view.members if each.process not in self._rejected_members]
-            if len(self._seats.handshake_sent_among(ours)) < len(ours) or not all(
-                TAKES_HEADERS in self._features.get(each, ()) for each in ours
-            ):
-                return EVERYBODY
-            self._splitting_view = view.number
-        mask = self._reading_members(group, outlet) | 1 << group.me
-        if outlet.durability == PERSISTENT:
-            mask |= self._second_holder(group, outlet.name, mask)
-        return EVERYBODY if mask.bit_count() == len(view.members) else mask
-
-    def _second_holder(self, group: TotalGroup, topic: str, readers: int) -> int:
-        """Return a member that can append for this one, unless a reader can. Voters come first."""
-        candidates = []
-        for member, features in self._features.items():
-            process = member.process
-            if process == group.me or HOLDS_SAMPLES not in features:
-                continue
-            if readers >> process & 1:
-                return 0
-            seat = self._seats.at(process)
-            if seat is not None and allows(self._identities[process].subscribe, topic):
-                candidates.append((seat.name not in self.order.voters, process))
-        return 1 << min(candidates)[1] if candidates else 0
-
-    def _destinations(self, outlet: Outlet, samples: int) -> tuple[TotalGroup | None, int] | None:
+    def _destinations(self, outlet: Outlet, samples: int) -> tuple[Group | None, int] | None:
         """Return the group (`None` while joining) and the members that may read this, if any."""
         group = self._group
         if not self._term.joined.is_set():
@@ -190,7 +137,7 @@ class Sending(Membership):
         outlet.samples += samples
         return None
 
-    def _reading_members(self, group: TotalGroup, outlet: Outlet) -> int:
+    def _reading_members(self, group: Group, outlet: Outlet) -> int:
         view = group.view
         mask = self._seats.mask(outlet.destinations, view.number, view.members)
         if outlet.unseated or outlet.name in self._sent_to_unidentified:
@@ -232,7 +179,7 @@ class Sending(Membership):
         return mask
 
     def _require_buffer_space(
-        self, group: TotalGroup | None, outlet: Outlet, messages: int, size: int
+        self, group: Group | None, outlet: Outlet, messages: int, size: int
     ) -> None:
         if group is not None:
             if group.excluded is not None:  # `lost` is set only after the last delivery
@@ -254,24 +201,32 @@ class Sending(Membership):
             )
 
     def _write(
-        self, group: TotalGroup | None, mask: int, prefix: bytes, data: bytes, data_bytes: int
+        self,
+        group: Group | None,
+        mask: int,
+        prefix: bytes,
+        data: bytes,
+        data_bytes: int,
+        samples: Samples | None = None,
     ) -> Written:
         stamp = Instant(self.clock.now())
-        self._last_number = self._queue(group, mask, prefix + encode_stamp(stamp) + data)
+        self._last_number = self._queue(group, mask, prefix + encode_stamp(stamp) + data, samples)
         if group is None:
             self._term.backlog_writes += 1
         copies = len(self._view) if mask == EVERYBODY else mask.bit_count()
         count_written(self._counters, _ONE_MESSAGE, copies, data_bytes)
         return Written(self._last_number, stamp, copies)
 
-    def _queue(self, group: TotalGroup | None, mask: int, payload: bytes) -> int:
+    def _queue(
+        self, group: Group | None, mask: int, payload: bytes, samples: Samples | None = None
+    ) -> int:
         """Pass a message to the group or to the backlog, and return its number."""
         if group is not None:
-            self._split.seal()
+            self._seal()
             members = None if mask == EVERYBODY else Destinations(mask)
-            return group.write_parts(fragments(payload), members)
+            return self._submit(group, payload, members, samples)
         term = self._term
-        term.backlog.append((payload, mask == EVERYBODY))
+        term.backlog.append(Queued(payload, mask == EVERYBODY, samples))
         term.backlog_bytes += len(payload)
         term.backlog_parts += fragment_count(payload)
         return term.backlog_parts  # the greeting will be message 0
@@ -303,6 +258,10 @@ class Sending(Membership):
             raise MembershipLostError(self.lost)
         await self.sent_to(EVERYBODY)
 
+    @abstractmethod
+    def _has_sent_samples(self, group: Group) -> bool:
+        """Return whether all samples have arrived, although other messages may be in flight."""
+
     async def sent_to(self, members: int) -> None:
         """Like `sent`, but the losses of earlier memberships do not count."""
         term = self._term
@@ -310,8 +269,8 @@ class Sending(Membership):
             await term.joined.wait()
         if term is self._term and self._group is not None:
             self._seal()
-            if self._returned_number == self._last_number >= 0:
-                return  # only reports can be in flight
+            if self._has_sent_samples(self._group):
+                return
             try:
                 await self._group.sent()
             except MembershipLostError:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 
 from orderwire.persistence.durability import RECORD_BYTES_DEFAULT, Persistent
-from orderwire.persistence.names import CLOCK_TOPIC
+from orderwire.persistence.names import CLOCK_TOPIC, GROUPS_PREFIX
 from orderwire.persistence.schemas import is_schemas_topic
 from orderwire.persistence.status.topics import is_status_topic, topic_config
 from orderwire.recorder.upload.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
@@ -154,6 +154,8 @@ def new_topic_config(name: str, durability: Persistent) -> dict[str, str]:
         config = topic_config(name)
     elif is_schemas_topic(name):
         config = {"cleanup.policy": "compact"}
+    elif name.startswith(GROUPS_PREFIX):  # its last record is all that matters
+        config = {"cleanup.policy": "compact", "segment.bytes": str(16 << 20)}
     elif name == CLOCK_TOPIC:
         config = {"cleanup.policy": "delete", "message.timestamp.type": "LogAppendTime"}
     if durability.retention_ms is not None:

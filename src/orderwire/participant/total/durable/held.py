@@ -12,7 +12,6 @@ from orderwire.ordering.total.pdu import Member
 from orderwire.participant.total.durable.reports import Progress, StreamInfo
 from orderwire.participant.total.payload import Entry
 from orderwire.participant.total.seats import Seat
-from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import Envelope
 
@@ -62,7 +61,7 @@ class HeldStream:
     @property
     def kafka_topic(self) -> str:
         """The Kafka topic of the stream's records."""
-        return self.info.durability.kafka_topic or kafka_name(self.info.topic)
+        return self.info.kafka_topic
 
 
 class HeldStreams:

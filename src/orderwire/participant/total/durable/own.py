@@ -82,15 +82,7 @@ class OwnStreams:
         return Report(tuple(map(self._info, streams)), tuple(map(self._progress, streams)))
 
     def _info(self, stream: Stream) -> StreamInfo:
-        return StreamInfo(
-            stream.id,
-            stream.topic,
-            stream.durability,
-            stream.header.run,
-            stream.schema,
-            stream.schema_header if stream.has_inline_schema else b"",
-            is_spooled=stream.buffer is not self._appender.buffer,
-        )
+        return StreamInfo.of(stream, is_spooled=stream.buffer is not self._appender.buffer)
 
     def _progress(self, stream: Stream) -> Progress:
         return Progress(stream.id, *self._appender.logged(stream), bool(stream.failure))

@@ -5,15 +5,17 @@ A report is one envelope on `HANDOVER_TOPIC`, with metadata that older releases 
 
 import time
 from collections.abc import Callable
-from typing import Annotated
+from typing import Annotated, Self
 
 import msgspec
 
 from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError, parsed
 from orderwire.participant.total.payload import Entry, encode_handover
 from orderwire.persistence.durability import Persistent
+from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import Envelope
+from orderwire.recorder.stream import Stream
 from orderwire.schemas import Schema
 
 _VERSION_1 = b"R1"
@@ -31,6 +33,20 @@ class StreamInfo(msgspec.Struct, frozen=True, array_like=True):
     inline_schema_header: bytes
     """Empty if records only refer to the schema."""
     is_spooled: bool
+
+    @classmethod
+    def of(cls, stream: Stream, *, is_spooled: bool) -> Self:
+        """Describe an own stream."""
+        inline = stream.schema_header if stream.has_inline_schema else b""
+        run = stream.header.run
+        return cls(
+            stream.id, stream.topic, stream.durability, run, stream.schema, inline, is_spooled
+        )
+
+    @property
+    def kafka_topic(self) -> str:
+        """The Kafka topic of the stream's records."""
+        return self.durability.kafka_topic or kafka_name(self.topic)
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):

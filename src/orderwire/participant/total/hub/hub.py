@@ -1,0 +1,236 @@
+"""A voter's hub: its membership of the view, and its copy of the sessions.
+
+After a change of view, every hub says whether it has the state. At the last of these statements,
+one that has it sends it to the others. They keep the later operations until it arrives. If none
+has it, a new era begins without sessions.
+"""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+from collections.abc import Callable
+
+import msgspec
+
+from orderwire.aio.total.pack import TotalMessage
+from orderwire.aio.total.voting import VoterViews, VotingNode
+from orderwire.kernel import LocalProtocolError, OrderwireError, ProcessId, RemoteProtocolError
+from orderwire.kernel.backoff import Backoff
+from orderwire.ordering.total.pdu import Installed, Member
+from orderwire.ordering.total.voting.service import QUARANTINE_SESSIONS
+from orderwire.participant.qos import SelectiveTotal
+from orderwire.participant.reader import TURN_S
+from orderwire.participant.total.fragments import Defragmenter, fragments
+from orderwire.participant.total.group import TotalGroup
+from orderwire.participant.total.hub.appender import Appending, Appointment
+from orderwire.participant.total.hub.links import GroupLinks
+from orderwire.participant.total.hub.messages import (
+    SESSION_BITS,
+    Change,
+    Operation,
+    Snapshot,
+    Status,
+    decode_operation,
+    encode,
+)
+from orderwire.participant.total.hub.serving import Serving
+from orderwire.participant.total.hub.sessions import VIEWS_PER_ERA, Sessions
+from orderwire.participant.total.hub.state import State
+from orderwire.participant.total.joining import TotalPlace, member_settings
+
+_LOG = logging.getLogger(__name__)
+
+REJOIN_MIN_S = 0.05
+REJOIN_MAX_S = 2.0
+_POLL_S = 0.005
+
+
+class Hub:
+    """Keeps a voter in its group's view until it is closed.
+
+    Args:
+        order: The group's order.
+        place: Where this voter runs.
+        node: Its part of the view service.
+        links: Its connections to clients.
+        appending: Its part in writing the log.
+    """
+
+    def __init__(
+        self,
+        order: SelectiveTotal,
+        place: TotalPlace,
+        node: VotingNode,
+        links: GroupLinks,
+        appending: Appending,
+    ) -> None:
+        self._order = order
+        self._place = place
+        self._node = node
+        self._appending = appending
+        self._group: TotalGroup | None = None
+        self._sessions: Sessions | None = None
+        self._view: dict[ProcessId, Member] = {}
+        self._number = 0
+        self._statuses: dict[Member, Status] = {}
+        self._early: list[Callable[[], None]] | None = None
+        """What has happened since the position of the awaited snapshot."""
+        self._is_closing = False
+        self._serving = Serving(links, order.session_ns, self.submit, self.obstacle)
+        self._running = asyncio.create_task(self._run())
+
+    def obstacle(self) -> str:
+        """Return why this hub serves no client now, or an empty string."""
+        if self._is_closing:
+            return "it is closing"
+        if self._sessions is None:
+            return self._node.unready() or "it is joining the other voters"
+        return self._node.unready()
+
+    def submit(self, operation: Operation, to: list[ProcessId] | None = None) -> None:
+        """Put an operation in order. It is lost if this membership ends first."""
+        if self._group is not None:
+            with contextlib.suppress(LocalProtocolError):
+                self._group.write_parts(fragments(encode(operation)), to)
+
+    async def _run(self) -> None:
+        place = self._place
+        settings = member_settings(self._order, place)
+        wait_s = self._order.enter_ms / 1_000
+        backoff = Backoff(REJOIN_MIN_S, REJOIN_MAX_S)
+        while not self._is_closing:
+            try:
+                views = VoterViews(self._node)
+                group = await TotalGroup.enter_through(views, place.host, settings, None, wait_s)
+            except (OSError, OrderwireError) as error:
+                _LOG.warning(
+                    "voter %r is not in group %r: %s", place.name, self._order.group, error
+                )
+            else:
+                backoff.reset()
+                await self._serve(group)
+            await asyncio.sleep(backoff.next())
+
+    async def _serve(self, group: TotalGroup) -> None:
+        self._group = group
+        try:
+            await self._read(group)
+        except RemoteProtocolError as error:  # it gets the state again
+            group._exclude(str(error))
+        finally:
+            self._group = self._sessions = self._early = None
+            self._serving.end(group.excluded or "it is closing")
+            self._appending.stop()
+            await group.close(wait_s=0.0)
+        if group.excluded is not None:
+            name = self._place.name
+            _LOG.warning("voter %r has left group %r: %s", name, self._order.group, group.excluded)
+
+    async def _read(self, group: TotalGroup) -> None:
+        loop = asyncio.get_running_loop()
+        defragmenter = Defragmenter()
+        turn_ends = loop.time() + TURN_S
+        async for event in group.events():
+            if isinstance(event, Installed):
+                for process in event.departed:
+                    defragmenter.abandon(process)
+                self._install(event)
+            elif (payload := defragmenter.add(event.source, event.payload)) is not None:
+                self._take(group, event, decode_operation(payload))
+            if loop.time() > turn_ends:
+                await asyncio.sleep(0)
+                turn_ends = loop.time() + TURN_S
+
+    def _install(self, view: Installed) -> None:
+        self._view = {each.process: each for each in view.members}
+        self._number = view.number
+        self._statuses = {}
+        self._early = None
+        era = secrets.randbits(SESSION_BITS) + 1
+        self.submit(
+            Status(view.number, self._sessions is not None, self._appending.log.is_usable, era)
+        )
+
+    def _take(self, group: TotalGroup, message: TotalMessage, operation: Operation) -> None:
+        hub = self._view[message.source]
+        me = self._view[group.me]
+        if isinstance(operation, Status):
+            if operation.view == self._number:
+                self._statuses[hub] = operation
+                if len(self._statuses) == len(self._view):
+                    self._agree(me)
+        elif isinstance(operation, Snapshot):
+            if operation.view == self._number and self._early is not None:
+                self._begin(msgspec.msgpack.decode(operation.state, type=State), me)
+        elif self._sessions is not None:
+            self._apply(hub, operation, message.stamp, me)
+        elif self._early is not None:
+            self._early.append(lambda: self._apply(hub, operation, message.stamp, me))
+
+    def _agree(self, me: Member) -> None:
+        """Give every hub of the view the state."""
+        hubs = sorted(self._statuses)
+        lacking = [each for each in hubs if not self._statuses[each].has_state]
+        loggers = [each for each in hubs if self._statuses[each].has_log]
+        if self._sessions is not None:
+            self._sessions.install(hubs, loggers)
+            if lacking and me == min(set(hubs).difference(lacking)):
+                snapshot = Snapshot(self._number, encode(self._sessions.state))
+                self.submit(snapshot, [each.process for each in lacking])
+            self._changed(me, None, me)
+        elif lacking == hubs:
+            era = self._statuses[hubs[0]].era
+            state = State(era=era, view=self._number * VIEWS_PER_ERA)
+            self._sessions_of(state).install(hubs, loggers)
+            self._begin(state, me)
+        else:
+            self._early = []
+
+    def _sessions_of(self, state: State) -> Sessions:
+        return Sessions(state, self._order.least, QUARANTINE_SESSIONS * self._order.session_ns)
+
+    def _begin(self, state: State, me: Member) -> None:
+        self._sessions = self._sessions_of(state)
+        self._serving.begin(self._sessions, me)
+        early = self._early or []
+        self._early = None
+        for apply in early:
+            apply()
+        self._changed(me, None, me)
+
+    def _apply(self, hub: Member, change: Change, stamp: int, me: Member) -> None:
+        assert self._sessions is not None
+        self._sessions.apply(hub, change, stamp)
+        self._changed(hub, change, me)
+
+    def _changed(self, hub: Member, change: Change | None, me: Member) -> None:
+        assert self._sessions is not None
+        state = self._sessions.state
+        self._serving.applied(hub, change)
+        if state.uses_log:
+            appointment = Appointment(state, state.term, self._number, self.submit)
+            self._appending.follow(appointment if state.appender == me else None)
+
+    async def close(self, linger_s: float) -> None:
+        """Send the clients what they still lack, and leave the view."""
+        group = self._group
+        try:
+            with contextlib.suppress(TimeoutError, LocalProtocolError):
+                async with asyncio.timeout(linger_s):
+                    await asyncio.sleep(0)  # for the last request of the local client
+                    while group is not None and not self.obstacle():
+                        await group.settled()
+                        await asyncio.sleep(_POLL_S)
+                        if self._serving.is_idle:
+                            break
+        finally:
+            self._is_closing = True
+            self._serving.close()
+            self._appending.stop()
+            if self._group is None:
+                self._running.cancel()
+            else:
+                await self._group.close(wait_s=0.0)
+                self._running.cancel()
+            await asyncio.gather(self._running, return_exceptions=True)

@@ -1,0 +1,186 @@
+"""The transactional producer of a group's appender. Its blocking calls run in a worker thread."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from orderwire.participant.total.hub.register import Register, decode_register, encode_register
+from orderwire.persistence.durability import RECORD_BYTES_DEFAULT, Persistent
+from orderwire.persistence.records import PARTITION
+from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, kafka
+from orderwire.recorder.upload.kafka_topics import KafkaTopics, request
+from orderwire.recorder.upload.timestamps import NO_TIMESTAMP
+from orderwire.recorder.upload.worker import Worker
+
+REPLICAS_MAX = 3
+_REGISTER = b"register"
+_CLAIM = b"claim"
+_SEARCH_RECORDS = 64
+_CALL_S = 1.0
+"""A blocking call is repeated at this interval, so that a closed producer soon stops."""
+_MESSAGE_BYTES_MAX = 1_000_000_000
+
+
+class LogRecord(NamedTuple):
+    """The arguments of one append."""
+
+    kafka_topic: str
+    partition: int
+    key: bytes | None
+    value: bytes
+    headers: list[tuple[str, bytes]]
+    timestamp_ms: int
+
+
+class Transactions:
+    """One epoch of the group's producer. Its methods raise KafkaException; close it then.
+
+    Args:
+        brokers: The log.
+        name: The transactional id, and the Kafka topic of the register.
+        is_careful: Whether to send records one by one, so that a refusal concerns only its own.
+    """
+
+    def __init__(self, brokers: Brokers, name: str, *, is_careful: bool) -> None:
+        self._brokers = brokers
+        self._name = name
+        self._is_careful = is_careful
+        self._worker = Worker()
+        self._producer: Any = None
+        self._is_closed = False
+        self._errors: list[Any] = []
+        self._offset = 0
+        """That of the last acknowledged record."""
+
+    async def claim(self) -> Register:
+        """Fence all earlier producers, and return their last register. Raises PersistenceError."""
+        await self._worker.call(self._connect)
+        replicas = (await self._describe(self._name))[1]
+        await self.partitions(self._name, Persistent(retention_ms=-1, replicas=replicas))
+        await self._worker.call(self._repeat, self._producer.init_transactions)
+        # Once this record is visible, so are all that were committed before it.
+        claim = LogRecord(self._name, PARTITION, _CLAIM, b"", [], NO_TIMESTAMP)
+        await self._worker.call(self._commit, [claim])
+        register: Register = await self._worker.call(self._read_register, self._offset)
+        return register
+
+    async def commit(self, records: Sequence[LogRecord], register: Register) -> None:
+        """Append these records and the register, or none of them."""
+        own = LogRecord(
+            self._name, PARTITION, _REGISTER, encode_register(register), [], NO_TIMESTAMP
+        )
+        await self._worker.call(self._commit, [*records, own])
+
+    async def partitions(self, kafka_topic: str, durability: Persistent) -> int:
+        """Return the number of a Kafka topic's partitions. It is created if it is missing."""
+        while not (count := (await self._describe(kafka_topic))[0]):
+            admin = self._brokers.client(kafka().admin.AdminClient, {})
+            topics = KafkaTopics(lambda admin=admin: admin, partial(request, self._brokers, admin))  # type: ignore[misc]
+            await topics.ensure(kafka_topic, durability)
+            if not (await self._describe(kafka_topic))[0]:
+                await asyncio.sleep(_CALL_S / 10)
+        return count
+
+    def close(self) -> None:
+        """Stop. The next producer aborts what is unfinished."""
+        self._is_closed = True
+        self._worker.call(setattr, self, "_producer", None)  # destroying it blocks
+        self._worker.close()
+
+    async def _describe(self, kafka_topic: str) -> tuple[int, int]:
+        """Return a Kafka topic's partition count, and how many replicas a new topic should have."""
+        cluster = await self._worker.call(self._producer.list_topics, kafka_topic, REQUEST_S)
+        topic = cluster.topics[kafka_topic]
+        if topic.error is not None and topic.error.name() != "UNKNOWN_TOPIC_OR_PART":
+            raise kafka().KafkaException(topic.error)
+        return len(topic.partitions), min(REPLICAS_MAX, len(cluster.brokers))
+
+    # These run in the worker thread.
+
+    def _connect(self) -> None:
+        self._producer = self._brokers.client(
+            kafka().Producer,
+            {
+                "linger.ms": 0,
+                "retry.backoff.ms": 2,
+                "message.max.bytes": _MESSAGE_BYTES_MAX,
+                "batch.size": RECORD_BYTES_DEFAULT // 2,
+                **self._brokers.quiet,
+            },
+            {
+                "transactional.id": self._name,
+                "queue.buffering.max.messages": 0,
+                "on_delivery": partial(_note_delivery, self._errors),
+                **({"batch.num.messages": 1} if self._is_careful else {}),
+            },
+        )
+
+    def _repeat(self, call: Callable[[float], object]) -> None:
+        while True:
+            try:
+                call(_CALL_S)
+                return
+            except kafka().KafkaException as failure:
+                if self._errors:
+                    raise kafka().KafkaException(self._errors[0]) from None
+                if self._is_closed or not failure.args[0].retriable():
+                    raise
+
+    def _commit(self, records: Sequence[LogRecord]) -> None:
+        producer = self._producer
+        producer.begin_transaction()
+        try:
+            for topic, partition, key, value, headers, timestamp_ms in records:
+                report = self._note_claim if topic == self._name and key == _CLAIM else None
+                producer.produce(topic, value, key, partition, report, None, timestamp_ms, headers)
+        except kafka().KafkaException as failure:
+            if failure.args[0].name() != "_STATE":  # else the commit tells what has failed
+                raise
+        self._repeat(producer.commit_transaction)
+
+    def _note_claim(self, error: Any, message: Any) -> None:
+        _note_delivery(self._errors, error, message)
+        self._offset = message.offset()
+
+    def _read_register(self, end: int) -> Register:
+        consumer = self._brokers.client(
+            kafka().Consumer,
+            {"fetch.wait.max.ms": 10},
+            {
+                "group.id": "orderwire",
+                "enable.auto.commit": False,
+                "auto.offset.reset": "earliest",
+                "isolation.level": "read_committed",
+            },
+        )
+        try:
+            consumer.list_topics(self._name, REQUEST_S)
+            count = _SEARCH_RECORDS
+            while (value := self._last_value(consumer, max(0, end - count), end)) is None:
+                if count >= end:
+                    return Register()
+                count *= _SEARCH_RECORDS
+            return decode_register(value, self._name)
+        finally:
+            consumer.close()
+
+    def _last_value(self, consumer: Any, start: int, end: int) -> bytes | None:
+        consumer.assign([kafka().TopicPartition(self._name, PARTITION, start)])
+        value = None
+        while not self._is_closed:
+            if (message := consumer.poll(_CALL_S)) is None:
+                continue
+            if (error := message.error()) is not None:
+                if error.name() != "GROUP_AUTHORIZATION_FAILED":  # the group is never used
+                    raise kafka().KafkaException(error)
+            elif message.offset() >= end:
+                return value
+            elif message.key() == _REGISTER:
+                value = message.value()
+        raise kafka().KafkaException(kafka().KafkaError(kafka().KafkaError._DESTROY))
+
+
+def _note_delivery(errors: list[Any], error: Any, message: Any) -> None:
+    if error is not None and not error.name().startswith("_PURGE"):
+        errors.append(error)
