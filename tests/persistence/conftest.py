@@ -1,9 +1,11 @@
 """The logs that persistent topics are tested on: Orderwire's broker and Apache Kafka."""
 
 import uuid
+from contextlib import ExitStack, closing
 
 import pytest
 from apache_kafka import running_kafka
+from broker_harness.voters_log import VotersLog
 
 from orderwire.aio.launch.broker import BrokerProcess
 
@@ -31,3 +33,10 @@ def brokers(request):
 def name():
     """A topic name of this test's own, which is also its Kafka name."""
     return uuid.uuid4().hex
+
+
+@pytest.fixture
+def new_log():
+    """Creates a `VotersLog`, which is closed after the test."""
+    with ExitStack() as stack:
+        yield lambda *given, **named: stack.enter_context(closing(VotersLog(*given, **named)))

@@ -6,6 +6,7 @@ from orderwire.kernel.effects import Broadcast, Effect, Effects, Indicate, Send,
 from orderwire.kernel.errors import (
     BufferFullError,
     ClosedError,
+    ForeignRecordError,
     LocalProtocolError,
     MembershipLostError,
     MessagesDroppedError,
@@ -18,6 +19,7 @@ from orderwire.kernel.errors import (
     ReaderStoppedError,
     RemoteProtocolError,
     SpoolFullError,
+    UnknownOrderError,
 )
 from orderwire.kernel.ids import (
     GROUP_SIZE_MAX,
@@ -54,6 +56,7 @@ __all__ = [
     "Destinations",
     "Effect",
     "Effects",
+    "ForeignRecordError",
     "Indicate",
     "Input",
     "InputsHeader",
@@ -74,6 +77,7 @@ __all__ = [
     "Send",
     "SpoolFullError",
     "Submitted",
+    "UnknownOrderError",
     "Via",
     "Woken",
     "destinations",

@@ -42,6 +42,20 @@ class MissingSamplesError(ReaderStoppedError, PersistenceError):
     """The log lacks the next samples of a total-order reader. `sample` is an empty placeholder."""
 
 
+class ForeignRecordError(ReaderStoppedError, PersistenceError):
+    """The log has a record that the group of a total-order reader has not ordered.
+
+    `sample` has its raw payload. After `Reader.skip`, the reader continues without it.
+    """
+
+
+class UnknownOrderError(ReaderStoppedError, PersistenceError):
+    """The log does not show that a total-order reader's next sample follows the previous one.
+
+    `sample` is an empty placeholder. After `Reader.skip`, the reader delivers that next sample.
+    """
+
+
 class MessagesDroppedError(LocalProtocolError):
     """A flush has finished, but samples were dropped. The writer remains usable."""
 

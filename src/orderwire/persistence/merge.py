@@ -31,7 +31,7 @@ from orderwire.persistence.partition_scan import (
 )
 from orderwire.persistence.records import Cause, in_record_time, series_of
 from orderwire.persistence.spread import SpreadStream
-from orderwire.persistence.tokens import Token
+from orderwire.persistence.tokens import Mark, Token
 
 ENTRY_BYTES = 512
 """Approximate memory of an entry without its payload."""
@@ -82,6 +82,10 @@ class Merge:
         """Whether the runtime should ignore live samples, which would only slow the replay."""
         self.agreed = False
         """Set by the runtime if the causes express a total order."""
+        self.is_exclusive = False
+        """Set by the runtime if voters append the records, in transactions."""
+        self.on_absent: Callable[[int, int], None] = lambda stream, sequence: None
+        """In a total order, called with a sample that counts as consumed but is not in the log."""
         self.lost = 0
         """Causes and samples that the log lacks, and offsets that were deleted or corrupt."""
         self.missing = 0
@@ -182,6 +186,9 @@ class Merge:
         for stream, mark in token.marks.items():
             self.delivered[stream] = mark.sequence
             self._offsets[stream] = 0
+
+    def verify(self, marks: Mapping[int, Mark]) -> None:
+        """Learn which of the restored marks the log may lack. Only a total order needs that."""
 
     def lost_causes(self) -> dict[int, int]:
         """Return the newest causes that effects no longer wait for, by stream."""
@@ -395,10 +402,11 @@ class Merge:
             }
             self.logged |= deleted  # before they were fetched again
             if self._skewed >= streams and not deleted:
-                self.out_of_order += 1
                 first = min(self._held.values(), key=lambda held: held.entries[0].stamp)
                 spread = self._spread.get(first.entries[0].stream)
-                self._release_first(spread.first if spread else first, spread)
+                first = spread.first if spread else first
+                self._report_disorder(first.entries[0])
+                self._release_first(first, spread)
             self._skewed |= streams
             for stream in streams & self._spread.keys():  # partitions may hide their true order
                 self._predecessors.pop(stream, None)
@@ -599,7 +607,7 @@ class Merge:
         is_new = state.see(partition, sequence, entry)
         if sequence <= last:
             if is_new and state.was_skipped(sequence):
-                self.out_of_order += 1
+                self._report_disorder(entry)
                 self._out.append(entry)
                 self._size -= entry.size
             return False
@@ -804,7 +812,7 @@ class Merge:
             self._predecessors.pop(stream, None)
         overtaken = self.agreed and stream > 0 and self._follow_latest(entry)
         if overtaken or (self._waived and sequence <= self._waived.get(stream, 0)):
-            self.out_of_order += 1
+            self._report_disorder(entry)
         waiting = self._live.get(stream)
         while waiting and waiting[0].sequence <= sequence:
             live = waiting.popleft()
@@ -813,6 +821,10 @@ class Merge:
                 entry.sample = live.sample
         self._out.append(entry)
         self._size -= entry.size
+
+    def _report_disorder(self, entry: Entry) -> None:
+        """Account for an entry that is about to be released, perhaps in the wrong place."""
+        self.out_of_order += 1
 
     def _record_orphan(self, effect: Entry) -> None:
         for stream, sequence, _, _ in effect.causes:

@@ -46,6 +46,10 @@ class Sightings:
                     counts[partition] = max(entry.spread.index, counts.get(partition, 0))
             fetched = entry.offset
 
+    def waive(self, stream: int, sequence: int) -> None:
+        """Expect no record for the samples of a stream up to this one."""
+        self._highest[stream] = max(sequence, self._highest.get(stream, 0))
+
     def forget(self, streams: Set[int]) -> None:
         """Remove the streams for which the reader no longer has marks."""
         self.live -= streams

@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 
 from orderwire.persistence.enrolled import covering_alias
 from orderwire.persistence.entries import Checkpoint, Entry, Held, Partition
-from orderwire.persistence.merge import OVERTAKEN_NS, Merge
+from orderwire.persistence.merge import OVERTAKEN_NS
+from orderwire.persistence.one_history import OneHistoryMerge
 from orderwire.persistence.records import TOTAL_CAUSES_MAX, Cause, in_record_time
 from orderwire.persistence.spread import SpreadStream
 from orderwire.persistence.tokens import Token
@@ -36,18 +37,11 @@ class Hole(NamedTuple):
     """Whether the reader's start, compaction or a loss that is already counted explains it."""
 
 
-class TotalMerge(Merge):
+class TotalMerge(OneHistoryMerge):
     """Releases a `Hole` where `Merge` would count a sample as lost."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.agreed = True
-        self.group = b""
-        """Set by the runtime: the `GROUP_HEADER` of the group's records."""
-        self.is_exclusive = False
-        """Set by the runtime: whether every new record of the group has that header."""
-        self.is_pending: Callable[[int, int], bool] = lambda stream, sequence: False
-        """Set by the runtime: whether a running member has yet to append this sample."""
         self._resumed_at: int | None = None
         """The time of the token or position from which reading began, if it may omit streams."""
         self._resumed_marks: dict[int, int] = {}
@@ -278,7 +272,8 @@ class TotalMerge(Merge):
 
     def _release_hole(self) -> bool:
         """Stop waiting for the first absent samples, if it is time; return whether it was."""
-        if any(each.rescans for each in self.partitions) or (found := self._first_hole()) is None:
+        is_searching = self._unverified.marks or any(each.rescans for each in self.partitions)
+        if is_searching or (found := self._first_hole()) is None:
             return False
         held, absent = found
         stream = absent.stream
@@ -316,7 +311,7 @@ class TotalMerge(Merge):
         )
         self.resume(stream, absent.sequence, absent.topic)
         self._offsets[stream] = offset
-        self.logged[stream] = max(absent.sequence, self.logged.get(stream, 0))
+        self._accept_absence(stream, absent.sequence)
         return True
 
 

@@ -46,6 +46,7 @@ class Fetcher:
         self._partitions = partitions
         self._report = report
         self._batch_records = batch_records
+        self._gap_max = 0
         self.is_consecutive = False
         """Whether `are_consecutive` is known to hold for the batch that was last taken."""
         self._batches: deque[Batch] = deque()
@@ -60,11 +61,14 @@ class Fetcher:
         self._client: Any = None
         """A second consumer: on the first one's connection, a request would wait for a fetch."""
 
-    def take(self, *, others: bool) -> Batch:
+    def take(self, *, others: bool, expects_markers: bool = False) -> Batch:
         """Return up to `batch_records` messages. It never blocks.
 
         `others`: whether the consumer has also been assigned partitions that are not merged.
+        If it `expects_markers`, a gap of one offset counts as the end of a transaction. The causes
+        of later records must then reveal a lost one.
         """
+        self._gap_max = int(expects_markers)
         self.is_consecutive = False
         if self._search is not None:
             if not self._search.done():
@@ -147,7 +151,7 @@ class Fetcher:
         ranges = {}
         for key, messages in batch.items():
             partition = self._partitions.get(key)
-            if partition is not None and (span := _span_of_gaps(messages, partition.fetched)):
+            if partition and (span := _span_of_gaps(messages, partition.fetched, self._gap_max)):
                 ranges[key] = span
         return ranges
 
@@ -177,15 +181,15 @@ def are_consecutive(messages: list[Any], start: int) -> bool:
     )
 
 
-def _span_of_gaps(messages: list[Any], start: int) -> range:
-    """Return the offsets from `start` to the end of the last gap; empty if there is no gap."""
+def _span_of_gaps(messages: list[Any], start: int, gap_max: int) -> range:
+    """Return the offsets from `start` to the end of the last gap above `gap_max`, if any."""
     expected = end = start
     if not are_consecutive(messages, start):
         for message in messages:
             error = message.error()
             if error is None or error.name() == "_PARTITION_EOF":
                 offset = message.offset()
-                if offset > expected:
+                if offset > expected + gap_max:
                     end = offset
                 expected = max(expected, offset + 1 if error is None else offset)
     return range(start, end)

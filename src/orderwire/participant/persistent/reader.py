@@ -7,7 +7,14 @@ from typing import Any
 
 from msgspec.structs import force_setattr, replace
 
-from orderwire.kernel import ClosedError, MissingSamplesError, PersistenceError
+from orderwire.kernel import (
+    ClosedError,
+    ForeignRecordError,
+    MissingSamplesError,
+    PersistenceError,
+    ReaderStoppedError,
+    UnknownOrderError,
+)
 from orderwire.kernel.errors import TopicRecreatedError
 from orderwire.kernel.patterns import Pattern
 from orderwire.participant.control import PERSISTENT
@@ -19,6 +26,7 @@ from orderwire.participant.samples import Cursor, MemberChange, Sample
 from orderwire.participant.subscriber.callbacks import placeholder
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.persistence.merge import ENTRY_BYTES, Checkpoint, Entry, Merge
+from orderwire.persistence.one_history import NO_STREAM, Stop
 from orderwire.persistence.total_merge import Hole
 from orderwire.persistence.unread import Unread
 
@@ -37,8 +45,6 @@ LIVE_TURN_S = 0.1
 """How long live traffic may postpone a reader that is near the end of the log."""
 LIVE_SHARE = 0.25
 """Before that, other work gets this fraction of the time spent on the log."""
-_NO_STREAM = 0
-"""The stream of an entry that represents lost records, whose streams are unknown."""
 _UNKNOWN_OFFSET = 0
 """A lower bound of any live sample's offset."""
 _ONE_SAMPLE = 1
@@ -216,6 +222,9 @@ class PersistentReader(Reader):
             if type(entry.sample) is Hole:
                 self._add_hole(entry)
                 continue
+            if type(entry.sample) is Stop:
+                self._add_stop(entry)
+                continue
             sequence = entry.sequence
             if entry.preceding:
                 first = sequence - len(entry.preceding)
@@ -236,6 +245,37 @@ class PersistentReader(Reader):
                 f"from {entry.source!r} (stream {entry.stream}, up to number {hole.last})",
             )
 
+    def _add_stop(self, entry: Entry) -> None:
+        """Add a `Stop` to the journal, and replace it with its error."""
+        kind, sample = entry.sample
+        stopped = f"the reader of {self.pattern.text!r} has stopped"
+        error: ReaderStoppedError
+        if kind == "foreign":
+            self._journal.add(entry.stream, entry.sequence, entry.sequence)
+            error = ForeignRecordError(
+                f"{stopped} at a record of {entry.source!r} on {sample.topic!r} (offset "
+                f"{entry.offset}), because its group has not ordered that; write this topic only "
+                "through the group, and call reader.skip() to continue without the record"
+            )
+            error.sample = sample
+        elif kind == "unordered":
+            error = UnknownOrderError(
+                f"{stopped} before a sample of {entry.source!r} on {entry.topic!r}, because the "
+                "log does not show that it follows the previous one, so replicas may differ; "
+                "rebuild all from one snapshot, or call reader.skip() to continue with that sample"
+            )
+            error.sample = placeholder(entry.topic, self._clock.now())
+        else:
+            self._journal.end_page()
+            error = MissingSamplesError(
+                f"{stopped}, because its token or position is ahead of the log, which lacks "
+                "samples that were consumed before it; start from an older snapshot or from "
+                "'earliest', or call reader.skip() to keep a state that other replicas lack"
+            )
+            error.sample = placeholder(self.pattern.text, self._clock.now())
+            entry.stamp = error.sample.stamp
+        entry.sample = error
+
     def _release(self) -> bool:
         """Move samples from the merge to the queue; return whether there were any."""
         if self._tail.schemas.pending:
@@ -251,7 +291,7 @@ class PersistentReader(Reader):
             min(self._limit - len(self._queue), self._tail.batch_records),
             self._bytes_max - self._bytes_in + self._bytes_out,
         )
-        if merge.out_of_order and not counters.out_of_order:
+        if merge.out_of_order and not (counters.out_of_order or merge.agreed):
             _LOG.warning(
                 "reader of %r: a sample reached the log after later ones", self.pattern.text
             )
@@ -272,7 +312,7 @@ class PersistentReader(Reader):
         if self._issued is not None:
             self._issued.extend(entries)
             for entry in entries if self._bounds else ():
-                if entry.stream != _NO_STREAM:
+                if entry.stream != NO_STREAM:
                     entry.bounds = self._bounds
         samples: list[Sample] = []
         for entry in entries:
@@ -332,7 +372,7 @@ class PersistentReader(Reader):
     def _loss(self, why: str) -> Entry:
         error = self._missing(self.pattern.text, why)
         return Entry(
-            _NO_STREAM,
+            NO_STREAM,
             sequence=1,
             topic="",
             source="",
@@ -426,7 +466,7 @@ class PersistentReader(Reader):
         issued.keep(unread + 1)
         firsts = issued.firsts(without_oldest=self._stop is None and len(issued) > unread)
         checkpoint = self._merge.checkpoint(firsts)
-        for loss in (each for each in firsts if each.stream == _NO_STREAM):
+        for loss in (each for each in firsts if each.stream == NO_STREAM):
             if loss.bounds is None:
                 return None
             for partition, offset in checkpoint.low_water.items():

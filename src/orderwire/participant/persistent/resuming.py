@@ -1,23 +1,29 @@
 """Checks that the log still has every sample after a token."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from orderwire.kernel import PersistenceError
 from orderwire.participant.persistent.fetching import FETCH_RECORDS, Key
-from orderwire.persistence.records import HEADER, decode_header
+from orderwire.persistence.records import RecordHeader
 from orderwire.persistence.tokens import Token
+from orderwire.recorder.spool.scan import group_of, header_of
 from orderwire.recorder.upload.brokers import RETRY_S, Brokers, kafka
 
 
 class Resumption:
     """The start of one reader at a token. Its checks raise `PersistenceError`."""
 
-    def __init__(self, token: Token, brokers: Brokers, is_total: bool) -> None:
+    def __init__(
+        self, token: Token, brokers: Brokers, is_total: bool, matches: Callable[[str], bool]
+    ) -> None:
         self.token = token
         self.starts = {(each.kafka_topic, each.number): each for each in token.partitions}
         self.marks = token.marks
+        self.verifiable = token.marks
+        """Those whose records retention cannot have deleted."""
+        self._matches = matches
         self._brokers = brokers
         self._is_total = is_total
 
@@ -46,7 +52,11 @@ class Resumption:
         deleted = {key: lows[key] - offset for key, offset in wanted.items() if offset < lows[key]}
         offsets = {key: max(offset, lows[key]) for key, offset in wanted.items()}
         if deleted:
-            if not await self._were_consumed(sum(deleted.values()), offsets, ends):
+            self.verifiable = {}
+            if not (
+                await self._were_consumed(sum(deleted.values()), offsets, ends)
+                or await self._continues({key: offsets[key] for key in deleted}, ends)
+            ):
                 key = max(deleted, key=deleted.__getitem__)
                 raise self.gone(
                     f"the records of {key[0]}[{key[1]}] before offset {lows[key]} were deleted"
@@ -63,17 +73,41 @@ class Resumption:
         """
         if deleted > sum(mark.ahead for mark in self.marks.values()):
             return False
-        remaining = await self._remaining(offsets, ends)
+        remaining: dict[int, set[int]] = {}
+        await self._scan(offsets, ends, lambda message: self._add_record(remaining, message))
+        self.verifiable = {stream: self.marks[stream] for stream in remaining}
         return deleted <= sum(
             mark.ahead - len(remaining.get(stream, ()))
             for stream, mark in self.marks.items()
             if mark.is_logged or stream in remaining or self._is_total
         )
 
-    async def _remaining(
-        self, offsets: Mapping[Key, int], ends: Mapping[Key, int]
-    ) -> dict[int, set[int]]:
-        """Return the marked streams in the log, with their records that `Mark.ahead` counts."""
+    async def _continues(self, offsets: Mapping[Key, int], ends: Mapping[Key, int]) -> bool:
+        """Return whether each partition begins with a voters' record that follows no unread one.
+
+        Their transactions also take offsets, so that counting proves nothing.
+        """
+        firsts: dict[Key, Any] = {}
+        limits = {key: min(offset + 1, ends[key]) for key, offset in offsets.items()}
+        await self._scan(
+            offsets, limits, lambda it: firsts.setdefault((it.topic(), it.partition()), it)
+        )
+        headers = [header_of(each) for each in firsts.values() if group_of(each)]
+        return sum(each is not None and self._follows(each) for each in headers) == len(offsets)
+
+    def _follows(self, header: RecordHeader) -> bool:
+        consumed = {stream: mark.sequence for stream, mark in self.marks.items()}
+        unread = header.sequence - consumed.get(header.stream, 0)
+        if unread != 1:
+            return unread < 1
+        for cause in reversed(header.causes):  # the others precede the last one that is read
+            if self._matches(cause.topic):
+                return cause.sequence <= consumed.get(cause.stream, 0)
+        return True
+
+    async def _scan(
+        self, offsets: Mapping[Key, int], ends: Mapping[Key, int], include: Callable[[Any], object]
+    ) -> None:
         settings = {
             "group.id": "orderwire",
             "enable.auto.commit": False,
@@ -81,7 +115,6 @@ class Resumption:
             "auto.offset.reset": "error",
             "fetch.wait.max.ms": 100,
         }
-        found: dict[int, set[int]] = {}
         unread = {key for key, offset in offsets.items() if offset < ends[key]}
         consumer = self._brokers.client(kafka().Consumer, settings)
         try:
@@ -92,7 +125,7 @@ class Resumption:
                     key = message.topic(), message.partition()
                     error = message.error()
                     if error is None:
-                        self._add_record(found, message)
+                        include(message)
                     elif error.name() == "GROUP_AUTHORIZATION_FAILED":
                         continue  # the group is never used
                     elif error.name() != "_PARTITION_EOF":
@@ -102,14 +135,10 @@ class Resumption:
                 await asyncio.sleep(0 if messages else RETRY_S / 10)
         finally:
             await asyncio.to_thread(consumer.close)
-        return found
 
     def _add_record(self, found: dict[int, set[int]], message: Any) -> None:
-        try:
-            pairs = message.headers()
-        except (UnicodeDecodeError, SystemError):  # a plain record's header name is not UTF-8
-            return
-        header = decode_header(pairs[0][1] or b"") if pairs and pairs[0][0] == HEADER else None
+        """Add a marked stream, and the record if `Mark.ahead` counts it."""
+        header = header_of(message)
         if header is not None and (mark := self.marks.get(header.stream)) is not None:
             sequences = found.setdefault(header.stream, set())
             if mark.sequence - mark.ahead < header.sequence <= mark.sequence:

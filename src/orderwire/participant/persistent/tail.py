@@ -107,7 +107,9 @@ class Tail:
         self._since = since
         self.group = group
         self.journal = journal
-        self._resumption = None if token is None else Resumption(token, brokers, merge.agreed)
+        self._resumption = (
+            None if token is None else Resumption(token, brokers, merge.agreed, matches)
+        )
         """Present until the token's partitions have been assigned."""
         self._aliases = {} if only is None else dict([only])
         """Topic → Kafka topic, where the one cannot be derived from the other."""
@@ -123,6 +125,8 @@ class Tail:
         """The members of `_partitions` that the brokers no longer list."""
         self._in_sync: dict[str, int] = {}
         """Kafka topic → the fewest live in-sync replicas of a partition that lacks some."""
+        self._uncompacted: set[str] = set()
+        """In a total order, the Kafka topics whose gaps explain no missing sample."""
         self._topic_ids = journal.topic_ids
         self._admin: Any = None
         self._searches = 0
@@ -149,6 +153,7 @@ class Tail:
         self._call = self._worker.call
         self.schemas = SchemaResolver(brokers, self._call)
         self.sightings = Sightings()
+        merge.on_absent = self.sightings.waive
         self._positions = PositionStore(brokers, group or "", self._consumer, self._call)
 
     def _connect(self) -> None:
@@ -169,9 +174,14 @@ class Tail:
                 "queued.min.messages": 16_384,
                 "queued.max.messages.kbytes": 16_384,
             },
+            {"isolation.level": "read_committed"} if self._merge.agreed else {},
         )
         self._fetcher = Fetcher(
-            self.brokers, self._consumer, self._partitions, self._report, self.batch_records
+            self.brokers,
+            self._consumer,
+            self._partitions,
+            self._report,
+            self.batch_records,
         )
 
     async def _reconnect(self) -> None:
@@ -223,7 +233,8 @@ class Tail:
         self._steer()
         if not self._merge.hungry or self.schemas.pending:
             return False
-        runs = self._fetcher.take(others=self._aliases_offset is not None)
+        others = self._aliases_offset is not None
+        runs = self._fetcher.take(others=others, expects_markers=self._merge.is_exclusive)
         if self.brokers.failing and any(each.error() is None for each in chain(*runs.values())):
             self.brokers.recovered()
         for key, run in runs.items():
@@ -349,9 +360,10 @@ class Tail:
     def _skip(self, key: _Key, start: int, end: int) -> None:
         """Account for offsets without a record."""
         partition = self._partitions[key]
-        partition.absent += end - start
-        for lost in self._fetcher.lost_between(key, start, end):
-            partition.absent -= len(lost)
+        losses = self._fetcher.lost_between(key, start, end)
+        if key[0] not in self._uncompacted:
+            partition.absent += end - start - sum(map(len, losses))
+        for lost in losses:
             if partition.add_loss(lost):
                 _LOG.warning(
                     "offsets %d to %d of %s[%d] were lost to corruption", lost[0], lost[-1], *key
@@ -436,14 +448,24 @@ class Tail:
         """Whether a partition has too few in-sync replicas, so that its writers are waiting."""
         if not self._in_sync:
             return False
-        resources = [kafka().admin.ConfigResource("topic", log) for log in self._in_sync]
+        minimums = await self._settings(self._in_sync, "min.insync.replicas")
+        return any(self._in_sync[log] < int(minimum) for log, minimum in minimums.items())
+
+    async def _find_uncompacted(self, keys: Iterable[_Key]) -> None:
+        if self._merge.agreed and (logs := {log for log, _ in keys}):
+            policies = await self._settings(logs, "cleanup.policy")
+            self._uncompacted |= {log for log in policies if "compact" not in policies[log]}
+
+    async def _settings(self, logs: Iterable[str], name: str) -> dict[str, str]:
+        """Return a setting of those Kafka topics for which the brokers tell it."""
+        resources = [kafka().admin.ConfigResource("topic", log) for log in logs]
         futures = self._admin.describe_configs(resources, request_timeout=REQUEST_S)
+        found = {}
         for resource, future in futures.items():
             await self._finished(future)
-            minimum = None if future.exception() else future.result().get("min.insync.replicas")
-            if minimum is not None and self._in_sync[resource.name] < int(minimum.value):
-                return True
-        return False
+            if future.exception() is None and name in future.result():
+                found[resource.name] = future.result()[name].value
+        return found
 
     async def _finished(self, future: Any) -> None:
         while not future.done():  # a callback could outlive the event loop
@@ -575,6 +597,7 @@ class Tail:
             log, number = min(missing)
             raise resumption.gone(f"{log}[{number}] was deleted, or this reader cannot read it")
         await self._check_topic_ids(keys)
+        await self._find_uncompacted(keys)
         resumption.check_topic_ids(self._topic_ids)
         if keys:
             lows = await self._offsets(keys, kafka().OFFSET_BEGINNING)
@@ -591,6 +614,7 @@ class Tail:
                         self._merge.delivered[partition.plain] = start.plain
                 self.journal.add_partition(*key, partition)
         self.journal.inherit(resumption.marks)
+        self._merge.verify(resumption.verifiable)
         self._resumption = None
         return True
 
@@ -607,6 +631,7 @@ class Tail:
 
     async def _assign(self, keys: Sequence[_Key]) -> None:
         await self._check_topic_ids(keys)
+        await self._find_uncompacted(keys)
         ends = await self._offsets(keys, kafka().OFFSET_END)
         # All records of a partition that appears later are new, whatever their timestamps.
         new = self._merge.attached and not self._merge.replays and self._listed.isdisjoint(keys)
@@ -671,6 +696,9 @@ class Tail:
         }
         if marks:
             self.journal.inherit(marks)
+            self._merge.verify(marks)
+        for stream in marks.keys() - unlogged if self._merge.agreed else ():
+            self.sightings.waive(stream, consumed[stream])  # its records may precede the start
 
     async def _warn_if_expired(
         self, committed: dict[_Key, Commit], starts: dict[_Key, int], ends: dict[_Key, int]

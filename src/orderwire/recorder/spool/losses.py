@@ -67,6 +67,8 @@ class Losses:
         try:
             raise_failures(streams)
         except PersistenceError as error:
+            if not problems:
+                raise
             problems.append(str(error))
             count += error.unacknowledged
         if problems:

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from orderwire.persistence.records import HEADER, RecordHeader, decode_header
+from orderwire.persistence.records import GROUP_HEADER, HEADER, RecordHeader, decode_header
 from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, kafka
 from orderwire.recorder.upload.worker import Worker
 
@@ -141,6 +141,14 @@ class _Scan:
         )
         self._until_ms = None
         self._consumer.resume(wanted)
+
+
+def group_of(message: Any) -> bytes:
+    """Return the id of the group whose voters have appended a record, or nothing."""
+    try:
+        return dict(message.headers() or ()).get(GROUP_HEADER) or b""
+    except (UnicodeDecodeError, SystemError):
+        return b""
 
 
 def header_of(message: Any) -> RecordHeader | None:

@@ -114,7 +114,7 @@ class Takeover:
         """
         brokers = self._brokers
         brokers.require_encryption(brokers.servers or "", f"Kafka topic {self._kafka_topic!r}")
-        async with header_reader(brokers) as reader:
+        async with header_reader(brokers, "read_uncommitted") as reader:
             await self._search(reader)
             lacking = [each for each in self.remainders.values() if next(each.missing(), None)]
             if not lacking:
@@ -233,7 +233,7 @@ class Takeover:
             starts[key] = max(reported, recent if offset < 0 else min(offset, recent))
         return starts
 
-    def _include(self, partition: int, header: RecordHeader) -> None:
+    def _include(self, partition: int, header: RecordHeader, group: bytes) -> None:
         if (remainder := self.remainders.get(header.stream)) is not None:
             if remainder.held.logged < header.sequence <= remainder.last:
                 remainder.found.add(header.sequence)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from orderwire.participant.persistent.fetching import Key, by_key
 from orderwire.persistence.records import RecordHeader
-from orderwire.recorder.spool.scan import header_of
+from orderwire.recorder.spool.scan import group_of, header_of
 from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, kafka
 from orderwire.recorder.upload.worker import Worker
 from orderwire.recorder.wall_time import WallTime
@@ -70,9 +70,9 @@ class HeaderReader:
         return await self.offsets(keys, kafka().OFFSET_END)
 
     async def read(
-        self, ranges: Mapping[Key, range], include: Callable[[int, RecordHeader], None]
+        self, ranges: Mapping[Key, range], include: Callable[[int, RecordHeader, bytes], None]
     ) -> None:
-        """Pass on the partition and header of at least the records at these offsets."""
+        """Pass on the partition, header and group of at least the records at these offsets."""
         left = {key: offsets for key, offsets in ranges.items() if offsets}
         if not left:
             return
@@ -87,7 +87,7 @@ class HeaderReader:
                 if error is None:
                     progress_at = time.monotonic()
                     if (header := header_of(message)) is not None and header.belongs(*key):
-                        include(key[1], header)
+                        include(key[1], header, group_of(message))
                     if key in left and message.offset() + 1 >= left[key].stop:
                         del left[key]
                 elif error.name() == "_PARTITION_EOF":
@@ -101,8 +101,8 @@ class HeaderReader:
 
 
 @asynccontextmanager
-async def header_reader(brokers: Brokers) -> AsyncIterator[HeaderReader]:
-    """Connect to the brokers. Raises LocalProtocolError."""
+async def header_reader(brokers: Brokers, isolation: str) -> AsyncIterator[HeaderReader]:
+    """Connect to the brokers, with this `isolation.level`. Raises LocalProtocolError."""
     worker = Worker()
     consumer = None
     try:
@@ -119,7 +119,7 @@ async def header_reader(brokers: Brokers) -> AsyncIterator[HeaderReader]:
                 "enable.auto.commit": False,
                 "enable.partition.eof": True,
                 "auto.offset.reset": "earliest",
-                "isolation.level": "read_uncommitted",
+                "isolation.level": isolation,
             },
         )
         yield HeaderReader(consumer, worker)
