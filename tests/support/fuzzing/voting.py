@@ -1,4 +1,4 @@
-"""Messages of the voters' view service, parsed and then given to a client and a voter."""
+"""Messages of the voters' view service, parsed and then given to two voters."""
 
 from random import Random
 
@@ -7,19 +7,21 @@ from orderwire.ordering.total.voting import messages
 from orderwire.ordering.total.voting.service import Join, VotingService, VotingSettings
 
 
-def node(name):
-    settings = VotingSettings(name=name, voters=("a",), session_ns=ms(1_000), relay="127.0.0.1:1")
+def node(name, *others):
+    settings = VotingSettings(
+        name=name, voters=(name, *others), session_ns=ms(1_000), relay="127.0.0.1:1"
+    )
     service = VotingService(settings, Random(name), 0)
     service.submit(Join(), 0)
     return service
 
 
 def seeds():
-    voter, client, ballot = node("a"), node("x"), (1, "a")
+    voter, other, ballot = node("a"), node("b", "a"), (1, "a")
     me, decision = voter.register.me, voter.register.decision
     for message in (
         voter.heartbeat(),
-        client.heartbeat(),
+        other.heartbeat(),
         messages.Prepare(me, decision.slot, ballot),
         messages.Promise(me, decision.slot, ballot, ballot, decision),
         messages.Accept(me, decision.slot, ballot, decision),
@@ -31,6 +33,6 @@ def seeds():
 
 def parse(data):
     message = messages.decode(data)
-    for service in map(node, "ax"):
+    for service in node("a"), node("a", "b"), node("b", "a"):
         service.receive(1, message, 0)
         service.wake(service.next_deadline())

@@ -3,15 +3,39 @@
 from msgspec.structs import replace
 
 from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.ordering.total.voting.messages import Accept, Node, Promise
+from orderwire.ordering.total.voting.messages import NO_BALLOT, Accept, Node, Promise
 from orderwire.ordering.total.voting.paxos import Register
+from orderwire.ordering.total.voting.service import Memory, VotingService
 
 
 class KeepsItsVote(Register):
     """A restarted voter counts as the same acceptor."""
 
-    def __init__(self, me):
-        super().__init__(Node(me.name, 1))
+    def __init__(self, votes):
+        super().__init__(replace(votes, me=Node(votes.me.name, 1)))
+
+
+class SyncsNoPromise(Register):
+    """A promise is lost in a restart, although the disk is kept."""
+
+    def votes(self):
+        votes = super().votes()
+        return replace(votes, promised=votes.accepted_in)
+
+
+class SyncsNoValue(Register):
+    """An accepted value is lost in a restart, although the disk is kept."""
+
+    def votes(self):
+        return replace(super().votes(), accepted_in=NO_BALLOT, accepted=None)
+
+
+class ChangesItsLineage(Register):
+    """An acceptor also votes in a later lineage that lists it."""
+
+    def _learn(self, decision):
+        self.is_bound &= decision.lineage <= self.slot[0]
+        super()._learn(decision)
 
 
 class HidesItsValue(Register):
@@ -29,6 +53,28 @@ class BreaksItsPromise(Register):
         if isinstance(request, Accept):
             self._promised = min(self._promised, request.ballot)
         return super()._vote(request)
+
+
+class IsNeverFenced(VotingService):
+    """A voter ignores the foundings of others."""
+
+    def _check_founding(self, effects, state):
+        pass
+
+
+class SyncsNothing(VotingService):
+    """A voter's disk stays empty."""
+
+    def memory(self):
+        return Memory()
+
+
+class TrustsHeartbeats(VotingService):
+    """A voter assumes that it reaches the relay of each voter that it hears."""
+
+    def _receive_heartbeat(self, source, state):
+        self._reached[state.run] = self._tick + self._session
+        return super()._receive_heartbeat(source, state)
 
 
 class NoQuorum(TachikawaST):

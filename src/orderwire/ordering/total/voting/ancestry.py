@@ -41,21 +41,26 @@ class Ancestry(msgspec.Struct, frozen=True):
         """Return the state after learning that a lineage is superseded."""
         return replace(self, fenced=_newest([lineage, *self.fenced]))
 
-    def yields_to(self, other: Heartbeat, version: int) -> bool:
-        """Whether another voter's founding supersedes this one's, which is at `version`.
+    def yields_to(self, other: Heartbeat) -> bool:
+        """Whether another voter's founding supersedes this one's.
 
         Foundings that do not know each other are ranked by number, and then by their random ids.
-        One at version 0 may never have a majority, so it displaces only its ancestors.
         """
         mine = self.founding
         theirs = other.founding
-        if mine is None or theirs is None or theirs.lineage == mine.lineage:
+        if mine is None or theirs is None:
             return False
-        if mine.lineage in theirs.ancestors:
-            return True
-        if not other.is_bound or other.slot[1] == 0 or self.is_superseded(theirs.lineage):
+        outranks = (theirs.number, theirs.lineage) > (mine.number, mine.lineage)
+        return mine.lineage in theirs.ancestors or (outranks and self.has_rival(other))
+
+    def has_rival(self, other: Heartbeat) -> bool:
+        """Whether another voter is in a lineage that has had a majority, and is not older."""
+        mine = self.founding
+        lineage, version = other.slot
+        if mine is None or other.founding is None or not other.is_bound or version == 0:
             return False
-        return (theirs.number, True, theirs.lineage) > (mine.number, version > 0, mine.lineage)
+        is_older = self.is_superseded(lineage) or other.founding.number < mine.number
+        return lineage != mine.lineage and not is_older
 
 
 def next_founding(lineage: int, founders: Collection[Heartbeat]) -> Founding:

@@ -27,7 +27,7 @@ class Coordinator:
     alive: Mapping[Node, Heartbeat]
     """The nodes that it does not suspect, including itself."""
     awaited: Collection[Node]
-    """Further nodes that it has not had the time to hear from."""
+    """The members that stay for now, even if they are silent or do not reach its relay."""
     on_probation: Collection[str]
     """The voters that are admitted only if the majority needs them."""
     ids_in_use: Collection[ProcessId]
@@ -117,8 +117,14 @@ class Coordinator:
             return None
         assert len(following.members) == len(admitted)
         gone = [each.node for each in view.admissions if each not in admitted]
+        # Members are unanimous, so a view matters only until the remaining ones have installed it.
+        former = tuple(
+            old
+            for old in following.former
+            if any(it.member in old.members and self._installed(it) < old.number for it in admitted)
+        )
         return VotedView(
-            **msgspec.structs.asdict(following),
+            **msgspec.structs.asdict(following) | {"former": former},
             admissions=tuple(admitted),
             host=self.me,
             voters=(ids[self.me], *others),

@@ -51,6 +51,10 @@ TICK_NS = ms(100)
 HEARTBEAT_TICKS = 2
 RECONNECT_TICKS = 2
 """A node whose connection has closed is suspected at this tick, unless it has reconnected."""
+PATH_GRACE_TICKS = 3
+"""A member that has lost the relay stays this long, in case the host turns out to be at fault."""
+RESUME_TICKS = 5
+"""A coordinator that has restarted waits this long for a member that it has not met."""
 QUARANTINE_SESSIONS = 10
 """The member id of a silent node is not reused for this many session timeouts."""
 CUT_OFF_SESSIONS = 3
@@ -152,6 +156,8 @@ class _Peer:
     state: Heartbeat
     suspected_at: int
     """The tick from which it counts as failed."""
+    awaited_until: int
+    """The tick up to which it may stay in the view without a path to this voter's relay."""
     is_closed: bool = False
 
 
@@ -183,6 +189,7 @@ class VotingService:
         self._reached: dict[int, int] = {}
         """The tick at which each report expires."""
         self._peers: dict[ProcessId, _Peer] = {}
+        self._met: set[str] = set()
         self._sent: Heartbeat | None = None
         self._session = -(-settings.session_ns // TICK_NS)
         self._probation = Probation(self._session)
@@ -271,9 +278,14 @@ class VotingService:
 
     def _receive_heartbeat(self, source: ProcessId, state: Heartbeat) -> Effects:
         effects: Effects = []
+        self._met.add(state.sender.name)
+        awaited_until = 0
+        if (before := self._peers.get(source)) is not None:
+            had_path = self._run in before.state.reaches
+            awaited_until = self._tick + PATH_GRACE_TICKS if had_path else before.awaited_until
         # A voter that has restarted with its disk may have another address.
         self._peers = {at: it for at, it in self._peers.items() if it.state.sender != state.sender}
-        self._peers[source] = _Peer(state, self._tick + self._session + 1)
+        self._peers[source] = _Peer(state, self._tick + self._session + 1, awaited_until)
         self._check_founding(effects, state)
         decision = self.register.decision
         if decision is not None and self.register.is_bound and _lacks(state, decision):
@@ -288,11 +300,13 @@ class VotingService:
             self._renounce(effects, "another process uses a copy of this voter's directory")
         elif self.register.decision is None:
             return
-        elif state.founding is not None and self.ancestry.yields_to(state, version):
+        elif state.founding is not None and self.ancestry.yields_to(state):
             self._fence(effects, f"the group was founded again, as voter {name!r} reports")
             self.ancestry = self.ancestry.following(state.founding)
         elif lineage in state.fenced:
             self._fence(effects, f"its founding is superseded, as voter {name!r} reports")
+        elif version == 0 and self.ancestry.has_rival(state):  # it may never get a majority
+            self._renounce(effects, f"voter {name!r} has founded the group at the same time")
 
     def _step(self, effects: Effects, *, retries: bool = False) -> Effects:
         """Act on the current state. Only a tick `retries` a proposal."""
@@ -487,13 +501,14 @@ class VotingService:
             return False
         if any(each.is_durable for each in decision.acceptors):  # only an operator can know
             return False
-        heard = self.voters_heard()
+        states = (self.heartbeat(), *self.voters_heard().values())
         usable = {
-            node.name
-            for node, state in heard.items()
-            if (state.slot[0] == decision.lineage if state.is_bound else node in decision.acceptors)
+            each.sender.name
+            for each in states
+            if each.sender in decision.acceptors
+            and (not each.is_bound or each.slot[0] == decision.lineage)
         }
-        gone = {node.name for node in heard} - usable - {self.settings.name}
+        gone = {each.sender.name for each in states} - usable
         return len(decision.acceptors) - len(gone) < decision.quorum
 
     def _propose(self) -> PaxosMessage | None:
@@ -505,10 +520,16 @@ class VotingService:
         if own.supports != me or 1 + supporters < decision.quorum:
             return None
         peers = self._peers.values()
-        awaited = set()
-        if self._ticks_with_majority <= self._session:  # links recover one after another
-            closed = {each.state.sender for each in peers if each.is_closed}
-            awaited = {each.node for each in self.view.admissions} - closed
+        awaited = {
+            each.state.sender
+            for each in peers
+            if self._tick < min(each.awaited_until, each.suspected_at)
+        }
+        closed = {each.state.sender for each in peers if each.is_closed}
+        for node in {each.node for each in self.view.admissions} - closed:
+            patience = self._session if node.name in self._met else RESUME_TICKS
+            if self._ticks_with_majority <= patience:  # links recover one after another
+                awaited.add(node)
         proposal = Coordinator(
             me=me,
             decision=decision,

@@ -3,6 +3,8 @@
 A message stays in the network once it is sent, and may arrive at any time, any number of times or
 never. That covers loss, duplication, reordering and partitions. The search runs the real class:
 each of its states is a number here, and each transition is computed once.
+
+A voter restarts with its `Votes` or without them. One without them may found another lineage.
 """
 
 from collections.abc import Hashable, Iterator
@@ -14,16 +16,18 @@ from orderwire.ordering.total.voting.messages import (
     Accepted,
     Decided,
     Decision,
+    Founding,
     Node,
     PaxosMessage,
     Promise,
     VotedView,
 )
-from orderwire.ordering.total.voting.paxos import Register
+from orderwire.ordering.total.voting.paxos import Register, Votes
 from orderwire.research.sim.engine.explore import Explored, explore
 
 VOTERS = "abc"
 DISAGREEMENT = "two decisions for one version"
+TWO_LINEAGES = "one incarnation has voted in two lineages"
 
 
 class State(NamedTuple):
@@ -34,6 +38,7 @@ class State(NamedTuple):
     """A bit for each message."""
     ballots: int
     restarts: int
+    foundings: int
 
 
 class _Numbered:
@@ -51,18 +56,22 @@ class _Numbered:
 
 
 class _Model:
-    def __init__(self, kind: type[Register]) -> None:
+    def __init__(self, kind: type[Register], has_disks: bool) -> None:
+        self._has_disks = has_disks
         self._kind = kind
         self._registers = _Numbered()
         self._messages = _Numbered()
         self._decisions = 0
         """A bit for each `Decided`."""
+        self._votes = 0
+        """A bit for each message that shows a vote."""
         self._responses = dict.fromkeys(VOTERS, 0)
         self._ignored = cache(self._spent)
         self._delivery = cache(self._deliver)
         self._proposal = cache(self._propose)
         self._inspect = cache(self._load)
         self._conflicts = cache(self._has_conflict)
+        self._splits = cache(self._has_split)
 
     def _load(self, number: int) -> Register:
         register = self._kind.__new__(self._kind)
@@ -79,16 +88,25 @@ class _Model:
         bit = 1 << self._messages.number((to, message))
         if isinstance(message, Decided):
             self._decisions |= bit
-        elif to != VOTERS:
+        else:
+            self._votes |= bit
+        if to != VOTERS:
             self._responses[to] |= bit
         return bit
 
-    def start(self, ballots: int, restarts: int) -> State:
-        registers = [self._kind(Node(name, 1)) for name in VOTERS]
-        founding = registers[0].found(tuple(each.me for each in registers), cast(VotedView, ""))
+    def start(self, ballots: int, restarts: int, foundings: int) -> State:
+        registers = [self._kind(Votes(Node(name, 1))) for name in VOTERS]
+        first = self._found(registers[0], tuple(each.me for each in registers))
         for each in registers:
-            each.receive(founding)
-        return State(tuple(map(self._save, registers)), self._send(founding), ballots, restarts)
+            each.receive(first)
+        numbers = tuple(map(self._save, registers))
+        return State(numbers, self._send(first), ballots, restarts, foundings)
+
+    def _found(self, register: Register, running: tuple[Node, ...]) -> Decided:
+        """Begin a lineage without asking the others, which covers any outdated heartbeats."""
+        me = register.me
+        lineage = me.incarnation * len(VOTERS) + VOTERS.index(me.name)
+        return register.found(Founding(0, lineage), running, cast(VotedView, ""))
 
     def _deliver(self, number: int, index: int) -> tuple[str, int, int]:
         register = self._load(number)
@@ -101,8 +119,9 @@ class _Model:
     def _propose(self, number: int, running: tuple[Node, ...]) -> tuple[int, int]:
         """Propose the running incarnations as acceptors, and a view that is this voter's name."""
         register = self._load(number)
-        lineage, version = register.slot
-        proposal = Decision(lineage, version + 1, running, cast(VotedView, register.me.name))
+        assert register.decision is not None
+        view = cast(VotedView, register.me.name)
+        proposal = Decision(register.decision.founding, register.slot[1] + 1, running, view)
         sent = self._send(register.compare_and_set(proposal))
         return self._save(register), sent
 
@@ -115,52 +134,71 @@ class _Model:
         )
 
     def successors(self, state: State) -> Iterator[tuple[str, State]]:
-        for label, (registers, network, ballots, restarts) in self._steps(state):
+        for label, (registers, network, *bounds) in self._steps(state):
             spent = 0
             for name, number in zip(VOTERS, registers, strict=True):
                 spent |= self._ignored(number, network & self._responses[name])
-            yield label, State(registers, network & ~spent, ballots, restarts)
+            yield label, State(registers, network & ~spent, *bounds)
 
     def _steps(self, state: State) -> Iterator[tuple[str, State]]:
-        registers, network, ballots, restarts = state
+        registers, network, ballots, restarts, foundings = state
         in_flight = list(members_of(network))
         running = tuple([self._inspect(each).me for each in registers])
         for at, number in enumerate(registers):
-            before = registers[:at]
-            after = registers[at + 1 :]
             name = VOTERS[at]
+            steps = []
             for index in in_flight:
                 label, new, sent = self._delivery(number, index)
                 if new != number or sent & ~network:
-                    yield label, State((*before, new, *after), network | sent, ballots, restarts)
+                    steps.append((label, new, sent, (ballots, restarts, foundings)))
             register = self._inspect(number)
             left = ballots if register.is_proposing else ballots - 1
             if register.is_acceptor and left >= 0:
                 new, sent = self._proposal(number, running)
-                following = State((*before, new, *after), network | sent, left, restarts)
-                yield f"{name} proposes", following
+                steps.append((f"{name} proposes", new, sent, (left, restarts, foundings)))
             if restarts:
-                new = self._save(self._kind(Node(name, running[at].incarnation + 1)))
-                following = State((*before, new, *after), network, ballots, restarts - 1)
-                yield f"{name} restarts", following
+                empty = Votes(Node(name, running[at].incarnation + 1))
+                new = self._save(self._kind(register.votes() if self._has_disks else empty))
+                steps.append((f"{name} restarts", new, 0, (ballots, restarts - 1, foundings)))
+            if foundings and not register.is_bound:
+                founder = self._load(number)
+                sent = self._send(self._found(founder, running))
+                bounds = ballots, restarts, foundings - 1
+                steps.append((f"{name} founds", self._save(founder), sent, bounds))
+            for label, new, sent, bounds in steps:
+                following = (*registers[:at], new, *registers[at + 1 :])
+                yield label, State(following, network | sent, *bounds)
 
     def _has_conflict(self, decided: int) -> bool:
         decisions = {self._messages.values[each][1].decision for each in members_of(decided)}
         return len({each.slot for each in decisions}) < len(decisions)
 
+    def _has_split(self, votes: int) -> bool:
+        messages = [self._messages.values[each][1] for each in members_of(votes)]
+        lineages = {(each.sender, each.slot[0]) for each in messages}
+        return len({each.sender for each in messages}) < len(lineages)
+
     def check(self, state: State) -> list[str]:
-        return [DISAGREEMENT] if self._conflicts(state.network & self._decisions) else []
+        if self._conflicts(state.network & self._decisions):
+            return [DISAGREEMENT]
+        return [TWO_LINEAGES] if self._splits(state.network & self._votes) else []
 
 
 def search(
-    *, ballots: int, restarts: int, kind: type[Register] = Register, states_max: int = 10_000_000
+    *,
+    ballots: int,
+    restarts: int,
+    foundings: int = 0,
+    has_disks: bool = False,
+    kind: type[Register] = Register,
+    states_max: int = 10_000_000,
 ) -> Explored[State]:
-    """Visit every state that this many ballots and restarts, of any voters, can lead to."""
-    model = _Model(kind)
+    """Visit every state that this many ballots, restarts and further foundings can lead to."""
+    model = _Model(kind, has_disks)
     return explore(
-        model.start(ballots, restarts),
+        model.start(ballots, restarts, foundings),
         model.successors,
         model.check,
         states_max=states_max,
-        until=frozenset({DISAGREEMENT}),
+        until=frozenset({TWO_LINEAGES if foundings else DISAGREEMENT}),
     )

@@ -6,7 +6,12 @@ The violations are:
 - V1: two decisions for one version.
 - V2: two members disagree on the order, or one has skipped a message that was addressed to it.
 - V3: a message was both written and delivered without a majority of the voters.
-- V4: after the faults have ended, a process is outside the view or delivers nothing.
+- V4: after the faults have ended, a voter is outside the view or delivers nothing.
+- V5: two lineages still deliver, although all voters reach each other.
+- V6: a founding has no higher number than its ancestors, or the view number has gone back.
+- V7: voters with a disk have founded their group again by themselves.
+
+Each process is named by a letter. A capital one is a replacement of that voter on another host.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,13 +25,24 @@ from orderwire.ordering.total.pdu import Installed, Member, Pdu, Turn
 from orderwire.ordering.total.settings import Delivery, TotalSettings
 from orderwire.ordering.total.tachikawa_st import TachikawaST
 from orderwire.ordering.total.view_rules import RelayAt
-from orderwire.ordering.total.voting.messages import Decision, Slot, VotedView, decode, encode
+from orderwire.ordering.total.voting.messages import (
+    Decision,
+    Heartbeat,
+    Slot,
+    VotedView,
+    decode,
+    encode,
+)
 from orderwire.ordering.total.voting.service import (
+    TICK_NS,
     Command,
     Disconnected,
+    Fenced,
     HasInstalled,
     Join,
     Leave,
+    Memory,
+    Reached,
     Removed,
     VotingService,
     VotingSettings,
@@ -38,6 +54,7 @@ from orderwire.verify.oracles.selective_total import Logs
 SESSION_NS = ms(1_200)
 WRITE_NS = ms(300)
 REJOIN_NS = ms(50)
+PROBE_NS = 2 * TICK_NS
 HOP_NS = us(500)
 """The delay to or from a relay. It is constant, so that the channel keeps its order."""
 _ST = TotalSettings(
@@ -51,17 +68,22 @@ _ST = TotalSettings(
 
 
 class Process:
-    """One run of a voter or a client."""
+    """One run of a voter."""
 
     def __init__(self, group: "VoterGroup", name: str) -> None:
         self._group = group
         self._world = group.world
         self.name = name
-        settings = VotingSettings(name=name, voters=group.voters, session_ns=SESSION_NS, relay=name)
-        self.service = VotingService(settings, group.chance, self._world.now_ns)
+        settings = VotingSettings(
+            name=name.lower(), voters=group.voters, session_ns=SESSION_NS, relay=name
+        )
+        memory = None if group.disks is None else group.disks.get(name, Memory())
+        self.service = group.make_service(settings, group.chance, self._world.now_ns, memory)
+        self._hosted: RelayAt | None = None
+        self._probed: set[int] = set()
         self.core: TachikawaST | None = None
         self.relay: RelayAt | None = None
-        self.exclusions = 0
+        self.exclusions = self.fencings = 0
         self.delivered_ns: list[int] = []
         self.backlog: list[Callable[[], None]] | None = None
         """What has happened to it since it was frozen."""
@@ -100,14 +122,30 @@ class Process:
         self._apply_voting(self.service.submit(command, self._world.now_ns))
 
     def _receive_vote(self, source: ProcessId, data: bytes) -> None:
-        self._apply_voting(self.service.receive(source, decode(data), self._world.now_ns))
+        message = decode(data)
+        self._apply_voting(self.service.receive(source, message, self._world.now_ns))
+        if isinstance(message, Heartbeat) and message.run not in self._probed:
+            self._probed.add(message.run)
+            self._probe(message)
+
+    def _probe(self, state: Heartbeat) -> None:
+        group = self._group
+        if all(each.run != state.run for each in self.service.voters_heard().values()):
+            self._probed.remove(state.run)
+            return
+        self.after(PROBE_NS, partial(self._probe, state))
+        for host in group.over_relay(self.name, state.relay, state.relay):
+            if host.backlog is None and group.over_relay(state.relay, self.name, state.relay):
+                self.after(2 * HOP_NS, partial(self.submit, Reached(state.run)))
 
     def _apply_voting(self, effects: Effects) -> None:
         group = self._group
         group.check_decision(self.service.register.decision)
+        if group.disks is not None:
+            group.disks[self.name] = self.service.memory()
         for effect in effects:
             if not isinstance(effect, Indicate):
-                names = [group.names[effect.to]] if isinstance(effect, Send) else group.voters
+                names = [group.names[effect.to]] if isinstance(effect, Send) else group.names
                 source = group.address(self.name)
                 data = encode(effect.pdu)
                 for peer in group.reached(self.name, [n for n in names if n != self.name]):
@@ -118,6 +156,8 @@ class Process:
                 self.exclusions += 1
                 self.after(0, partial(self.submit, Leave()))
                 self.after(REJOIN_NS, partial(self.submit, Join()))
+            elif isinstance(effect.indication, Fenced):
+                self.fencings += 1
             else:
                 self._follow(effect.indication)
 
@@ -125,6 +165,8 @@ class Process:
         own = self.service.member
         if own is None or own not in view.members:
             return
+        if view.host == self.service.register.me:
+            self._hosted = view.relay
         if own not in self._group.logs:
             self._group.logs[own] = []
             self.core = self._group.make_core(own.process, _ST, joining=True)
@@ -157,7 +199,7 @@ class Process:
         wants_turn = False
         for effect in effects:
             if not isinstance(effect, Indicate):
-                for host in self._group.reached(self.name, [relay.address]):
+                for host in self._group.over_relay(self.name, relay.address, relay.address):
                     host.after(HOP_NS, partial(host._forward, relay, own, effect.pdu))
             elif isinstance(told := effect.indication, Delivered):
                 self.delivered_ns.append(self._world.now_ns)
@@ -172,9 +214,10 @@ class Process:
     def _forward(self, relay: RelayAt, source: Member, pdu: Pdu) -> None:
         view = self.service.view
         is_replaced = any(m.process == source.process and m > source for m in view.members)
-        if view.relay == relay and view.host == self.service.register.me and not is_replaced:
-            for peer in self._group.reached(self.name, self._group.names):
-                peer.after(HOP_NS, partial(peer._receive_pdu, relay, source.process, pdu))
+        if relay == self._hosted and not is_replaced:
+            for name in self._group.running:
+                for peer in self._group.over_relay(self.name, name, self.name):
+                    peer.after(HOP_NS, partial(peer._receive_pdu, relay, source.process, pdu))
 
     def _receive_pdu(self, relay: RelayAt, source: ProcessId, pdu: Pdu) -> None:
         if self.core is not None and relay == self.relay:
@@ -188,14 +231,18 @@ class VoterGroup:
         self,
         seed: int,
         voters: str = "abc",
-        clients: str = "xy",
+        *,
+        has_disks: bool = False,
         make_core: type[TachikawaST] = TachikawaST,
+        make_service: type[VotingService] = VotingService,
     ) -> None:
-        """Create a group. Each letter of `voters` and `clients` is the name of a process."""
+        """Create a group. Each letter of `voters` is the name of a voter."""
         self.world = World()
         self.chance = stream(seed, "voters")
         self.voters = tuple(voters)
-        self.names = tuple(voters + clients)
+        self.names = tuple(voters + voters.upper())
+        self.disks: dict[str, Memory] | None = {} if has_disks else None
+        self.make_service = make_service
         self.make_core = make_core
         self.loss = 0.0
         self.delay_max_ns = ms(2)
@@ -205,6 +252,8 @@ class VoterGroup:
         self.logs: dict[Member, list[bytes]] = {}
         self.violations: list[str] = []
         self._cuts: set[tuple[str, str]] = set()
+        self._walls: set[tuple[str, str]] = set()
+        self._foundings_allowed = 1
         self._destinations: dict[bytes, set[Member]] = {}
         self._in_minority: set[bytes] = set()
 
@@ -226,6 +275,11 @@ class VoterGroup:
             and not (self.loss and self.chance.random() < self.loss)
         ]
 
+    def over_relay(self, source: str, target: str, host: str) -> list[Process]:
+        """As `reached`, for a message to or from the relay of `host`."""
+        member = target if source == host else source
+        return [] if (member, host) in self._walls else self.reached(source, [target])
+
     # ------------------------------------------------------------------ faults
 
     def start(self, names: Iterable[str]) -> None:
@@ -243,6 +297,14 @@ class VoterGroup:
                     self.delay_max_ns, partial(peer.submit, Disconnected(self.address(name)))
                 )
 
+    def found_again(self, name: str) -> None:
+        """Stop a voter with a disk, run the operator's command, and start it."""
+        assert self.disks is not None
+        self.kill(name)
+        self.disks[name] = self.disks.get(name, Memory()).founding_again()
+        self._foundings_allowed += 1
+        self.start(name)
+
     def freeze(self, name: str) -> None:
         """Stop a process until `heal`."""
         if (process := self.running.get(name)) is not None and process.backlog is None:
@@ -252,6 +314,10 @@ class VoterGroup:
         """Drop the messages in this direction until `heal`."""
         self._cuts.update(product(sources, targets))
 
+    def wall(self, members: Iterable[str], hosts: Iterable[str]) -> None:
+        """Block the path from these processes to the relays of those, but not the heartbeats."""
+        self._walls.update(each for each in product(members, hosts) if each[0] != each[1])
+
     def isolate(self, names: Iterable[str]) -> None:
         """Partition the network between these processes and the others."""
         inside = set(names)
@@ -260,8 +326,9 @@ class VoterGroup:
         self.cut(outside, inside)
 
     def heal(self) -> None:
-        """End all cuts and freezes."""
+        """End all cuts, walls and freezes."""
         self._cuts.clear()
+        self._walls.clear()
         self._in_minority.clear()
         for process in self.running.values():
             backlog = process.backlog or []
@@ -272,9 +339,26 @@ class VoterGroup:
     # ------------------------------------------------------------------ checks
 
     def check_decision(self, decision: Decision | None) -> None:
-        """Check that no version has two decisions (V1)."""
-        if decision is not None and self.decisions.setdefault(decision.slot, decision) != decision:
-            self.violations.append(f"V1: version {decision.version} was decided twice")
+        """Check a decision against the earlier ones (V1, V6 and V7)."""
+        if decision is None:
+            return
+        if decision.slot in self.decisions:
+            if self.decisions[decision.slot] != decision:
+                self.violations.append(f"V1: version {decision.version} was decided twice")
+            return
+        self.decisions[decision.slot] = decision
+        founding = decision.founding
+        if before := self.decisions.get((decision.lineage, decision.version - 1)):
+            if decision.view != before.view and decision.view.number <= before.view.number:
+                self.violations.append(f"V6: view {decision.view.number} follows a later one")
+            return
+        if any(
+            self.decisions[it, 0].founding.number >= founding.number for it in founding.ancestors
+        ):
+            self.violations.append(f"V6: founding {founding.number} follows a later one")
+        self._foundings_allowed -= 1
+        if self.disks is not None and self._foundings_allowed < 0:
+            self.violations.append(f"V7: founding {founding.number} had no command")
 
     def note_written(self, source: str, members: Iterable[Member]) -> bytes:
         """Return the payload of a new message."""
@@ -284,7 +368,7 @@ class VoterGroup:
         side = [source]
         for name in side:
             side += [each for each in awake if each not in side and (name, each) not in self._cuts]
-        if 2 * len(set(side) & set(self.voters)) <= len(self.voters):
+        if 2 * len({each.lower() for each in side}) <= len(self.voters):
             self._in_minority.add(payload)
         return payload
 
@@ -304,15 +388,24 @@ class VoterGroup:
         return longest
 
     def finish(self) -> list[str]:
-        """End all faults, check V4 and V2, and return all violations."""
+        """End all faults, check V5, V4 and V2, and return all violations."""
         self.loss = 0.0
         self.heal()
-        self.start(self.names)
-        self.run(5 * SESSION_NS)
+        if replaced := [each.lower() for each in self.running if each.isupper()]:
+            self.run(3 * SESSION_NS)
+            active = [each for each in self.running.values() if self._delivers(each)]
+            if len({each.service.register.slot[0] for each in active}) > 1:
+                self.violations.append("V5: two lineages deliver")
+        for name in replaced:
+            self.kill(name)
+        self.start(each for each in self.voters if each not in replaced)
+        self.run(3 * SESSION_NS)
+        while any(each.service.on_probation for each in self.running.values()):
+            self.run(SESSION_NS)
+        self.run(2 * SESSION_NS)
         for name, process in self.running.items():
             members = () if process.core is None else process.core.view.members
-            last_ns = max(process.delivered_ns, default=0)
-            if len(members) != len(self.names) or self.world.now_ns - last_ns > SESSION_NS:
+            if len(members) != len(self.voters) or not self._delivers(process):
                 self.violations.append(f"V4: {name} has not recovered")
         received: dict[int, Any] = dict(enumerate(self.logs.values()))
         if not Logs(sent={}, received=received, destinations={}).is_acyclic():
@@ -323,28 +416,43 @@ class VoterGroup:
                     self.violations.append(f"V2: {one} has skipped {each!r}")
         return self.violations
 
+    def _delivers(self, process: Process) -> bool:
+        return self.world.now_ns - max(process.delivered_ns, default=-SESSION_NS) < SESSION_NS
+
+
+_FAULTS = "kill restart freeze isolate cut wall heal heal"
+
 
 def random_faults(group: VoterGroup, rounds: int) -> None:
-    """Kill, restart, freeze and partition at random, with loss. Faults overlap."""
+    """Kill, restart, freeze, replace and partition at random, with loss. Faults overlap."""
     chance = group.chance
     group.loss = chance.choice((0.0, 0.02, 0.2))
     group.delay_max_ns = ms(chance.choice((2, 30, 300)))
-    group.start(group.names)
+    faults = [*_FAULTS.split(), "replace" if group.disks is None else "power"]
+    group.start(group.voters)
     for _ in range(rounds):
         group.run(chance.randrange(ms(chance.choice((20, 400, 2_500)))))
-        one, other = chance.sample(group.names, 2)
-        match chance.choice(("kill", "restart", "freeze", "isolate", "cut", "heal", "heal")):
+        one, other = chance.sample(sorted({*group.voters, *group.running}), 2)
+        match chance.choice(faults):
             case "kill":
                 group.kill(one)
             case "restart":
                 group.kill(one)
-                group.start([one])
+                group.start(one)
             case "freeze":
                 group.freeze(one)
             case "isolate":
                 group.isolate([one, other][: chance.randint(1, 2)])
             case "cut":
-                group.cut([one], [other])
+                group.cut(one, other)
+            case "wall":
+                group.wall(chance.choice((other, group.names)), one)
+            case "replace":
+                group.isolate([one, other])
+                group.start((one + other).upper())
+            case "power":
+                group.running.clear()
+                group.start(chance.sample(group.voters, len(group.voters) // 2 + 1))
             case _:
                 group.heal()
-                group.start(group.names)
+                group.start(group.voters)
