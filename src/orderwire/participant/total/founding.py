@@ -164,12 +164,7 @@ class Founding(GroupDomain):
             self._send_past(merged(self._former_past, old))
 
         if self.log.access.is_usable:
-            await find_last_samples(
-                self.log.access.brokers,
-                self._uses_log,
-                found,
-                awaits_brokers=bool(self._former_past),
-            )
+            await find_last_samples(self.log.access.brokers, self._uses_log, found)
         else:
             found(())
 
