@@ -15,8 +15,8 @@ from orderwire.aio.total.admission import PING
 from orderwire.kernel import RemoteProtocolError
 
 PING_S = 0.2
-CONNECTION_S = HELLO_WAIT_S - 1
-"""The relay would close the connection later, because it belongs to no member."""
+REDIAL_S = 2.0
+"""A firewall may block only new connections. They overlap, because a lost SYN costs a second."""
 
 
 class RelayProbe:
@@ -33,30 +33,28 @@ class RelayProbe:
         self._host = host
         self._credentials = credentials
         self._on_response = on_response
-        self._stream: Stream | None = None
+        self._streams: set[Stream] = set()
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:
-        while True:
-            try:
-                async with asyncio.timeout(CONNECTION_S):
-                    await self._ping()
-            except TimeoutError:
-                continue
-            except (OSError, RemoteProtocolError):
-                pass
-            await asyncio.sleep(PING_S)
+        async with asyncio.TaskGroup() as connections:
+            while True:
+                await asyncio.wait([connections.create_task(self._ping())], timeout=REDIAL_S)
+                await asyncio.sleep(PING_S)
 
     async def _ping(self) -> None:
-        stream = self._stream = Stream(self)
+        stream = Stream(self)
         credentials = self._credentials
         protocol = stream if credentials is None else TlsLayer(stream, credentials, server=False)
-        with contextlib.closing(stream):
-            source = source_for(self._host, self.relay[0])
-            await connect(lambda: protocol, *self.relay, local_addr=source)
-            while self._stream is stream:
-                await asyncio.sleep(PING_S)
-                stream.send(FrameKind.JOIN, PING)
+        self._streams.add(stream)
+        with contextlib.suppress(OSError, RemoteProtocolError), contextlib.closing(stream):
+            async with asyncio.timeout(HELLO_WAIT_S):  # after which the relay closes it anyway
+                source = source_for(self._host, self.relay[0])
+                await connect(lambda: protocol, *self.relay, local_addr=source)
+                while stream in self._streams:
+                    await asyncio.sleep(PING_S)
+                    stream.send(FrameKind.JOIN, PING)
+        self._streams.discard(stream)
 
     def stream_opened(self, stream: Stream) -> None:
         """See `StreamOwner`."""
@@ -72,5 +70,4 @@ class RelayProbe:
 
     def stream_closed(self, stream: Stream, error: Exception | None) -> None:
         """See `StreamOwner`."""
-        if stream is self._stream:
-            self._stream = None
+        self._streams.discard(stream)

@@ -13,6 +13,7 @@ from typing import Protocol
 import msgspec
 
 from orderwire.aio.net.addresses import join_address, split_address
+from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.total.relay import ChannelRelay
 from orderwire.aio.total.relay_probe import RelayProbe
@@ -144,12 +145,15 @@ class VotingNode:
             return
         effects = self.core.receive(peer, message, _now())
         host = self._hosts[message.sender] = self.links.host_of(peer)
-        if isinstance(message, Heartbeat) and message.run not in self._probes:
-            relay = host, split_address(message.relay)[1]
-            reached = partial(self.submit, Reached(message.run))
-            links = self.links
-            self._probes[message.run] = RelayProbe(relay, links.host, links.credentials, reached)
+        if isinstance(message, Heartbeat):
+            self._probe(message.run, (host, split_address(message.relay)[1]))
         self._apply(effects)
+
+    def _probe(self, run: int, relay: Address) -> None:
+        if run not in self._probes:
+            reached = partial(self.submit, Reached(run))
+            self._probes[run] = RelayProbe(relay, self.links.host, self.links.credentials, reached)
+        self._probes[run].relay = relay
 
     async def until(self, holds: Callable[[], object]) -> None:
         """Wait for a condition on this node or its core."""
