@@ -1,4 +1,4 @@
-"""Messages of the voters' view service, parsed and then given to two voters."""
+"""Messages of the voters' view service, parsed and then given to voters."""
 
 from random import Random
 
@@ -17,7 +17,7 @@ def node(name, *others):
 
 
 def seeds():
-    voter, other, ballot = node("a"), node("b", "a"), (1, "a")
+    voter, other, ballot = node("a"), node("a", "b"), (1, "a")
     me, decision = voter.register.me, voter.register.decision
     for message in (
         voter.heartbeat(),
