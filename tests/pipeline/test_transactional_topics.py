@@ -5,8 +5,11 @@ from contextlib import closing
 
 import pytest
 from broker_harness.transactional import begin, producer
+from broker_harness.voters_log import VotersLog
 from polling import DEADLINE_S
 
+from orderwire.persistence.names import topic_name
+from orderwire.pipeline import find_gaps, replay_order
 from orderwire.pipeline.errors import PipelineError, TopicChangedError
 from orderwire.pipeline.ingestion import resume
 from orderwire.pipeline.ingestion.builtin import TopicSource, ingest
@@ -36,6 +39,25 @@ def test_only_committed_records_reach_the_lake(spark, servers, new_topic, tmp_pa
     assert sorted(row.offset for row in uncommitted.batch(spark, topic).collect()) == [0, 2, 4]
     writer.commit_transaction(DEADLINE_S)
     assert landed() == ([0, 4], [1, 3])
+
+
+@pytest.mark.spark
+def test_a_log_of_voters_has_one_row_per_sample_and_no_gap(spark, servers, new_topic, tmp_path):
+    topic, lake = new_topic("voters", 3), Lake(tmp_path / "lake")
+    source, expected = TopicSource(bootstrap=servers), []
+    with closing(VotersLog(servers, topic)) as log:
+        for at in range(9):
+            skew_ns = (at % 2) * 600 * 10**9
+            record = log.record(topic_name(topic), 1 + at % 2, partition=at % 3, skew_ns=-skew_ns)
+            record["value"] = b'{"n": %d}' % at
+            log.append(record | {"value": b'{"n": -1}'}, commits=False)
+            expected += log.append(record)
+    ingest_table(spark, source, lake, topics=topic, table="typed", schema="n long")
+    assert sorted(lake.read_arrow("typed").column("n").to_pylist()) == list(range(9))
+    assert not find_gaps(lake).gaps
+    options = {"kafka.bootstrap.servers": servers, "subscribe": topic, "includeOrder": "true"}
+    rows = replay_order(spark.read.format("orderwire").options(**options).load()).collect()
+    assert [bytes(each.value) for each in rows] == expected
 
 
 def test_a_position_inside_an_open_transaction_is_not_a_truncation(

@@ -44,7 +44,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """An offset, or milliseconds since the Unix epoch."""
     cursor: _Cursor = ""
     """Instead of `at`, one offset per selected partition, separated by dots."""
-    isolation: Literal["read_uncommitted", "read_committed"] = "read_uncommitted"
+    isolation: Literal["read_uncommitted", "read_committed"] = "read_committed"
     key: FilterText = ""
     """Only messages with exactly this key."""
     q: FilterText = ""

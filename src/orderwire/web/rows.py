@@ -14,6 +14,7 @@ from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.names import parse_shared, split_key
 from orderwire.persistence.records import (
     HEADER,
+    RESERVED_HEADERS,
     Cause,
     RecordHeader,
     correction_of,
@@ -53,7 +54,7 @@ class Content(NamedTuple):
         """Whether the key, the value or one of the writer's headers has this case-folded text."""
         parts = [self.key, self.value]
         for name, value in self.headers:
-            if name.partition(".")[0] != HEADER:
+            if name.partition(".")[0] not in RESERVED_HEADERS:
                 parts += name.encode(), value
         if self.schema is not None or b"\\u" in (self.value or b""):
             with suppress(*_UNDECODED):

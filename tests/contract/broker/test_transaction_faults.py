@@ -12,7 +12,9 @@ from broker_harness.cluster_fake import FakeZookeeper, RealJoining
 from broker_harness.corruption import flip, leader_server, partition, run, until
 from broker_harness.lost_markers import stored_batches
 from click.testing import CliRunner
+from polling import DEADLINE_S
 
+from orderwire.aio.server import server as server_module
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic
 from orderwire.broker.settings import BrokerSettings
@@ -20,7 +22,7 @@ from orderwire.broker.transactions import orphans, routing
 from orderwire.broker.transactions.markers import MarkerWriter
 from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
 from orderwire.cli import log
-from orderwire.kernel import NS_PER_MS
+from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 pytestmark = pytest.mark.network
 
@@ -156,3 +158,24 @@ async def commit_only_in_u(servers, address, data, monkeypatch, *, lost_records)
     storage = servers[1].broker.partition(TRANSACTIONS_TOPIC, 0).log.storage
     for name, at, _ in stored_batches(storage)[-2 * lost_records :]:
         flip(next(data.glob(f"1/topics/*/0/{name}")), at + 70)
+
+
+def test_the_steps_of_a_transaction_do_not_count_as_a_stall(tmp_path, monkeypatch):
+    def commit(address):
+        writer = transactional.producer(address, transactional.create(address, "t", 1))
+        transactional.begin(writer, "t", b"", 1)
+        writer.commit_transaction(DEADLINE_S)
+
+    async def scenario():
+        server = await BrokerServer.start(tmp_path)
+        try:
+            server._wake()
+            await until(lambda: not server._has_read)
+            monkeypatch.setattr(server_module, "_LATE_NS", int(DEADLINE_S) * NS_PER_S)
+            monkeypatch.setattr(server_module, "_READ_FIRST_S", 2 * DEADLINE_S)
+            await asyncio.to_thread(commit, "{}:{}".format(*server.address))
+            assert not server._has_read
+        finally:
+            await server.close()
+
+    run(scenario)

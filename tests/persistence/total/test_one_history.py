@@ -8,6 +8,7 @@ import pytest
 from broker_harness.persistent_topics import (
     administer,
     asynchronous,
+    consume,
     data,
     logged,
     persistent,
@@ -21,6 +22,7 @@ from discovered import until
 from loopback import free_members
 from msgspec.structs import replace
 from polling import DEADLINE_S
+from service_harness.voter_groups import ORDER, people
 
 from orderwire import (
     ForeignRecordError,
@@ -32,6 +34,7 @@ from orderwire import (
     Position,
     ReaderStoppedError,
     Sample,
+    Trace,
     UnknownOrderError,
 )
 from orderwire.aio.launch.broker import BrokerProcess
@@ -42,7 +45,9 @@ from orderwire.participant.total.durable.log_tail import TAIL_RECORDS, find_last
 from orderwire.persistence.records import GROUP_HEADER
 from orderwire.persistence.samples import FIXED, TAG
 from orderwire.persistence.tokens import Mark, decode_token, encode_token
+from orderwire.pipeline.analysis.audit.logs import audit_log
 from orderwire.recorder.upload.brokers import Brokers
+from orderwire.verify.verdict import Verdict
 
 TEN_MINUTES_NS = 600 * NS_PER_S
 QUICK = {"cause_timeout_ms": 100}
@@ -374,6 +379,28 @@ async def test_an_application_cannot_write_the_mark(orderwire_broker, name):
     async with Participant("eve", members=free_members("eve"), brokers=orderwire_broker) as eve:
         with pytest.raises(LocalProtocolError, match="reserved"):
             eve.writer(persistent(name)).write(b"", headers={GROUP_HEADER: GROUP})
+
+
+@asynchronous
+async def test_a_running_group_passes_the_audit_and_stops_at_a_foreign_record(
+    new_log, orderwire_broker, name, tmp_path
+):
+    brokers, topic = orderwire_broker, persistent(name, replace(ORDER, voters=("a",)))
+    async with people("client", brokers=brokers, trace=Trace(run="run", path=tmp_path)) as group:
+        voter, client = await group.start("a"), await group.start("client")
+        reader, writer = voter.reader(topic, start="earliest"), client.writer(topic)
+        for payload in b"1", b"2":
+            writer.write(payload)
+            await writer.flush(DEADLINE_S)
+            (record,) = (await asyncio.to_thread(consume, brokers, name))[-1:]
+            stale = {"topic": name, "value": b"aborted", "headers": record.headers()}
+            await asyncio.to_thread(new_log(brokers, name).append, stale, commits=False)
+        await append_foreign(new_log, "fifo", brokers, name)
+        expected = [b"1", b"2", ForeignRecordError, ForeignRecordError]
+        assert await outcomes(reader, 4) == expected
+        assert await outcomes(client.reader(topic, start="earliest"), 4) == expected
+    report = await asyncio.to_thread(audit_log, str(tmp_path), brokers)
+    assert (report.verdict, report.records, report.untraced) == (Verdict.VALID, 2, 0), report
 
 
 # The end of the log.

@@ -179,6 +179,7 @@ class BrokerServer:
         self._warn(self._uptime.start(self.broker.retention_clock, self.clock.now()))
         self.broker.compress_aside = partial(self._run_in_worker, worker=self._compressor)
         self.broker.loggers = ProcessLoggers()
+        self._woke_at = Instant(0)
         self._timer = DeadlineTimer(self.broker.next_deadline, self.clock.now, self._wake)
         self.broker.check_space(self.clock.now())
         self.disk = DiskWatch(
@@ -683,12 +684,14 @@ class BrokerServer:
 
     def _wake(self) -> None:
         now = Instant(max(self._timer.armed_for, self.clock.now()))
-        if now - self._timer.armed_for >= _LATE_NS and not self._has_read:
+        due_since = max(self._timer.armed_for, self._woke_at)  # "at once" is a time long past
+        if now - due_since >= _LATE_NS and not self._has_read:
             # Our own stall would make peers seem to have timed out, so read their input first.
             self._has_read = True
             self._timer.fire_after(_READ_FIRST_S)
             return
         self._has_read = False
+        self._woke_at = now
         try:
             self.broker.wake(now)
         except StorageFull as full:

@@ -95,7 +95,7 @@ _INTERNAL_TOPICS = {"__consumer_offsets", "__share_group_state", "__transaction_
 
 _DEFAULTS = {
     "client.id": "orderwire-source",
-    "isolation.level": "read_uncommitted",  # what the JVM's client does by default
+    "isolation.level": "read_committed",  # a group's voters abort what they have not delivered
     "enable.auto.commit": "false",
     "fetch.wait.max.ms": "5",  # applies only at the end of a log, where a range ends too
     "queued.max.messages.kbytes": "65536",

@@ -5,7 +5,7 @@ import { message, titles, utc } from "./message.js";
 import { chart, chosenField } from "./series.js";
 
 const STARTS = { latest: "Latest", earliest: "Earliest", offset: "Offset", time: "Time (UTC)" };
-const ISOLATION = { read_uncommitted: "Read uncommitted", read_committed: "Read committed" };
+const ISOLATION = { read_committed: "Read committed", read_uncommitted: "Read uncommitted" };
 const FOLLOW_MS = 500;
 const SHOWN_MAX = 200;
 
