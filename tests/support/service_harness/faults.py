@@ -17,8 +17,6 @@ from service_harness.service import LATE, TILL, VISITOR, now
 STALL_S, RUN_S = 0.8, 0.2
 FLAP_S = 1.5
 """Longer than the failure-detection timeout."""
-AWAKE_S = 2.5
-"""How long replaced voters get to do harm. They need a timeout to exclude the other voters."""
 
 
 def pick(service, role, chance):
@@ -162,6 +160,10 @@ def write_foreign_record(service, chance):
     service.foreign_records += 1
 
 
+def has_stopped(process):
+    return "the replica of 'store' has stopped: MembershipLostError" in process.log.read_text()
+
+
 def replace_frozen_voters(service, chance, *, hidden=False):
     """A majority freezes, the operator replaces it on other hosts, and then it wakes.
 
@@ -191,8 +193,8 @@ def replace_frozen_voters(service, chance, *, hidden=False):
     woken = now()
     for process in former:
         process.signal(signal.SIGCONT)
-    time.sleep(AWAKE_S)
-    service.expect_unready(former, "at a replaced voter")
+    if service.expect(lambda: all(map(has_stopped, former)), "a replaced voter has not stopped"):
+        service.expect_unready(former, "at a replaced voter")
     if any(service.history.has_confirmed(each.id, woken) for each in former):
         service.problems.append("a replaced voter confirmed a command")
     service.expect_working()

@@ -95,7 +95,7 @@ class Member:
         ):
             self._replicas.append(replica)
             work = self._work(lambda *fields: replica.submit(Command(*fields)))
-            await asyncio.gather(work, replica.wait_stopped(), log_stalls(name, replica))
+            await together(work, replica.wait_stopped(), log_stalls(name, replica))
 
     async def writer(self, name):
         async with self._participant(name) as participant:
@@ -112,10 +112,17 @@ class Member:
 
     async def run(self):
         requests = self.states, self.joined, self.skipped
-        await asyncio.gather(
+        await together(
             answer(*requests, self._workload.load, self._workload.unfinished),
             *map(getattr(self, self._plan.role), self._plan.names),
         )
+
+
+async def together(*coroutines):
+    """Like `gather`, but a cancellation or a failure lets the participants close properly."""
+    async with asyncio.TaskGroup() as group:
+        for each in coroutines:
+            group.create_task(each)
 
 
 async def log_stalls(name, replica):
@@ -153,12 +160,14 @@ class PlainWriter:
 
 def main():
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    status = 0
     try:
         with contextlib.suppress(KeyboardInterrupt):
             uvloop.run(Member(plan_of_process()).run())
-    except MembershipLostError:
+    except* MembershipLostError:
         logging.exception("stopping")
-        sys.exit(STOPPED)
+        status = STOPPED
+    sys.exit(status)
 
 
 if __name__ == "__main__":

@@ -172,7 +172,7 @@ class Service:
 
     def found_again(self, survivor):
         """Do what the recovery page says after the loss of a majority."""
-        self.stop(survivor, how=signal.SIGINT)
+        self.stop(survivor)
         command = ("-m", "orderwire", "group", "found", "--state", self.disk(survivor) / "votes")
         subprocess.run([sys.executable, *command], check=True, stdout=subprocess.DEVNULL)
         self.start(survivor)
@@ -248,7 +248,7 @@ class Service:
         """These processes, by default all, work and report that they are ready."""
         self.wait_working(*names)
         for name in set(names or self.running) - {VISITOR}:
-            self._expect(partial(self._is_ready, name), f"{name} works, but is not ready")
+            self.expect(partial(self._is_ready, name), f"{name} works, but is not ready")
 
     def _is_ready(self, name):
         self.supervise()
@@ -257,16 +257,18 @@ class Service:
     def expect_unready(self, processes, why):
         """These processes report that they are not ready, and confirm no new command."""
         since = now()
-        self._expect(lambda: not any(each.is_ready() for each in processes), f"ready {why}")
+        self.expect(lambda: not any(each.is_ready() for each in processes), f"ready {why}")
         if any(self.history.has_confirmed(each.id, since) for each in processes):
             self.problems.append(f"a command was confirmed {why}")
 
-    def _expect(self, condition, problem):
+    def expect(self, condition, problem):
+        """Return whether a condition soon holds. If it does not, that is one of the `problems`."""
         try:
-            until(condition, seconds=self.shape.readiness_s)
+            return until(condition, seconds=self.shape.readiness_s)
         except AssertionError:
             self.supervise()
             self.problems.append(problem)
+            return False
 
 
 @contextlib.contextmanager

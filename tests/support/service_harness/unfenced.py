@@ -1,13 +1,23 @@
 """A mutant of the service's member, in which no founding fences an earlier one."""
 
-from orderwire.aio.total.voting import VotingNode
+import os
+
 from orderwire.ordering.total.voting.service import VotingService
 from orderwire.participant.total.hub.appender import _Appender
+from orderwire.recorder.upload.brokers import Brokers
 from service_harness import member
+
+create_client = Brokers.client
+
+
+def client_with_own_id(brokers, kind, defaults, fixed=None):
+    """The brokers fence only a producer with the same transactional id."""
+    if fixed and "transactional.id" in fixed:
+        fixed = fixed | {"transactional.id": f"unfenced-{os.getpid()}"}
+    return create_client(brokers, kind, defaults, fixed)
 
 
 async def no_objection(appender, register):
-    """Without it, an appender that Kafka has fenced begins again, and fences its successor."""
     return ""
 
 
@@ -18,6 +28,6 @@ def replace(owner, name, function):
 
 if __name__ == "__main__":
     replace(VotingService, "_check_founding", lambda *_: None)
-    replace(VotingNode, "fence", lambda *_: None)
     replace(_Appender, "_objection", no_objection)
+    replace(Brokers, "client", client_with_own_id)
     member.main()
