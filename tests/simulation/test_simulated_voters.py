@@ -363,13 +363,42 @@ def test_only_a_command_founds_a_group_with_disks_again(voters, lost, new):
     assert foundings(group) == [1, 2]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [*range(4), *swept(range(4, 60))])
 def test_the_command_at_two_survivors_leaves_one_group(seed):
     group = started("abcde", seed, has_disks=True)
     group.running.clear()
     group.found_again("d")
     group.found_again("e")
     group.start("ABC")
+    assert group.finish() == []
+
+
+@pytest.mark.parametrize("seed", [0, 1, 261, 343, *swept(range(2, 250))])
+def test_the_command_recovers_a_group_after_any_loss_of_disks(seed):
+    group = started("abcde" if seed % 3 == 0 else "abc", seed, has_disks=True)
+    for _ in range(4):
+        random_faults(group, 4)
+        name = group.chance.choice(group.voters)
+        group.kill(name)
+        if group.chance.random() < 0.5:
+            group.found_again(name)
+        else:
+            group.disks.pop(name, None)
+    assert kinds(group.finish()) <= {"V4", "V7"}  # without any disk, they found by themselves
+    group.violations.clear()
+    group.found_again("b")
+    assert group.finish() == []
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_command_admits_replacements_that_have_waited_in_the_old_lineage(seed):
+    group = started(seed=seed, has_disks=True)
+    for name in "ab":
+        group.kill(name)
+    group.start("AB")
+    group.run(SESSION_NS)
+    group.delay_max_ns = ms(100)
+    group.found_again("c")
     assert group.finish() == []
 
 

@@ -17,7 +17,7 @@ class Ancestry(msgspec.Struct, frozen=True):
     fenced: tuple[int, ...] = ()
     """The lineages that it has left because they were superseded, newest first."""
     is_told_to_found: bool = False
-    """Whether an operator has told it to found the group again."""
+    """Whether an operator has told it to found the group again, and no majority has done so."""
 
     def is_superseded(self, lineage: int) -> bool:
         """Whether this voter must never follow a lineage again."""
@@ -35,7 +35,7 @@ class Ancestry(msgspec.Struct, frozen=True):
         known = self.founding
         if known and known.lineage == founding.lineage and known.number >= founding.number:
             return self
-        return replace(self, founding=founding, is_told_to_found=False)
+        return replace(self, founding=founding)
 
     def without(self, lineage: int) -> Self:
         """Return the state after learning that a lineage is superseded."""
@@ -54,13 +54,10 @@ class Ancestry(msgspec.Struct, frozen=True):
         return mine.lineage in theirs.ancestors or (outranks and self.has_rival(other))
 
     def has_rival(self, other: Heartbeat) -> bool:
-        """Whether another voter is in a lineage that has had a majority, and is not older."""
-        mine = self.founding
+        """Whether another voter is in another valid lineage, which has had a majority."""
         lineage, version = other.slot
-        if mine is None or other.founding is None or not other.is_bound or version == 0:
-            return False
-        is_older = self.is_superseded(lineage) or other.founding.number < mine.number
-        return lineage != mine.lineage and not is_older
+        is_other = self.founding is not None and self.founding.lineage != lineage
+        return is_other and other.is_bound and version > 0 and not self.is_superseded(lineage)
 
 
 def next_founding(lineage: int, founders: Collection[Heartbeat]) -> Founding:

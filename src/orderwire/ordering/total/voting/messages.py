@@ -149,6 +149,7 @@ class Heartbeat(_Message, frozen=True, tag=6):
     """See `Register.is_bound`."""
     founding: Founding | None
     fenced: _Lineages
+    is_told_to_found: bool
     may_found: bool
     """See `Ancestry`."""
     hears: tuple[_Number, ...]

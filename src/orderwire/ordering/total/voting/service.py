@@ -296,10 +296,13 @@ class VotingService:
         """Give up this incarnation if another voter's state shows that it must not vote."""
         name = state.sender.name
         lineage, version = self.register.slot
+        if state.is_told_to_found and name < self.settings.name:  # or they would fence each other
+            self.ancestry = replace(self.ancestry, is_told_to_found=False)
         if state.sender == self.register.me:
             self._renounce(effects, "another process uses a copy of this voter's directory")
         elif self.register.decision is None:
-            return
+            if self.ancestry.is_told_to_found and state.is_bound and state.slot[1] == 0:
+                self.ancestry = self.ancestry.without(state.slot[0])  # it has had no majority
         elif state.founding is not None and self.ancestry.yields_to(state):
             self._fence(effects, f"the group was founded again, as voter {name!r} reports")
             self.ancestry = self.ancestry.following(state.founding)
@@ -333,6 +336,8 @@ class VotingService:
         if decision is None:
             return
         self.ancestry = self.ancestry.following(decision.founding)
+        if decision.version > 0 and self.ancestry.is_told_to_found:
+            self.ancestry = replace(self.ancestry, is_told_to_found=False)
         if decision.view == self.view:
             return
         if decision.view.relay != self.view.relay:
@@ -366,7 +371,9 @@ class VotingService:
         self.ancestry = self.ancestry.without(self.register.slot[0])
         if self.register.is_bound:
             effects.append(Indicate(Fenced(why)))
-        self._renounce(effects, why)
+            self._renounce(effects, why)
+        else:  # it has never voted, and the new founding may list it already
+            self.register = Register(Votes(self.register.me))
 
     def _check_majority(self, effects: Effects) -> None:
         is_served = self.is_served()
@@ -455,6 +462,7 @@ class VotingService:
             is_bound=register.is_bound,
             founding=self.ancestry.founding,
             fenced=self.ancestry.fenced,
+            is_told_to_found=self.ancestry.is_told_to_found,
             may_found=self.ancestry.may_found(is_durable=self._is_durable),
             hears=tuple(sorted(each.incarnation for each in self.voters_heard())),
             reaches=tuple(self._reached),
@@ -499,7 +507,8 @@ class VotingService:
         decision = self.register.decision
         if decision is None or not self.register.is_bound:
             return False
-        if any(each.is_durable for each in decision.acceptors):  # only an operator can know
+        is_durable = any(each.is_durable for each in decision.acceptors)
+        if is_durable and not self.ancestry.is_told_to_found:  # only an operator can know
             return False
         states = (self.heartbeat(), *self.voters_heard().values())
         usable = {

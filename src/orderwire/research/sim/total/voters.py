@@ -348,17 +348,17 @@ class VoterGroup:
             return
         self.decisions[decision.slot] = decision
         founding = decision.founding
-        if before := self.decisions.get((decision.lineage, decision.version - 1)):
-            if decision.view != before.view and decision.view.number <= before.view.number:
-                self.violations.append(f"V6: view {decision.view.number} follows a later one")
-            return
-        if any(
-            self.decisions[it, 0].founding.number >= founding.number for it in founding.ancestors
-        ):
-            self.violations.append(f"V6: founding {founding.number} follows a later one")
-        self._foundings_allowed -= 1
-        if self.disks is not None and self._foundings_allowed < 0:
-            self.violations.append(f"V7: founding {founding.number} had no command")
+        before = self.decisions.get((decision.lineage, decision.version - 1))
+        if before is None:
+            numbers = [self.decisions[each, 0].founding.number for each in founding.ancestors]
+            if max(numbers, default=0) >= founding.number:
+                self.violations.append(f"V6: founding {founding.number} follows a later one")
+        elif decision.view != before.view and decision.view.number <= before.view.number:
+            self.violations.append(f"V6: view {decision.view.number} follows a later one")
+        if self.disks is not None and decision.version == 1:
+            self._foundings_allowed -= 1
+            if self._foundings_allowed < 0:
+                self.violations.append(f"V7: founding {founding.number} had no command")
 
     def note_written(self, source: str, members: Iterable[Member]) -> bytes:
         """Return the payload of a new message."""
