@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import pytest
+from discovered import until
 from loopback import free_members
 from polling import DEADLINE_S, NEVER_S
 
@@ -16,6 +17,7 @@ from orderwire import (
     Reader,
     Sample,
     SelectiveTotal,
+    Topic,
     Unordered,
 )
 from orderwire.aio.net.addresses import join_address
@@ -26,6 +28,7 @@ _ORDERS = {
     "fifo": Fifo(),
     "causal": DeltaCausal(lifetime_ms=NEVER_S * 1_000),
     "published": Published(algorithm="kshemkalyani-singhal"),
+    "voters": SelectiveTotal(voters=("voter",)),
 }
 every_order = pytest.mark.parametrize("kind", [*_ORDERS, "total"])
 
@@ -38,12 +41,16 @@ async def group(kind: str = "fifo", *more: str, **options: Any) -> AsyncIterator
             relay = await ChannelRelay.open(("127.0.0.1", 0))
             stack.push_async_callback(relay.close)
             order = SelectiveTotal(relay=join_address(*relay.address))
-        members = free_members("ana", "ben", *more)
+        members = free_members("ana", "ben", *more, *getattr(order, "voters", ()))
         people = []
         for name in members:
             each = Participant(name, members=members, restarted=False, **options)
             people.append(await each.__aenter__())
             stack.push_async_callback(each.close, linger_s=0)
+        if kind == "voters":  # the others are its clients, and ben has joined
+            for each in people.pop(), people[1]:
+                each.writer(Topic("unused", order)).close()
+                await until(lambda each=each: not each._domains[order.key].unready())
         yield [order, *people]
 
 

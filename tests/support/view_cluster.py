@@ -180,16 +180,22 @@ def busy(member: Process, more: int = 100) -> None:
 async def views(group: str) -> AsyncIterator[str]:
     """A ZooKeeper and a relay of this group; yields the ensemble's address."""
     with managed_zookeeper(settings=QUICK) as server:
-        relay = await ChannelRelay.open(("127.0.0.1", 0))
-        relay.reuses_ids = True
-        where = join_address(*relay.address)
-        place = RelayPlace(server.address, group, where, renewed=relay.renew)
-        try:
-            await place.enter()
+        async with relay_of(server.address, group):
             yield server.address
-        finally:
-            await place.close()
-            await relay.close()
+
+
+@asynccontextmanager
+async def relay_of(zookeeper: str, group: str) -> AsyncIterator[None]:
+    """Run a group's relay in this event loop."""
+    relay = await ChannelRelay.open(("127.0.0.1", 0))
+    relay.reuses_ids = True
+    place = RelayPlace(zookeeper, group, join_address(*relay.address), renewed=relay.renew)
+    try:
+        await place.enter()
+        yield
+    finally:
+        await place.close()
+        await relay.close()
 
 
 def join_as_an_older_release(monkeypatch) -> None:

@@ -10,7 +10,7 @@ from polling import DEADLINE_S
 
 from orderwire import EndpointSettings, Topic
 from orderwire.aio.pubsub.congestion import NEVER
-from orderwire.participant.total.domain import TotalDomain
+from orderwire.participant.total.group_domain import GroupDomain
 
 pytestmark = pytest.mark.network
 
@@ -32,7 +32,7 @@ def dropping(owner, method, is_dropped):
 
 
 def dropping_after_the_core(domain):
-    if isinstance(domain, TotalDomain):
+    if isinstance(domain, GroupDomain):
         return dropping(domain, "_take", lambda _, message, __: LOST in message.payload)
     domain._deliver_fully_until(NEVER)
     return dropping(domain, "_delivered", lambda burst: LOST in bytes(burst.payload))

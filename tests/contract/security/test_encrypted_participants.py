@@ -11,7 +11,7 @@ from discovered import in_a_loop, until
 from loopback import free_members
 from polling import DEADLINE_S
 from protocol_harness.discovery_net import RecordingPeer
-from service_harness.voter_groups import names_in_view
+from service_harness.voter_groups import names_of_members
 
 from orderwire import (
     Credentials,
@@ -344,7 +344,7 @@ async def test_a_group_with_voters_is_encrypted_and_keeps_the_permissions(ca, ca
             cam.writer(Topic("video", order))
         careless.writer(Topic("video", order))
         await until(lambda: "does not allow its role" in caplog.text)
-        assert names_in_view(ana) == ["ana", "ben", "guest"]
+        assert names_of_members(ana) == ["ana", "ben", "guest"]
     assert not leaks(capture)
 
 

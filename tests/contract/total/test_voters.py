@@ -4,10 +4,17 @@ import asyncio
 
 import pytest
 from discovered import domain, in_a_loop, until
-from loopback import free_members
 from msgspec.structs import replace
 from polling import DEADLINE_S
-from service_harness.voter_groups import ORDER, VOTERS, names_in_view, node_of, people
+from service_harness.voter_groups import (
+    ORDER,
+    VOTERS,
+    domain_of,
+    names_in_view,
+    names_of_members,
+    node_of,
+    people,
+)
 
 from orderwire import LocalProtocolError, MembershipLostError, SelectiveTotal, Topic
 from orderwire.participant.routing.order_keys import order_from_key
@@ -73,12 +80,13 @@ async def test_a_rolling_restart_keeps_the_group():
             each.reader("unrelated", order=ORDER)
         reader = client.reader(TOPIC)
         await all_agree([client], [reader])
-        hosts = {node_of(client).view.host}
+        hosts = {node_of(voters[0]).view.host}
         for old in voters:
             await old.close()
             await all_agree([client], [reader])
-            await all_agree([await group.start(old.name)], [reader])
-            hosts.add(node_of(client).view.host)
+            await all_agree([new := await group.start(old.name)], [reader])
+            await until(lambda new=new: names_in_view(new) == [*VOTERS])
+            hosts.add(node_of(new).view.host)
         assert len(hosts) > 1
 
 
@@ -94,7 +102,7 @@ async def test_a_minority_delivers_nothing_and_all_voters_can_found_the_group_ag
         assert writer.write(b"only to the relay's host").members == 1
         b, c = await group.start("b"), await group.start("c")
         readers = [b.reader(topic), c.reader(topic)]
-        with pytest.raises(MembershipLostError, match="lost its majority"):
+        with pytest.raises(MembershipLostError, match="was excluded"):
             await reader.read(DEADLINE_S)
         await all_agree([a, b, c], [*readers, a.reader(topic)], topic)
 
@@ -104,27 +112,29 @@ async def test_a_reader_without_an_order_joins_as_a_client():
     async with people("viewer") as group:
         voters, viewer = await group.voters(), await group.start("viewer")
         await all_agree(voters, [viewer.reader("book/*")])
-        await until(lambda: names_in_view(viewer) == [*VOTERS, "viewer"])
+        assert names_of_members(viewer) == [*VOTERS, "viewer"]
+        assert names_in_view(voters[0]) == [*VOTERS]
 
 
 @in_a_loop
-async def test_a_client_that_cannot_reach_the_relay_does_not_enter_the_view():
-    relays = free_members(*VOTERS)
+async def test_readers_wait_for_a_late_voter(caplog):
+    topic = Topic(TOPIC.name, replace(ORDER, enter_ms=1_000))
     async with people("client") as group:
-        a, *_ = voters = await group.voters()
-        for each in voters:
-            order = replace(ORDER, relay_port=int(relays[each.name].rpartition(":")[2]))
-            each.writer(Topic(TOPIC.name, order))
-        await until(lambda: all(names_in_view(each) == [*VOTERS] for each in voters))
-        for each in voters:
-            node_of(each)._relay._endpoint._server.close()
-        relay = relays[node_of(a).view.host.name]
-        number = node_of(a).view.number
-        client = await group.start("client")
-        client.writer(TOPIC)
-        await until(lambda: client._control.voting._nodes)
-        await until(lambda: f"relay at {relay}" in node_of(client).lacking())
-        assert node_of(a).view.number == number
+        early = [await group.start(name) for name in ("a", "b", "client")]
+        readers = [each.reader(topic) for each in early]
+        await until(lambda: all(f"{it.name!r} could not join" in caplog.text for it in early))
+        assert "'c': not connected" in caplog.text
+        await all_agree([await group.start("c")], readers, topic)
+
+
+@in_a_loop
+async def test_the_first_view_waits_for_enough_members():
+    topic = Topic(TOPIC.name, replace(ORDER, least=4))
+    async with people("client") as group:
+        voters = await group.voters()
+        readers = [each.reader(topic) for each in voters]
+        await until(lambda: "fewer than 4 members" in domain_of(voters[0]).unready())
+        await all_agree([await group.start("client")], readers, topic)
 
 
 @in_a_loop

@@ -6,8 +6,7 @@ import pytest
 from broker_harness.persistent_topics import asynchronous, data, persistent, take
 from discovered import until
 from polling import DEADLINE_S
-from service_harness.total_log import SOLE_VOTER, crash, domain_of, settled, stop_appending, values
-from service_harness.voter_groups import people
+from service_harness.total_log import crash, domain_of, members, settled, stop_appending, values
 
 from orderwire import Persistent, Topic, TransientLocal
 
@@ -17,12 +16,12 @@ each_durability = pytest.mark.parametrize(
 )
 
 
-async def members(group):
-    started = await group.voters()
-    for each in started:
-        each.reader("unrelated", order=SOLE_VOTER)
-    await until(lambda: all(len(domain_of(it)._seats.participants) == 3 for it in started))
-    return started
+async def started(group):
+    people = [await group.start(name) for name in "abc"]
+    for each in people:
+        each.reader("unrelated", order=group.order)
+    await until(lambda: all(len(domain_of(it)._seats.participants) == 3 for it in people))
+    return people
 
 
 def payload(number, size=10_000):
@@ -35,10 +34,12 @@ def from_the_start(durability):
 
 @each_durability
 @asynchronous
-async def test_a_writer_without_the_bodies_keeps_the_order(orderwire_broker, name, durability):
-    topic = Topic(name, SOLE_VOTER, durability=durability)
-    async with people(brokers=orderwire_broker) as group:
-        a, b, c = await members(group)
+async def test_a_writer_without_the_bodies_keeps_the_order(
+    orderwire_broker, name, zookeeper, durability
+):
+    async with members(orderwire_broker, name, zookeeper) as group:
+        topic = Topic(name, group.order, durability=durability)
+        a, b, c = await started(group)
         live, large, small = a.reader(topic), b.writer(topic), c.writer(topic)
         await large.wait_matched(1, DEADLINE_S)
         received, original = [], domain_of(c)._take
@@ -66,10 +67,12 @@ async def test_a_writer_without_the_bodies_keeps_the_order(orderwire_broker, nam
 
 @each_durability
 @asynchronous
-async def test_a_reader_that_opens_during_writes_misses_nothing(orderwire_broker, name, durability):
-    topic = Topic(name, SOLE_VOTER, durability=durability)
-    async with people(brokers=orderwire_broker) as group:
-        a, b, c = await members(group)
+async def test_a_reader_that_opens_during_writes_misses_nothing(
+    orderwire_broker, name, zookeeper, durability
+):
+    async with members(orderwire_broker, name, zookeeper) as group:
+        topic = Topic(name, group.order, durability=durability)
+        a, b, c = await started(group)
         writer, readers = b.writer(topic), []
         for number in range(100):
             writer.write(payload(number))
@@ -81,10 +84,11 @@ async def test_a_reader_that_opens_during_writes_misses_nothing(orderwire_broker
 
 
 @asynchronous
-async def test_an_unread_persistent_sample_has_a_second_holder(orderwire_broker, name):
-    async with people(brokers=orderwire_broker) as group:
-        a, b, _ = await members(group)
-        writer = b.writer(persistent(name, SOLE_VOTER))
+async def test_an_unread_persistent_sample_has_a_second_holder(orderwire_broker, name, zookeeper):
+    async with members(orderwire_broker, name, zookeeper) as group:
+        a, b, _ = await started(group)
+        writer = b.writer(persistent(name, group.order))
+        await writer.flush(DEADLINE_S)
         stop_appending(b)
         assert writer.write(payload(0)).members == 2
         await until(lambda: a.counters.delivered)

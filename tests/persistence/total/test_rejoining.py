@@ -20,7 +20,7 @@ from service_harness.total_log import (
 )
 from service_harness.voter_groups import ORDER, VOTERS, names_in_view, people
 
-from orderwire import MembershipLostError, Topic
+from orderwire import MembershipLostError, Topic, UnknownOrderError
 from orderwire.aio.net.clock import GroupClock
 from orderwire.participant.persistent import agreed
 from orderwire.persistence.past import Past
@@ -41,8 +41,8 @@ def keep_out(participant):
 
 
 @asynchronous
-async def test_a_replica_catches_up_and_rejoins_after_any_outage(orderwire_broker, name):
-    async with service(orderwire_broker, name) as group:
+async def test_a_replica_catches_up_and_rejoins_after_any_outage(orderwire_broker, name, zookeeper):
+    async with service(orderwire_broker, name, zookeeper) as group:
         reader, own = group.readers[1], group.b.writer(group.topic)
         losing = asyncio.create_task(group.b.lost())
         attempts, admit = keep_out(group.b)
@@ -63,10 +63,10 @@ async def test_a_replica_catches_up_and_rejoins_after_any_outage(orderwire_broke
 @pytest.mark.parametrize("spool", [False, True])
 @asynchronous
 async def test_a_write_in_doubt_is_reported_and_a_new_writer_works(
-    orderwire_broker, name, spool, tmp_path
+    orderwire_broker, name, zookeeper, spool, tmp_path
 ):
     async with service(
-        orderwire_broker, name, client={"spool": tmp_path if spool else None}
+        orderwire_broker, name, zookeeper, client={"spool": tmp_path if spool else None}
     ) as group:
         client, writer = group.client, group.writer
         flushing = asyncio.create_task(writer.flush(DEADLINE_S))
@@ -84,9 +84,9 @@ async def test_a_write_in_doubt_is_reported_and_a_new_writer_works(
 
 
 @asynchronous
-async def test_only_the_volatile_endpoints_are_lost(orderwire_broker, name):
-    async with service(orderwire_broker, name) as group:
-        quotes = Topic("quotes", SOLE_VOTER)
+async def test_only_the_volatile_endpoints_are_lost(orderwire_broker, name, zookeeper):
+    async with service(orderwire_broker, name, zookeeper) as group:
+        quotes = Topic("quotes", group.order)
         reader, writer = group.client.reader(quotes), group.client.writer(quotes)
         await exclude(group.client)
         group.writer.write(b"continues")
@@ -100,9 +100,11 @@ async def test_only_the_volatile_endpoints_are_lost(orderwire_broker, name):
 
 @pytest.mark.parametrize("spool", [False, True])
 @asynchronous
-async def test_repeated_exclusions_leave_nothing_behind(orderwire_broker, name, spool, tmp_path):
+async def test_repeated_exclusions_leave_nothing_behind(
+    orderwire_broker, name, zookeeper, spool, tmp_path
+):
     async with service(
-        orderwire_broker, name, client={"spool": tmp_path if spool else None}
+        orderwire_broker, name, zookeeper, client={"spool": tmp_path if spool else None}
     ) as group:
         for payload in numbers(5):
             await exclude(group.client)
@@ -122,9 +124,9 @@ async def test_repeated_exclusions_leave_nothing_behind(orderwire_broker, name, 
 async def test_a_voter_keeps_joining_without_readers():
     async with people() as group:
         a, b, c = await group.voters()
-        reader = a.reader("t", order=replace(ORDER, enter_ms=1_000))
+        writer = a.writer(Topic("t", replace(ORDER, enter_ms=1_000)))
         with pytest.raises(MembershipLostError, match="needs all voters"):
-            await reader.read(DEADLINE_S)
+            await writer.wait_matched(1, DEADLINE_S)
         for each in b, c:
             each.reader("t", order=ORDER)
         await until(lambda: names_in_view(a) == [*VOTERS] and domain_of(b)._group)
@@ -134,8 +136,8 @@ async def test_a_voter_keeps_joining_without_readers():
 
 
 @asynchronous
-async def test_the_order_continues_when_all_members_rejoin(orderwire_broker, name):
-    async with service(orderwire_broker, name) as group:
+async def test_the_order_continues_when_all_members_rejoin(orderwire_broker, name, zookeeper):
+    async with service(orderwire_broker, name, zookeeper) as group:
         writer = group.a.writer(group.topic)
         stop_appending(group.client)
         group.writer.write(b"0")
@@ -169,11 +171,11 @@ async def test_a_new_group_with_a_slow_clock_follows_the_log(orderwire_broker, n
 
 @asynchronous
 async def test_a_replica_learns_that_a_new_group_has_missed_its_samples(
-    orderwire_broker, name, monkeypatch
+    orderwire_broker, name, zookeeper, monkeypatch
 ):
     monkeypatch.setattr("orderwire.participant.total.durable.takeovers.ALONE_OWN_S", 3_600)
     monkeypatch.setattr("orderwire.participant.total.durable.takeovers.ALONE_S", 3_600)
-    async with service(orderwire_broker, name) as group:
+    async with service(orderwire_broker, name, zookeeper) as group:
         await group.client.close()
         writer, reader = group.b.writer(group.topic), group.readers[1]
         stop_appending(group.b)
@@ -186,7 +188,8 @@ async def test_a_replica_learns_that_a_new_group_has_missed_its_samples(
         founder.writer(group.topic).write(b"new")
         await founder.flush(DEADLINE_S)
         admit()
-        with pytest.raises(MembershipLostError, match="founded again without"):
+        # The reader may find the new sample in the log before its member has rejoined.
+        with pytest.raises((MembershipLostError, UnknownOrderError), match="founded again|follows"):
             await data(reader, 2)
         await writer.flush(DEADLINE_S)
 

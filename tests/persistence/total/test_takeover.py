@@ -8,17 +8,16 @@ from discovered import until
 from loopback import free_members
 from polling import DEADLINE_S
 from service_harness.total_log import (
-    SOLE_VOTER,
     crash,
     domain_of,
     exclude,
+    members,
     resume_appending,
     service,
     settled,
     stop_appending,
     values,
 )
-from service_harness.voter_groups import people
 
 from orderwire import MissingSamplesError, Participant, Persistent, SelectiveTotal, Trace
 from orderwire.aio.launch.broker import BrokerProcess
@@ -46,8 +45,10 @@ async def deliver_unlogged(group, logged=5, total=20):
 
 @pytest.mark.parametrize("partitions", [None, 3])
 @asynchronous
-async def test_survivors_append_once_what_a_dead_writer_has_not(brokers, name, partitions):
-    async with service(brokers, name, partitions=partitions) as group:
+async def test_survivors_append_once_what_a_dead_writer_has_not(
+    brokers, name, zookeeper, partitions
+):
+    async with service(brokers, name, zookeeper, partitions=partitions) as group:
         await deliver_unlogged(group)
         await crash(group.client)
         late = (await group.start("late")).reader(group.topic, start="earliest")
@@ -60,9 +61,9 @@ async def test_survivors_append_once_what_a_dead_writer_has_not(brokers, name, p
 @pytest.mark.parametrize("partitions", [None, 3])
 @asynchronous
 async def test_a_request_that_arrives_after_the_takeover_is_refused(
-    orderwire_broker, name, partitions, monkeypatch
+    orderwire_broker, name, zookeeper, partitions, monkeypatch
 ):
-    async with service(orderwire_broker, name, partitions=partitions) as group:
+    async with service(orderwire_broker, name, zookeeper, partitions=partitions) as group:
         await deliver_unlogged(group)
         stream, appender = group.writer._stream, group.client._persistent._appender
         await until(lambda: stream.ordered == 20)
@@ -83,7 +84,7 @@ async def test_a_request_that_arrives_after_the_takeover_is_refused(
 
 @asynchronous
 async def test_the_next_holder_continues_when_the_first_dies_too(
-    orderwire_broker, name, monkeypatch
+    orderwire_broker, name, zookeeper, monkeypatch
 ):
     flush, interrupted = Takeover._flush, asyncio.Event()
 
@@ -95,7 +96,7 @@ async def test_the_next_holder_continues_when_the_first_dies_too(
 
     monkeypatch.setattr(Takeover, "_flush", hang_after_the_first_batch)
     monkeypatch.setattr(f"{DURABLE}.appending.STEP_RECORDS_MAX", 4)
-    async with service(orderwire_broker, name) as group:
+    async with service(orderwire_broker, name, zookeeper) as group:
         await deliver_unlogged(group)
         (held,) = domain_of(group.a).log.held.active
         held.retry_at = float("inf")
@@ -109,9 +110,11 @@ async def test_the_next_holder_continues_when_the_first_dies_too(
 
 @pytest.mark.parametrize("spool", [False, True])
 @asynchronous
-async def test_an_excluded_writer_repeats_nothing(orderwire_broker, name, spool, tmp_path):
+async def test_an_excluded_writer_repeats_nothing(
+    orderwire_broker, name, zookeeper, spool, tmp_path
+):
     async with service(
-        orderwire_broker, name, client={"spool": tmp_path if spool else None}
+        orderwire_broker, name, zookeeper, client={"spool": tmp_path if spool else None}
     ) as group:
         await deliver_unlogged(group)
         await until(lambda: group.writer._stream.ordered == 20)
@@ -126,13 +129,13 @@ async def test_an_excluded_writer_repeats_nothing(orderwire_broker, name, spool,
 
 @asynchronous
 async def test_a_writer_that_wakes_up_checks_its_membership_before_it_appends(
-    orderwire_broker, name
+    orderwire_broker, name, zookeeper
 ):
-    async with service(orderwire_broker, name) as group:
+    async with service(orderwire_broker, name, zookeeper) as group:
         await deliver_unlogged(group)
         stream = group.writer._stream
         await until(lambda: stream.ordered == 20)
-        domain_of(group.client).log.own.confirmed_ns -= SOLE_VOTER.session_ns
+        domain_of(group.client).log.own.confirmed_ns -= group.order.session_ns
         resume_appending(group.client)
         group.client._persistent._appender._step()
         assert stream.produced == 5
@@ -140,8 +143,10 @@ async def test_a_writer_that_wakes_up_checks_its_membership_before_it_appends(
 
 
 @asynchronous
-async def test_a_spool_skips_what_the_survivors_have_appended(orderwire_broker, name, tmp_path):
-    async with service(orderwire_broker, name, client={"spool": tmp_path}) as group:
+async def test_a_spool_skips_what_the_survivors_have_appended(
+    orderwire_broker, name, zookeeper, tmp_path
+):
+    async with service(orderwire_broker, name, zookeeper, client={"spool": tmp_path}) as group:
         await deliver_unlogged(group)
         await group.client.flush_spool(DEADLINE_S)
         await crash(group.client)
@@ -171,10 +176,10 @@ async def test_a_closing_member_of_a_fixed_group_appends_first(orderwire_broker,
 
 @asynchronous
 async def test_a_replay_fails_where_no_holder_had_space(
-    orderwire_broker, name, monkeypatch, caplog
+    orderwire_broker, name, zookeeper, monkeypatch, caplog
 ):
     monkeypatch.setattr(f"{DURABLE}.held.HELD_BYTES_MAX", 3 * 520)
-    async with service(orderwire_broker, name, cause_timeout_ms=100) as group:
+    async with service(orderwire_broker, name, zookeeper, cause_timeout_ms=100) as group:
         await deliver_unlogged(group, logged=0)
         assert "keeps no copy" in caplog.text
         await crash(group.client)
@@ -188,8 +193,8 @@ async def test_a_replay_fails_where_no_holder_had_space(
 
 
 @asynchronous
-async def test_a_holder_that_may_not_append_logs_an_error(tmp_path, caplog):
-    users, topic = tmp_path / "users", persistent("t", SOLE_VOTER)
+async def test_a_holder_that_may_not_append_logs_an_error(tmp_path, caplog, name, zookeeper):
+    users = tmp_path / "users"
     users.touch(0o600)
     users.write_text("root=secret-word\nguest=secret-word\n")
     options = (
@@ -205,10 +210,11 @@ async def test_a_holder_that_may_not_append_logs_an_error(tmp_path, caplog):
         return config | {"sasl.username": user, "sasl.password": "secret-word"}
 
     with BrokerProcess.start(tmp_path / "data", *options) as broker:
-        async with people(brokers=broker.address) as group:
+        async with members(broker.address, name, zookeeper) as group:
+            topic = persistent("t", group.order)
             a = await group.start("a", broker_config=login("guest"))
             b = await group.start("b", broker_config=login("root"))
-            reader, writer = a.reader("t", order=SOLE_VOTER), b.writer(topic)
+            reader, writer = a.reader("t", order=group.order), b.writer(topic)
             await writer.wait_matched(1, DEADLINE_S)
             stop_appending(b)
             writer.write(b"delivered")
@@ -219,8 +225,12 @@ async def test_a_holder_that_may_not_append_logs_an_error(tmp_path, caplog):
 
 
 @asynchronous
-async def test_the_log_audit_accepts_takeovers_and_rejoins(orderwire_broker, name, tmp_path):
-    async with service(orderwire_broker, name, trace=Trace(run="test", path=tmp_path)) as group:
+async def test_the_log_audit_accepts_takeovers_and_rejoins(
+    orderwire_broker, name, zookeeper, tmp_path
+):
+    async with service(
+        orderwire_broker, name, zookeeper, trace=Trace(run="test", path=tmp_path)
+    ) as group:
         await deliver_unlogged(group)
         await until(lambda: group.writer._stream.ordered == 20)
         await exclude(group.client)

@@ -18,11 +18,11 @@ pytestmark = pytest.mark.network
     ids=["memory", "spool"],
 )
 def test_only_a_writer_without_a_spool_is_fenced(
-    orderwire_broker, name, tmp_path, has_spool, refusal
+    orderwire_broker, name, zookeeper, tmp_path, has_spool, refusal
 ):
     async def take_over():
         client = {"spool": tmp_path if has_spool else None}
-        async with service(orderwire_broker, name, client=client) as group:
+        async with service(orderwire_broker, name, zookeeper, client=client) as group:
             stream = group.writer._stream.id
             stop_appending(group.client)
             group.writer.write_many(numbers(3))

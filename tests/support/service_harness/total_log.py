@@ -1,35 +1,46 @@
 """Groups with a persistent topic, and the faults of their members."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from broker_harness.persistent_topics import consume, persistent
 from discovered import until
 from msgspec.structs import replace
 from polling import DEADLINE_S
+from view_cluster import relay_of
 
 from orderwire import PersistenceError
-from service_harness.voter_groups import ORDER, people
+from service_harness.voter_groups import ORDER, domain_of, people
 
 SOLE_VOTER = replace(ORDER, voters=("a",))
 
 
-def domain_of(participant):
-    (domain,) = participant._domains.current()
-    return domain
+@asynccontextmanager
+async def members(brokers, name, zookeeper=None, **options):
+    """Starts the members of a group in ZooKeeper, or without one of a group whose voter is `a`."""
+    async with AsyncExitStack() as stack:
+        order = replace(SOLE_VOTER, group=name)
+        if zookeeper is not None:
+            await stack.enter_async_context(relay_of(zookeeper, name))
+            order = replace(order, voters=(), zookeeper=zookeeper)
+        group = await stack.enter_async_context(
+            people("client", "late", brokers=brokers, **options)
+        )
+        group.order = order
+        yield group
 
 
 @asynccontextmanager
-async def service(brokers, name, *, client=None, trace=None, **durability):
+async def service(brokers, name, zookeeper=None, *, client=None, trace=None, **durability):
     """Two replicas, `a` and `b`, and a `client` with a matched writer."""
-    async with people("client", "late", brokers=brokers, trace=trace) as group:
-        group.topic = topic = persistent(name, SOLE_VOTER, **durability)
+    async with members(brokers, name, zookeeper, trace=trace) as group:
+        group.topic = topic = persistent(name, group.order, **durability)
         group.a, group.b = await group.start("a"), await group.start("b")
         group.client = await group.start("client", **client or {})
         group.readers = [each.reader(topic, start="earliest") for each in (group.a, group.b)]
         group.writer = group.client.writer(topic)
         await group.writer.wait_matched(2, DEADLINE_S)
-        for each in group.a, group.b, group.client:
+        for each in (group.a, group.b, group.client) if zookeeper else ():
             await until(lambda each=each: domain_of(each).agreed.complete)
         yield group
 

@@ -1,11 +1,11 @@
 """Participants of a total-order group with voters, in the test's own event loop."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from loopback import free_members
 
-from orderwire import Participant, SelectiveTotal
+from orderwire import Participant, PersistenceError, SelectiveTotal
 
 VOTERS = ("a", "b", "c")
 ORDER = SelectiveTotal(voters=VOTERS, session_ms=30_000)
@@ -54,3 +54,30 @@ def names_in_view(participant):
         if node.core.heartbeat().installed == node.view.number:
             return sorted(each.node.name for each in node.view.admissions)
     return []
+
+
+def domain_of(participant):
+    (domain,) = participant._domains.current()
+    return domain
+
+
+def names_of_members(participant):
+    """The voters and clients that this participant knows in its group."""
+    return domain_of(participant)._seats.names
+
+
+def voter_of(client):
+    """The name of the voter that serves a client, or None."""
+    domain = domain_of(client)
+    if domain._group is None or not domain._group.attachment.is_attached:
+        return None
+    return domain._links.name_of(domain._group.attachment._peer)
+
+
+async def crash_voter(voter):
+    """End a voter without a last message to its clients or to the other voters."""
+    domain = domain_of(voter)
+    domain._links.send = lambda peer, frame: None
+    domain._hub._group._member.close()
+    with suppress(PersistenceError):
+        await voter.close(linger_s=0)

@@ -506,10 +506,9 @@ class TotalGroup:
         """Internal: send these held messages to no member."""
         self._member.withdraw(numbers)
 
-    def tally(self, message: TotalMessage) -> tuple[MemberTally, int]:
-        """Internal: return the tally of the last message's source, and the message's position."""
-        tally = self._tallies[message.source]
-        return tally, tally.unpacked - len(self._ready) - 1
+    def position_of(self, message: TotalMessage) -> int:
+        """Internal: return how many messages of its source precede the last one that was read."""
+        return self._tallies[message.source].unpacked - len(self._ready) - 1
 
     async def wait_room(self) -> None:
         """Wait for space in the send buffer.

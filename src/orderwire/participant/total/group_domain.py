@@ -178,6 +178,10 @@ class GroupDomain(Sending, Receiving):
             await self._read(group)
             if self._group is group and not self._leaving:
                 self._end_term(self._exclusion(group), recovers=self._recovers(group))
+        except asyncio.CancelledError:  # as when `asyncio.run` ends
+            if not self._leaving:
+                self._cancelled()
+            raise
         finally:
             try:
                 await group.close(wait_s=0.0)
@@ -187,6 +191,9 @@ class GroupDomain(Sending, Receiving):
     @abstractmethod
     def _recovers(self, group: Group) -> bool:
         """Return whether persistent writers and readers can continue after this exclusion."""
+
+    def _cancelled(self) -> None:
+        """Handle the end of the task that reads the group."""
 
     def _after_event(self) -> None:
         """Act on a delivered message or view."""
@@ -199,7 +206,7 @@ class GroupDomain(Sending, Receiving):
             if self._group is not group:
                 return
             if isinstance(event, TotalMessage):
-                self._take(group, event)
+                self._take(group, event, group.position_of(event))
             else:
                 self._position = event.number, 0
                 self._install(group, event.members)

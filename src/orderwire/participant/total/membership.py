@@ -141,6 +141,7 @@ class Membership(TopicDomain):
             self.matching.starts.gates.setdefault(self.key, {}),
             lambda: self._last_number + 1,
             is_fixed=self.order.relay is not None,
+            has_hubs=bool(self.order.voters),
         )
         if self.order.relay is not None:  # its greetings list no readers
             self._may_be_skipped()
@@ -357,7 +358,9 @@ class Membership(TopicDomain):
                     self.order.group,
                 )
             return
-        if source != group.me:
+        if source == group.me:
+            self._starts.announced(greeting.opened)
+        else:
             try:
                 self._interests.update(source, greeting)
                 self._report_starts(group, source, greeting)

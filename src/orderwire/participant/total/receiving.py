@@ -59,9 +59,9 @@ class Receiving(Membership):
         """The view's number, and the position in it of the last durable message."""
         super()._begin_term()
 
-    def _take(self, group: Group, message: TotalMessage) -> None:
+    def _take(self, group: Group, message: TotalMessage, position: int) -> None:
         """Process a message. One that is malformed becomes a hole before its successor."""
-        tally, position = group.tally(message)
+        tally = group._tallies[message.source]
         if position > tally.entered:
             missing = tally.close_hole(position, message.number)
             if (seat := self._seats.at(message.source)) is not None:

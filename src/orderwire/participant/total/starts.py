@@ -10,6 +10,9 @@ from orderwire.participant.routing.skips import Skips
 from orderwire.participant.total.payload import REPORTS_STARTS, Greeting
 from orderwire.participant.total.seats import Seat, Seats, incarnation_of
 
+_UNSEEN = -1
+"""As a source: the members that join before a reader's announcement has its position."""
+
 
 class GroupStarts:
     """Translates between a group's members and the sources that its readers wait for.
@@ -20,6 +23,7 @@ class GroupStarts:
         gates: The gates of the group's readers, by token.
         next_number: See `Skips`.
         is_fixed: Whether the group has a static member list. Only direct connections then respond.
+        has_hubs: Whether a new member learns of this one's readers before this one learns of it.
     """
 
     def __init__(
@@ -30,8 +34,10 @@ class GroupStarts:
         next_number: Callable[[], int],
         *,
         is_fixed: bool,
+        has_hubs: bool,
     ) -> None:
         self.is_fixed = is_fixed
+        self._has_hubs = has_hubs
         self.skips = Skips(next_number)
         """By member id in the view."""
         self._me, self._seats, self._gates = me, seats, gates
@@ -43,11 +49,18 @@ class GroupStarts:
 
     def sources(self) -> dict[int, bool]:
         """Return the members whose greeting lacked a new reader, and whether each may respond."""
-        return {
+        sources = {
             incarnation_of(member): member not in self._older
             for member in self._view
             if self._seats.handshake_sent_among([member])
         }
+        return sources | {_UNSEEN: True} if sources and self._has_hubs else sources
+
+    def announced(self, readers: Iterable[Subscribe]) -> None:
+        """Take this member's own announcement. Later members know these readers from the start."""
+        for each in readers:
+            if (gate := self._gates.get(each.token)) is not None:
+                gate.confirm(_UNSEEN, 0)
 
     def incarnation_of(self, member: ProcessId) -> int:
         """Return a participant's incarnation in the group, or 0 if that is not certain."""
@@ -99,6 +112,9 @@ class GroupStarts:
     def install(self, view: Collection[Member]) -> None:
         """Stop waiting for the members that a new view excludes."""
         members = set(self._view).difference(view)
+        for gate in self._gates.values():
+            if _UNSEEN in gate.awaited:
+                gate.awaited.update(map(incarnation_of, set(view).difference(self._view)))
         self._view = view
         self._older -= members
         for gate in list(self._gates.values()):

@@ -289,9 +289,7 @@ class _Appender:
                 )
 
             group = self._appending.log_id.encode()
-            await find_last_samples(
-                self._brokers, is_wanted, recording.precede, awaits_brokers=True, group=group
-            )
+            await find_last_samples(self._brokers, is_wanted, recording.precede, group=group)
 
     def _replayed_patterns(self) -> list[Pattern]:
         greetings = [each.greeting for each in self._state.clients.values() if each.greeting]

@@ -26,12 +26,17 @@ from orderwire.participant.total.hub.messages import (
     Submit,
 )
 
-TICKS_PER_SESSION = 4
-PATIENCE_TICKS = 2
-"""A hub that owes a response for this long is left."""
+TICK_S = 0.3
+IDLE_TICKS = 4
+"""An idle client sends a sign of life at this interval, whatever its own session timeout."""
 RETRY_MIN_S = 0.02
 RETRY_MAX_S = 0.25
 """Limits of the pause after every voter has been tried."""
+
+
+def ticks_of(session_ns: int) -> int:
+    """Return a session timeout in ticks."""
+    return max(IDLE_TICKS, round(session_ns / NS_PER_S / TICK_S))
 
 
 class Attachment:
@@ -64,7 +69,7 @@ class Attachment:
         self.obstacles: dict[str, str] = {}
         """By voter, why it has not served this session."""
         self._links = links
-        self._tick_s = session_ns / NS_PER_S / TICKS_PER_SESSION
+        self._session_ticks = ticks_of(session_ns)
         self._on_attached = on_attached
         self._on_items = on_items
         self._on_gone = on_gone
@@ -75,7 +80,7 @@ class Attachment:
         self._silent_ticks = self._unsent_ticks = self._detached_ticks = 0
         self._backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(self._tick_s, self._tick)
+        self._timer = self._loop.call_later(TICK_S, self._tick)
         self._retry: asyncio.Handle = self._loop.call_soon(self._try_next)
         links.client = self
 
@@ -165,21 +170,19 @@ class Attachment:
         self._links.send(peer, Attach(self.session, self._turn, self.start, self._received))
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(self._tick_s, self._tick)
+        self._timer = self._loop.call_later(TICK_S, self._tick)
         self._silent_ticks += 1
         self._unsent_ticks += 1
         if self._owed_ticks is not None:
             self._owed_ticks += 1
-            if self._owed_ticks >= PATIENCE_TICKS:
+            if self._owed_ticks >= self._session_ticks // 2:
                 self._leave("it does not respond")
-        elif self._unsent_ticks >= TICKS_PER_SESSION or (
-            self.is_waiting and self._silent_ticks > 1
-        ):
+        elif self._unsent_ticks >= IDLE_TICKS or (self.is_waiting and self._silent_ticks > 1):
             self._owed_ticks = 0 if self.is_attached else None
             self.acknowledge(wants_response=True)
         if not self.is_attached and self.start is not None:
             self._detached_ticks += 1
-            if self._detached_ticks == GIVE_UP_SESSIONS * TICKS_PER_SESSION:
-                waited_s = self._detached_ticks * self._tick_s
+            if self._detached_ticks == GIVE_UP_SESSIONS * self._session_ticks:
+                waited_s = self._detached_ticks * TICK_S
                 why = f"it has not reached a majority of the voters for {waited_s:g} s"
                 self._on_gone(Gone(self.session, self._turn, why))

@@ -93,7 +93,7 @@ class VoterDomain(GroupDomain):
                 await session.welcomed()
             if self._trace is not None:
                 hung_ns = (QUARANTINE_SESSIONS - 1) * self.order.session_ns
-                session.record(self._trace, self._place.host, hung_ns)
+                session.record(self._trace, hung_ns)
         except BaseException as error:
             why = self._lacking(session)
             await session.close(wait_s=0.0)
@@ -112,6 +112,8 @@ class VoterDomain(GroupDomain):
         self._hub = Hub(self.order, self._place, node, self._links, appending)
 
     def _fenced(self, why: str) -> None:
+        assert self._hub is not None
+        self._hub.serving.dismiss(why)
         if isinstance(session := self._group, Session):
             session.end(why, is_final=True)
         elif self._was_member:
@@ -216,6 +218,9 @@ class VoterDomain(GroupDomain):
         in_doubt = [each for each in streams if each.ordered < each.written]
         self._in_doubt = in_doubt or self._in_doubt
         return bool(in_doubt)
+
+    def _cancelled(self) -> None:
+        self._end_streams(f"{self._place.name!r} was interrupted before the voters had responded")
 
     def doubts_reported(self) -> None:
         """See `GroupDomain`."""

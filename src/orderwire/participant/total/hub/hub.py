@@ -77,7 +77,7 @@ class Hub:
         self._early: list[Callable[[], None]] | None = None
         """What has happened since the position of the awaited snapshot."""
         self._is_closing = False
-        self._serving = Serving(links, order.session_ns, self.submit, self.obstacle)
+        self.serving = Serving(links, order.session_ns, self.submit, self.obstacle)
         self._running = asyncio.create_task(self._run())
 
     def obstacle(self) -> str:
@@ -120,7 +120,7 @@ class Hub:
             group._exclude(str(error))
         finally:
             self._group = self._sessions = self._early = None
-            self._serving.end(group.excluded or "it is closing")
+            self.serving.end(group.excluded or "it is closing")
             self._appending.stop()
             await group.close(wait_s=0.0)
         if group.excluded is not None:
@@ -147,10 +147,15 @@ class Hub:
         self._number = view.number
         self._statuses = {}
         self._early = None
-        era = secrets.randbits(SESSION_BITS) + 1
-        self.submit(
-            Status(view.number, self._sessions is not None, self._appending.log.is_usable, era)
+        status = Status(
+            view=view.number,
+            has_state=self._sessions is not None,
+            has_log=self._appending.log.is_usable,
+            era=secrets.randbits(SESSION_BITS) + 1,
+            least=self._order.least,
+            quarantine_ns=QUARANTINE_SESSIONS * self._order.session_ns,
         )
+        self.submit(status)
 
     def _take(self, group: TotalGroup, message: TotalMessage, operation: Operation) -> None:
         hub = self._view[message.source]
@@ -180,19 +185,21 @@ class Hub:
                 self.submit(snapshot, [each.process for each in lacking])
             self._changed(me, None, me)
         elif lacking == hubs:
-            era = self._statuses[hubs[0]].era
-            state = State(era=era, view=self._number * VIEWS_PER_ERA)
-            self._sessions_of(state).install(hubs, loggers)
+            first = self._statuses[hubs[0]]
+            state = State(
+                era=first.era,
+                view=self._number * VIEWS_PER_ERA,
+                least=first.least,
+                quarantine_ns=first.quarantine_ns,
+            )
+            Sessions(state).install(hubs, loggers)
             self._begin(state, me)
         else:
             self._early = []
 
-    def _sessions_of(self, state: State) -> Sessions:
-        return Sessions(state, self._order.least, QUARANTINE_SESSIONS * self._order.session_ns)
-
     def _begin(self, state: State, me: Member) -> None:
-        self._sessions = self._sessions_of(state)
-        self._serving.begin(self._sessions, me)
+        self._sessions = Sessions(state)
+        self.serving.begin(self._sessions, me)
         early = self._early or []
         self._early = None
         for apply in early:
@@ -207,7 +214,7 @@ class Hub:
     def _changed(self, hub: Member, change: Change | None, me: Member) -> None:
         assert self._sessions is not None
         state = self._sessions.state
-        self._serving.applied(hub, change)
+        self.serving.applied(hub, change)
         if state.uses_log:
             appointment = Appointment(state, state.term, self._number, self.submit)
             self._appending.follow(appointment if state.appender == me else None)
@@ -222,11 +229,11 @@ class Hub:
                     while group is not None and not self.obstacle():
                         await group.settled()
                         await asyncio.sleep(_POLL_S)
-                        if self._serving.is_idle:
+                        if self.serving.is_idle:
                             break
         finally:
             self._is_closing = True
-            self._serving.close()
+            self.serving.close()
             self._appending.stop()
             if self._group is None:
                 self._running.cancel()

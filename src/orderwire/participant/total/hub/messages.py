@@ -30,6 +30,8 @@ class Part(_Compact):
     """A client's message, or a fragment of one."""
 
     number: _Count
+    numbers: _Count
+    """How many numbers it takes: one for each write of a burst."""
     payload: bytes
     destinations: _Mask | None
     """None: all members at its position in the order."""
@@ -78,6 +80,7 @@ class Delivery(_Compact, tag=4):
 
     source: int
     number: int
+    numbers: int
     payload: bytes
     destinations: bytes
     stamp: int
@@ -239,7 +242,9 @@ class Status(_Compact, tag=9):
     has_state: bool
     has_log: bool
     era: int
-    """A random number, for the case that no hub has the state."""
+    """A random number. It and these settings begin a new state, if no hub has one."""
+    least: int
+    quarantine_ns: int
 
 
 class Snapshot(_Compact, tag=10):

@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from orderwire.kernel import NS_PER_S, ProcessId
+from orderwire.kernel import ProcessId
 from orderwire.ordering.total.pdu import Member
-from orderwire.participant.total.hub.attachment import TICKS_PER_SESSION
+from orderwire.participant.total.hub.attachment import IDLE_TICKS, TICK_S, ticks_of
 from orderwire.participant.total.hub.links import LOCAL, GroupLinks
 from orderwire.participant.total.hub.messages import (
     ACK_BYTES,
@@ -26,15 +26,16 @@ from orderwire.participant.total.hub.messages import (
     Items,
     Processed,
     Request,
+    Start,
     Submit,
 )
 from orderwire.participant.total.hub.sessions import Sessions
 from orderwire.participant.total.hub.state import Client
 
-SILENT_TICKS = 3 * TICKS_PER_SESSION
-"""A client that sends nothing for this long is excluded. An idle one sends once per session."""
-CLOSED_TICKS = TICKS_PER_SESSION
-ORPHAN_TICKS = 2 * TICKS_PER_SESSION
+SILENT_SESSIONS = 3
+"""A client that sends nothing for this many session timeouts is excluded."""
+CLOSED_SESSIONS = 1
+ORPHAN_SESSIONS = 2
 """How long a client has to find another hub after its connection has ended, or its hub has."""
 WINDOW_BYTES = 16 * ACK_BYTES
 """Limit of the items that are sent but not processed, so that no socket's buffer overflows."""
@@ -48,6 +49,7 @@ class _Link:
 
     peer: ProcessId
     request: Attach
+    start: Start | None
     is_ordered: bool = False
     """Whether the request was passed to the group."""
     is_confirmed: bool = False
@@ -86,9 +88,9 @@ class Serving:
         self._processed: dict[int, int] = {}
         self._processed_bytes = 0
         self._is_sending = False
-        self._tick_s = session_ns / NS_PER_S / TICKS_PER_SESSION
+        self._session = ticks_of(session_ns)
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(self._tick_s, self._tick)
+        self._timer = self._loop.call_later(TICK_S, self._tick)
         links.hub = self
 
     @property
@@ -117,6 +119,13 @@ class Serving:
         self._processed.clear()
         self._turn_away(why)
 
+    def dismiss(self, why: str) -> None:
+        """Tell the clients that their sessions have ended with this voter's founding."""
+        self._send_items()
+        for session, link in self._attached.items():
+            self._links.send(link.peer, Gone(session, link.request.turn, why))
+        self._attached.clear()
+
     def close(self) -> None:
         """Stop for good."""
         self._timer.cancel()
@@ -140,7 +149,7 @@ class Serving:
         link = self._attached.get(session)
         if link is None or (link.peer, link.request.turn) != (peer, request.turn):
             return
-        self._ticks_left[session] = SILENT_TICKS
+        self._ticks_left[session] = SILENT_SESSIONS * self._session
         if isinstance(request, Submit):
             self._order(request)
         elif isinstance(request, Ack):
@@ -153,10 +162,10 @@ class Serving:
         """See `HubSide`."""
         for session in [key for key, link in self._attached.items() if link.peer == peer]:
             del self._attached[session]
-            self._ticks_left[session] = CLOSED_TICKS
+            self._ticks_left[session] = CLOSED_SESSIONS * self._session
 
     def _attach(self, peer: ProcessId, request: Attach) -> None:
-        link = _Link(peer, request, sent=request.received)
+        link = _Link(peer, request, request.start, sent=request.received)
         if not (why := self._obstacle()):
             self._attached[request.session] = link
             self._order_attach(link)
@@ -168,7 +177,7 @@ class Serving:
 
     def _order_attach(self, link: _Link) -> None:
         link.is_ordered = True
-        self._ticks_left[link.request.session] = SILENT_TICKS
+        self._ticks_left[link.request.session] = SILENT_SESSIONS * self._session
         links = self._links
         self._order(Attached(link.request, links.name_of(link.peer), links.identity_of(link.peer)))
 
@@ -219,7 +228,7 @@ class Serving:
             return
         state = sessions.state
         turn = link.request.turn
-        start = link.request.start
+        start = link.start
         client = state.clients.get(session)
         if client is None or client.has_ended or start not in (None, (state.era, client.joined)):
             del self._attached[session]
@@ -228,6 +237,7 @@ class Serving:
             del self._attached[session]
             self._links.send(link.peer, Busy(session, turn, "another voter serves this session"))
         else:
+            link.start = (state.era, client.joined) if client.joined else None
             while (items := _next_items(link, client)) or must_respond:
                 must_respond = False
                 first = link.sent - len(items)
@@ -236,10 +246,10 @@ class Serving:
     # ------------------------------------------------------------------ failure detection
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(self._tick_s, self._tick)
+        self._timer = self._loop.call_later(TICK_S, self._tick)
         for session, link in list(self._attached.items()):
             link.age_ticks += 1
-            if not link.is_ordered and link.age_ticks > CLOSED_TICKS:
+            if not link.is_ordered and link.age_ticks > IDLE_TICKS:
                 del self._attached[session]
         if (why := self._obstacle()) or self._sessions is None:
             self._turn_away(why)
@@ -251,9 +261,9 @@ class Serving:
         self._ticks_left = {}
         for session, client in state.clients.items():
             if client.host == self._me:
-                left = before.get(session, SILENT_TICKS) - 1
+                left = before.get(session, SILENT_SESSIONS * self._session) - 1
             elif is_first and client.host not in state.hubs:
-                left = before.get(session, ORPHAN_TICKS) - 1
+                left = before.get(session, ORPHAN_SESSIONS * self._session) - 1
             else:
                 continue
             self._ticks_left[session] = left
@@ -273,7 +283,7 @@ def _next_items(link: _Link, client: Client) -> list[bytes]:
     return items
 
 
-def _why_gone(sessions: Sessions, start: tuple[int, int] | None) -> tuple[str, bool]:
+def _why_gone(sessions: Sessions, start: Start | None) -> tuple[str, bool]:
     state = sessions.state
     if start is not None and start[0] == state.diverged[0]:
         return state.diverged[1], True

@@ -7,7 +7,6 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Container, Iterable
 from typing import TYPE_CHECKING
 
-from orderwire.aio.net.addresses import is_loopback
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.total.pack import PackLimits, TotalMessage
@@ -106,13 +105,16 @@ class Session:
             self._arrived.clear()
             await self._arrived.wait()
 
-    def record(self, trace: Trace, host: str, hung_ns: int) -> None:
-        """Trace this member. See `GroupTracing`."""
+    def record(self, trace: Trace, hung_ns: int) -> None:
+        """Trace this member. See `GroupTracing`.
+
+        A message is recorded as sent when this member learns its position. Another may have
+        delivered it by then, so an audit must not compare the times of two members.
+        """
         from orderwire.participant.total.tracing import GroupTracing  # imports Arrow
 
-        one_clock = is_loopback(host)
         self._tracing = GroupTracing(
-            trace, self.me, self._clock, members=None, one_clock=one_clock, hung_ns=hung_ns
+            trace, self.me, self._clock, members=None, one_clock=False, hung_ns=hung_ns
         )
 
     # ------------------------------------------------------------------ writing
@@ -149,7 +151,7 @@ class Session:
         mask = None if destinations is None else encode_mask(destinations)
         now = self._clock.now()
         for payload in parts:
-            part = Part(self.next_number, payload, mask, self.view.number, now, has_more=True)
+            part = Part(self.next_number, numbers, payload, mask, self.view.number, now, True)
             self.next_number += numbers
             self._unsent.append(part)
             self._unsent_bytes += _size(part)
@@ -327,6 +329,9 @@ class Session:
         source = ProcessId(item.source)
         if source == self.me:
             self._complete(item.number)
+        tally = self._tallies[source]
+        tally.add_pack(item.number, item.number, 1)
+        tally.next_pack = item.number + item.numbers
         mask = Destinations(decode_mask(item.destinations))
         stamp = Instant(item.stamp)
         message = Ordered(
@@ -358,11 +363,9 @@ class Session:
         self._paused_by = names
         self._flush_soon()
 
-    def tally(self, message: TotalMessage) -> tuple[MemberTally, int]:
-        """See `TotalGroup.tally`. Call it once for each message."""
-        tally = self._tallies[message.source]
-        tally.add_pack(tally.next_pack + 1, message.number, 1)
-        return tally, tally.unpacked - 1
+    def position_of(self, message: TotalMessage) -> int:
+        """See `TotalGroup.position_of`."""
+        return self._tallies[message.source].unpacked - 1
 
     def identity(self, member: Member) -> Identity | None:
         """Return what a member's certificate allows, as its hub has seen it."""

@@ -55,20 +55,12 @@ NO_LOG = (
 
 
 class Sessions:
-    """One hub's copy of the state.
+    """One hub's copy of the state."""
 
-    Args:
-        state: The state to continue from.
-        least: The number of clients that the first view needs.
-        quarantine_ns: How long the member id of an excluded client stays unused.
-    """
-
-    def __init__(self, state: State, least: int, quarantine_ns: int) -> None:
+    def __init__(self, state: State) -> None:
         self.state = state
         self.changed: set[int] = set()
         """The sessions that have new items, another host, or have ended. The hub clears it."""
-        self._least = least
-        self._quarantine_ns = quarantine_ns
         self._by_process = {each.member.process: each for each in state.clients.values()}
         self._done: dict[int, int] = {}
         """By session, a `Done` that may still be extended."""
@@ -154,7 +146,7 @@ class Sessions:
         """Form the first view. It includes each voter's own client, which may have readers."""
         state = self.state
         clients = list(state.clients.values())
-        if state.is_open or len(clients) < self._least:
+        if state.is_open or len(clients) < state.least:
             return
         if {each.host for each in clients}.issuperset(state.hubs):
             state.is_open = True
@@ -186,7 +178,7 @@ class Sessions:
             return
         del state.clients[session], self._by_process[client.member.process]
         if not client.is_clean:
-            state.quarantine[client.member.process] = self._now + self._quarantine_ns
+            state.quarantine[client.member.process] = self._now + state.quarantine_ns
         if client.joined:
             state.view += 1
             self._add(state.clients.values(), Departure(state.view, client.member.process))
@@ -241,7 +233,8 @@ class Sessions:
         process = source.member.process
         ordering = encode_mask(mask), last.stamp, self.state.position, causes
         for part in parts if destinations else ():
-            self._add(destinations, Delivery(process, part.number, part.payload, *ordering))
+            delivery = Delivery(process, part.number, part.numbers, part.payload, *ordering)
+            self._add(destinations, delivery)
         behind = {each.member.incarnation for each in destinations if each.size > BEHIND_BYTES}
         if not behind <= source.paused_by:
             self._pause(source, source.paused_by | behind)

@@ -56,6 +56,9 @@ class State(msgspec.Struct, kw_only=True):
     """Identifies this state. A new one begins when no hub of a view has any."""
     view: int
     """The number of the clients' view, which every session's beginning and end changes."""
+    least: int
+    """The number of clients that the first view needs."""
+    quarantine_ns: int
     is_open: bool = False
     hubs: tuple[Member, ...] = ()
     clients: dict[int, Client] = {}
