@@ -349,8 +349,8 @@ class SelectiveTotal(Order, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """Selective total order: all readers receive the messages they share in the same order.
 
     The order spans all topics and writers of the group and respects causality. A message is
-    delivered only to participants that read its topic, once all of them have received it. Messages
-    never expire: an unresponsive member blocks writers until a view change removes it.
+    delivered only to participants that read its topic, and never expires. An unresponsive voter,
+    or without voters any member, blocks writers until a view change removes it.
 
     A participant joins the group with its first writer or reader. With `voters`, the group needs no
     server. Otherwise it needs ZooKeeper and a relay, both of which `orderwire up` runs. With
@@ -372,12 +372,13 @@ class SelectiveTotal(Order, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """Minimum number of members needed to form the first membership view."""
     session_ms: float | None = None
     """A member that is unresponsive for this many milliseconds is excluded. The default is 1,200
-    with `voters`, and otherwise 4,000, which is also ZooKeeper's session timeout."""
+    with `voters`, whose clients get three times as long. Otherwise it is 4,000, which is also
+    ZooKeeper's session timeout."""
     enter_ms: float = 60_000
-    """Timeout for joining the group, in milliseconds."""
+    """Timeout for joining the group, in milliseconds. With `voters`, readers wait indefinitely."""
     voters: tuple[str, ...] = ()
-    """The names of up to nine participants that decide the membership by majority, and of which one
-    runs the relay. All of them are needed to found the group. Other members do not vote."""
+    """The names of up to nine participants that order the messages by majority, and of which one
+    runs the relay. All of them are needed to found the group. Other members are their clients."""
     relay_port: int = 0
     """The TCP and UDP port of this voter's relay; 0 picks a free one."""
 
