@@ -31,7 +31,7 @@ from orderwire.persistence.partition_scan import (
 )
 from orderwire.persistence.records import Cause, in_record_time, series_of
 from orderwire.persistence.spread import SpreadStream
-from orderwire.persistence.tokens import Mark, Token
+from orderwire.persistence.tokens import Token
 
 ENTRY_BYTES = 512
 """Approximate memory of an entry without its payload."""
@@ -82,10 +82,6 @@ class Merge:
         """Whether the runtime should ignore live samples, which would only slow the replay."""
         self.agreed = False
         """Set by the runtime if the causes express a total order."""
-        self.is_exclusive = False
-        """Set by the runtime if voters append the records, in transactions."""
-        self.on_absent: Callable[[int, int], None] = lambda stream, sequence: None
-        """In a total order, called with a sample that counts as consumed but is not in the log."""
         self.lost = 0
         """Causes and samples that the log lacks, and offsets that were deleted or corrupt."""
         self.missing = 0
@@ -186,9 +182,6 @@ class Merge:
         for stream, mark in token.marks.items():
             self.delivered[stream] = mark.sequence
             self._offsets[stream] = 0
-
-    def verify(self, marks: Mapping[int, Mark]) -> None:
-        """Learn which of the restored marks the log may lack. Only a total order needs that."""
 
     def lost_causes(self) -> dict[int, int]:
         """Return the newest causes that effects no longer wait for, by stream."""

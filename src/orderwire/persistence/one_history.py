@@ -42,10 +42,14 @@ class OneHistoryMerge(Merge):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.agreed = True
+        self.is_exclusive = False
+        """Set by the runtime if voters append the records, in transactions."""
         self.group = b""
         """Set by the runtime with `is_exclusive`: the `GROUP_HEADER` of the group's records."""
         self.is_pending: Callable[[int, int], bool] = lambda stream, sequence: False
         """Set by the runtime: whether a running member has yet to append this sample."""
+        self.on_absent: Callable[[int, int], None] = lambda stream, sequence: None
+        """Called with a sample that counts as consumed although the log lacks it."""
         self._prehistory_ends: dict[Partition, int] = {}
         self._prehistory_last = 0, 0
         """The stream and the sequence number of the last sample before the marked ones."""

@@ -51,6 +51,7 @@ from orderwire.persistence.marks import (
 )
 from orderwire.persistence.merge import Checkpoint, Entry, Merge, Partition
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
+from orderwire.persistence.one_history import OneHistoryMerge
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.sightings import Sightings
 from orderwire.persistence.tokens import Mark, Token
@@ -99,6 +100,7 @@ class Tail:
         """Read all topics that match, or `only` one topic from its Kafka topic."""
         self.brokers = brokers
         self._merge = merge
+        self._total = merge if isinstance(merge, OneHistoryMerge) else None
         self.batch_records = TOTAL_FETCH_RECORDS if merge.agreed else FETCH_RECORDS
         self._matches = matches
         self._only = None if only is None else only[1]
@@ -153,7 +155,8 @@ class Tail:
         self._call = self._worker.call
         self.schemas = SchemaResolver(brokers, self._call)
         self.sightings = Sightings()
-        merge.on_absent = self.sightings.waive
+        if self._total is not None:
+            self._total.on_absent = self.sightings.waive
         self._positions = PositionStore(brokers, group or "", self._consumer, self._call)
 
     def _connect(self) -> None:
@@ -234,7 +237,8 @@ class Tail:
         if not self._merge.hungry or self.schemas.pending:
             return False
         others = self._aliases_offset is not None
-        runs = self._fetcher.take(others=others, expects_markers=self._merge.is_exclusive)
+        has_voters = self._total is not None and self._total.is_exclusive
+        runs = self._fetcher.take(others=others, expects_markers=has_voters)
         if self.brokers.failing and any(each.error() is None for each in chain(*runs.values())):
             self.brokers.recovered()
         for key, run in runs.items():
@@ -614,7 +618,8 @@ class Tail:
                         self._merge.delivered[partition.plain] = start.plain
                 self.journal.add_partition(*key, partition)
         self.journal.inherit(resumption.marks)
-        self._merge.verify(resumption.verifiable)
+        if self._total is not None:
+            self._total.verify(resumption.verifiable)
         self._resumption = None
         return True
 
@@ -696,9 +701,10 @@ class Tail:
         }
         if marks:
             self.journal.inherit(marks)
-            self._merge.verify(marks)
-        for stream in marks.keys() - unlogged if self._merge.agreed else ():
-            self.sightings.waive(stream, consumed[stream])  # its records may precede the start
+        if self._total is not None:
+            self._total.verify(marks)
+            for stream in marks.keys() - unlogged:  # their records may precede the start
+                self.sightings.waive(stream, consumed[stream])
 
     async def _warn_if_expired(
         self, committed: dict[_Key, Commit], starts: dict[_Key, int], ends: dict[_Key, int]
