@@ -1,6 +1,7 @@
 """With voters, one fenced appender logs each sample before any reader sees it."""
 
 import asyncio
+import itertools
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ from service_harness.total_log import exclude, members, service, values
 from service_harness.voter_groups import ORDER, crash_voter, domain_of, node_of, people
 
 from orderwire import (
+    BufferFullError,
     MembershipLostError,
     PersistenceError,
     Topic,
@@ -40,6 +42,16 @@ pytestmark = pytest.mark.network
 def appender_among(voters):
     state = domain_of(voters[0])._hub._sessions.state
     return next(it for it in voters if node_of(it).core.member == state.appender)
+
+
+async def fill(writer, payload):
+    """Write until the send buffer is full, and return the count."""
+    for count in itertools.count():
+        try:
+            writer.write(payload)
+        except BufferFullError:
+            return count
+        await asyncio.sleep(0.001)
 
 
 def interrupt(monkeypatch, *, after_commit):
@@ -160,9 +172,14 @@ async def test_only_the_writers_of_persistent_topics_wait_for_the_log(tmp_path, 
             assert await data(reader, 1) == [b"passes"]
             assert await data(group.readers[1], 1) == [b"0"]
             assert not group.readers[1].pending
+            behind = group.client.writer(quotes)
+            await behind.wait_matched(1, DEADLINE_S)
+            queued = await fill(behind, bytes(40_000))
+            assert 100 < queued < 300
             with BrokerProcess.start(tmp_path / "data", f"--listen={address}"):
                 await group.writer.flush(DEADLINE_S)
                 assert await data(group.readers[1], 1) == [b"1"]
+                await data(reader, queued)
                 await group.close()
 
 

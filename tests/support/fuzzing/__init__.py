@@ -14,6 +14,7 @@ TARGETS = (
     "rendezvous",
     "relay",
     "voting",
+    "hub_frames",
     "records",
     "record_headers",
     "status_records",

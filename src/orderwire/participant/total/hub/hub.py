@@ -15,7 +15,7 @@ import msgspec
 
 from orderwire.aio.total.pack import TotalMessage
 from orderwire.aio.total.voting import VoterViews, VotingNode
-from orderwire.kernel import LocalProtocolError, OrderwireError, ProcessId, RemoteProtocolError
+from orderwire.kernel import LocalProtocolError, OrderwireError, ProcessId
 from orderwire.kernel.backoff import Backoff
 from orderwire.ordering.total.pdu import Installed, Member
 from orderwire.ordering.total.voting.service import QUARANTINE_SESSIONS
@@ -116,8 +116,9 @@ class Hub:
         self._group = group
         try:
             await self._read(group)
-        except RemoteProtocolError as error:  # it gets the state again
-            group._exclude(str(error))
+        except Exception as error:  # it rejoins, and gets the state again
+            _LOG.exception("the hub of group %r has failed", self._order.group)
+            group._exclude(repr(error))
         finally:
             self._group = self._sessions = self._early = None
             self.serving.end(group.excluded or "it is closing")
@@ -149,6 +150,7 @@ class Hub:
         self._early = None
         status = Status(
             view=view.number,
+            name=self._place.name,
             has_state=self._sessions is not None,
             has_log=self._appending.log.is_usable,
             era=secrets.randbits(SESSION_BITS) + 1,
@@ -177,9 +179,8 @@ class Hub:
         """Give every hub of the view the state."""
         hubs = sorted(self._statuses)
         lacking = [each for each in hubs if not self._statuses[each].has_state]
-        loggers = [each for each in hubs if self._statuses[each].has_log]
         if self._sessions is not None:
-            self._sessions.install(hubs, loggers)
+            self._sessions.install(self._statuses)
             if lacking and me == min(set(hubs).difference(lacking)):
                 snapshot = Snapshot(self._number, encode(self._sessions.state))
                 self.submit(snapshot, [each.process for each in lacking])
@@ -192,7 +193,7 @@ class Hub:
                 least=first.least,
                 quarantine_ns=first.quarantine_ns,
             )
-            Sessions(state).install(hubs, loggers)
+            Sessions(state).install(self._statuses)
             self._begin(state, me)
         else:
             self._early = []

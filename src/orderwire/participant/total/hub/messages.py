@@ -239,6 +239,7 @@ class Status(_Compact, tag=9):
     """Each hub's first operation in a view."""
 
     view: int
+    name: str
     has_state: bool
     has_log: bool
     era: int

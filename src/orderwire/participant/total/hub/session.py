@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import logging
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Container, Iterable
 from typing import TYPE_CHECKING
@@ -47,10 +46,10 @@ from orderwire.participant.tracing import Trace
 if TYPE_CHECKING:
     from orderwire.participant.total.tracing import GroupTracing
 
-_LOG = logging.getLogger(__name__)
-
 WINDOW_BYTES = 4 * ACK_BYTES
 """Limit of the parts that are sent, but neither `Taken` nor `Done`."""
+UNDONE_BYTES_MAX = 4 << 20
+"""No further message is sent while the hubs keep this much for the log."""
 _LIMITS = PackLimits()
 _NO_NUMBER = -1
 
@@ -90,8 +89,9 @@ class Session:
         self._unsent: deque[Part] = deque()
         self._in_flight: deque[Part] = deque()
         self._undone: deque[tuple[Part, Samples | None]] = deque()
-        self._unsent_bytes = self._in_flight_bytes = 0
-        self._taken = _NO_NUMBER
+        self._unsent_bytes = self._in_flight_bytes = self._undone_bytes = 0
+        self._taken = self._last_whole = _NO_NUMBER
+        """The last part that the hubs have, and the last message that was sent whole."""
         self._described: set[int] = set()
         self._hold_from: int | None = None
         self._paused_by: list[str] = []
@@ -155,6 +155,7 @@ class Session:
             self.next_number += numbers
             self._unsent.append(part)
             self._unsent_bytes += _size(part)
+            self._undone_bytes += _size(part)
             self._undone.append((part, None))
         part.has_more = False
         part.is_greeting = is_greeting
@@ -193,7 +194,7 @@ class Session:
         self._is_flushing = False
         unsent = self._unsent
         end = self.next_number if self._hold_from is None else self._hold_from
-        while self.attachment.is_attached and not self._paused_by:
+        while unsent and self._may_send():
             after = self._in_flight[-1].number if self._in_flight else self._taken
             parts: list[Part] = []
             limit = min(WINDOW_BYTES, self._in_flight_bytes + ACK_BYTES)
@@ -201,6 +202,7 @@ class Session:
                 parts.append(part := unsent.popleft())
                 self._unsent_bytes -= _size(part)
                 self._in_flight_bytes += _size(part)
+                self._last_whole = self._last_whole if part.has_more else part.number
             if not parts:
                 break
             self._in_flight.extend(parts)
@@ -208,10 +210,16 @@ class Session:
             self.attachment.submit(after, parts)
             self._progress.set()
 
+    def _may_send(self) -> bool:
+        has_space = self._undone_bytes - self._unsent_bytes < UNDONE_BYTES_MAX
+        is_free = self.attachment.is_attached and not self._paused_by
+        return is_free and (has_space or self._last_whole <= self.done)
+
     def _resend(self) -> None:
         self._unsent.extendleft(reversed(self._in_flight))
         self._unsent_bytes += self._in_flight_bytes
         self._in_flight.clear()
+        self._last_whole = min(self._last_whole, self.done)
         self._in_flight_bytes = 0
         self._flush_soon()
 
@@ -231,6 +239,7 @@ class Session:
         self._free(number)
         while self._undone and self._undone[0][0].number <= number:
             part, samples = self._undone.popleft()
+            self._undone_bytes -= _size(part)
             if samples is not None and part.stream and not samples.stream.failure:
                 samples.stream.logged_elsewhere(len(samples.sequences))
             if self._tracing is not None:
@@ -320,7 +329,8 @@ class Session:
         elif isinstance(item, Taken):
             self._free(item.number)
         elif isinstance(item, Pause):
-            self._pause(item.names)
+            self._paused_by = item.names
+            self._flush_soon()
         else:
             self.on_refusal(item)
         return ()
@@ -356,12 +366,6 @@ class Session:
         if self._tracing is not None:
             self._tracing.trace.installed(number, self._mask, self._clock.now())
         return Installed(number, members, tuple(it.member.process for it in newcomers), departed)
-
-    def _pause(self, names: list[str]) -> None:
-        if names and not self._paused_by:
-            _LOG.debug("waiting for %s to receive earlier messages", ", ".join(names))
-        self._paused_by = names
-        self._flush_soon()
 
     def position_of(self, message: TotalMessage) -> int:
         """See `TotalGroup.position_of`."""

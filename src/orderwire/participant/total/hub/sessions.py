@@ -5,7 +5,7 @@ gets it only when the appender reports that it is logged, and its client's later
 behind it. So the log has everything that any client has seen, and a refused sample is never seen.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping
 from typing import assert_never
 
 from msgspec.structs import replace
@@ -33,6 +33,7 @@ from orderwire.participant.total.hub.messages import (
     Refusal,
     Refused,
     Resigned,
+    Status,
     Submit,
     Taken,
     Welcome,
@@ -88,11 +89,12 @@ class Sessions:
             self._hear_appender(change)
         self._finish()
 
-    def install(self, hubs: Sequence[Member], loggers: Sequence[Member]) -> None:
-        """Continue with the hubs of a new view, of which the `loggers` have brokers."""
+    def install(self, statuses: Mapping[Member, Status]) -> None:
+        """Continue with the hubs of a new view."""
         state = self.state
-        state.hubs = tuple(hubs)
-        state.loggers = tuple(loggers)
+        state.hubs = tuple(sorted(statuses))
+        state.voters = tuple(statuses[each].name for each in state.hubs)
+        state.loggers = loggers = tuple(each for each in state.hubs if statuses[each].has_log)
         if state.appender not in loggers:
             self._appoint(next(iter(loggers), None))
         if state.appender is None:
@@ -148,7 +150,7 @@ class Sessions:
         clients = list(state.clients.values())
         if state.is_open or len(clients) < state.least:
             return
-        if {each.host for each in clients}.issuperset(state.hubs):
+        if {each.name for each in clients}.issuperset(state.voters):
             state.is_open = True
             self._welcome(clients)
 

@@ -61,6 +61,8 @@ class State(msgspec.Struct, kw_only=True):
     quarantine_ns: int
     is_open: bool = False
     hubs: tuple[Member, ...] = ()
+    voters: tuple[str, ...] = ()
+    """The names of the hubs."""
     clients: dict[int, Client] = {}
     quarantine: dict[int, int] = {}
     """Member id → the time until which its last client may still be using it in a trace."""
