@@ -22,7 +22,7 @@ from orderwire.persistence.unverified import Unverified
 
 NO_STREAM = 0
 """The stream of an entry that represents no record."""
-_MARKED = 2**63 - 1
+MARKED = 2**63 - 1
 """A token or a position after the prehistory has this lost cause, with the group's checksum."""
 
 
@@ -74,28 +74,28 @@ class OneHistoryMerge(Merge):
     def restore(self, marks: Mapping[Partition, Mapping[int, int]], topic: str) -> None:
         """See `Merge.restore`."""
         super().restore(marks, topic)
-        if (checksum := self._waived.pop(_MARKED, None)) is not None:
-            del self._orphans[_MARKED, checksum]
+        if (checksum := self._waived.pop(MARKED, None)) is not None:
+            del self._orphans[MARKED, checksum]
             self._marked_by = checksum
 
     def restore_token(self, token: Token) -> None:
         """See `Merge.restore_token`."""
         super().restore_token(token)
-        self._marked_by = self._waived.pop(_MARKED, 0)
+        self._marked_by = self._waived.pop(MARKED, 0)
         if token.marks:
             stream = next(reversed(token.marks))
             self._latest = stream, token.marks[stream].sequence, token.stamp, 0
 
     def lost_causes(self) -> dict[int, int]:
         """See `Merge.lost_causes`."""
-        return super().lost_causes() | ({_MARKED: self._marked_by} if self._marked_by else {})
+        return super().lost_causes() | ({MARKED: self._marked_by} if self._marked_by else {})
 
     def checkpoint(self, unread: Iterable[Entry]) -> Checkpoint:
         """See `Merge.checkpoint`."""
         checkpoint = super().checkpoint(unread)
         stream, sequence = self._prehistory_last
         if self._marked_by and checkpoint.marks.get(stream, sequence) >= sequence:
-            checkpoint.lost_causes[_MARKED] = self._marked_by
+            checkpoint.lost_causes[MARKED] = self._marked_by
         return checkpoint
 
     # A start that is ahead of the log.

@@ -12,7 +12,9 @@ from broker_harness.persistent_topics import (
     data,
     numbers,
     persistent,
+    take,
 )
+from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewTopic
 from msgspec.structs import replace
 from polling import DEADLINE_S
@@ -22,6 +24,7 @@ from service_harness.voter_groups import ORDER, crash_voter, domain_of, node_of,
 from orderwire import (
     BufferFullError,
     MembershipLostError,
+    MissingSamplesError,
     PersistenceError,
     Topic,
     Trace,
@@ -201,6 +204,25 @@ async def test_a_refused_record_is_not_delivered_and_fails_only_its_writer(broke
         for reader in live, *group.readers:
             assert await data(reader, 2) == numbers(2)
         assert await values(brokers, name) == numbers(2)
+
+
+@asynchronous
+async def test_a_token_outlasts_the_deletion_of_every_record(brokers, name, monkeypatch):
+    monkeypatch.setattr("orderwire.persistence.journal.PAGE_SAMPLES", 1)
+    async with service(brokers, name, cause_timeout_ms=100) as group:
+        for payload in numbers(3):
+            group.writer.write(payload)
+            await group.writer.flush(DEADLINE_S)
+        stale, current = (each.token for each in (await take(group.readers[0], 3))[1:])
+        await asyncio.to_thread(administer, brokers, "delete_records", TopicPartition(name, 0, -1))
+    async with service(brokers, name, cause_timeout_ms=100) as group:
+        readers = [group.b.reader(group.topic, start=each) for each in (stale, current)]
+        for reader in readers:
+            await reader.wait_replayed(DEADLINE_S)
+        group.writer.write(b"3")
+        assert await data(readers[1], 1) == [b"3"]
+        with pytest.raises(MissingSamplesError):
+            await data(readers[0], 1)
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ from typing import Any
 
 from orderwire.kernel import PersistenceError
 from orderwire.participant.persistent.fetching import FETCH_RECORDS, Key
+from orderwire.persistence.one_history import MARKED
 from orderwire.persistence.records import RecordHeader
 from orderwire.persistence.tokens import Token
 from orderwire.recorder.spool.scan import group_of, header_of
@@ -85,15 +86,18 @@ class Resumption:
     async def _continues(self, offsets: Mapping[Key, int], ends: Mapping[Key, int]) -> bool:
         """Return whether each partition begins with a voters' record that follows no unread one.
 
-        Their transactions also take offsets, so that counting proves nothing.
+        Their transactions also take offsets, so that counting proves nothing. If a partition is
+        empty, the group's next record lists the last deleted ones, and stops a reader without them.
         """
         firsts: dict[Key, Any] = {}
         limits = {key: min(offset + 1, ends[key]) for key, offset in offsets.items()}
         await self._scan(
             offsets, limits, lambda it: firsts.setdefault((it.topic(), it.partition()), it)
         )
-        headers = [header_of(each) for each in firsts.values() if group_of(each)]
-        return sum(each is not None and self._follows(each) for each in headers) == len(offsets)
+        if len(firsts) < len(offsets) and MARKED not in self.token.lost_causes:
+            return False
+        headers = [header_of(each) if group_of(each) else None for each in firsts.values()]
+        return all(each is not None and self._follows(each) for each in headers)
 
     def _follows(self, header: RecordHeader) -> bool:
         consumed = {stream: mark.sequence for stream, mark in self.marks.items()}
