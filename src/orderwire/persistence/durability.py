@@ -66,7 +66,8 @@ class Persistent(Durability, frozen=True, kw_only=True):
     many. With `None`, writers append only to partition 0."""
     mode: str | None = None
     """Replication mode if the Kafka topic has to be created, such as `"active-active-lanes"`;
-    `None` for the broker's default. Apache Kafka accepts only `None`."""
+    `None` for the broker's default, or for `"active-standby"` with `SelectiveTotal`. Apache Kafka
+    accepts only `None`."""
     record_causes: bool = True
     """If false, the log keeps each writer's order within this topic, but only timestamps order it
     against other topics. Records then stay small when thousands of topics are interleaved. It has

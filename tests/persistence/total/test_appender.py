@@ -30,6 +30,8 @@ from orderwire import (
     Trace,
 )
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.broker.replication.settings import Mode
 from orderwire.ordering.total.voting.messages import Founding
 from orderwire.participant.total.hub.register import decode_register
 from orderwire.participant.total.hub.transactions import Transactions
@@ -204,6 +206,31 @@ async def test_a_refused_record_is_not_delivered_and_fails_only_its_writer(broke
         for reader in live, *group.readers:
             assert await data(reader, 2) == numbers(2)
         assert await values(brokers, name) == numbers(2)
+
+
+@pytest.fixture
+def active_active_cluster(tmp_path):
+    with ClusterProcess.start(tmp_path, mode=Mode.ACTIVE_ACTIVE, session_ms=3_000) as cluster:
+        yield cluster
+
+
+@asynchronous
+async def test_a_service_outlives_each_broker_of_a_cluster(active_active_cluster, name):
+    cluster = active_active_cluster
+    async with service(cluster.bootstrap, name) as group:
+        for number, command in enumerate(numbers(3)):
+            cluster.brokers[number].kill()
+            group.writer.write(command)
+            await group.writer.flush(DEADLINE_S)
+            await asyncio.to_thread(cluster.restart, number)
+        for reader in group.readers:
+            assert await data(reader, 3) == numbers(3)
+        assert await values(cluster.bootstrap, name) == numbers(3)
+
+        other = group.client.writer(persistent(f"{name}-2", group.order, mode="active-active"))
+        other.write(b"in no transaction")
+        with pytest.raises(PersistenceError, match='mode="active-standby"'):
+            await other.flush(DEADLINE_S)
 
 
 @asynchronous

@@ -531,7 +531,9 @@ class Appender:
         written = 0 if previous is None else previous.written
         self._own.add(stream.id)
         try:
-            settings = await self._topics.ensure(stream.kafka_topic, stream.durability)
+            settings = await self._topics.ensure(
+                stream.kafka_topic, stream.durability, needs_transactions=stream.needs_authorisation
+            )
             if stream.needs_authorisation:
                 await self._require_write(stream.kafka_topic)
             stream.set_limits(settings.record_bytes_max, settings.compacted)

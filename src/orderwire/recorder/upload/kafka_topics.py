@@ -26,6 +26,7 @@ REFUSALS = {
 """Errors of admin requests that a retry would not cure."""
 _UNKNOWN_SETTING = {"INVALID_CONFIG", "INVALID_REQUEST", "POLICY_VIOLATION"}
 _POLL_S = 0.005
+_MODE = "orderwire.mode"
 _SIZE_LIMIT = "max.message.bytes"
 _TOPIC_SOURCE = 1
 """Kafka's DYNAMIC_TOPIC_CONFIG."""
@@ -69,30 +70,37 @@ class KafkaTopics:
         self._limits: dict[str, str] = {}
         """The size limits that topics have had of their own."""
 
-    async def ensure(self, name: str, durability: Persistent) -> TopicSettings:
+    async def ensure(
+        self, name: str, durability: Persistent, *, needs_transactions: bool = False
+    ) -> TopicSettings:
         """Create a topic if it is missing. Raises KafkaException if the brokers refuse."""
+        extensions = {RETENTION_FROM: "arrival"}
+        if needs_transactions:  # the brokers' default mode may have none
+            extensions[_MODE] = "active-standby"
         missing = False
         while True:
             try:
                 if missing:
-                    await self._create(name, durability)
+                    await self._create(name, durability, extensions)
                 return await self._describe(name, durability)
             except kafka().KafkaException as failure:
                 error = failure.args[0]
                 if error.name() in REFUSALS or (missing and is_denied(error)):
                     raise
                 if is_denied(error):  # the right to write does not include DescribeConfigs
-                    await self._create_if_allowed(name, durability)
+                    await self._create_if_allowed(name, durability, extensions)
                     return _settings(new_topic_config(name, durability), durability)
                 missing = not missing and error.name() == "UNKNOWN_TOPIC_OR_PART"
                 self._admin().poll(0)
                 await asyncio.sleep(0 if missing else RETRY_S)
 
-    async def _create_if_allowed(self, name: str, durability: Persistent) -> None:
+    async def _create_if_allowed(
+        self, name: str, durability: Persistent, extensions: dict[str, str]
+    ) -> None:
         """Try to create a topic that may exist. If it is still missing, the append reports that."""
         while True:
             try:
-                await self._create(name, durability)
+                await self._create(name, durability, extensions)
                 return
             except kafka().KafkaException as failure:
                 error = failure.args[0]
@@ -100,7 +108,9 @@ class KafkaTopics:
                     return
             await asyncio.sleep(RETRY_S)
 
-    async def _create(self, name: str, durability: Persistent) -> None:
+    async def _create(self, name: str, durability: Persistent, extensions: dict[str, str]) -> None:
+        """Create a topic, with the `extensions` if the brokers know such settings."""
+
         async def create(config: dict[str, str]) -> None:
             shape = durability.partitions or 1, durability.replicas or -1
             topic = kafka().admin.NewTopic(name, *shape, config=config)
@@ -109,7 +119,7 @@ class KafkaTopics:
         config = new_topic_config(name, durability)
         if self._knows_arrival:
             try:
-                await create(config | {RETENTION_FROM: "arrival"})
+                await create(extensions | config)
                 return
             except kafka().KafkaException as failure:
                 if failure.args[0].name() not in _UNKNOWN_SETTING:
@@ -163,7 +173,7 @@ def new_topic_config(name: str, durability: Persistent) -> dict[str, str]:
     if durability.record_bytes_max > RECORD_BYTES_DEFAULT:
         config[_SIZE_LIMIT] = str(durability.record_bytes_max)
     if durability.mode is not None:
-        config["orderwire.mode"] = durability.mode
+        config[_MODE] = durability.mode
     return config
 
 
@@ -180,7 +190,7 @@ def _settings(config: Mapping[str, str], durability: Persistent) -> TopicSetting
     return TopicSettings(
         record_bytes_max=min(size, durability.record_bytes_max),
         compacted="compact" in policy,
-        has_lanes=config.get("orderwire.mode") == "active-active-lanes",
+        has_lanes=config.get(_MODE) == "active-active-lanes",
         expiry_ms=retention_ms if expires_by_timestamp else None,
         age_max_ms=int(config.get("message.timestamp.before.max.ms", _UNLIMITED)),
     )

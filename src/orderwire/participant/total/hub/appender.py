@@ -44,6 +44,7 @@ DENIED_S = 1.0
 """The pause before the next voter tries, once all have been denied."""
 BATCH_BYTES = 4 << 20
 BATCH_SAMPLES = 2_048
+_NO_TRANSACTIONS = "UNSUPPORTED_FOR_MESSAGE_FORMAT"
 _RECORD_REFUSALS = {
     *REFUSALS,
     "INVALID_RECORD",
@@ -51,6 +52,7 @@ _RECORD_REFUSALS = {
     "MSG_SIZE_TOO_LARGE",
     "RECORD_LIST_TOO_LARGE",
     "TOPIC_AUTHORIZATION_FAILED",
+    _NO_TRANSACTIONS,
 }
 
 
@@ -309,7 +311,9 @@ class _Appender:
                 self._careful_through = batch[-1].ticket
                 return
             why = error.str()
-            if "RECORD" in name and "LARGE" not in name:
+            if name == _NO_TRANSACTIONS:
+                why = 'voters need transactions; use a Kafka topic with mode="active-standby"'
+            elif "RECORD" in name and "LARGE" not in name:
                 why += " (a compacted topic requires key=)"
             elif is_denied(error):
                 why += " (a voter appends for its group, so its login needs Write too)"

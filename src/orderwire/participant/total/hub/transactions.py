@@ -77,7 +77,7 @@ class Transactions:
         while not (count := (await self._describe(kafka_topic))[0]):
             admin = self._brokers.client(kafka().admin.AdminClient, {})
             topics = KafkaTopics(lambda admin=admin: admin, partial(request, self._brokers, admin))  # type: ignore[misc]
-            await topics.ensure(kafka_topic, durability)
+            await topics.ensure(kafka_topic, durability, needs_transactions=True)
             if not (await self._describe(kafka_topic))[0]:
                 await asyncio.sleep(_CALL_S / 10)
         return count
