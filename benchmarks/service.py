@@ -4,7 +4,7 @@ rounds      All disruptions, spread over 3 and 5 voters and over Orderwire's bro
             Kafka, then without directories. Fails unless Porcupine and all other checks pass.
             Needs Go and Maven.
 stall       The voters' median command while a client stalls for 0.8 s of every second.
-idle        Packets per command, of all hosts, with 0, 25 and 200 idle clients.
+idle        Packets per command, of all hosts, without idle clients and with --idle of them.
 clients     The others' longest command when a client joins, is killed or flaps.
 voters      The others' longest command when a voter is killed, frozen or cut off.
 throughput  Confirmed commands per second, and their median time, against PySyncObj with its
@@ -18,6 +18,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
+from dataclasses import replace
 from pathlib import Path
 
 import harness
@@ -39,18 +40,19 @@ PYSYNCOBJ = Path(__file__).parent / "peers/pysyncobj_store.py"
 
 
 def measure(service, during):
-    """Return the times of the voters' commands while a function runs, and their rate."""
+    """Return the times of the voters' commands while a function runs, and the rate of all."""
     since = now()
     during()
     ended = now()
     service.wait_working(*service.voters)
     processes = {service.running[name].id for name in service.voters}
     durations = service.history.durations_ms(processes, since, ended)
-    confirmed = sum(
-        each.process in processes and since < (each.ended or 0) <= ended
-        for each in service.history.operations()
-    )
-    return durations, confirmed * 1e9 / (ended - since)
+    return durations, commands_per_s(service, since, ended)
+
+
+def commands_per_s(service, since, until):
+    confirmed = sum(since < (each.ended or 0) <= until for each in service.history.operations())
+    return confirmed * 1e9 / (until - since)
 
 
 def pauses_of(pauses):
@@ -94,27 +96,31 @@ def stall(options, folders):
 def idle(options, folders):
     """An idle client has had one command confirmed, and keeps its writer."""
     ours = {}
-    with running_voters(next(folders), PROBING) as service:
+    with running_voters(next(folders), replace(PROBING, mesh=not options.no_mesh)) as service:
 
-        def count_packets():
-            before, began = service.packets(), time.monotonic()
+        def packets_and_commands_per_s(workers):
+            service.load(service.voters, workers, 0)
+            time.sleep(1)
+            since, before = now(), service.packets()
             time.sleep(options.seconds)
-            packets_per_s.append((service.packets() - before) / (time.monotonic() - began))
+            ended, packets = now(), service.packets() - before
+            return packets * 1e9 / (ended - since), commands_per_s(service, since, ended)
 
         for before, count in itertools.pairwise([0, 0, *options.idle]):
-            packets_per_s, began = [], time.monotonic()
             service.add_writers(count - before, workers=0)
-            joining_s = time.monotonic() - began
             time.sleep(options.seconds)  # the traffic of their joining ends
-            _, rate = measure(service, count_packets)
+            packets, commands = packets_and_commands_per_s(workers=1)
+            heartbeats, _ = packets_and_commands_per_s(workers=0)
             ours[f"{count} idle"] = {
-                "packets_per_command": round(packets_per_s[0] / rate, 1),
-                "commands_per_s": round(rate),
-                "joining_s": round(joining_s, 1),
+                "commands_per_s": round(commands),
+                "packets_per_s_without_commands": round(heartbeats),
+                "packets_per_command": round(packets / commands, 1),
+                "added_packets_per_command": round((packets - heartbeats) / commands, 1),
             }
-    packets = {name: each["packets_per_command"] for name, each in ours.items()}
     ratios = {
-        f"{name} / none": round(each / packets["0 idle"], 2) for name, each in packets.items()
+        f"{figure}: {name} / none": round(each[figure] / ours["0 idle"][figure], 2)
+        for figure in ("packets_per_command", "added_packets_per_command")
+        for name, each in list(ours.items())[1:]
     }
     return {"ours": ours, "ratios": ratios}
 
@@ -192,7 +198,12 @@ def main() -> None:
     parser.add_argument("part", nargs="?", choices=parts, default="rounds")
     parser.add_argument("--rounds", type=harness.at_least(4), default=100, help="in all")
     parser.add_argument("--clients", type=harness.at_least(5), default=10, help="in the rounds")
-    parser.add_argument("--idle", type=positive, nargs="+", default=[25, 200], help="ascending")
+    parser.add_argument("--idle", type=positive, nargs="+", default=[25], help="ascending")
+    parser.add_argument(
+        "--no-mesh",
+        action="store_true",
+        help="idle clients join with bootstrap=, so that they do not all connect to each other",
+    )
     parser.add_argument(
         "--workers",
         type=positive,

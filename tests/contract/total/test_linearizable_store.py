@@ -10,16 +10,14 @@ from sweeps import swept
 pytestmark = pytest.mark.needs("go")
 
 KAFKA = pytest.mark.needs("maven")
-BRIEF = ["kill: relay's host", "foreign record", "replace frozen voters, hidden", "power cut"]
+BRIEF = ["foreign record", "one dead, one restarted", "replace frozen voters, hidden", "power cut"]
 RUNS = [
     pytest.param(Shape(), BRIEF, id="brief"),
     pytest.param(Shape(directories=False), ["replace frozen voters"], id="without directories"),
-    pytest.param(
-        Shape(traced=True), ["freeze: relay's host", "kill: clients", "kill: voter"], id="audited"
-    ),
+    pytest.param(Shape(traced=True), ["kill: relay's host", "freeze: voter"], id="audited"),
     pytest.param(
         Shape(voters=5, log="kafka"),
-        ["one dead, one restarted", "replace frozen voters, hidden"],
+        ["replace frozen voters, hidden"],
         id="five voters on Kafka",
         marks=KAFKA,
     ),

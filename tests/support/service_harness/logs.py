@@ -1,6 +1,7 @@
 """The service's servers: `orderwire up`, and optionally Apache Kafka as the log."""
 
 import contextlib
+import json
 import subprocess
 import sys
 
@@ -45,7 +46,9 @@ class Up(Server):
         self._start(*WITHOUT_JAVA, *command)
 
     def wait(self):
-        assert self._process.stdout.readline(), (self.folder / "server.log").read_text()
+        line = self._process.stdout.readline()
+        assert line, (self.folder / "server.log").read_text()
+        self.bootstrap = json.loads(line)["bootstrap"]
 
 
 class ApacheKafka(Server):

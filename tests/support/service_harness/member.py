@@ -53,6 +53,8 @@ class Member:
         self._topic = msgspec.structs.replace(EXAMPLE["COMMANDS"], order=order)
         self._replicas = []
         self._joined = self._skipped = 0
+        self._joining = asyncio.Lock()
+        """Many participants that join at once would block their shared event loop."""
 
     def states(self):
         return [msgspec.to_builtins(each.state) for each in self._replicas]
@@ -69,11 +71,10 @@ class Member:
         options = {"state": Path(plan.folder, "votes")} if plan.has_directory else {}
         return Participant(
             name,
-            address=plan.address,
-            brokers=plan.brokers,
             insecure=True,
             http=plan.http if name == plan.names[0] else None,
             trace=plan.trace and Trace(run="service", path=plan.trace),
+            **plan.joining,
             **options,
         )
 
@@ -98,7 +99,9 @@ class Member:
             await together(work, replica.wait_stopped(), log_stalls(name, replica))
 
     async def writer(self, name):
-        async with self._participant(name) as participant:
+        async with contextlib.AsyncExitStack() as stack:
+            async with self._joining:
+                participant = await stack.enter_async_context(self._participant(name))
             await self._work(PlainWriter(participant, self._topic).write)
 
     async def visitor(self, name):

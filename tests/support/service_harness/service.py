@@ -48,6 +48,8 @@ class Shape:
     """How long the service may take to return. These limits need an idle machine."""
     readiness_s: float = 10
     """How long `/readyz` may take to report a change."""
+    mesh: bool = True
+    """Whether the writers join with `address=` too, and so connect to every other participant."""
     traced: bool = False
     program: tuple = ("-m", "service_harness.member")
     """Python's arguments for a member's process."""
@@ -143,8 +145,7 @@ class Service:
             plan = Plan(
                 process=f"{name}.{number}",
                 voters={each: self.hosts[each].address for each in self.voters},
-                address=self.up.address,
-                brokers=None if self.log is self.up else self.log.address,
+                joining=self._joining(name),
                 folder=str(self.disk(name)),
                 has_directory=self.shape.directories and name in self.voters,
                 http=f"127.0.0.1:{10_000 + number}",
@@ -156,6 +157,13 @@ class Service:
             self.disk(name).mkdir(parents=True, exist_ok=True)
             log = self.folder / f"{plan.process}.log"
             self.running[name] = Process(self.hosts[name], plan, self.shape.program, log)
+
+    def _joining(self, name):
+        if self._roles[name]["role"] == "writer" and not self.shape.mesh:
+            listen = f"{self.hosts[name].address}:0"
+            return {"bootstrap": self.up.bootstrap, "brokers": self.log.address, "listen": listen}
+        brokers = {} if self.log is self.up else {"brokers": self.log.address}
+        return {"address": self.up.address, **brokers}
 
     def copy_snapshot(self, source, name):
         file = self.disk(source) / f"{source}.snapshot"

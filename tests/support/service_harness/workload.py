@@ -22,8 +22,8 @@ class Plan(msgspec.Struct, kw_only=True):
     """A `replica` submits, a `writer` only writes, and a `visitor` also leaves and returns."""
     voters: dict[str, str]
     """The host of each voter."""
-    address: str
-    brokers: str | None
+    joining: dict[str, str]
+    """The participants' arguments that locate the servers."""
     folder: str
     """Its host's disk."""
     has_directory: bool
