@@ -6,7 +6,7 @@ rounds      All disruptions, spread over 3 and 5 voters and over Orderwire's bro
 stall       The voters' median command while a client stalls for 0.8 s of every second.
 idle        Packets per command, of all hosts, without idle clients and with --idle of them.
 clients     The others' longest command when a client joins, is killed or flaps.
-voters      The others' longest command when a voter is killed, frozen or cut off.
+voters      The others' longest command when a voter is killed, frozen or cut off, or loses a link.
 throughput  Confirmed commands per second, and their median time, against PySyncObj with its
             journal. Each of three voters submits. Needs `uv sync --group bench`.
 """
@@ -32,10 +32,7 @@ from service_harness.service import TILL, Shape, now, running_service, running_v
 
 PROBING = Shape(think_s=0.005)
 """Some command is nearly always in progress, so the longest one shows any pause."""
-VOTER_FAULTS = [
-    *itertools.product(("kill", "freeze", "cut off"), ("relay's host", "voter")),
-    ("broken link", "voter"),
-]
+VOTER_FAULTS = list(itertools.product(("kill", "freeze", "cut off"), ("relay's host", "voter")))
 PYSYNCOBJ = Path(__file__).parent / "peers/pysyncobj_store.py"
 
 
@@ -151,7 +148,7 @@ def voters(options, folders):
         service.add(TILL)
         service.wait_working()
         names = [": ".join(each) for each in VOTER_FAULTS]
-        pauses = faults.play(service, names * options.repeats, options.seed)
+        pauses = faults.play(service, [*names * options.repeats, *faults.LASTING], options.seed)
     return {"ours": pauses_of(pauses) | {"problems": service.problems}}
 
 

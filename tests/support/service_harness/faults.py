@@ -68,9 +68,10 @@ def cut_off(service, name, *, sends=False, receives=False):
     service.heal()
 
 
-def break_link(service, name):
+def break_link(service, name, seconds=0):
     """A voter loses its link to the relay's host, and both still reach all other hosts."""
     service.separate([service.hosts[name]], [service.hosts[service.relay_host()]])
+    time.sleep(seconds)
     yield
     service.heal()
 
@@ -236,6 +237,8 @@ DISRUPTIONS = {
     "mute: relay's host": _one(cut_off, "relay's host", receives=True),
     "cut off: voter": _one(cut_off, "voter"),
 }
+LASTING = {"broken link for 20 s: voter": _one(break_link, "voter", seconds=20)}
+"""After 10 s, the heartbeats of a broken link pass through the server's tunnel."""
 MAJORITY_LOST = [
     "replace frozen voters",
     "one dead, one restarted",
@@ -255,7 +258,7 @@ def play(service, names, seed=0):
     for name in names:
         began, known = time.monotonic(), len(service.problems)
         print(time.strftime("%X"), name, end="", file=sys.stderr, flush=True)
-        pause_ms = DISRUPTIONS[name](service, chance)
+        pause_ms = (DISRUPTIONS | LASTING)[name](service, chance)
         service.expect_working()
         service.restarts_stopped = False
         if pause_ms is not None:
