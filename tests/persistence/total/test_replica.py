@@ -11,6 +11,8 @@ from loopback import free_members
 from msgspec import Struct
 from msgspec.structs import replace
 from polling import DEADLINE_S
+from service_harness.total_log import exclude, values
+from service_harness.voter_groups import names_of_members
 from spool_harness.disk import volatile_disk
 
 from orderwire import (
@@ -33,6 +35,7 @@ from orderwire import (
 from orderwire.aio.total.relay import ChannelRelay
 from orderwire.participant.replica import repeats
 from orderwire.participant.replica.snapshots import SnapshotFile, encode_snapshot
+from orderwire.participant.total.hub.transactions import Transactions
 
 pytestmark = pytest.mark.network
 
@@ -164,6 +167,29 @@ async def test_a_lost_command_is_repeated_and_a_late_original_ignored(orderwire_
             late.write(command, headers=headers)
         await late.flush()
         assert await words_of(one, two) == ["x", "y"]
+
+
+@pytest.mark.parametrize("is_logged_late", [False, True])
+@asynchronous
+async def test_a_command_in_doubt_is_logged_once(brokers, name, is_logged_late, monkeypatch):
+    commit, committing, may_commit = Transactions.commit, asyncio.Event(), asyncio.Event()
+
+    async def commit_late(*arguments):
+        committing.set()
+        await may_commit.wait()
+        await commit(*arguments)
+
+    async with replicas(brokers, topic_of(name)) as (one, two, b):
+        monkeypatch.setattr(Transactions, "commit", commit_late)
+        (task,) = await started(two, "x")
+        await committing.wait()
+        await exclude(b)
+        if is_logged_late:
+            await until(lambda: names_of_members(b).count("b") == 2)
+        may_commit.set()
+        assert await task == 2
+        assert await words_of(two, one) == ["x"]
+        assert len(await values(brokers, name)) == len(["first", "x", "last"])
 
 
 @asynchronous

@@ -463,6 +463,11 @@ class Connections:
             join_address(*self._addresses[peer]),
         )
 
+    def leave_tunnel(self, peer: ProcessId) -> None:
+        """Reconnect to a silent member if its stream has a third host, which may have failed."""
+        if self.is_tunnelled(peer):
+            self.cut(peer)
+
     def cut(self, peer: ProcessId) -> None:
         """Abort a member's stream. It reconnects as after any other failure."""
         if (stream := self._streams.get(peer)) is not None:

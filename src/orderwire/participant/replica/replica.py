@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Generic, Protocol, Self, TypeVar
 
@@ -16,11 +17,12 @@ from orderwire.kernel import (
 )
 from orderwire.participant.participant import Participant
 from orderwire.participant.qos import SelectiveTotal
-from orderwire.participant.replica.repeats import Repeats, Verdict, id_of
-from orderwire.participant.replica.session import Session
+from orderwire.participant.replica.repeats import CommandId, Repeats, Verdict, id_of
+from orderwire.participant.replica.session import CHECK_S, Session
 from orderwire.participant.replica.snapshots import Progress, SnapshotFile, encode_snapshot
 from orderwire.participant.samples import Sample
 from orderwire.participant.topics import Topic
+from orderwire.participant.total.hub.domain import VoterDomain
 from orderwire.persistence.durability import Persistent
 
 _LOG = logging.getLogger(__name__)
@@ -102,11 +104,9 @@ class Replica(Generic[State]):
             self._start, self.state = loaded
         self._reader = self._participant.reader(self._topic, start=self._start.token or "earliest")
         self._repeats = self._start.repeats
-        order = self._topic.order
-        assert isinstance(order, SelectiveTotal)
-        self._session = Session(
-            self._participant, self._topic, self._repeats, logs_first=bool(order.voters)
-        )
+        domain = self._reader._domain
+        find = partial(self._find_logged, domain) if isinstance(domain, VoterDomain) else None
+        self._session = Session(self._participant, self._topic, self._repeats, find)
         for work in self._follow, self._send, self._save_periodically:
             self._tasks.append(task := asyncio.create_task(work()))
             task.add_done_callback(self._task_ended)
@@ -216,6 +216,31 @@ class Replica(Generic[State]):
         await self._reader.wait_replayed()
         await self._session.run()
 
+    async def _find_logged(self, domain: VoterDomain) -> set[CommandId]:
+        """Return the unfinished commands that the log has, so that tables get no second row."""
+        logged = set()
+
+        def note(sample: Sample) -> None:
+            if (own := self._session.awaiting(id_of(sample.headers))) is not None:
+                logged.add(own.id)
+
+        def skip(error: Exception, _: Sample) -> None:
+            if not reader.closed:
+                reader.skip()  # the replica's own reader gets the same error
+
+        while not domain.is_settled:
+            await asyncio.sleep(CHECK_S)
+        reader = self._participant.reader(
+            self._topic, start=self._token or "earliest", callback=note, on_error=skip
+        )
+        try:
+            await reader.wait_replayed()
+            while reader.pending:
+                await asyncio.sleep(CHECK_S)
+        finally:
+            reader.close()
+        return logged
+
     async def _follow(self) -> None:
         while True:
             try:
@@ -259,9 +284,12 @@ class Replica(Generic[State]):
             own.result, own.error = result, failure
             self._session.applied(own)
 
+    @property
+    def _token(self) -> str | None:
+        return self._start.token if self._last is None else self._last.token
+
     def _encode(self) -> bytes:
-        token = self._start.token if self._last is None else self._last.token
-        return encode_snapshot(Progress(self._topic.name, token, self._repeats), self.state)
+        return encode_snapshot(Progress(self._topic.name, self._token, self._repeats), self.state)
 
     async def _save_changes(self) -> None:
         if self._file is not None and (last := self._last) is not self._saved:

@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import secrets
 from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Container
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -36,13 +37,21 @@ class Session:
     """The unfinished commands of one replica."""
 
     def __init__(
-        self, participant: Participant, topic: Topic, repeats: Repeats, *, logs_first: bool
+        self,
+        participant: Participant,
+        topic: Topic,
+        repeats: Repeats,
+        find_logged: Callable[[], Awaitable[Container[CommandId]]] | None,
     ) -> None:
-        """With `logs_first`, the group delivers a command only after the log has it."""
+        """Pass `find_logged` if the group delivers a command only after the log has it.
+
+        After a lost membership, it returns the unfinished commands that need no retry.
+        """
         self._participant = participant
         self._topic = topic
         self._repeats = repeats
-        self._logs_first = logs_first
+        self._find_logged = find_logged
+        self._logs_first = find_logged is not None
         self._name = secrets.token_hex(8)
         self._numbers = itertools.count(1)
         self._unfinished: dict[int, Submission] = {}
@@ -99,6 +108,10 @@ class Session:
             try:
                 with contextlib.closing(self._participant.writer(self._topic)) as writer:
                     await self._use(writer)
+                logged = () if self._find_logged is None else await self._find_logged()
+                self._unsent = OrderedDict(
+                    (key, each) for key, each in self._unfinished.items() if each.id not in logged
+                )
             except OrderwireError as error:
                 self.fail_all(error)
             await asyncio.sleep(CHECK_S)
@@ -117,7 +130,7 @@ class Session:
                 else:
                     await self._flush(writer)
         except MembershipLostError:
-            self._unsent = OrderedDict(self._unfinished)
+            pass
         finally:
             self._writer = None
 

@@ -176,6 +176,8 @@ class Attachment:
         if self._owed_ticks is not None:
             self._owed_ticks += 1
             if self._owed_ticks >= self._session_ticks // 2:
+                assert self._peer is not None
+                self._links.suspect(self._peer)
                 self._leave("it does not respond")
         elif self._unsent_ticks >= IDLE_TICKS or (self.is_waiting and self._silent_ticks > 1):
             self._owed_ticks = 0 if self.is_attached else None

@@ -74,6 +74,8 @@ class VoterDomain(GroupDomain):
         self._streams: dict[int, Stream] = {}
         self._appender: Appender
         self._in_doubt: list[Stream] = []
+        self._own_members: set[Member] = set()
+        """This participant's sessions in the view. A former one stays while it waits for the log."""
 
     # Membership.
 
@@ -163,6 +165,9 @@ class VoterDomain(GroupDomain):
     def _install(self, group: Group, members: tuple[Member, ...]) -> None:
         """The hubs give a new member the greetings of the others."""
         self._keep_members(members)
+        self._own_members = {
+            each for each in members if each.process == group.me or each in self._own_members
+        }
         strangers = self._seats.strangers
         if self._term.joined.is_set():
             self._seats.greeted(strangers)
@@ -197,6 +202,12 @@ class VoterDomain(GroupDomain):
     def is_pending(self, stream: int, sequence: int) -> bool:
         """Return False: a sample is logged before it is delivered."""
         return False
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the log has every sample of earlier memberships that it will ever get."""
+        is_member = self._group is not None and self._group.excluded is None and bool(self._view)
+        return is_member and len(self._own_members) == 1
 
     def _refused(self, refusal: Refusal) -> None:
         if (stream := self._streams.pop(refusal.stream, None)) is not None:

@@ -87,6 +87,10 @@ class GroupLinks:
         elif self._endpoint.is_connected(peer) and peer in self._endpoint._listed:
             self._endpoint.send_control(peer, self._head + encode(frame))
 
+    def suspect(self, peer: ProcessId) -> None:
+        """Look for another path to a peer that does not respond."""
+        self._endpoint.connections.leave_tunnel(peer)
+
     def receive(self, peer: ProcessId, frame: Request | Response) -> None:
         """Check a peer's frame and pass it on. Raises RemoteProtocolError."""
         name = self._names[peer]
