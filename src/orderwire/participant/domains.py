@@ -21,10 +21,10 @@ from orderwire.participant.qos import Order, SelectiveTotal
 from orderwire.participant.quiet import Quiet
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.total.domain import TotalDomain, TotalPlace
+from orderwire.participant.total.durable.log_access import LogAccess
 from orderwire.participant.total.group_domain import GroupDomain
 from orderwire.participant.total.hub.domain import VoterDomain
 from orderwire.participant.total.hub.links import HubLinks
-from orderwire.participant.total.durable.log_access import LogAccess
 from orderwire.participant.total.voting import VotingGroups
 from orderwire.participant.tracing import Trace
 from orderwire.recorder.upload.brokers import Brokers

@@ -19,7 +19,8 @@ from service_harness.voter_groups import (
     voter_of,
 )
 
-from orderwire import BufferFullError, MemberChange, MembershipLostError, Topic
+from orderwire import BufferFullError, MemberChange, MembershipLostError, Topic, TransientLocal
+from orderwire.participant.total.hub.messages import Submit
 
 pytestmark = pytest.mark.network
 
@@ -137,6 +138,21 @@ async def test_a_client_leaves_a_voter_that_does_not_respond():
 
 
 @in_a_loop
+async def test_voters_and_clients_leave_the_tunnels_of_a_failed_host():
+    async with people("ana") as group:
+        everybody = [*await serving(group, IMPATIENT), ana := await group.start("ana")]
+        reader, writer = ana.reader(IMPATIENT), ana.writer(IMPATIENT)
+        await until(lambda: voter_of(ana))
+        connections = [each._endpoint.connections for each in everybody]
+        await until(lambda: all(len(each._streams) == 3 for each in connections))
+        for stream in [stream for each in connections for stream in each._streams.values()]:
+            stream.tunnelled = True
+            stream.send = lambda *arguments: True
+        writer.write(b"0")
+        assert await data(reader, 1) == numbers(1)
+
+
+@in_a_loop
 async def test_all_members_see_clients_come_and_go_at_the_same_positions():
     async with people("viewer", "closing", "frozen") as group:
         a, b, _ = await serving(group, IMPATIENT)
@@ -173,6 +189,55 @@ async def test_all_members_see_clients_come_and_go_at_the_same_positions():
         resume()
         with pytest.raises(MembershipLostError, match="did not respond in time"):
             await lost.read(DEADLINE_S)
+
+
+@pytest.mark.parametrize("topic", [TOPIC, Topic(TOPIC.name, ORDER, durability=TransientLocal())])
+@pytest.mark.parametrize("joins_first", ["writer", "reader"])
+@in_a_loop
+async def test_clients_that_join_together_leave_no_gap_in_a_writers_samples(topic, joins_first):
+    def postpone_messages(client):
+        links, postponed = domain_of(client)._links, []
+        send = links.send
+
+        def send_others(peer, frame):
+            postponed.append((peer, frame)) if isinstance(frame, Submit) else send(peer, frame)
+
+        def resume():
+            del links.send
+            for arguments in postponed:
+                send(*arguments)
+
+        links.send = send_others
+        return resume
+
+    async with people("ana", "ben") as group:
+        a, *_ = await serving(group)
+        first = a.reader(TOPIC)
+        ana, ben = await group.start("ana"), await group.start("ben")
+        if joins_first == "reader":
+            reader = ben.reader(TOPIC)
+            greet = postpone_messages(ben)
+            await until(lambda: domain_of(ben)._view)
+        writer = ana.writer(topic)
+        write = postpone_messages(ana)
+        writer.write(b"0")
+        await until(lambda: "a" in names_of_members(ana))
+        if joins_first == "writer":
+            reader = ben.reader(TOPIC)
+            greet = postpone_messages(ben)
+            await until(lambda: domain_of(ben)._view)
+        writer.write(b"1")
+        write()
+        while (await first.read(DEADLINE_S)).data != b"1":
+            pass
+        greet()
+        await until(lambda: "ben" in names_of_members(ana))
+        await writer.wait_matched(2, DEADLINE_S)
+        writer.write(b"2")
+        received = []
+        while b"2" not in received:
+            received.append((await reader.read(DEADLINE_S)).data)
+        assert received == numbers(3)[-len(received) :]
 
 
 @in_a_loop

@@ -1,7 +1,6 @@
 """With voters, one fenced appender logs each sample before any reader sees it."""
 
 import asyncio
-import itertools
 from pathlib import Path
 
 import pytest
@@ -51,11 +50,13 @@ def appender_among(voters):
 
 async def fill(writer, payload):
     """Write until the send buffer is full, and return the count."""
-    for count in itertools.count():
+    count = 0
+    while True:
         try:
             writer.write(payload)
         except BufferFullError:
             return count
+        count += 1
         await asyncio.sleep(0.001)
 
 

@@ -189,7 +189,9 @@ async def test_a_replica_learns_that_a_new_group_has_missed_its_samples(
         await founder.flush(DEADLINE_S)
         admit()
         # The reader may find the new sample in the log before its member has rejoined.
-        with pytest.raises((MembershipLostError, UnknownOrderError), match="founded again|follows"):
+        with pytest.raises(
+            (MembershipLostError, UnknownOrderError), match=r"founded again|follows"
+        ):
             await data(reader, 2)
         await writer.flush(DEADLINE_S)
 

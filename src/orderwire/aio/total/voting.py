@@ -74,6 +74,10 @@ class Links(Protocol):
         """Send a message."""
         ...
 
+    def suspect(self, name: str) -> None:
+        """Look for another path to a voter that has fallen silent."""
+        ...
+
     def older_release(self) -> str:
         """Describe a voter that runs an incompatible release, or return an empty string."""
         ...
@@ -113,6 +117,7 @@ class VotingNode:
         self._indications: deque[object] = deque()
         self._hosts: dict[Node, str] = {}
         """The address of each voter that was heard lately."""
+        self._heard_names: set[str] = set()
         self._probes: dict[int, RelayProbe] = {}
         """By `Heartbeat.run`."""
         self._changed = asyncio.Event()
@@ -178,6 +183,10 @@ class VotingNode:
         self._timer = self._loop.call_later(delay_s + 0.001, self._wake)  # uvloop rounds down
         self._apply(effects)
         heard = core.voters_heard()
+        names = {each.name for each in heard}
+        for name in self._heard_names - names:
+            self.links.suspect(name)
+        self._heard_names = names
         for node in self._hosts.keys() - {*heard, core.view.host}:
             del self._hosts[node]
         for run in self._probes.keys() - {each.run for each in heard.values()}:

@@ -126,9 +126,7 @@ class Sending(Membership):
         group = self._group
         if not self._term.joined.is_set():
             if outlet.unseated or outlet.name in self._sent_to_unidentified:
-                self._sent_to_unidentified.add(outlet.name)
-                self._starts.skips.record(outlet.name, -1)  # the whole first view
-                return None, 0
+                return None, self._to_first_view(outlet)
         elif group is not None and (mask := self._reading_members(group, outlet)):
             self._starts.skips.record(outlet.name, mask)
             return group, mask
@@ -136,6 +134,12 @@ class Sending(Membership):
         self._counters.unread += 1
         outlet.samples += samples
         return None
+
+    def _to_first_view(self, outlet: Outlet) -> int:
+        """Return the mask of a write while joining, which goes to the whole first view."""
+        self._sent_to_unidentified.add(outlet.name)
+        self._starts.skips.record(outlet.name, -1)
+        return 0
 
     def _reading_members(self, group: Group, outlet: Outlet) -> int:
         view = group.view

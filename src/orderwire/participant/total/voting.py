@@ -67,6 +67,11 @@ class _Links:
             if endpoint.is_connected(peer) and peer in endpoint._listed:
                 endpoint.send_control(peer, data)
 
+    def suspect(self, name: str) -> None:
+        for peer in self.voters():
+            if self._members.names[peer] == name:
+                self._endpoint.connections.leave_tunnel(peer)
+
     def inquire(self, peers: Iterable[ProcessId]) -> None:
         """Make the voters of release 0.7.0 among these respond, as they do to an idle client."""
         own = msgspec.msgpack.encode(self._members.names[self._endpoint.me])

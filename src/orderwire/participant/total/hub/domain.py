@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 
 from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.total.member import EVERYBODY, TotalMessage
+from orderwire.aio.total.member import TotalMessage
 from orderwire.kernel import PersistenceError, ProcessId
 from orderwire.ordering.total.pdu import Member
 from orderwire.ordering.total.voting.service import QUARANTINE_SESSIONS
@@ -257,11 +257,14 @@ class VoterDomain(GroupDomain):
         messages = pack_envelopes(envelopes, BATCH_BYTES)
         self._require_buffer_space(group, outlet, len(messages), sum(len(it[0]) for it in messages))
         outlet.samples += len(envelopes)
-        mask = EVERYBODY if group is None else self._reading_members(group, outlet) | 1 << group.me
+        if group is None:
+            mask = self._to_first_view(outlet)
+        else:
+            mask = self._reading_members(group, outlet) | 1 << group.me
+            self._starts.skips.record(outlet.name, mask)
         described = outlet.name, outlet.schema, -1 if group is None else group.view.number, mask
         if self._schemas.is_due(*described):
             self._queue(group, mask, self._schemas.announce(*described) + _EMPTY_MESSAGE)
-        self._starts.skips.record(outlet.name, mask)
         return self._write_whole(group, mask, outlet.name, messages, first)
 
     def _has_sent_samples(self, group: Group) -> bool:

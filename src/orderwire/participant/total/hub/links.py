@@ -88,8 +88,10 @@ class GroupLinks:
             self._endpoint.send_control(peer, self._head + encode(frame))
 
     def suspect(self, peer: ProcessId) -> None:
-        """Look for another path to a peer that does not respond."""
-        self._endpoint.connections.leave_tunnel(peer)
+        """Look for other paths if a silent voter is behind a tunnel, whose host others may share."""
+        connections = self._endpoint.connections
+        for each in self.voters() if connections.is_tunnelled(peer) else ():
+            connections.leave_tunnel(each)
 
     def receive(self, peer: ProcessId, frame: Request | Response) -> None:
         """Check a peer's frame and pass it on. Raises RemoteProtocolError."""
