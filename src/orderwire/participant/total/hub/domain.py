@@ -75,7 +75,7 @@ class VoterDomain(GroupDomain):
         self._appender: Appender
         self._in_doubt: list[Stream] = []
         self._own_members: set[Member] = set()
-        """This participant's sessions in the view. A former one stays while it waits for the log."""
+        """Its own sessions in the view. A former one stays while it waits for the log."""
 
     # Membership.
 

@@ -88,7 +88,7 @@ class GroupLinks:
             self._endpoint.send_control(peer, self._head + encode(frame))
 
     def suspect(self, peer: ProcessId) -> None:
-        """Look for other paths if a silent voter is behind a tunnel, whose host others may share."""
+        """Leave all tunnels if a silent voter is behind one, since they may share a host."""
         connections = self._endpoint.connections
         for each in self.voters() if connections.is_tunnelled(peer) else ():
             connections.leave_tunnel(each)
