@@ -256,7 +256,9 @@ class Service:
         """These processes, by default all, work and report that they are ready."""
         self.wait_working(*names)
         for name in set(names or self.running) - {VISITOR}:
-            self.expect(partial(self._is_ready, name), f"{name} works, but is not ready")
+            # A voter that has failed often works as a client until it is readmitted.
+            limit_s = self.shape.recovery_s if name in self.voters else None
+            self.expect(partial(self._is_ready, name), f"{name} works, but is not ready", limit_s)
 
     def _is_ready(self, name):
         self.supervise()
@@ -269,10 +271,10 @@ class Service:
         if any(self.history.has_confirmed(each.id, since) for each in processes):
             self.problems.append(f"a command was confirmed {why}")
 
-    def expect(self, condition, problem):
+    def expect(self, condition, problem, limit_s=None):
         """Return whether a condition soon holds. If it does not, that is one of the `problems`."""
         try:
-            return until(condition, seconds=self.shape.readiness_s)
+            return until(condition, seconds=limit_s or self.shape.readiness_s)
         except AssertionError:
             self.supervise()
             self.problems.append(problem)
