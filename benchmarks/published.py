@@ -29,7 +29,6 @@ NAMES = {
     "zenoh": "Zenoh",
     "zmq": "ZeroMQ",
 }
-FAULTS = {"close": "Closed", "kill": "Killed", "freeze": "Frozen", "partition": "Cut off"}
 MODES = {
     "active-standby": "Active-standby",
     "active-active": "Active-active, as published",
@@ -133,17 +132,6 @@ def selectivity() -> Table:
         yield name.partition(" read")[0], ratio
 
 
-def failover() -> Table:
-    result = run("service.py")["ours"]
-    yield "Fault", "Rounds", "Longest pause if the member runs the relay (s)", "If it does not (s)"
-    for fault, title in FAULTS.items():
-        by_role = {key: own for key, own in result.items() if key.startswith(fault)}
-        rounds = sum(own["rounds"] for own in by_role.values())
-        with_relay = by_role.pop(f"{fault}: relay's host")
-        without_s = max(own["longest_s"] for own in by_role.values())
-        yield title, rounds, with_relay["longest_s"], without_s
-
-
 def modes() -> Table:
     options = "--systems none --parts users --megabits 20 --producers 1 16"
     rates = {
@@ -175,7 +163,7 @@ def broker() -> Table:
 PARTS: dict[str, Callable[[], Table]] = {
     part.__name__: part
     for part in (
-        *(causal, metadata, discovery, selectivity, failover, modes),
+        *(causal, metadata, discovery, selectivity, modes),
         *(plant, ingest, camera, causes, network, host, total, broker),
     )
 }

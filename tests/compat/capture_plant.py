@@ -9,7 +9,7 @@ from broker_harness.persistent_topics import numbers, take
 from polling import DEADLINE_S
 from release_harness import plant as harness
 from released import lake_digests, run
-from service_harness.total_log import crash, service, settled, stop_appending
+from service_harness.total_log import crash, service
 
 from orderwire.pipeline import Lake
 from orderwire.pipeline.spark.session import spark_session
@@ -60,27 +60,23 @@ def checkpoints(folder):
 def voters(folder):
     """The log of a group with voters, and the spool of its writer `client`, which has died.
 
-    The writer appended the samples 0 to 2, and another member took over 3 to 7. That member then
-    wrote 8 and 9. The result has the token of each sample, from a reader that got them live.
+    That writer wrote the samples 0 to 7, and a voter then wrote 8 and 9.
+    The result has the token of each sample, from a reader that got them live.
     """
 
-    async def take_over(brokers):
+    async def write(brokers):
         options = {"client": {"spool": folder / "spool"}, "retention_ms": -1}
         async with service(brokers, "ledger", **options) as group:
-            group.writer.write_many(numbers(3))
-            await group.client.flush(DEADLINE_S)
-            stop_appending(group.client)
-            group.writer.write_many(numbers(3, 8))
+            group.writer.write_many(numbers(8))
             samples, _ = [await take(reader, 8) for reader in group.readers]
             await group.client.flush_spool(DEADLINE_S)
             await crash(group.client)
-            await settled(group.a, group.b)
             group.a.writer(group.topic).write_many(numbers(8, 10))
             await group.a.flush(DEADLINE_S)
             return [each.token for each in samples + await take(group.readers[0], 2)]
 
     with start_broker(folder / "broker") as broker:
-        return {"tokens": asyncio.run(take_over(broker.address))}
+        return {"tokens": asyncio.run(write(broker.address))}
 
 
 PARTS = (plant, checkpoints, voters)

@@ -1,5 +1,6 @@
 """A group with voters continues from its log after a takeover. See `capture_plant.py`.
 
+In the log of 0.7.0, the writer appended the samples 0 to 2, and another member took over 3 to 7.
 Brokers keep fences only in memory, so it is the log that stops the dead writer's repetitions.
 """
 

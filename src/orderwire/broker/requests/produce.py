@@ -1,4 +1,8 @@
-"""Produce: append record batches."""
+"""Produce: append record batches.
+
+`produce` can serve any request, and two fast paths serve the common ones. A new admission rule
+belongs in `produce` and in `fast_path_partition`, which decides whether a request may take one.
+"""
 
 from functools import partial
 
