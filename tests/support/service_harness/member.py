@@ -5,6 +5,7 @@ import contextlib
 import hashlib
 import logging
 import runpy
+import signal
 import sys
 from functools import partial
 from pathlib import Path
@@ -163,6 +164,7 @@ class PlainWriter:
 
 def main():
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     status = 0
     try:
         with contextlib.suppress(KeyboardInterrupt):

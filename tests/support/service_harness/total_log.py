@@ -59,7 +59,11 @@ async def crash(participant):
     if (appender := participant._persistent._appender) is not None:
         close = appender.close
         appender.close = lambda timeout_s: close(0)
-    domain_of(participant)._group._member.close()
+    domain = domain_of(participant)
+    if domain.order.voters:
+        domain._links.send = lambda peer, frame: None
+    else:
+        domain._group._member.close()
     with suppress(PersistenceError):
         await participant.close(linger_s=0)
 
