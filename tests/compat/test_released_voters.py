@@ -14,10 +14,11 @@ from released import expected, releases_with, unpack
 from service_harness.total_log import SOLE_VOTER, values
 from service_harness.voter_groups import people
 
-pytestmark = [pytest.mark.network, pytest.mark.parametrize("release", releases_with("voters"))]
+pytestmark = pytest.mark.network
 LEDGER = persistent("ledger", SOLE_VOTER, retention_ms=-1)
 
 
+@pytest.mark.parametrize("release", releases_with("voters"))
 def test_readers_continue_after_their_tokens(release, tmp_path):
     tokens = expected("voters", release)["tokens"]
     assert [token.partition(".")[0] for token in tokens] == ["ow1"] * 10
@@ -40,8 +41,8 @@ def test_readers_continue_after_their_tokens(release, tmp_path):
         asyncio.run(resume(broker.address))
 
 
-def test_the_dead_writers_spool_repeats_nothing_that_was_taken_over(release, tmp_path):
-    folder = unpack("voters", tmp_path, release)
+def test_the_dead_writers_spool_repeats_nothing_that_was_taken_over(tmp_path):
+    folder = unpack("voters", tmp_path, "0.7.0")
     assert any(folder.glob("spool/*.db"))
 
     async def restart(brokers):

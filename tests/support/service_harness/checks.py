@@ -94,6 +94,9 @@ def finish(service):
     samples = [tuple(json.loads(own)[1:3]) for each, _ in records if (own := each.get("orderwire"))]
     if repeated := len(samples) - len(set(samples)):
         problems.append(f"the log has {repeated} samples twice")
+    commands = [own for each, _ in records if (own := each.get("orderwire-command"))]
+    if repeated := len(commands) - len(set(commands)):
+        problems.append(f"the log has {repeated} commands twice")
     confirmed = [each for each in operations if each.ended]
     if lost := {each.value for each in confirmed} - {None, *(each.value for _, each in records)}:
         problems.append(f"the log lacks {len(lost)} confirmed writes")
