@@ -104,7 +104,7 @@ class Replica(Generic[State]):
             self._start, self.state = loaded
         self._reader = self._participant.reader(self._topic, start=self._start.token or "earliest")
         self._repeats = self._start.repeats
-        domain = self._reader._domain
+        domain: object = self._reader._domain
         find = partial(self._find_logged, domain) if isinstance(domain, VoterDomain) else None
         self._session = Session(self._participant, self._topic, self._repeats, find)
         for work in self._follow, self._send, self._save_periodically:
