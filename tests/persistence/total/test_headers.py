@@ -86,12 +86,12 @@ async def test_a_reader_that_opens_during_writes_misses_nothing(
 @asynchronous
 async def test_an_unread_persistent_sample_has_a_second_holder(orderwire_broker, name, zookeeper):
     async with members(orderwire_broker, name, zookeeper) as group:
-        a, b, _ = await started(group)
+        a, b, c = await started(group)
         writer = b.writer(persistent(name, group.order))
         await writer.flush(DEADLINE_S)
         stop_appending(b)
         assert writer.write(payload(0)).members == 2
-        await until(lambda: a.counters.delivered)
+        await until(lambda: a.counters.delivered or c.counters.delivered)
         await crash(b)
-        await settled(a)
+        await settled(a, c)
         assert await values(orderwire_broker, name) == [payload(0)]
