@@ -19,6 +19,10 @@ Table: TypeAlias = Iterator[tuple[str | float, ...]]
 """The column titles, and then the rows."""
 NAMES = {
     "ours": "Orderwire",
+    "local": "Orderwire, without a server",
+    "address": "Orderwire, `up`",
+    "address-tls": "Orderwire, `up` with TLS",
+    "tls": "Orderwire, `bootstrap` with TLS",
     "bounded-jang": "Orderwire, `DeltaCausal`",
     "cyclone": "Cyclone DDS",
     "dds": "Cyclone DDS",
@@ -119,11 +123,12 @@ def metadata() -> Table:
 
 
 def discovery() -> Table:
-    yield "System", "Time until all are matched (s)"
-    for system, seconds in run("startup.py").items():
-        if seconds is None:
-            raise RuntimeError(f"{NAMES[system]} has not finished")
-        yield NAMES[system], seconds
+    costs = "CPU time per participant (ms)", "Sockets per participant", "MiB per participant"
+    yield "System", "Time until all are matched (s)", *costs
+    for way, figures in run("boot.py").items():
+        if figures is None:
+            raise RuntimeError(f"{NAMES[way]} has not finished")
+        yield NAMES[way], *(figures[key] for key in ("seconds", "cpu_ms", "sockets", "mib"))
 
 
 def selectivity() -> Table:
