@@ -4,6 +4,7 @@ Orderwire runs `TotalGroup`, with the relay in member 0's process. The baselines
 closed process groups (agreed order), JGroups' sequencer, one NATS server and PySyncObj (Raft,
 1 ms tick, no log compaction). Every message goes to all members. Figures are medians over the runs.
 
+All connections use mutual TLS, which leaves NATS as the only baseline. --plaintext runs them all.
 With --voters, it compares a `SelectiveTotal` topic with voters and one with a separate relay.
 
 saturated  three members write 200-byte messages at full speed (not run for JGroups)
@@ -37,9 +38,10 @@ GOALS = {"messages_per_s": 10_000, "paced": 2.0, "lossy": (10.0, 100.0)}
 
 def run(system: str, load: str, options: argparse.Namespace) -> dict[str, Any]:
     """Run one system once. A failed run has an `error`."""
+    tls = not options.plaintext
     if load == "saturated":
         return order_runs.flood(
-            system, members=FLOOD_MEMBERS, count=options.messages, size=FLOOD_BYTES
+            system, members=FLOOD_MEMBERS, count=options.messages, size=FLOOD_BYTES, tls=tls
         )
     members, interval_ms, loss = STEADY[load]
     return order_runs.steady(
@@ -50,6 +52,7 @@ def run(system: str, load: str, options: argparse.Namespace) -> dict[str, Any]:
         interval_ms=interval_ms,
         drain_s=options.drain,
         lifetime_ms=0.0,
+        tls=tls,
     )
 
 
@@ -80,9 +83,15 @@ def main() -> None:
         "--messages", type=harness.at_least(1), default=5_000, help="per member, when saturated"
     )
     parser.add_argument("--loads", nargs="+", default=LOADS, choices=LOADS, help="workloads")
-    parser.add_argument("--rivals", nargs="*", default=RIVALS, choices=RIVALS, help="baselines")
+    parser.add_argument("--rivals", nargs="*", choices=RIVALS, help="baselines")
     parser.add_argument("--voters", action="store_true", help="compare voters with a relay")
+    parser.add_argument("--plaintext", action="store_true", help="compare without TLS")
     options = parser.parse_args()
+    possible = RIVALS if options.plaintext else ("nats",)
+    if options.rivals is None:
+        options.rivals = possible
+    if unsecured := sorted(set(options.rivals) - set(possible)):
+        parser.error(f"{', '.join(unsecured)} cannot use TLS here; add --plaintext")
     subject = "voters" if options.voters else OURS
     if options.voters:
         options.rivals = ["separate-relay"]

@@ -33,6 +33,7 @@ NAMES = {
     "zenoh": "Zenoh",
     "zmq": "ZeroMQ",
 }
+SECURITY = {"TLS": "", "plaintext": "--plaintext"}
 MODES = {
     "active-standby": "Active-standby",
     "active-active": "Active-active, as published",
@@ -93,11 +94,12 @@ def causes() -> Table:
 
 def network() -> Table:
     cases = "plain-64 causal-64 causal-1k keyed-topics blocking-keyed blocking-take-4k rtt-causal"
-    yield "Case", "Unit", "Peer", "Orderwire", "Peer's figure", "Ratio"
-    for name, row in run("everyday.py", f"{cases} --repeats 5").items():
+    tls, plain = (run("everyday.py", f"{cases} {flag}") for flag in SECURITY.values())
+    yield "Case", "Unit", "Orderwire", "Zenoh", "Ratio", "Ratio without TLS"
+    for name, row in tls.items():
         case = everyday_node.CASES[name]
         unit = "µs per round trip" if case.kind == "rtt" else "Messages per second"
-        yield case.title, unit, NAMES[case.peer], row["ours"], row["theirs"], row["ratio"]
+        yield case.title, unit, row["ours"], row["theirs"], row["ratio"], plain[name]["ratio"]
 
 
 def host() -> Table:
@@ -149,12 +151,15 @@ def modes() -> Table:
 
 
 def total() -> Table:
-    result = run("peers_total.py", "--rivals nats --messages 15000 --drain 1.5 --repeats 1")
+    options = "--rivals nats --messages 30000 --drain 1.5"
     latencies = "Paced: median (ms)", "Lossy: median (ms)", "Lossy: p99 (ms)"
     yield "System", "Saturated (messages per second)", *latencies
-    for system, loads in ({"ours": result["ours"]} | result["rivals"]).items():
-        flood, paced, lossy = (measured(loads, each) for each in ("saturated", "paced", "lossy"))
-        yield NAMES[system], flood["messages_per_s"], paced["ms50"], lossy["ms50"], lossy["ms99"]
+    for security, flag in SECURITY.items():
+        result = run("peers_total.py", f"{options} {flag}")
+        for system, loads in ({"ours": result["ours"]} | result["rivals"]).items():
+            flood, paced, lossy = (measured(loads, key) for key in ("saturated", "paced", "lossy"))
+            figures = flood["messages_per_s"], paced["ms50"], lossy["ms50"], lossy["ms99"]
+            yield f"{NAMES[system]}, {security}", *figures
 
 
 def broker() -> Table:

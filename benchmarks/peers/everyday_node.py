@@ -1,7 +1,8 @@
 """The cases of `everyday.py`, and each system's publisher and subscriber.
 
-Arguments: system, role (`pub`, `sub0`, …), case, number of messages, folder with certificates.
-A subscriber prints `ready` once it listens. The result is a line that starts with `=`.
+Arguments: system, role (`pub`, `sub0`, …), case, number of messages, and the folder with the
+certificates, or an empty string for plaintext. A subscriber prints `ready` once it listens. The
+result is a line that starts with `=`.
 """
 
 import asyncio
@@ -86,7 +87,7 @@ CASES = {
     "rtt-blocking": Case("Blocking API", "zenoh", blocking=True, **PINGS),
     "rtt-request": Case("Request/reply", "zenoh", blocking=True, request=True, **PINGS),
 }
-"""Where the peer is Zenoh, Orderwire uses Δ-causal order."""
+"""Where `peer` is Zenoh, Orderwire uses Δ-causal order."""
 
 
 @dataclass
@@ -131,7 +132,7 @@ def read_topics(case, role):
     return [int(role[3:])] if case.apart else range(case.topics)
 
 
-def ours(case, role, keys=None):
+def ours(case, role, keys):
     import orderwire as ow
 
     order = ow.DeltaCausal(lifetime_ms=20_000) if case.peer == "zenoh" else ow.Unordered()
@@ -140,10 +141,12 @@ def ours(case, role, keys=None):
     back = ow.Topic("back", order)
     data = Reading("boiler", 81.5, 7) if case.typed else bytes(case.size)
     members = {f"sub{i}": f"{SUB}:{PORT + i}" for i in range(case.subscribers)}
-    options = {"members": {"pub": f"{PUB}:{PORT}"} | members, "restarted": False, "insecure": True}
+    options = {"members": {"pub": f"{PUB}:{PORT}"} | members, "restarted": False}
     if keys:
         paths = {"cert": f"{keys}/{role}.pem", "key": f"{keys}/{role}.key", "ca": f"{keys}/ca.pem"}
         options["credentials"] = ow.Credentials.load(**paths)
+    else:
+        options["insecure"] = True
     count, queue = Count(case), {"queue_samples_max": case.count, "queue_bytes_max": 1 << 30}
     tags = {"key": b"valve-7", "headers": {"unit": b"bar"}} if case.keyed else {}
 
@@ -227,12 +230,18 @@ def ours(case, role, keys=None):
         asyncio.run(main())
 
 
-def zenoh(case, role):
+def zenoh(case, role, keys):
     import msgspec
     import zenoh as z
 
-    addresses = [f"tcp/{SUB}:{PORT + i}" for i in range(case.subscribers)]
+    addresses = [f"{'tls' if keys else 'tcp'}/{SUB}:{PORT + i}" for i in range(case.subscribers)]
     config = z.Config()
+    if keys:
+        tls = {"root_ca_certificate": f"{keys}/ca.pem", "enable_mtls": True}
+        for side in "listen", "connect":
+            tls[f"{side}_certificate"] = f"{keys}/{role}.pem"
+            tls[f"{side}_private_key"] = f"{keys}/{role}.key"
+        config.insert_json5("transport/link/tls", json.dumps(tls))
     config.insert_json5("scouting/multicast/enabled", "false")
     config.insert_json5("transport/shared_memory/enabled", "false")
     listen, connect = ([], addresses) if role == "pub" else ([addresses[int(role[3:])]], [])
@@ -362,10 +371,10 @@ def main():
     os.environ["ORDERWIRE_LOCAL_LINK"] = "0"  # the two hosts share a kernel
     if case.peer == "kafka":
         asyncio.run(ours_log(case)) if system == "ours" else kafka_log(case)
-    elif system == "ours" and case.peer == "plain":
-        ours(case, role, keys)
+    elif system == "zmq":
+        zmq(case, role)
     else:
-        {"ours": ours, "plain": ours, "zenoh": zenoh, "zmq": zmq}[system](case, role)
+        (zenoh if system == "zenoh" else ours)(case, role, keys)
 
 
 if __name__ == "__main__":

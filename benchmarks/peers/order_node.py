@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import ctypes
 import json
+import ssl
 import sys
 import threading
 import time
@@ -23,6 +24,7 @@ from typing import Any
 from clients import DdsTopic, zenoh_session
 
 from orderwire import (
+    Credentials,
     DeltaCausal,
     Fifo,
     Order,
@@ -34,7 +36,7 @@ from orderwire import (
     TotalGroupSettings,
     Unordered,
 )
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
+from orderwire.aio.total.relay import ChannelRelay
 
 PORT = 7_800
 RELAY_PORT = 7_801
@@ -97,6 +99,13 @@ def addresses(options: argparse.Namespace) -> list[str]:
     return [f"{network}.{each + 1}" for each in range(options.members)]
 
 
+def credentials(options: argparse.Namespace, name: object) -> Credentials | None:
+    """Return a certificate from `--keys`, or None for plaintext."""
+    if (keys := options.keys) is None:
+        return None
+    return Credentials.load(cert=keys / f"{name}.pem", key=keys / f"{name}.key", ca=keys / "ca.pem")
+
+
 @contextlib.asynccontextmanager
 async def participant(options: argparse.Namespace, member: Member) -> AsyncIterator[None]:
     """Take part with a topic of the family of causal orders."""
@@ -118,13 +127,15 @@ async def total_group(options: argparse.Namespace, member: Member) -> AsyncItera
     where = (addresses(options)[0], RELAY_PORT)
     relay = None
     if options.me == 0:
-        relay = await ChannelRelay.open(where, RelaySettings())
+        relay = await ChannelRelay.open(where, credentials=credentials(options, "hub"))
     group = await TotalGroup.join(
         f"{where[0]}:{RELAY_PORT}",
         me=options.me,
         members=options.members,
         bind=options.own_ip,
-        settings=TotalGroupSettings(insecure=True),
+        settings=TotalGroupSettings(
+            credentials=credentials(options, options.me), insecure=not options.keys
+        ),
     )
     waiting: asyncio.Queue[bytes] = asyncio.Queue()
     member.write = waiting.put_nowait
@@ -154,7 +165,8 @@ async def total_topic(options: argparse.Namespace, member: Member) -> AsyncItera
         topic = Topic("t", SelectiveTotal(voters=tuple(hosts)))
     else:
         topic = Topic("t", SelectiveTotal(relay=f"{options.hub_ip}:{RELAY_PORT}"))
-    async with Participant(str(options.me), members=hosts, insecure=True) as taking_part:
+    security = {"credentials": credentials(options, options.me), "insecure": not options.keys}
+    async with Participant(str(options.me), members=hosts, **security) as taking_part:
         taking_part.reader(topic, callback=lambda sample: member.take(sample.data))
         writer = taking_part.writer(topic)
         waiting: asyncio.Queue[bytes] = asyncio.Queue()
@@ -266,7 +278,11 @@ async def nats_server(options: argparse.Namespace, member: Member) -> AsyncItera
     """Publish and subscribe at one NATS server."""
     import nats
 
-    client = await nats.connect(f"nats://{options.hub_ip}:4222")
+    tls = None
+    if keys := options.keys:
+        tls = ssl.create_default_context(cafile=keys / "ca.pem")
+        tls.load_cert_chain(keys / f"{options.me}.pem", keys / f"{options.me}.key")
+    client = await nats.connect(f"nats://{options.hub_ip}:4222", tls=tls)
 
     async def heard(message: Any) -> None:
         member.take(message.data)
@@ -430,6 +446,7 @@ def main() -> None:
     parser.add_argument("--lifetime-ms", type=float, default=1_000.0, help="message lifetime Δ")
     parser.add_argument("--flood", type=int, default=0, help="messages to send at full speed")
     parser.add_argument("--size", type=int, default=200, help="message size of a flood")
+    parser.add_argument("--keys", type=Path, help="certificates for total order and NATS")
     asyncio.run(live(parser.parse_args()))
 
 

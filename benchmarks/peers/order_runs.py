@@ -14,6 +14,8 @@ from peers.order_audit import cross_check
 from peers.prerequisites import JGROUPS_JAR, build
 from peers.testbed import START_DELAY_S, Node, RunError, Testbed, address, start_together, testbed
 
+from orderwire.aio.security.authority import Authority
+
 NODE = Path(__file__).with_name("order_node.py")
 NATS_PORT = 4222
 RELAY_PORT = 7_801
@@ -51,11 +53,12 @@ def steady(
     drain_s: float,
     lifetime_ms: float,
     log_file: Path | None = None,
+    tls: bool = False,
 ) -> dict[str, Any]:
     """Publish and reply under loss, then drain without loss. A failed run has an `error`."""
     extra = ("--lifetime-ms", lifetime_ms)
     try:
-        with _group(system, members, seconds, interval_ms, *extra) as (bed, nodes):
+        with _group(system, members, seconds, interval_ms, *extra, tls=tls) as (bed, nodes):
             bed.set_loss(loss_percent)
             start_together(nodes)
             time.sleep(START_DELAY_S + seconds)
@@ -70,11 +73,11 @@ def steady(
         return {"error": str(error)}
 
 
-def flood(system: str, *, members: int, count: int, size: int) -> dict[str, Any]:
+def flood(system: str, *, members: int, count: int, size: int, tls: bool = False) -> dict[str, Any]:
     """Let each member publish `count` messages at full speed. A failed run has an `error`."""
     extra = ("--flood", count, "--size", size)
     try:
-        with _group(system, members, FLOOD_TIMEOUT_S, 0, *extra) as (bed, nodes):
+        with _group(system, members, FLOOD_TIMEOUT_S, 0, *extra, tls=tls) as (bed, nodes):
             start_together(nodes)
             outputs = _outputs(bed, nodes)
     except RunError as error:
@@ -90,7 +93,7 @@ def flood(system: str, *, members: int, count: int, size: int) -> dict[str, Any]
 
 @contextlib.contextmanager
 def _group(
-    system: str, members: int, seconds: float, interval_ms: float, *extra: object
+    system: str, members: int, seconds: float, interval_ms: float, *extra: object, tls: bool
 ) -> Iterator[tuple[Testbed, list[Node]]]:
     """Start the servers and members, and wait until all are ready."""
     program = [sys.executable, str(NODE)]
@@ -99,10 +102,20 @@ def _group(
         program = ["java", "-Xmx128m", "-cp", f"{JGROUPS_JAR}:{classes}", "JGroupsNode"]
     hub = address(members)
     with contextlib.ExitStack() as cleanup, testbed(members + 1) as bed:
+        nats_tls, relay_tls = [], ["--insecure"]
+        if tls:
+            authority = Authority.create(bed.folder)
+            for me in range(members):
+                authority.issue(str(me))
+            (cert, key), ca = authority.issue("hub", hosts=[hub]), authority.ca
+            nats_tls = ["--tlsverify", f"--tlscert={cert}", f"--tlskey={key}", f"--tlscacert={ca}"]
+            relay_tls = [f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={ca}"]
+            extra += ("--keys", bed.folder)
         if system == "nats":
-            bed.start(members, "nats-server", "-a", hub, "-p", NATS_PORT).wait_listening(NATS_PORT)
+            server = ("nats-server", "-a", hub, "-p", NATS_PORT, *nats_tls)
+            bed.start(members, *server).wait_listening(NATS_PORT)
         if system == "separate-relay":
-            relay = ("-m", "orderwire", "channel", f"--listen={hub}:{RELAY_PORT}", "--insecure")
+            relay = ("-m", "orderwire", "channel", f"--listen={hub}:{RELAY_PORT}", *relay_tls)
             bed.start(members, sys.executable, *relay).wait_listening(RELAY_PORT)
         if system == "cpg":
             for daemon in _start_corosync(bed, members):
