@@ -38,7 +38,11 @@ def run(command: str, **environment: str) -> Any:
     ("command", "peer", "program"),
     [
         ("peers_order.py --rivals", "cpg", "corosync"),
-        ("peers_total.py --rivals", "jgroups-seq", "apt-get install default-jdk-headless"),
+        (
+            "peers_total.py --plaintext --rivals",
+            "jgroups-seq",
+            "apt-get install default-jdk-headless",
+        ),
     ],
 )
 def test_a_missing_peer_is_reported(command: str, peer: str, program: str, tmp_path: Path) -> None:
