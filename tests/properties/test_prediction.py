@@ -8,9 +8,6 @@ import pytest
 from order_harness.predicted_group import ORDERS, PATHS, compare_participants
 from order_harness.prediction import ALGORITHMS, compare_cores
 
-KNOWN_DIFFERENCES = [("local", "fifo", 12), ("local", "fifo", 26)]
-"""The paths, orders and seeds that have their own test."""
-
 
 @pytest.mark.parametrize(
     "seeds",
@@ -51,23 +48,11 @@ def test_long_tags_are_predicted_too(seeds):
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("path", PATHS)
 def test_participants_observe_the_same_with_and_without_prediction(path, order, seeds):
-    cases = ((path, order, seed) for seed in seeds)
-    runs = [compare_participants(*case) for case in cases if case not in KNOWN_DIFFERENCES]
+    runs = [compare_participants(path, order, seed) for seed in seeds]
     by_incarnation = [sum(each) for each in zip(*runs, strict=True)]
     assert len(by_incarnation) == 6  # three founders, a join and two restarts
     assert min(by_incarnation) > 0
     assert sum(by_incarnation) > 100 * len(seeds)
-
-
-@pytest.mark.xfail(
-    strict=True,
-    raises=AssertionError,
-    reason="after a peer's restart, fewer samples count as unconfirmed with prediction",
-)
-@pytest.mark.parametrize(("path", "order", "seed"), KNOWN_DIFFERENCES)
-def test_prediction_does_not_change_the_number_of_unconfirmed_samples(path, order, seed):
-    """A reader acknowledges when it releases shared memory, and prediction defers the release."""
-    assert sum(compare_participants(path, order, seed)) > 0
 
 
 def test_traces_have_the_same_events():

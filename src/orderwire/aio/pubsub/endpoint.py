@@ -802,7 +802,6 @@ class Endpoint:
                 for lane in link.lanes.values():
                     if lane.report_now:
                         link.after_batch(lane, self.clock.now())
-                link.local.release()
 
     def _touch(self, lane: Lane) -> None:
         self._touched[lane] = None

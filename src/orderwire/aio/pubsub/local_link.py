@@ -44,9 +44,17 @@ _SHARED = struct.Struct("<QII")
 _RELEASE = struct.Struct("<Q?")
 _pack_shared, _unpack_shared, _SHARED_BYTES = _SHARED.pack, _SHARED.unpack_from, _SHARED.size
 _DATA_DATAGRAM, _LONG, _HEAD_BYTES = frames.DATA, frames.LONG, frames.HEAD_BYTES
-_LARGE_BYTES, _unpack_number = LARGE_BYTES, _NUMBER.unpack
+_LARGE_BYTES, _POLL, _unpack_number = LARGE_BYTES, frames.POLL, _NUMBER.unpack
+_unpack_head = frames.HEAD.unpack_from
 _NO_SLOT = (1 << 64) - 1
 _ALERT = HEADER.pack(_NUMBER.size + 1, RETIRE) + _NUMBER.pack(_NO_SLOT)
+
+
+def _is_unpolled_data(datagram: bytes | memoryview) -> bool:
+    if len(datagram) < _HEAD_BYTES:
+        return False
+    kind, flags, _, _, pdus = _unpack_head(datagram)[:5]
+    return bool(kind == _DATA_DATAGRAM and pdus and not flags & _POLL)  # a heartbeat has no PDU
 
 
 class LocalLink:
@@ -77,6 +85,9 @@ class LocalLink:
         self.pool, self._mappings = pool, Mappings()
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        self._owes_release = False
+        """Whether this read ends with `release`. That acknowledges, so only the frames may decide
+        it, and not whether they were predicted."""
         self.socket = LocalSocket(connected, self, turn)
 
     # Sending.
@@ -146,7 +157,10 @@ class LocalLink:
     def take_frame(self, kind: int, content: memoryview) -> bool:
         """Take a frame; return whether it needs no `end_read`. Raises RemoteProtocolError."""
         if kind == DATA:
-            return self.take_data(content) is True
+            is_done = self.take_data(content) is True
+            if self._mappings.borrowed and not _is_unpolled_data(content):
+                self._owes_release = True
+            return is_done and not self._owes_release
         try:
             if kind == SHARED:
                 return self._take_shared(content)
@@ -162,6 +176,7 @@ class LocalLink:
                 raise RemoteProtocolError(f"unexpected local frame of kind {kind}")
         except struct.error:
             raise RemoteProtocolError(f"frame of kind {kind} has {len(content)} bytes") from None
+        self._owes_release = True
         return False
 
     def _take_shared(self, content: memoryview) -> bool:
@@ -173,7 +188,9 @@ class LocalLink:
             raise RemoteProtocolError(f"shared payload with a datagram of kind {head[0]:#x}")
         payload = self._mappings.view(number, offset, size)
         is_done = self.take_data(memoryview(Gathered(head, payload))) is True
-        return is_done and not self._mappings.is_release_due()
+        if self._mappings.is_release_due() or not _is_unpolled_data(head):
+            self._owes_release = True
+        return is_done and not self._owes_release
 
     def _released(self, number: int, reusable: bool) -> None:
         if (slot := self.borrowed.pop(number, None)) is not None:
@@ -182,9 +199,10 @@ class LocalLink:
                 self.pool.discard(number)
 
     def end_read(self) -> None:
-        """End the batch, and return the slots whose payloads have been copied or dropped."""
+        """End the batch. Return slots if many are borrowed, or after a poll or a signal."""
+        owes_release, self._owes_release = self._owes_release, False
         self._drained()
-        if self._mappings.borrowed:
+        if owes_release and self._mappings.borrowed:
             self._turn.after_reader(self.release)
 
     def release(self) -> None:

@@ -59,6 +59,9 @@ class Pausing:
             lane.link.resumed(lane, now)
             self._touched(lane)
         self._drained()
+        for lane in lanes:
+            if lane.link.local is not None:
+                lane.link.local.release()  # the writer does not poll for what has been reported
 
     def end(self, link: Link) -> None:
         """Empty the backlogs of a peer that has disconnected, while its topics are still known.
