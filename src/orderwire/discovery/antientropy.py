@@ -58,7 +58,7 @@ class AntiEntropy:
         self._interval_factor = 1.0
         """Scales the time until the next round; between `NEWS_FACTOR` and 1."""
         self._round = 0
-        """Counts the rounds with a partner on the ring. Odd ones choose the successor."""
+        """Counts the rounds with a partner on the ring."""
         self._synced_at = 0
         """When the last round ran, or the timer was restarted."""
         self._met_seed = False
@@ -81,7 +81,11 @@ class AntiEntropy:
         self._timers.set(SYNC, Instant(now + int(period)))
 
     def due(self, now: Instant) -> DiscoveryEffects:
-        """Run one round. Ordinary partners alternate between the successor and a random peer."""
+        """Run one round.
+
+        Ordinary partners alternate between the successor and a random peer. With
+        `reuse_connections` they are the fingers in rotation, the first of which is the successor.
+        """
         settings = self._settings
         busy, self._exchange.busy = self._exchange.busy, False
         if busy and settings.sync_when_quiet and now < self._synced_at + settings.sync_min_ns:
@@ -113,8 +117,13 @@ class AntiEntropy:
             return (None, rng.choice(seeds)) if seeds else None
         self._round += 1
         assert roster.me is not None
-        if self._round % 2:
-            before = (roster.me - 1) % roster.id_space
+        before = (roster.me - 1) % roster.id_space
+        to: int | None
+        if self._settings.reuse_connections:
+            fingers = roster.fingers(before)
+            # Adjacent fingers know much the same; in this order, heartbeats spread faster.
+            to = (fingers[::2] + fingers[1::2])[self._round % len(fingers)]
+        elif self._round % 2:
             to = nearest(roster.ring, roster.me, before)
             if to is None:
                 to = roster.ring[0]

@@ -109,6 +109,7 @@ class Broadcasts:
             roster.id_space,
             both_ways=both_ways,
             policy=self._settings.policy,
+            linked=roster.linked,
         )
         return self._fan_out(message, hops, 1, now)
 
@@ -137,6 +138,7 @@ class Broadcasts:
             roster.id_space,
             direction,
             self._settings.policy,
+            roster.linked,
         )
         hops = [hop for hop in hops if hop.to != row.id]
         return self._fan_out(message, hops, message.hop + 1, now)
@@ -191,6 +193,7 @@ class Broadcasts:
     ) -> DiscoveryEffects:
         addr = self._roster.address_of(copy.to)
         assert addr is not None, f"target {copy.to} has no address"
+        self._roster.link(copy.to, addr)
         row = copy.row
         key = (row.id, row.inc, copy.seq, copy.direction, copy.to)
         if isinstance(copy, (Join, Leave)):

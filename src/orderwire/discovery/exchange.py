@@ -18,7 +18,7 @@ from orderwire.discovery.messages import (
 )
 from orderwire.discovery.own import Own
 from orderwire.discovery.roster import Merge, Roster
-from orderwire.discovery.settings import CARRIED_BYTES_MAX, DiscoverySettings
+from orderwire.discovery.settings import CARRIED_BYTES_MAX, DEFERRED_MAX, DiscoverySettings
 from orderwire.discovery.timers import Timers
 from orderwire.kernel import Indicate, Instant, probe
 
@@ -38,6 +38,8 @@ class _PendingPull(msgspec.Struct):
     """The target of the first pull, usually the header's sender. Retries go to the MAP's owner."""
     due_ns: int
     attempts: int = 0
+    completed: int = -1
+    """`Exchange._completed` at the last attempt."""
 
 
 class Exchange:
@@ -54,6 +56,12 @@ class Exchange:
         self._pulls: dict[int, _PendingPull] = {}
         self._deadlines: list[tuple[int, int]] = []
         """Heap of (deadline, id). It covers all of `_pulls`, and stale items are removed lazily."""
+        self._completed = 0
+        """Counts the scheduled pulls whose MAPs have arrived."""
+        self._deferred: dict[int, dict[int, Have]] = {}
+        """The pulls that wait for a MAP that we lack too: by its owner, then by the requester."""
+        self._servable: dict[int, list[Have]] = {}
+        """By requester, the deferred pulls whose MAPs arrived with the current input."""
         self.joining = False
         """Our JOIN awaits acknowledgements. They carry MAPs, so pulls are deferred. [FDP/1 R15]"""
         self.news = False
@@ -88,8 +96,10 @@ class Exchange:
         self.news = True
         self.busy |= hop > 0
         entry = self._roster.entries[row.id]
-        if not entry.lacks_map:
-            self._pulls.pop(row.id, None)
+        if not entry.lacks_map and self._pulls.pop(row.id, None):
+            self._completed += 1
+        for requester, have in self._deferred.pop(row.id, {}).items():
+            self._servable.setdefault(requester, []).append(have)
         return [Indicate(Learnt(row.id, entry.inc, record.ver, entry.addr, record, hop))]
 
     def carried(self, maps: tuple[Carried, ...], source: Address, now: Instant) -> DiscoveryEffects:
@@ -134,12 +144,14 @@ class Exchange:
             else:
                 entry = roster.entries.get(have.id)
                 if entry is None or entry.map is None or entry.inc < have.inc:
+                    self._defer(to, have)
                     continue
                 row, record = roster.row_of(entry, now), entry.map
                 deltas = record.deltas
             held = have.ver if have.inc == row.inc else 0
             missing = record.ver - held
             if missing <= 0:
+                self._defer(to, have)
                 continue
             chain = deltas[-missing:] if held and missing <= len(deltas) else ()
             shorter = bool(chain) and sum(map(len, chain)) < record.size_bytes
@@ -155,6 +167,24 @@ class Exchange:
             return []
         assert roster.me is not None
         return [Post(source, Maps(to, roster.me, tuple(maps), tuple(chains)))]
+
+    def _defer(self, requester: int, have: Have) -> None:
+        """Keep a neighbour's pull until we can serve it. [FDP/1 R19]"""
+        if requester in self._roster.linked:
+            self._deferred.setdefault(have.id, {})[requester] = have
+            if len(self._deferred) > DEFERRED_MAX:
+                del self._deferred[next(iter(self._deferred))]
+
+    def serve_deferred(self, now: Instant) -> DiscoveryEffects:
+        """Serve the deferred pulls whose MAPs have arrived."""
+        effects: DiscoveryEffects = []
+        while self._servable:
+            to, wanted = self._servable.popitem()
+            roster = self._roster
+            if roster.me is not None and to in roster.linked and (addr := roster.address_of(to)):
+                probe("fdp: deferred pull served")
+                effects += self.on_pull(addr, to, tuple(wanted), now)
+        return effects
 
     def on_maps(self, source: Address, message: Maps, now: Instant) -> DiscoveryEffects:
         """Apply the response to a pull."""
@@ -238,6 +268,12 @@ class Exchange:
             holder = None if addr is None else roster.holder(addr)
             if holder is None or addr is None or roster.suspected(holder):
                 holder, addr = identity, roster.address_of(identity)
+            if self._settings.reuse_connections and holder not in roster.linked:
+                # The owner is the last resort, for when no MAP has arrived since the last attempt.
+                nearer = roster.fingers(identity) if pull.completed != self._completed else ()
+                if nearer:
+                    holder, addr = nearer[-1], roster.address_of(nearer[-1])
+            pull.completed = self._completed
             assert addr is not None
             if contact is not None:
                 have = Have(identity, contact.inc, 0)

@@ -100,11 +100,14 @@ class FdpNode(Node):
         self._timers.cancel(SYNC)
 
     def _on_contact(self, contact: Contact, now: Instant) -> DiscoveryEffects:
-        """SYNC with a listed member that is unknown or has expired here. [FDP/1 R16]"""
+        """Catch up with a listed member that is unknown or has expired here. [FDP/1 R16 R19]"""
         roster = self.roster
         if roster.me is None:
             return []
         if roster.learn_contact(contact, now) is Merge.NOTHING and not roster.has_expired(contact):
+            return []
+        if self.settings.reuse_connections and contact.id in roster.contacts:
+            self._exchange.want_contacts(Instant(now + self.settings.ask_ns))  # A JOIN may come.
             return []
         return [Post(contact.addr, self._anti_entropy.message(contact.id, now))]
 
@@ -204,6 +207,7 @@ class FdpNode(Node):
         for contact in message.members:
             roster.learn_contact(contact, now)
         self._exchange.merge(row, source, now)
+        roster.link(message.frm, source)
         effects = self._exchange.store(row, message.map, message.hop)
         maps = self._join_ack_maps(message, now) if message.hop == 1 else None
         assert roster.me is not None
@@ -311,7 +315,7 @@ class FdpNode(Node):
             if self._mechanisms.members:
                 exchange.want_contacts(Instant(now + self._pull_wait_ns(now - self._joined_at)))
         exchange.arm()
-        return effects
+        return effects + exchange.serve_deferred(now)
 
 
 def _carried_bytes(each: Carried) -> int:

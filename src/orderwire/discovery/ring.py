@@ -5,7 +5,7 @@ Ids are 0 … size-1 and wrap around. A range is traversed in a direction, +1 or
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from enum import Enum
 from itertools import zip_longest
 from typing import NamedTuple
@@ -92,13 +92,15 @@ def targets(
     size: int,
     direction: int = UP,
     policy: RangePolicy = RangePolicy.RANK,
+    linked: Collection[int] = (),
 ) -> list[Hop]:
     """Divide (me, hi] into disjoint ranges, each starting at its target. [S002:sec.4.1, FDP/1 R3]
 
-    The farthest target is first, because its subtree is usually the deepest.
+    The farthest target is first, because its subtree is usually the deepest. RANK prefers the
+    `linked` members, as `fingers` describes.
     """
     if policy is RangePolicy.RANK:
-        chosen = _by_rank(ring, me, hi, direction)
+        chosen = fingers(ring, me, hi, direction, linked)
     else:
         chosen = _by_power(ring, me, hi, size, direction)
     hops = []
@@ -116,17 +118,23 @@ def targets(
     return hops
 
 
-def _by_rank(ring: Sequence[int], me: int, hi: int, direction: int) -> list[int]:
+def fingers(
+    ring: Sequence[int], me: int, hi: int, direction: int = UP, linked: Collection[int] = ()
+) -> list[int]:
+    """Return those of the 1st, 2nd, 4th … member that lie in (me, hi]. [FDP/1 R3]
+
+    `linked` is a subset of `ring`. Its first member among the 4th to 7th replaces the 4th, and so
+    on. Otherwise most joins would shift the fingers, and each new finger costs a connection.
+    """
     count = count_between(ring, me, hi, direction)
     if not count:
         return []
     start = bisect_right(ring, me) - 1 if direction == UP else bisect_left(ring, me)
-    chosen = []
-    rank = 1
-    while rank <= count:
-        chosen.append(ring[(start + direction * rank) % len(ring)])
-        rank *= 2
-    return chosen
+    size = len(ring)
+    known = [(bisect_left(ring, each) - start) * direction % size or size for each in linked]
+    first = {rank.bit_length() - 1: rank for rank in sorted(known, reverse=True)}
+    ranks = [first.get(power, 1 << power) for power in range(count.bit_length())]
+    return [ring[(start + direction * rank) % size] for rank in ranks if rank <= count]
 
 
 def _by_power(ring: Sequence[int], me: int, hi: int, size: int, direction: int) -> list[int]:
@@ -153,6 +161,7 @@ def own_targets(
     *,
     both_ways: bool,
     policy: RangePolicy = RangePolicy.RANK,
+    linked: Collection[int] = (),
 ) -> list[Hop]:
     """Return an originator's first hops: around the whole ring, or half of it in each direction.
 
@@ -160,11 +169,11 @@ def own_targets(
     the widest ranges of both are sent first.
     """
     if not both_ways:
-        return targets(ring, me, (me - 1) % size, size, UP, policy)
+        return targets(ring, me, (me - 1) % size, size, UP, policy, linked)
     half = size // 2
-    sides = [targets(ring, me, (me + half) % size, size, UP, policy)]
+    sides = [targets(ring, me, (me + half) % size, size, UP, policy, linked)]
     if size > half + 1:
-        sides.append(targets(ring, me, (me - (size - 1 - half)) % size, size, DOWN, policy))
+        sides.append(targets(ring, me, (me + half + 1) % size, size, DOWN, policy, linked))
     return [hop for turn in zip_longest(*sides) for hop in turn if hop is not None]
 
 

@@ -11,6 +11,7 @@ from enum import Enum
 
 from orderwire.discovery.effects import Address
 from orderwire.discovery.messages import Contact, Have, MapRecord, Row, Status
+from orderwire.discovery.ring import UP, fingers
 from orderwire.discovery.settings import MEMBERS_MAX, SMALL_ID_SPACE, DiscoverySettings
 from orderwire.kernel import NS_PER_MS, Instant, probe
 
@@ -90,6 +91,8 @@ class Roster:
         """The id of the LIVE entry or contact at each address; the newest incarnation wins."""
         self.ring: list[int] = []
         """Routable ids, ascending: LIVE entries and contacts that are not suspected."""
+        self.linked: set[int] = set()
+        """With `reuse_connections`, the ids on the ring that share a connection with us."""
         self.ended: list[tuple[int, int, Status]] = []
         """(id, incarnation, new status) of entries that stopped being LIVE; the node drains it."""
         self.refused = 0
@@ -319,10 +322,22 @@ class Roster:
         return True
 
     def heard(self, identity: int, source: Address) -> None:
-        """Clear the suspicion of a peer that sent a message directly. [FDP/1 R14]"""
+        """Record a direct message from a peer, which clears its suspicion. [FDP/1 R14]"""
         if identity in self._suspects and self.address_of(identity) == source:
             del self._suspects[identity]
             self._update_ring(identity)
+        self.link(identity, source)
+
+    def link(self, identity: int, addr: Address) -> None:
+        """Record that a member of the ring shares a connection with us. [FDP/1 R19]"""
+        usable = self._by_addr.get(addr) == identity and identity not in self._suspects
+        if usable and self._settings.reuse_connections:
+            self.linked.add(identity)
+
+    def fingers(self, hi: int) -> list[int]:
+        """Return our targets for the ids after ours up to `hi`, nearest first."""
+        assert self.me is not None
+        return fingers(self.ring, self.me, hi, UP, self.linked)
 
     def suspects(self) -> Iterator[int]:
         """Yield the suspected ids."""
@@ -467,3 +482,4 @@ class Roster:
             ring.insert(at, identity)
         elif listed and not usable:
             del ring[at]
+            self.linked.discard(identity)

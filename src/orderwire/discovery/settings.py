@@ -30,6 +30,8 @@ PENDING_MAX = 16_384
 """Forwarded messages retained until they are acknowledged."""
 RECENT_MAX = 4_096
 """Sent UPDATEs retained for rerouting."""
+DEFERRED_MAX = 4_096
+"""MAPs for which pulls wait here until they arrive; the oldest is evicted. [FDP/1 R19]"""
 PATIENCE_NS_MAX = 60 * NS_PER_S
 """Cap on the time that bytes in flight add to an acknowledgement timeout. [FDP/1 R18]"""
 
@@ -116,6 +118,8 @@ class DiscoverySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     """Spread heartbeats only by anti-entropy. That is slower, so set `fail_ns` to 9 s."""
     sync_when_quiet: bool = False
     """Suspend fast anti-entropy while broadcasts are still delivering MAPs."""
+    reuse_connections: bool = False
+    """Broadcast, synchronise and pull through peers that are already connected. [FDP/1 R19]"""
     both_ways_bytes_max: int = 1_024
     """Broadcasts up to this size use BiFDP, larger ones FDP. 0: always FDP; -1: always BiFDP."""
     policy: RangePolicy = RangePolicy.RANK

@@ -72,6 +72,31 @@ def test_at_most_three_messages_a_second_and_participant_leases_included() -> No
     run_virtually(work)
 
 
+def test_32_participants_that_start_at_once_open_about_the_connections_of_the_tree(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The tree has 9 per participant. Each end counts, and so do those to the server."""
+    opened = []
+    on_opened = DiscoveryTransport.stream_opened
+
+    def count(transport, stream):
+        opened.append(stream)
+        on_opened(transport, stream)
+
+    monkeypatch.setattr(DiscoveryTransport, "stream_opened", count)
+
+    async def work() -> None:
+        async with AsyncExitStack() as stack:
+            address = (await server(stack)).address
+            members = [Participant(f"m{at}", domain=DOMAIN, bootstrap=address) for at in range(32)]
+            await asyncio.gather(*map(stack.enter_async_context, members))
+            await asyncio.sleep(IDLE_S)
+            assert [len(each.peers()) for each in members] == [31] * 32
+            assert 9 + 2 <= len(opened) / 32 <= 9 + 2 + 3
+
+    run_virtually(work)
+
+
 def test_the_command_reports_invalid_peers() -> None:
     """Of another domain, malformed, oversized, slow, silent: each has its count at the end."""
 

@@ -36,6 +36,10 @@ def test_every_boot_is_exact_with_all_repair_off() -> None:
     assert 1.0 <= joins_per_pair(results) < 1.35
 
 
+def test_every_boot_through_existing_connections_is_exact_with_all_repair_off() -> None:
+    assert incomplete(boots(range(scaled(40, sweep=3_000)), reuse_connections=True)) == []
+
+
 def test_without_explicit_members_many_boots_stay_incomplete() -> None:
     """More than half of them, as measured with a prototype: 1,690 of 3,000."""
     assert len(incomplete(boots(range(60), members=False))) >= 30

@@ -31,6 +31,8 @@ KINDS = {
     "dense-seeds": DENSE_SEEDS,
     "mortal-seeds": MORTAL_SEEDS,
     "mortal-seeds-gossip": MORTAL_GOSSIP,
+    "reuse-gossip": msgspec.structs.replace(GOSSIP, reuse_connections=True),
+    "reuse-mortal-seeds-gossip": msgspec.structs.replace(MORTAL_GOSSIP, reuse_connections=True),
 }
 FEW = scaled(2, sweep=60)
 
@@ -61,6 +63,8 @@ def without(*names: str) -> ChurnSettings:
         ("dense-seeds", FEW),
         ("mortal-seeds", FEW),
         ("mortal-seeds-gossip", FEW),
+        ("reuse-gossip", FEW),
+        ("reuse-mortal-seeds-gossip", FEW),
     ],
 )
 def test_views_end_exact(kind: str, count: int) -> None:

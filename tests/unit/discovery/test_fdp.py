@@ -17,6 +17,7 @@ from orderwire.discovery.commands import (
     IdWanted,
     Joined,
     Learnt,
+    Meet,
     Start,
     Unreachable,
     WholeMaps,
@@ -835,3 +836,36 @@ def test_invalid_peer_messages_are_refused(message: Any) -> None:
     with pytest.raises(RemoteProtocolError):
         driven.node.receive("a5", message, T0)
     assert driven.node.live().keys() == {5}
+
+
+# -- reusing connections ----------------------------------------------------------------------
+
+
+def pulls(effects: DiscoveryEffects) -> dict[str, list[int]]:
+    return {to: [each.id for each in pull.have] for to, pull in posts(effects, Pull)}
+
+
+def test_maps_are_pulled_through_the_tree_while_it_delivers_and_then_from_their_owners() -> None:
+    driven = Driven.joined(*range(4, 11), know=False, reuse_connections=True)
+    assert pulls(driven.wake_at(ms(100))) == {"a4": [4], "a5": [5, 6], "a7": [7, 8, 9, 10]}
+    driven.node.receive("a7", Maps(ME, 7, tuple(map(carried, range(4, 10)))), Instant(ms(100)))
+    assert pulls(driven.wake_at(ms(1_100))) == {"a7": [10]}
+    assert pulls(driven.wake_at(ms(2_100))) == {"a10": [10]}
+
+
+def test_a_listed_member_is_pulled_through_the_tree_unless_its_join_arrives() -> None:
+    driven = Driven.joined(4, 5, 7, 8, reuse_connections=True)
+    assert driven.node.submit(Meet(contacts(9, 10)), T0) == []
+    driven.node.receive("a4", join_of(9, frm=4, hop=2), T0)
+    assert pulls(driven.wake_at(ms(1_100))) == {"a8": [10]}
+
+
+def test_the_latest_pulls_of_a_neighbour_are_served_when_the_maps_arrive(monkeypatch) -> None:
+    monkeypatch.setattr(exchange, "DEFERRED_MAX", 2)
+    node = Driven.joined(4, 5, reuse_connections=True).node
+    wanted = tuple(Have(each, 40 + each, 0) for each in (8, 9, 10))
+    assert node.receive("a5", Pull(ME, 5, wanted), T0) == []
+    assert node.receive("a12", Pull(ME, 12, wanted), T0) == []
+    effects = node.receive("a4", Maps(ME, 4, tuple(map(carried, (8, 9, 10)))), T0)
+    assert posts(effects, Maps) == [("a5", Maps(5, ME, (carried(9), carried(10))))]
+    assert not posts(node.receive("a4", Maps(ME, 4, (carried(9, ver=2),)), T0), Maps)

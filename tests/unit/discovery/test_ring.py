@@ -13,6 +13,7 @@ from orderwire.discovery.ring import (
     broadcast_tree,
     count_between,
     distance,
+    fingers,
     nearest,
     own_targets,
     successor_rows,
@@ -33,6 +34,13 @@ def without(me: int) -> list[int]:
 )
 def test_distance_is_circular(start: int, end: int, direction: int, steps: int) -> None:
     assert distance(start, end, 16, direction) == steps
+
+
+def test_the_first_linked_member_of_each_doubling_interval_is_its_finger() -> None:
+    assert fingers(without(0), 0, 15) == [1, 2, 4, 8]
+    assert fingers(without(0), 0, 15, UP, {3, 5, 6, 15}) == [1, 3, 5, 15]
+    assert fingers(without(0), 0, 1, DOWN, {3, 10, 13}) == [15, 13, 10, 3]
+    assert targets(without(0), 0, 9, 16, linked={5, 12}) == [Hop(5, 9), Hop(2, 4), Hop(1, 1)]
 
 
 def test_a_range_includes_both_its_ends() -> None:

@@ -17,8 +17,10 @@ GROUP_SIZE = 256
 """Default size of the id space. A bootstrap server sets its own."""
 JOIN_S = 30.0
 """How long joining a domain may take."""
-LIVE_SETTINGS = msgspec.structs.replace(FEW_MESSAGES, sync_when_quiet=True)
-"""Settings for little idle traffic.
+LIVE_SETTINGS = msgspec.structs.replace(
+    FEW_MESSAGES, sync_when_quiet=True, reuse_connections=True, both_ways_bytes_max=0
+)
+"""Settings for little idle traffic and few connections.
 
 A crashed member expires after 9 s, but stops being a destination as soon as its connection breaks.
 """

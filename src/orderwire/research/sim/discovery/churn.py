@@ -49,6 +49,7 @@ class ChurnSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """How many of the seeds may crash, leave and restart like other participants."""
     mechanisms: Mechanisms = Mechanisms()
     gossip_heartbeats: bool = False
+    reuse_connections: bool = False
 
 
 class ChurnResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +75,7 @@ class _Churn:
             replace(
                 FEW_MESSAGES if settings.gossip_heartbeats else DiscoverySettings(),
                 mechanisms=settings.mechanisms,
+                reuse_connections=settings.reuse_connections,
                 both_ways_bytes_max=chance.choice((0, -1, 1_024)),
                 policy=RangePolicy.SUCC if literal else chance.choice(list(RangePolicy)[:2]),
             ),
@@ -205,6 +207,7 @@ class BootSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     participants_max: int = 24
     members: bool = True
     early: bool = True
+    reuse_connections: bool = False
 
 
 def boot_without_repair(seed: int | str, settings: BootSettings | None = None) -> BootResult:
@@ -229,6 +232,7 @@ def boot_without_repair(seed: int | str, settings: BootSettings | None = None) -
                 members=settings.members,
                 early=settings.early,
             ),
+            reuse_connections=settings.reuse_connections,
             both_ways_bytes_max=chance.choice((0, -1)),
             policy=chance.choice((RangePolicy.RANK, RangePolicy.SUCC)),
         ),
