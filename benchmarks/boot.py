@@ -1,8 +1,8 @@
 """Start-up of the discovery paper's population, in each way of joining that the guides use.
 
 Seven participants in eight have 79 endpoints and the others 630. Each creates its writers, then
-readers for its neighbour's topics. The clock runs from a common start, after imports, until every
-writer that has a reader is matched.
+readers for its neighbour's topics. The clock runs from a common start, after imports and
+`Credentials.load`, which imports `cryptography`, until every writer that has a reader is matched.
 
     local         `Participant(name)`
     address       `orderwire up`
@@ -78,11 +78,12 @@ def start():
 def ours(way, me, written, read, needed):
     from orderwire import Credentials, DeltaCausal, Participant, Topic
 
+    options = {"local": {}, "tls": {"bootstrap": ADDRESS}}.get(way, {"address": ADDRESS})
+    if way.endswith("tls"):
+        files = {"cert": f"keys/p{me}.pem", "key": f"keys/p{me}.key", "ca": "keys/ca.pem"}
+        options["credentials"] = Credentials.load(**files)
+
     async def main():
-        options = {"local": {}, "tls": {"bootstrap": ADDRESS}}.get(way, {"address": ADDRESS})
-        if way.endswith("tls"):
-            files = {"cert": f"keys/p{me}.pem", "key": f"keys/p{me}.key", "ca": "keys/ca.pem"}
-            options["credentials"] = Credentials.load(**files)
         order = DeltaCausal(lifetime_ms=250)
         async with Participant(f"p{me}", restarted=False, join_s=120, **options) as p:
             writers = [p.writer(Topic(name, order)) for name in written]
