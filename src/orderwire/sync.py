@@ -101,8 +101,13 @@ class Participant:
         self.close()
 
     def writer(self, topic: Topic) -> "Writer":
-        """Create a writer. Call `wait_matched` for readers that may still be starting."""
-        return Writer(self._owner, self._owner.call(lambda: self._inner.writer(topic)))
+        """Create a writer, and wait up to 2 s for the connections to its running readers.
+
+        Call `wait_matched` for readers that may still be starting.
+        """
+        if self._owner.is_current():
+            return Writer(self._owner, self._inner.writer(topic))
+        return Writer(self._owner, self._owner.run(lambda: self._inner._connected_writer(topic)))
 
     def reader(self, pattern: Topic | str, **options: Any) -> "Reader":
         """Create a reader.

@@ -158,7 +158,7 @@ class Bridge:
     async def _run_participant(self) -> None:
         async with opened(self._create_participant(), self._stop) as participant:
             inbound = self._create_inbound(participant)
-            await participant.connect_to_all()
+            await participant.connect_to_readers()
             self.report.set_connected("orderwire", True)
             try:
                 await self._serve(inbound, self._output.serve(participant), participant.lost())

@@ -96,7 +96,7 @@ class Membership:
                 await participant.close(linger_s=LEAVE_S)
 
     async def _serve(self, participant: Participant) -> None:
-        await participant.connect_to_all()
+        await participant.connect_to_readers()
         self._report.set_connected("orderwire", True)
         self.joined.set()
         await participant.lost()

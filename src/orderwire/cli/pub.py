@@ -202,6 +202,7 @@ def command(
 
     async def publish(participant: Participant, order: Order | None, done: asyncio.Event) -> None:
         name = await either_name(participant, topic)
+        await participant.connect_to_readers(name, in_mqtt or name)
         writers = await _open_writers(
             participant,
             name,
@@ -233,7 +234,6 @@ def command(
         order, done = joining.chosen_order(), asyncio.Event()
         Topic(topic, Fifo(), schema=schema)  # rejects an invalid name before joining
         async with joined(joining.participant(), stop) as participant:
-            await participant.connect_to_all()
             await first_of(publish(participant, order, done), stop.wait())
             if not done.is_set():
                 raise InterruptedError("interrupted before the end of the input")

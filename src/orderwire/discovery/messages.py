@@ -373,13 +373,22 @@ class Details(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
     entries: tuple[Detail, ...]
 
 
+class Note(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
+    """Data for the receiving participant, which the protocol does not interpret."""
+
+    frm: Id
+    inc: Count
+    """The sender's incarnation."""
+    data: bytes
+
+
 Broadcast: TypeAlias = Join | Update | Heartbeat | Leave
 Addressed: TypeAlias = Broadcast | JoinAck | LeaveAck | Pull | Maps | Sync | SyncReply
 FromServer: TypeAlias = IdReply | Full | RenewOk | RenewNo
 ToServer: TypeAlias = RequestId | Renew | Release
 OfSeeds: TypeAlias = Hello | Members | Taken
 OnDemand: TypeAlias = Ask | Details
-Message: TypeAlias = Addressed | NotMe | FromServer | ToServer | OfSeeds | OnDemand
+Message: TypeAlias = Addressed | NotMe | FromServer | ToServer | OfSeeds | OnDemand | Note
 
 HEAD_BYTES = 48
 ROW_BYTES = 24

@@ -2,7 +2,8 @@
 
 Two members exchange clock readings before they match, so that no message is aged by an unrelated
 clock. The local time is *anchored* if the host's clock is trusted, and becomes so once an ordering
-domain has used it. From then on it only steps forward.
+domain has used it. From then on it only steps forward. With discovery, a member also measures its
+sponsor, to which it needs no data connection. The estimator knows that peer as `~id`.
 
 A peer is refused if sharing its time would move a trusted clock by more than a day. Smaller offsets
 are compensated and logged. If the remaining skew stays above half the shortest lifetime, an error
@@ -89,6 +90,11 @@ class Clocks:
         self.refused: dict[ProcessId, str] = {}
         """Connected peers whose group time cannot be shared, with the reason."""
         self.on_refused: Callable[[ProcessId], None] = lambda peer: None
+        self.send_indirectly: Callable[[ProcessId, bytes], None] = lambda peer, data: None
+        """Sends a reading through discovery."""
+        self.is_trusted = trusted
+        self._sponsor: ProcessId | None = None
+        """`~id` of the sponsor."""
         self._endpoint = endpoint
         self._names = names
         self._sync = ClockSync(anchored=trusted and lead_ns <= LEAD_REFUSED_NS, clock_id=clock_id)
@@ -111,7 +117,8 @@ class Clocks:
         if lifetime_ns is not None:
             self._lifetimes_ns.add(lifetime_ns)
         for peer in self._peers:
-            user.peer_changed(peer, reachable=True)
+            if peer != self._sponsor:
+                user.peer_changed(peer, reachable=True)
 
     def connected(self, peer: ProcessId) -> None:
         """Send the first reading. It must precede matching, so that no message is sent sooner."""
@@ -125,7 +132,7 @@ class Clocks:
             self.wall_time.origin_ns()  # learns its time for later
         self.refused.pop(peer, None)
         self._sync.disconnected(peer)
-        if self._peers.pop(peer, None) is not None:
+        if self._peers.pop(peer, None) is not None and peer != self._sponsor:
             for user in self._users:
                 user.peer_changed(peer, reachable=False)
 
@@ -151,6 +158,34 @@ class Clocks:
             self._settle()
         self._report(peer, before)
 
+    def set_sponsor(self, member: ProcessId | None) -> None:
+        """Keep measuring this member once it has sent a reading, in place of the previous one."""
+        if self._sponsor is not None:
+            self.disconnected(self._sponsor)
+        self._sponsor = None if member is None else ProcessId(~member)
+
+    def introduce(self, member: ProcessId) -> None:
+        """Send the first reading to a member that has chosen this one as its sponsor."""
+        self._anchor_if_used()
+        self._apply(self._sync.connected(ProcessId(~member), *self._read()))
+
+    def receive_indirectly(self, member: ProcessId, data: memoryview) -> None:
+        """Like `receive`, for a reading from discovery. Only the sponsor's clock is remembered."""
+        peer = ProcessId(~member)
+        reading = parsed(_decode, data[1:], "clock reading")
+        self._anchor_if_used()
+        if self._closed or self._sync.refused_lead_ns(reading, *self._read()):
+            return  # a data connection would report it
+        self._apply(self._sync.receive(peer, reading, *self._read()))
+        if peer == self._sponsor:
+            self._peers.setdefault(peer, _Reported(trusted=reading.trusted))
+            self._arm()
+        else:
+            self._sync.disconnected(peer)
+        self.has_synced = True
+        if not reading.replies:
+            self._settle()
+
     def catch_up(self, group_ns: int) -> Instant:
         """Advance the group time to at least `group_ns`. Raises RemoteProtocolError."""
         self._apply(self._sync.observe(group_ns, *self._read()))
@@ -162,7 +197,8 @@ class Clocks:
 
     def measured(self) -> dict[str, PeerClock]:
         """Return the clocks of the connected peers by name."""
-        return {self._names[peer]: clock for peer, clock in self._measured_by_id().items()}
+        measured = self._measured_by_id().items()
+        return {self._names[peer]: clock for peer, clock in measured if peer != self._sponsor}
 
     def _measured_by_id(self) -> dict[ProcessId, PeerClock]:
         now, wall = self._read()
@@ -222,8 +258,11 @@ class Clocks:
 
     def _apply(self, outgoing: Outgoing) -> None:
         for peer, reading in outgoing:
-            if self._endpoint.is_connected(peer) and peer in self._endpoint.peers:
-                self._endpoint.send_control(peer, READING_PREFIX + msgspec.msgpack.encode(reading))
+            data = READING_PREFIX + msgspec.msgpack.encode(reading)
+            if peer < 0:
+                self.send_indirectly(ProcessId(~peer), data)
+            elif self._endpoint.is_connected(peer) and peer in self._endpoint.peers:
+                self._endpoint.send_control(peer, data)
         if by_ns := self._sync.adjustment_ns - self.clock.adjustment_ns:
             self.clock.step(by_ns)
             self.wall_time.follow_group()
@@ -236,7 +275,7 @@ class Clocks:
 
     def _poll(self) -> None:
         self._timer = None
-        if any(map(self._endpoint.is_connected, self._peers)):
+        if self._sponsor in self._peers or any(map(self._endpoint.is_connected, self._peers)):
             self._arm()
             self._apply(self._sync.poll(*self._read()))
 

@@ -10,7 +10,7 @@ import logging
 import secrets
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Protocol, assert_never
+from typing import TYPE_CHECKING, NamedTuple, Protocol, assert_never
 
 from orderwire.kernel import Destinations, LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.participant.control import (
@@ -43,12 +43,27 @@ from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.routing.route_table import RETIRED_MAX, Routes, RouteTable, Subscriber
 from orderwire.participant.routing.starts import Starts
 from orderwire.participant.routing.topic_index import NameIndex
-from orderwire.participant.subscriptions import ANY_DOMAIN, Subscriptions
+from orderwire.participant.subscriptions import ANY_DOMAIN, REQUESTS_DOMAIN, Subscriptions
 from orderwire.schemas import Schema
 
-__all__ = ["RETIRED_MAX", "Absences", "Matching", "Outlet", "Routes", "Subscriber"]
+if TYPE_CHECKING:
+    from orderwire.participant.discovery.seeking import Seeking
+
+__all__ = ["RETIRED_MAX", "Absences", "Matching", "Offer", "Outlet", "Routes", "Subscriber"]
 
 _LOG = logging.getLogger(__name__)
+
+
+class Offer(NamedTuple):
+    """A local writer, reader or responder, as discovery announces it."""
+
+    key: int
+    """It stays the same for as long as the endpoint exists."""
+    reads: bool
+    topic: str
+    domain: str
+    requested: int = VOLATILE
+    """The durability that a reader requires."""
 
 
 class Absences(Protocol):
@@ -123,7 +138,11 @@ class Matching:
         """Total-order domain → members that were also sent the writes made while joining it."""
         self.connection_failures: Callable[[], list[str]] = list
         """Returns why members could not be connected, for the errors of `wait_matched`."""
-        self.interest_only = self._warned = False
+        self._warned = False
+        self.seeking: Seeking | None = None
+        """With discovery: finds the readers of the members that are not connected."""
+        self._responders: dict[int, Offer] = {}
+        """The local responders, by token."""
         self.adopted_domain: str | None = None
         """If set, members that adopt any order are sent only this domain's messages."""
         self.on_first_write: Callable[[Outlet], None] | None = None
@@ -232,20 +251,13 @@ class Matching:
             self.on_first_write(outlet)
             for member in [each for each in outlet.expected if not self.is_known(each)]:
                 self._update_audience(member, outlet)
-        if outlet.durability != VOLATILE or self._warned:
-            return
-        if outlet.held and outlet.unseated:
-            reason = "this participant may have restarted within the order's lifetime"
-        elif self.interest_only and not outlet.destinations:
-            reason = "with interest_only and credentials, readers are connected on demand"
-        else:
-            return
-        self._warned = True
-        _LOG.warning(
-            "the first write to %r reaches no other member: %s; call wait_matched() first",
-            outlet.name,
-            reason,
-        )
+        if outlet.durability == VOLATILE and outlet.held and outlet.unseated and not self._warned:
+            self._warned = True
+            _LOG.warning(
+                "the first write to %r reaches no other member: this participant may have "
+                "restarted within the order's lifetime; call wait_matched() first",
+                outlet.name,
+            )
 
     def withdraw(self, outlet: Outlet) -> None:
         """Release a closed writer's outlet. The topic is withdrawn with its last writer."""
@@ -265,20 +277,17 @@ class Matching:
                 self.on_withdrawn(outlet)
             self._offers_changed()
 
-    def offers(self) -> list[tuple[int, bool, str, str]]:
-        """Return (key, is a reader, name or pattern, domain) for each local outlet and reader.
-
-        A key stays the same for as long as its outlet or reader exists.
-        """
+    def offers(self) -> list[Offer]:
+        """Return the local outlets, readers and responders."""
         written = [
-            (2 * number, False, outlet.name, outlet.domain)
+            Offer(2 * number, False, outlet.name, outlet.domain)
             for number, outlet in self._numbers.items()
         ]
         read = [
-            (2 * number + 1, True, reader.pattern.text, reader.domain_key)
-            for reader, number in self.table.numbers.items()
+            Offer(2 * number + 1, True, reader.pattern.text, reader.domain_key, requested)
+            for number, reader, requested in self.table.readers()
         ]
-        return written + read
+        return [*written, *read, *self._responders.values()]
 
     def outlets(self) -> list[Outlet]:
         """Return the topics that are written here."""
@@ -333,6 +342,21 @@ class Matching:
         """Withdraw and unmatch a reader."""
         self.unsubscribe(self.table.token_of(reader))
         self.table.remove_reader(reader)
+        self._offers_changed()
+
+    def add_responder(self, pattern: str) -> int:
+        """Advertise a responder, and return its token."""
+        token = self.subscribe(pattern, REQUESTS_DOMAIN).token
+        self._responders[token] = Offer(
+            2 * self.table.next_number() + 1, True, pattern, REQUESTS_DOMAIN
+        )
+        self._offers_changed()
+        return token
+
+    def remove_responder(self, token: int) -> None:
+        """Withdraw a responder."""
+        self.unsubscribe(token)
+        del self._responders[token]
         self._offers_changed()
 
     def subscribe(

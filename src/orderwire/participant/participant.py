@@ -45,6 +45,7 @@ from orderwire.participant.discovery.locating import (
 )
 from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.discovery.renumbering import Renumbering
+from orderwire.participant.discovery.seeking import CONNECT_S
 from orderwire.participant.domains import Domains, Surroundings
 from orderwire.participant.drops import Dropped, DropWatch
 from orderwire.participant.flow.flushing import report_losses
@@ -84,8 +85,6 @@ _LOG = logging.getLogger(__name__)
 
 LINGER_S = 2.0
 """The longest wait for messages in flight when leaving `async with`."""
-CONNECT_S = 2.0
-"""How long a new participant expects connections to the members that are already running."""
 
 
 class Participant(Subscribing, Requesting, Spooling, Renumbering):
@@ -327,9 +326,8 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             stack.push(lambda *_: setattr(self, "_closed", True))
             if self._spool_settings is not None and not self._persistent.stores_first:
                 await self._persistent.open_spool(self._spool_settings, self._live_count)
-            if isinstance(self._members, Discovering) and self._members.awaited():
-                # So that the first write reaches the readers that are already running.
-                await matching.wait_known(self._members.awaited, CONNECT_S)
+            if isinstance(self._members, Discovering) and self._members.is_member:
+                await self._prepare_first_write(self._members, matching)
             if self.http is not None:
                 self.http, stop_http = serve_metrics(self.http, self, self._readers)
                 outputs.push_async_callback(asyncio.to_thread, stop_http)
@@ -337,6 +335,16 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             outputs.callback(flush_at_exit(unclosed))
             self._components = stack.pop_all()
         return self
+
+    async def _prepare_first_write(self, members: Discovering, matching: Matching) -> None:
+        """Wait for the sponsor, and for the members of older releases that connect to all."""
+        assert self._control.sponsors is not None
+        has_group_time = self._clock is None and members.on_one_machine
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CONNECT_S):
+                if self._control.quiet.must_ask or not has_group_time:
+                    await self._control.sponsors.informed.wait()
+                await matching.wait_known(members.awaited, CONNECT_S)
 
     async def _join_or_defer(self, settings: DomainSettings) -> Discovering:
         if self._spool_settings is None:
@@ -393,11 +401,9 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             failed=self._failed,
             traced=self._recorders.trace is not None,
         )
-        # A reader's permissions are known only once it is connected.
-        secured = self._credentials is not None
         try:
             async with refusing_deployment(settings.bootstrap):
-                await discovering.open(wait_for_peers=settings.is_automatic or secured)
+                await discovering.open()
         except AddressInUseError:
             if not retries:
                 raise
@@ -482,9 +488,8 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             )
         )
         if isinstance(discovering := self._members, Discovering):
-            assert self._discovery is not None
             matching.on_offers = self._offer
-            self._control.advertise(discovering, self._discovery.interest_only, self._settle, stack)
+            self._control.advertise(discovering, self._settle, stack)
         stack.push_async_callback(lambda: domains.close(self._linger_s))
         stack.callback(self._clocks.close)
         if not self._persistent.stores_first:
@@ -657,6 +662,13 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         writer._flushes = self._waits
         followed = self._members.followed if isinstance(self._members, Discovering) else ()
         self._reporter.tap.add_writer(writer, followed)
+        return writer
+
+    async def _connected_writer(self, topic: Topic) -> Writer:
+        """Create a writer, and give the connections to its running readers a moment to open."""
+        writer = self.writer(topic)
+        if self._control.first_writes is not None:
+            await self._control.first_writes.wait_connected(writer._outlet)
         return writer
 
     async def flush(
@@ -870,14 +882,13 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         domains = self._opened_domains()
         if self._exchange is None:
             self._exchange = Exchange(self.id, domains.of(REQUESTS), self._is_connecting)
-            if isinstance(self._members, Discovering):  # responders are advertised on connections
-                self._members.connect_to_all()
-                self._connect_by = asyncio.get_running_loop().time() + CONNECT_S
         return self._exchange
 
     def _is_connecting(self) -> bool:
-        """Whether this participant is new and has yet to learn some member's topics and readers."""
+        """Whether this participant has yet to learn the topics of a member that concerns it."""
         assert self._matching is not None
+        if self._matching.seeking is not None:
+            return self._matching.seeking.is_connecting()
         return asyncio.get_running_loop().time() < self._connect_by and not all(
             map(self._matching.is_known, self._members.present)
         )
@@ -894,8 +905,8 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             assert self._matching is not None
             self._matching.forget(peer)
             self._endpoint.remove_peer(peer)
-            if peer not in self._members.present:
-                self._control.quiet.departed(peer)
+            if self._control.first_writes is not None:
+                self._control.first_writes.lost(peer)
 
     def _failed(self, why: str) -> None:
         """Stop sending at once, because this participant's id may now belong to another."""

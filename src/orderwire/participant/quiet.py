@@ -4,13 +4,15 @@ Messages of its previous incarnation may still be in flight, and a new one could
 third member. After Δ + ε they have expired everywhere. Until then, its writers match only local
 readers.
 
-A participant cannot detect its own restart; members that knew it report that in the handshake.
-Until it has connected to all members, it must assume a restart. Decision 0008.
+A participant cannot detect its own restart, and must assume one until others have reported. With a
+member list, every member reports in its handshake whether it knew an earlier incarnation. With
+discovery, the participant's sponsor reports when its id was last in use. Decision 0008.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 
+from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.kernel import NS_PER_S, Instant, ProcessId
 from orderwire.participant.matching import Matching
@@ -43,23 +45,37 @@ class Quiet:
         self._restarted = restarted
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._quiet_ns: dict[str, int] = {}
-        self._departed: dict[ProcessId, int | None] = {}
-        """When each id's holder left the discovery domain; `None` if it is not known to have."""
+        self._departed: dict[int, int] = {}
+        """When each id's last holder left the discovery domain, on the local clock."""
+        self.witnesses: Callable[[], Collection[ProcessId]] = lambda: endpoint.peers
+        """Returns the members whose handshakes are awaited."""
+        self.awaits_sponsor = False
         self._vacant_since: dict[ProcessId, int] = {}
         """When this member's id became free, according to each peer."""
 
     @property
-    def _is_first_incarnation(self) -> bool:
+    def must_ask(self) -> bool:
+        """Whether only other members can show if this one has restarted."""
+        return self._restarted is None
+
+    def _needs_no_wait(self, quiet_ns: int) -> bool:
         if self._restarted is not None:
             return not self._restarted
-        return self._endpoint.has_met_all and not self._endpoint.restarted
+        endpoint, witnesses = self._endpoint, self.witnesses()
+        in_use_after = endpoint.clock.now() - quiet_ns - self._skew_ns()
+        if self.awaits_sponsor or self._departed.get(endpoint.me, in_use_after) > in_use_after:
+            return False
+        if not endpoint.restarted and all(endpoint.link(it).peer_session for it in witnesses):
+            return True
+        reports = self._vacant_since
+        return (
+            reports.keys() >= set(witnesses) and max(reports.values(), default=NEVER) < in_use_after
+        )
 
     def begin(self, domain: str, quiet_ns: int) -> None:
         """Hold a new domain until `quiet_ns` after our start, if we may have restarted."""
         until = Instant(self._endpoint.started + quiet_ns + 1)
-        if self._is_first_incarnation or self._endpoint.clock.now() >= until + self._skew_ns():
-            return
-        if self._was_vacant_for(quiet_ns):
+        if self._needs_no_wait(quiet_ns) or self._endpoint.clock.now() >= until + self._skew_ns():
             return
         self._quiet_ns[domain] = quiet_ns
         self._matching.hold(domain)
@@ -68,30 +84,40 @@ class Quiet:
     def met(self) -> None:
         """After a peer's handshake or report, end the waits that have proved unnecessary."""
         for domain in list(self._timers):
-            if self._is_first_incarnation or self._was_vacant_for(self._quiet_ns[domain]):
+            if self._needs_no_wait(self._quiet_ns[domain]):
                 self._end(domain)
 
     def departed(self, peer: ProcessId) -> None:
         """Record that a member has left the discovery domain."""
         self._departed[peer] = self._endpoint.clock.now()
 
+    def vacancies(self) -> dict[int, int]:
+        """Return for how many nanoseconds each id that was ever given up has been free."""
+        now = self._endpoint.clock.now()
+        return {member: max(0, now - left) for member, left in self._departed.items()}
+
+    def inherit(self, vacancies: Mapping[int, int]) -> None:
+        """Take a sponsor's `vacancies`."""
+        now = self._endpoint.clock.now()
+        for member, vacant_ns in vacancies.items():
+            left = now - vacant_ns
+            self._departed[member] = max(left, self._departed.get(member, left))
+
+    def informed(self) -> None:
+        """Stop waiting for a sponsor."""
+        self.awaits_sponsor = False
+        self.met()
+
     def send_vacancy(self, peer: ProcessId) -> None:
         """Report to a newly connected member how long its id was free. Discovery reuses ids."""
         now = self._endpoint.clock.now()
-        left, self._departed[peer] = self._departed.get(peer, now - _NEVER_USED_NS), None
-        vacant_ns = 0 if left is None else max(0, now - left)
+        vacant_ns = max(0, now - self._departed.get(peer, now - _NEVER_USED_NS))
         self._endpoint.send_control(peer, VACANCY_PREFIX + vacant_ns.to_bytes(8))
 
     def receive_vacancy(self, peer: ProcessId, data: memoryview) -> None:
         """Process a peer's `send_vacancy`."""
         self._vacant_since[peer] = self._endpoint.clock.now() - int.from_bytes(data[1:9])
         self.met()
-
-    def _was_vacant_for(self, quiet_ns: int) -> bool:
-        if self._restarted or not self._vacant_since.keys() >= set(self._endpoint.peers):
-            return False
-        now = self._endpoint.clock.now()
-        return now > max(self._vacant_since.values(), default=now) + quiet_ns + self._skew_ns()
 
     def close(self) -> None:
         """Stop waiting."""

@@ -9,10 +9,14 @@ from collections.abc import Iterator
 
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.participant.control import Subscribe
+from orderwire.participant.qos import Unordered
 from orderwire.participant.routing.topic_index import PatternIndex
 
 ANY_DOMAIN = "*"
 """Domain key of a subscriber that adopts the order of each writer."""
+REQUESTS = Unordered(domain="orderwire-requests")
+"""The order of requests and replies. Responders are advertised as its readers."""
+REQUESTS_DOMAIN = REQUESTS.key
 SUBSCRIPTIONS_MAX = 65_536
 """Advertised readers per member."""
 CLOSED_MAX = 256

@@ -11,7 +11,7 @@ from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net.timer import DeadlineTimer
 from orderwire.discovery import messages
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
-from orderwire.discovery.messages import Heartbeat, JoinAck, LeaveAck, NotMe, Renew
+from orderwire.discovery.messages import Heartbeat, JoinAck, LeaveAck, Note, NotMe, Renew
 from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError
 
 CommandT = TypeVar("CommandT")
@@ -59,7 +59,7 @@ def is_urgent(message: Any) -> bool:
     """
     if isinstance(message, JoinAck):
         return message.maps is None
-    return isinstance(message, Heartbeat | NotMe | LeaveAck | Renew)
+    return isinstance(message, Heartbeat | NotMe | LeaveAck | Renew | Note)
 
 
 def monotonic_now() -> Instant:
@@ -107,6 +107,8 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
         """Received messages, by type."""
         self.posted: Counter[str] = Counter()
         """Sent messages, by type."""
+        self.on_note: Callable[[Note], None] | None = None
+        """Takes the notes in place of the core. It may raise RemoteProtocolError."""
         transport.start(self._on_message, self._on_unreachable)
 
     @property
@@ -132,6 +134,12 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
         self._apply(self._core.submit(command, self.now))
         self._timer.rearm()
 
+    def send_note(self, to: Address, note: Note) -> None:
+        """Send a note, unless the host is closed. It is lost if the connection fails."""
+        if not self._closed:
+            self.posted[Note.__name__] += 1
+            self.transport.post(to, self._encode(note), urgent=self._urgent(note))
+
     async def close(self) -> None:
         """Stop the core, flush queued messages and close the transport."""
         self._closed = True
@@ -143,6 +151,11 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
             return
         try:
             message = self._decode(data)
+            if isinstance(message, Note):
+                self.received[Note.__name__] += 1
+                if self.on_note is not None:
+                    self.on_note(message)
+                return
             effects = self._core.receive(source, message, self.now)
         except RemoteProtocolError:
             self.malformed.note(source)

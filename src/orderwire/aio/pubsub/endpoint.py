@@ -92,6 +92,8 @@ class Endpoint:
         """Whether datagrams get simulated faults, which other paths would avoid."""
         self.predicts = predicts(settings)
         """Whether header prediction is on."""
+        self.on_authenticated: Callable[[ProcessId], None] = lambda peer: None
+        """Called in each handshake, before the messages that are queued for the peer are sent."""
         self._loop = asyncio.get_running_loop()
         self._server = server
         self.connections = Connections(
@@ -351,6 +353,12 @@ class Endpoint:
         self._dialled.discard(peer)
         del self._by_address[self._addresses.pop(peer)], self._listed[peer]
 
+    def discard(self, peer: ProcessId) -> None:
+        """Drop and count all messages that a member has not acknowledged."""
+        for channel in self._channels.values():
+            if peer in channel.lanes:
+                channel.abandon(peer)
+
     def _new_link(self, peer: ProcessId) -> Link:
         link = self._links[peer] = Link(
             self.me,
@@ -441,6 +449,7 @@ class Endpoint:
         return Way(self.me, self.session, link.peer_session, channel)
 
     def _on_handshake(self, peer: ProcessId, hello: Hello) -> None:
+        self.on_authenticated(peer)
         self._presence.on_handshake(peer, hello)
         self._paths[peer].reset()
         self._paths[peer].use(0)

@@ -7,14 +7,16 @@ from collections.abc import Callable, Iterable
 
 from orderwire.discovery.domains import GATEWAY_PROPERTY
 from orderwire.discovery.map_codec import encode_map
-from orderwire.discovery.maps import EndpointData, Map, ParticipantData
+from orderwire.discovery.maps import VALUE_MAX, EndpointData, Map, ParticipantData
 from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.participant.discovery.peers import (
     DATA,
     FOLLOWS,
     OBSERVER,
+    WANTS,
     Concern,
     Offers,
+    name_checksum,
     orders_property,
 )
 
@@ -23,7 +25,9 @@ PAUSE_FACTOR = 4
 CHANGE_PAUSE_S = 0.005
 """Shortest time between two announcements."""
 CONNECT_ALL = ("connect", "all")
-"""The MAP property of a member that connects to all others, whatever their topics."""
+"""The MAP property of a member of release 0.7.0 or older that connects to all others. Later members
+announce it only to reach such a member, which does not know `WANTS`."""
+_WANTS_CHARACTERS = VALUE_MAX // 5 * 5
 
 
 class Announcer:
@@ -36,7 +40,12 @@ class Announcer:
         self.guid = uuid.uuid4().hex
         self.address: str | None = None
         """The data address. No data connections are opened until it is set."""
-        self.connects_all = False
+        self.wanted: set[str] = set()
+        """The names of the members that it needs a connection to, whatever their topics."""
+        self.wants_older = False
+        """Whether one of those can only be reached with `CONNECT_ALL`."""
+        self.properties: tuple[tuple[str, str], ...] = ()
+        """Further properties of the MAP."""
         self.endpoints: tuple[EndpointData, ...] = ()
         self.offers = Offers(())
         self.concern = Concern(self.offers)
@@ -47,10 +56,20 @@ class Announcer:
         self._not_before = 0.0
 
     def changed(self) -> None:
-        """Schedule an announcement, which also covers the changes made until then."""
+        """Schedule an announcement of changed endpoints."""
         self.stale = True
+        self.schedule()
+
+    def schedule(self) -> None:
+        """Schedule an announcement, which also covers the changes made until then."""
         if self.timer is None:
             self.timer = self._loop.call_at(self._not_before, self._on_timer)
+
+    def flush(self) -> None:
+        """Make a scheduled announcement now."""
+        if self.timer is not None and not self.timer.cancelled():
+            self.timer.cancel()
+            self._on_timer()
 
     def _on_timer(self) -> None:
         self.timer = None
@@ -70,8 +89,14 @@ class Announcer:
         """Return the MAP. `follows` are an observer's patterns."""
         addresses = () if self.address is None else ((DATA, self.address),)
         gateway = ((GATEWAY_PROPERTY, "willing"),) if settings.gateway else ()
-        connect = (CONNECT_ALL,) if self.connects_all else ()
+        connect = (CONNECT_ALL,) if self.wants_older else ()
+        checksums = "".join(sorted(map(name_checksum, self.wanted)))
+        wants = tuple(
+            (WANTS, checksums[at : at + _WANTS_CHARACTERS])
+            for at in range(0, len(checksums) or 1, _WANTS_CHARACTERS)
+        )
         role = (OBSERVER, *((FOLLOWS, each) for each in follows)) if settings.observer else ()
         orders = (orders_property(self.endpoints),) if settings.interest_only else ()
-        data = ParticipantData(self.guid, name, addresses, connect + gateway + role + orders)
+        own = role or connect + wants + self.properties
+        data = ParticipantData(self.guid, name, addresses, own + gateway + orders)
         return encode_map(Map.of(data, self.endpoints))

@@ -53,16 +53,24 @@ from orderwire.discovery.gateway import ForeignChanged
 from orderwire.discovery.interest import InterestNode, Listed, Unreadable
 from orderwire.discovery.map_codec import CompactMaps
 from orderwire.discovery.maps import EndpointData
+from orderwire.discovery.messages import Note
 from orderwire.kernel import GROUP_SIZE_MAX, NS_PER_S, LocalProtocolError, ProcessId
 from orderwire.participant.discovery import announcer
 from orderwire.participant.discovery.backbone import Backbones
-from orderwire.participant.discovery.connector import Connector
+from orderwire.participant.discovery.connector import Connector, connects_all
 from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.participant.discovery.expiries import Expiries
 from orderwire.participant.discovery.kinds import Kinds
 from orderwire.participant.discovery.locating import MDNS_GROUP
 from orderwire.participant.discovery.peer_table import PeerTable
-from orderwire.participant.discovery.peers import Offers, Peer, entrance_text, is_observer, means
+from orderwire.participant.discovery.peers import (
+    Offers,
+    Peer,
+    entrance_text,
+    is_observer,
+    is_responder,
+    means,
+)
 from orderwire.participant.discovery.refusals import AddressInUseError as AddressInUseError
 from orderwire.participant.discovery.refusals import JoinRefusedError as JoinRefusedError
 from orderwire.participant.discovery.refusals import Refusals
@@ -139,10 +147,17 @@ class Discovering:
         """Whether a member's connection carries a matched topic."""
         self.on_goodbye: Callable[[ProcessId], None] = lambda member: None
         """Called before `lost` for a member that left cleanly."""
+        self.on_member: Callable[[], None] = lambda: None
+        """Called when `is_member` has become true."""
+        self.on_note: Callable[[Note], None] | None = None
+        """Takes what a peer has passed to its `send_note`. It may raise RemoteProtocolError."""
         self.peers: dict[ProcessId, Peer] = {}
         self._announcer = announcer.Announcer(self._announce)
+        self._announced = b""
+        self._matched = self._announcer.offers
+        """The local offers with which the peers' announcements were last matched."""
         self.connector = Connector(
-            self.peers, self._announcer, found, lost, lambda member: self.is_in_use(member)
+            name, self.peers, self._announcer, found, lost, lambda member: self.is_in_use(member)
         )
         kinds = Kinds(
             f"in domain {settings.domain!r} {name!r}",
@@ -158,10 +173,9 @@ class Discovering:
 
     # -- lifecycle -------------------------------------------------------------------------
 
-    async def open(self, *, wait_for_peers: bool = False) -> None:
+    async def open(self) -> None:
         """Join the domain and set `id`. Raises TimeoutError, LocalProtocolError or OSError."""
         settings = self._settings
-        self._announcer.connects_all = wait_for_peers and not settings.interest_only
         bootstrap = None if settings.bootstrap is None else await resolved(settings.bootstrap)
         seeds = tuple([await resolved(each) for each in settings.seeds])
         contacts = self._refusals.contacts = seeds if bootstrap is None else (bootstrap,)
@@ -309,6 +323,7 @@ class Discovering:
                 unreachable=lambda address: Unreachable(address=address),
             )
         self._host = host
+        host.on_note = self._on_note
         if self._traced:
             host.record = self._recorder = DiscoveryRecorder(core, host.now)
         return host
@@ -450,12 +465,33 @@ class Discovering:
     @property
     def endpoints(self) -> tuple[EndpointData, ...]:
         """The local writers and readers."""
-        return self._refreshed().endpoints
+        return tuple(each for each in self._refreshed().endpoints if not is_responder(each))
 
     @property
     def offers(self) -> Offers:
         """The topics of the local writers and readers."""
         return self._refreshed().offers
+
+    @property
+    def announced_offers(self) -> Offers:
+        """Like `offers`, but possibly without the changes since the last announcement."""
+        return self._announcer.offers
+
+    @property
+    def is_announcing(self) -> bool:
+        """Whether an announcement is scheduled."""
+        return self._announcer.timer is not None
+
+    @property
+    def is_member(self) -> bool:
+        """Whether it has joined, and has announced its data address or is about to."""
+        return self._announcer.address is not None
+
+    @property
+    def neighbours(self) -> set[str]:
+        """The discovery addresses to which a connection is open."""
+        assert self._host is not None
+        return set(self._host.transport.connections)
 
     @property
     def present(self) -> dict[ProcessId, str]:
@@ -485,7 +521,9 @@ class Discovering:
     def tell_address(self, address: Address) -> None:
         """Announce the data sockets' port, which enables data connections."""
         self._announcer.address = join_address(split_address(self.listens)[0], address[1])
-        self._update_connections()
+        self.offers_changed()
+        self.connector.update_all()
+        self.on_member()
 
     def offer_tunnels(self, endpoint: Endpoint) -> None:
         """Let the data connections that fail directly pass through a rendezvous server."""
@@ -504,15 +542,24 @@ class Discovering:
         guids = " ".join(sorted((self._announcer.guid, peer.known.participant.guid)))
         return hashlib.sha256(guids.encode()).digest()[:TOKEN_BYTES]
 
-    def connect_to_all(self) -> None:
-        """Connect to every member from now on, also to those that share no topic."""
-        self._announcer.connects_all = True
-        self._update_connections()
+    def add_properties(self, *properties: tuple[str, str]) -> None:
+        """Add to the next announcement's participant data."""
+        self._announcer.properties += properties
 
-    def _update_connections(self) -> None:
+    def seek_names(self, names: Iterable[str]) -> None:
+        """Connect to the present and future members with these names."""
+        self.connector.names.update(names)
         self.offers_changed()
-        for peer in list(self.peers.values()):
-            self.connector.update(peer)
+
+    def announce_now(self) -> None:
+        """Skip the pause before a scheduled announcement."""
+        self._announcer.flush()
+
+    def send_note(self, member: ProcessId, data: bytes) -> None:
+        """Send a few bytes to a peer without a data connection. They may be lost."""
+        if (peer := self.peers.get(member)) is not None and self._host is not None:
+            assert self.id is not None
+            self._host.send_note(peer.listens, Note(self.id, self.inc, data))
 
     async def await_announcements(self) -> None:
         """Wait, the first time, until the members that are already running are known."""
@@ -526,9 +573,11 @@ class Discovering:
         return [] if self._host is None else self._host.transport.connection_failures()
 
     def awaited(self) -> set[ProcessId]:
-        """Return the members that were running when this one joined, and that it connects to."""
+        """Return the members that were running when this one joined, and that connect to all."""
         assert self._core is not None
-        return self.connector.connected.intersection(self._earlier or (), self._core.roster.ring)
+        running = (self._earlier or set()).intersection(self._core.roster.ring)
+        connected = running.intersection(self.connector.connected)
+        return {at for at, peer in self.peers.items() if at in connected and connects_all(peer)}
 
     def offer(self, endpoints: Iterable[EndpointData]) -> None:
         """Announce this fixed list of endpoints, in place of `list_endpoints`."""
@@ -549,11 +598,18 @@ class Discovering:
         """Broadcast the MAP and match it against the peers', unless outside the domain."""
         if self._host is None or self._gone.is_set() or self._has_failed:
             return False
-        data = self._refreshed().encode(self._name, self._settings, self.follows)
-        self._host.submit(Change(map=data))
-        if self._recorder is not None:
-            self._recorder.changed(self._host.now)
-        self.table.rematch()
+        offers = self._refreshed().offers
+        if offers is not self._matched:
+            self._matched = offers
+            self.table.rematch()
+        if self.connector.list_wanted():
+            self.connector.update_all()
+        data = self._announcer.encode(self._name, self._settings, self.follows)
+        if data != self._announced:
+            self._announced = data
+            self._host.submit(Change(map=data))
+            if self._recorder is not None:
+                self._recorder.changed(self._host.now)
         return True
 
     # -- indications of the core -----------------------------------------------------------
@@ -610,6 +666,10 @@ class Discovering:
             recorder.learnt(now, indication.id, indication.inc, indication.ver)
         elif not (self._settings.interest_only and isinstance(indication, Learnt)):
             recorder.told(now, indication)  # details do not count as a MAP version
+
+    def _on_note(self, note: Note) -> None:
+        if self.on_note is not None:
+            self.on_note(note)
 
     def _submit(self, command: Granted | Meet) -> None:
         assert self._host is not None

@@ -70,11 +70,6 @@ class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         return not any(self._methods)
 
     @property
-    def is_automatic(self) -> bool:
-        """Whether opening connects to the running members, so that a first write reaches them."""
-        return self.is_local or self.mdns or self.address is not None
-
-    @property
     def _methods(self) -> tuple[object, ...]:
         return self.bootstrap, self.seeds, self.zookeeper, self.address, self.mdns
 

@@ -94,14 +94,21 @@ class Finding:
         return self._matching
 
     async def connect_to_all(self) -> None:
-        """Internal: learn the readers of all running members, whatever the discovery method."""
+        """Internal: connect to every member, for a diagnosis of the network, and wait for that."""
         members = self._members
         if isinstance(members, Discovering):
-            members.connect_to_all()
-            await members.await_announcements()
-            await self.matching.wait_known(members.awaited, ANNOUNCEMENTS_S)
-        else:
-            await self.matching.wait_known(lambda: members.present, ANNOUNCEMENTS_S)
+            members.connector.reasons.append(lambda peer: True)
+            members.connector.update_all()
+        await self.matching.wait_known(lambda: members.present, ANNOUNCEMENTS_S)
+
+    async def connect_to_readers(self, *topics: str) -> None:
+        """Internal: learn the present and future readers of these topics, without a writer."""
+        if (seeking := self.matching.seeking) is None:
+            await self.connect_to_all()
+            return
+        for topic in topics:
+            seeking.seek_readers(topic)
+        await seeking.wait_connected(self._members.present)
 
     def _require_discovery(self) -> Discovering:
         if not isinstance(self._members, Discovering):

@@ -3,6 +3,10 @@
 Two members share a connection only while one reads what the other writes. A first write is
 therefore queued on the link before it is connected, and a closed writer stays announced until its
 messages have arrived.
+
+With credentials, an announcement is only a claim, as are the permissions that it lists. No queued
+message can leave before the handshake, which supplies the keys. If the handshake's certificate
+does not allow all their topics, the whole queue is dropped and counted.
 """
 
 import asyncio
@@ -10,12 +14,18 @@ import contextlib
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from orderwire.aio.net.identity import Identity
 from orderwire.aio.pubsub.endpoint import Endpoint
+from orderwire.discovery.maps import VALUE_MAX
 from orderwire.kernel import ProcessId
+from orderwire.participant.control import VOLATILE
 from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.peers import Peer
-from orderwire.participant.matching import Matching
+from orderwire.participant.discovery.seeking import Seeking
+from orderwire.participant.matching import Matching, Offer
+from orderwire.participant.permissions import allows
 from orderwire.participant.routing.outlet import Outlet
+from orderwire.participant.subscriptions import ANY_DOMAIN
 
 HANDSHAKE_S = 10.0
 """Messages for a member that has not connected by then are dropped and counted."""
@@ -24,6 +34,19 @@ ANNOUNCED_MAX_S = 30.0
 """Bounds on how long a closed writer stays announced."""
 ANNOUNCED_MAX = 16
 """Closed writers that stay announced, per set of destinations."""
+MAY_READ = "may-read"
+"""A MAP property with patterns that the member's certificate allows it to read, one per line."""
+_MAY_READ_MAX = 16
+
+
+def permission_properties(identity: Identity) -> list[tuple[str, str]]:
+    """Return the `MAY_READ` properties. Patterns beyond their 8 KiB are left out."""
+    values = [""]
+    for pattern in identity.subscribe:
+        if len(values[-1]) + len(pattern) >= VALUE_MAX:
+            values.append("")
+        values[-1] += f"{pattern}\n"
+    return [(MAY_READ, each) for each in values if len(each) <= VALUE_MAX][:_MAY_READ_MAX]
 
 
 class FirstWrites:
@@ -34,11 +57,11 @@ class FirstWrites:
         discovering: Discovering,
         endpoint: Endpoint,
         matching: Matching,
+        seeking: Seeking,
         flush: Callable[[], Awaitable[None]],
-        *,
-        secured: bool,
     ) -> None:
-        """`secured`: a member's permissions are unknown until it connects, so nothing is queued."""
+        self._seeking = seeking
+        self._is_secured = endpoint.connections.credentials is not None
         self._discovering = discovering
         self._endpoint = endpoint
         self._matching = matching
@@ -47,23 +70,47 @@ class FirstWrites:
         """GUID of the participant that each link was last connected to."""
         self._awaited: dict[ProcessId, tuple[str, float]] = {}
         """GUID and handshake deadline of members that have messages queued."""
+        self._unverified: dict[ProcessId, set[str]] = {}
+        """The topics of the messages that wait for a member's handshake."""
         self._closed: dict[tuple[int, int], Outlet] = {}
         self._withdrawing = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
         matching.on_withdrawn = self._withdrawn
-        if not secured:
-            matching.on_first_write = self._first_write
+        matching.on_first_write = self._first_write
+        endpoint.on_authenticated = self._verify
 
     def connected(self, member: ProcessId) -> None:
-        """Note that a member has completed its handshake."""
-        self._awaited.pop(member, None)
-        if (peer := self._discovering.peers.get(member)) is not None:
-            self._linked[member] = peer.known.participant.guid
+        """Note a member's handshake. Its messages may overtake the list of its readers.
 
-    def offers(self) -> list[tuple[int, bool, str, str]]:
+        A response to such a message must reach it, so its announced readers count from now on.
+        """
+        self._awaited.pop(member, None)
+        if (peer := self._discovering.peers.get(member)) is None:
+            return
+        self._linked[member] = peer.known.participant.guid
+        for outlet in self._matching.outlets():
+            if outlet.written and outlet.durability == VOLATILE and not outlet.is_read_by(member):
+                readers = self._discovering.table.readers_of(peer)
+                if (
+                    readers.may_match(outlet.name, (outlet.domain, ANY_DOMAIN), VOLATILE)
+                    and self._may_read(peer, outlet)
+                    and not self._is_absent(member, outlet)
+                ):
+                    outlet.expect(member)
+
+    def lost(self, member: ProcessId) -> None:
+        """Drop what waits for a member's handshake, because another may get its id."""
+        if self._unverified.pop(member, None):
+            self._endpoint.discard(member)
+
+    async def wait_connected(self, outlet: Outlet) -> None:
+        """Give the connections to a topic's announced readers a moment to open."""
+        await self._seeking.wait_connected([peer.id for peer in self._connect(outlet)])
+
+    def offers(self) -> list[Offer]:
         """Return the closed writers that stay announced, as `Matching.offers` does."""
-        return [(2 * each.number, False, each.name, each.domain) for each in self._closed.values()]
+        return [Offer(2 * it.number, False, it.name, it.domain) for it in self._closed.values()]
 
     def close(self) -> None:
         """Stop all waits."""
@@ -72,17 +119,45 @@ class FirstWrites:
             task.cancel()
 
     def _first_write(self, outlet: Outlet) -> None:
-        discovering = self._discovering
-        for member, peer in list(discovering.peers.items()):
-            if (
-                not self._matching.is_known(member)
-                and peer.address is not None
-                and discovering.table.readers_of(peer).may_match(outlet.name, outlet.domain)
-                and not self._is_gone(peer, outlet)
-            ):
-                discovering.connector.connect(peer)
-                if self._await(peer):
-                    outlet.expect(member)
+        for peer in self._connect(outlet):
+            if "*" not in outlet.name and self._await(peer):
+                if not self._is_linked(peer):
+                    self._unverified.setdefault(peer.id, set()).add(outlet.name)
+                outlet.expect(peer.id)
+
+    def _connect(self, outlet: Outlet) -> list[Peer]:
+        """Connect to the members that announce a reader and have not confirmed it; return them."""
+        domains = outlet.domain, ANY_DOMAIN
+        peers = [
+            peer
+            for peer in self._seeking.unknown(outlet.name, domains, outlet.durability)
+            if ("*" in outlet.name or self._may_read(peer, outlet))
+            and not self._is_gone(peer, outlet)
+        ]
+        for peer in peers:
+            self._discovering.connector.connect(peer)
+        return peers
+
+    def _is_linked(self, peer: Peer) -> bool:
+        """Whether this very participant is connected, and not an earlier holder of its id."""
+        is_same = self._linked.get(peer.id) == peer.known.participant.guid
+        return is_same and self._endpoint.is_connected(peer.id)
+
+    def _may_read(self, peer: Peer, outlet: Outlet) -> bool:
+        """Whether a member may read a topic, or claims so before its handshake."""
+        if not self._is_secured or self._is_linked(peer):
+            return self._matching.table.may_read(peer.id, outlet.name)
+        claims = (value for key, value in peer.known.participant.properties if key == MAY_READ)
+        return allows(tuple("".join(claims).split("\n")[:-1]), outlet.name)
+
+    def _verify(self, member: ProcessId) -> None:
+        """Check the queued messages against a member's certificate, before any of them leaves."""
+        may_read = self._matching.table.may_read
+        if denied := {it for it in self._unverified.pop(member, ()) if not may_read(member, it)}:
+            self._endpoint.discard(member)
+            for outlet in self._matching.outlets():
+                if outlet.name in denied:
+                    outlet.set_readers(member, 0)
 
     def _is_gone(self, peer: Peer, outlet: Outlet) -> bool:
         """Whether a member has disconnected, and is counted as absent or has been restarted."""
@@ -92,15 +167,18 @@ class FirstWrites:
             or self._linked.get(peer.id) != peer.known.participant.guid
         ):
             return False
-        absences = self._matching.absences.get(outlet.domain)
-        if absences is not None and absences.is_absent(peer.id, outlet):
+        if self._is_absent(peer.id, outlet):
             return True
         others = self._discovering.peers.values()
         return any(each.name == peer.name and each.inc > peer.inc for each in others)
 
+    def _is_absent(self, member: ProcessId, outlet: Outlet) -> bool:
+        absences = self._matching.absences.get(outlet.domain)
+        return absences is not None and absences.is_absent(member, outlet)
+
     def _await(self, peer: Peer) -> bool:
         """Prepare the link for queued messages; return false if the member is unreachable."""
-        if self._endpoint.is_connected(peer.id):
+        if self._is_linked(peer):
             return True
         guid = peer.known.participant.guid
         if self._linked.get(peer.id, guid) != guid:

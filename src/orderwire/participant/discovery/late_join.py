@@ -95,7 +95,6 @@ class LateJoin(Discovering):
 
     async def _join(self, endpoint: Endpoint) -> None:
         given = self._settings
-        connects_all = given.is_automatic or given.credentials is not None
         while why_invalid(given.credentials):
             await asyncio.sleep(PAUSE_S)
         while True:
@@ -104,7 +103,7 @@ class LateJoin(Discovering):
                 self._settings = replace(settings, join_s=math.inf, wish=self.id)
                 if deployment is not None:
                     self._on_located(deployment)
-                await self.open(wait_for_peers=connects_all or self._announcer.connects_all)
+                await self.open()
                 break
             except LocalProtocolError as error:
                 self._forget_attempt(endpoint)

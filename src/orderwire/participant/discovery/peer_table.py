@@ -1,6 +1,7 @@
 """Decodes the announcements of a domain's other members into `Peer`s."""
 
 import logging
+from collections.abc import Callable
 
 from orderwire.discovery.interest import Listed
 from orderwire.discovery.messages import MapRecord
@@ -44,9 +45,21 @@ class PeerTable:
         self._readers: dict[ProcessId, AnnouncedReaders] = {}
         """Cache for `readers_of`; an entry is valid while its announcement is the current one."""
         self.malformed = 0
+        self.on_announced: Callable[[Peer], None] = lambda peer: None
+        """Called for each new announcement, after the connector."""
+        self.on_departed: Callable[[Peer], None] = lambda peer: None
+        """Called when an incarnation has left, expired or been replaced, after the connector."""
 
     def on_map(self, identity: int, inc: int, listens: str, record: MapRecord) -> None:
         """Add or update a peer, decoding only the endpoints that may match ours."""
+        self._decode(identity, inc, listens, record)
+        self._announced(ProcessId(identity))
+
+    def _announced(self, identity: ProcessId) -> None:
+        if identity in self._peers:
+            self.on_announced(self._peers[identity])
+
+    def _decode(self, identity: int, inc: int, listens: str, record: MapRecord) -> None:
         concern = self._local.concern
         try:
             self._put(read_peer(ProcessId(identity), inc, record, listens, self._domain, concern))
@@ -58,12 +71,13 @@ class PeerTable:
         """Add or update a peer, keeping its known endpoints. Matching ones follow in `on_map`."""
         before = self._peers.get(ProcessId(listed.id))
         self._summaries[ProcessId(listed.id)] = listed.summary
-        known = before.map.endpoints if before is not None and before.inc == listed.inc else ()
+        known = before.known.endpoints if before is not None and before.inc == listed.inc else ()
         try:
             self._put(read_summary(listed, known, self._domain))
         except RemoteProtocolError as error:
             self.malformed += 1
             _LOG.warning("invalid summary from %s at %s: %s", listed.id, listed.addr, error)
+        self._announced(ProcessId(listed.id))
 
     def on_unreadable(self, identity: int, inc: int, record: MapRecord) -> None:
         """Count an undecodable MAP, and check whether its owner differs in `interest_only`."""
@@ -77,7 +91,7 @@ class PeerTable:
         """Decode the peers' MAPs again, because other endpoints may match after a local change."""
         for peer in list(self._peers.values()):
             if peer.record is not None and peer.address is not None and self._local.endpoints:
-                self.on_map(peer.id, peer.inc, peer.listens, peer.record)
+                self._decode(peer.id, peer.inc, peer.listens, peer.record)
             else:
                 self._connector.update(peer)
 
@@ -92,6 +106,7 @@ class PeerTable:
             self._readers.pop(identity, None)
             self.foreign.tell(identity, ())
             self._connector.disconnect(identity)
+            self.on_departed(peer)
 
     def readers_of(self, peer: Peer) -> AnnouncedReaders:
         """Return all of a peer's readers, including those of topics that we have not announced."""
@@ -115,5 +130,7 @@ class PeerTable:
             self._connector.disconnect(peer.id)
         self._peers[peer.id] = peer
         self.names[peer.id] = peer.name
+        if before is not None and before.inc != peer.inc:
+            self.on_departed(before)
         self.foreign.tell(peer.id, peer.known.foreign)
         self._connector.update(peer)

@@ -2,7 +2,7 @@
 
 import ipaddress
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 
@@ -17,9 +17,11 @@ from orderwire.discovery.maps import PATTERN_MARK, EndpointData, EndpointKind, M
 from orderwire.discovery.messages import MapRecord
 from orderwire.discovery.summaries import Summary, decode_summary, topic_hash, unpack_hashes
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
+from orderwire.kernel.names import overlap
 from orderwire.kernel.patterns import Pattern
+from orderwire.participant.control import DURABILITIES, PERSISTENT, VOLATILE
 from orderwire.participant.routing.topic_index import NameIndex, PatternIndex
-from orderwire.participant.subscriptions import ANY_DOMAIN
+from orderwire.participant.subscriptions import REQUESTS_DOMAIN
 
 LEVEL = "/"
 """The separator of a topic name's levels."""
@@ -32,6 +34,20 @@ FOLLOWS = "follows"
 ORDERS = "orders"
 """The MAP property with a checksum of each order that a member reads, which summaries omit."""
 ORDERS_MAX = 56
+WANTS = "wants"
+"""A MAP property with the `name_checksum` of each member that its owner needs a connection to,
+although their endpoints do not show it. It may be repeated. Releases before 0.8.0 lack it."""
+_RANKS = {name: rank for rank, name in enumerate(DURABILITIES)}
+
+
+def is_responder(endpoint: EndpointData) -> bool:
+    """Whether an endpoint answers requests. It is announced as a reader, but not listed as one."""
+    return ("order", REQUESTS_DOMAIN) in endpoint.qos
+
+
+def name_checksum(name: str) -> str:
+    """Return five characters for a member's name. A collision costs one needless connection."""
+    return f"{zlib.crc32(name.encode()):08x}"[:5]
 
 
 class Offers:
@@ -40,12 +56,18 @@ class Offers:
     def __init__(self, endpoints: Iterable[EndpointData]) -> None:
         """Raises LocalProtocolError for an invalid pattern."""
         self.writes: set[str] = set()
+        self.written_patterns: set[str] = set()
+        """The part of `writes` whose samples name their topics."""
         self.reads: set[str] = set()
         self.patterns: set[str] = set()
         self._by_topic: PatternIndex[None] = PatternIndex()
         for each in endpoints:
             if each.kind is EndpointKind.WRITER:
                 self.writes.add(each.topic)
+                if "*" in each.topic:
+                    self.written_patterns.add(each.topic)
+            elif is_responder(each):
+                continue
             elif "*" in each.topic:
                 self.patterns.add(each.topic)
                 self._by_topic.add(each.topic, None)
@@ -133,28 +155,50 @@ class AnnouncedReaders:
         self.announced = announced
         self._hashes: frozenset[int] = frozenset()
         self._orders: list[str] = []
-        self._domains: PatternIndex[str | None] = PatternIndex()
+        self._by_topic: PatternIndex[tuple[str | None, int]] = PatternIndex()
+        """Each reader's ordering domain, if it is announced, and durability."""
+        self._topics: set[str] = set()
         with suppress(RemoteProtocolError, LocalProtocolError):
             if isinstance(announced, Summary):
                 if announced.participant is not None:
                     self._orders = (announced.participant.property(ORDERS) or "").split()
                 self._hashes = frozenset(unpack_hashes(announced.hashes))
                 for pattern in announced.patterns:
-                    self._domains.add(pattern, ANY_DOMAIN)
+                    self._by_topic.add(pattern, (None, VOLATILE))
                 return
             for each in decode(announced).endpoints:
                 if each.kind is EndpointKind.READER:
-                    self._domains.add(each.topic, dict(each.qos).get("order"))
+                    qos = dict(each.qos)
+                    durability = _RANKS.get(qos.get("durability", ""), VOLATILE)
+                    self._by_topic.add(each.topic, (qos.get("order"), durability))
+                    self._topics.add(each.topic)
 
-    def may_match(self, name: str, domain: str) -> bool:
-        """Whether one of them may match a writer of this topic and ordering domain."""
+    def may_match(
+        self, topic: str, domains: Collection[str] | None = None, durability: int = PERSISTENT
+    ) -> bool:
+        """Whether one of them may match a writer of this topic or pattern, and this durability.
+
+        `domains` restricts the readers to these ordering domains.
+        """
         if isinstance(self.announced, Summary):
-            # A member acknowledges messages only in the ordering domains that it uses.
-            if _checksum(domain) not in self._orders and _checksum(ANY_DOMAIN) not in self._orders:
-                return False
-            if topic_hash(EndpointKind.READER, name) in self._hashes:
-                return True
-        return any(each in (domain, ANY_DOMAIN) for each in self._domains.matching(name))
+            return self._may_match_summary(topic, domains)
+        names = [each for each in self._topics if overlap(each, topic)] if "*" in topic else [topic]
+        return any(
+            (domain != REQUESTS_DOMAIN if domains is None else domain in domains)
+            and requested <= durability
+            for name in names
+            for domain, requested in self._by_topic.matching(name)
+        )
+
+    def _may_match_summary(self, topic: str, domains: Collection[str] | None) -> bool:
+        # A member acknowledges messages only in the ordering domains that it uses.
+        if domains is not None and not any(_checksum(each) in self._orders for each in domains):
+            return False
+        if "*" in topic:  # hashes cannot be matched with a pattern
+            return bool(self._orders)
+        if topic_hash(EndpointKind.READER, topic) in self._hashes:
+            return True
+        return any(True for _ in self._by_topic.matching(topic))
 
 
 class Peer(msgspec.Struct):
@@ -182,6 +226,11 @@ class Peer(msgspec.Struct):
         """The participant's name."""
         return self.known.participant.name
 
+    @property
+    def is_older(self) -> bool:
+        """Internal: whether it runs a release before 0.8.0."""
+        return self.known.participant.property(WANTS) is None
+
     def offers_to(self, other: Offers) -> Offers:
         """Return this peer's topics that may match another participant's.
 
@@ -203,9 +252,11 @@ class Peer(msgspec.Struct):
         For a `ForeignPeer`, or with `interest_only`, it contains only matching endpoints.
         """
         try:
-            return self.known if self.record is None else decode(self.record)
+            whole = self.known if self.record is None else decode(self.record)
         except RemoteProtocolError:
-            return self.known
+            whole = self.known
+        listed = tuple(each for each in whole.endpoints if not is_responder(each))
+        return msgspec.structs.replace(whole, endpoints=listed)
 
 
 def read_peer(

@@ -103,7 +103,11 @@ class ByName:
     def _index_readers(self) -> None:
         self._changes = self._matching.changes
         self._wanted = None
-        if patterns := {each.pattern for each in self._readers() if each.durability != PERSISTENT}:
+        patterns = {each.pattern for each in self._readers() if each.durability != PERSISTENT}
+        seeking = self._matching.seeking
+        if seeking is not None and seeking.has_unknown_live_readers(self._topic.name):
+            patterns.add(self._topic.name)  # each topic's first write looks for them
+        if patterns:
             self._wanted = PatternIndex()
             for pattern in patterns:
                 self._wanted.add(pattern, None)

@@ -3,14 +3,19 @@
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
+from functools import partial
 
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.discovery.maps import EndpointData, EndpointKind
 from orderwire.kernel import ProcessId, RemoteProtocolError
 from orderwire.participant.clocks import READING_PREFIX, Clocks
+from orderwire.participant.control import DURABILITIES
 from orderwire.participant.discovery.discovering import Discovering
-from orderwire.participant.discovery.first_writes import FirstWrites
+from orderwire.participant.discovery.first_writes import FirstWrites, permission_properties
+from orderwire.participant.discovery.peers import Peer
+from orderwire.participant.discovery.seeking import Seeking
+from orderwire.participant.discovery.sponsors import TRUSTED_CLOCK, Sponsors
 from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members
 from orderwire.participant.permissions import Permissions
@@ -30,9 +35,10 @@ class ControlPlane:
         self._restarted = restarted
         self._on_member = on_member
         self._permissions: Permissions | None = None
-        self._first_writes: FirstWrites | None = None
+        self.first_writes: FirstWrites | None = None
+        self.sponsors: Sponsors | None = None
         self._reached: dict[ProcessId, str] = {}
-        """The names of the connected members."""
+        """The names of the members that were last reported as reachable."""
         self.malformed = 0
 
     def open(
@@ -68,25 +74,61 @@ class ControlPlane:
             self._permissions.renumber(me)
 
     def advertise(
-        self,
-        discovering: Discovering,
-        interest_only: bool,
-        settle: Callable[[], Awaitable[None]],
-        stack: AsyncExitStack,
+        self, discovering: Discovering, settle: Callable[[], Awaitable[None]], stack: AsyncExitStack
     ) -> None:
         """Advertise the data address, writers and readers through discovery."""
         endpoint = self._endpoint
         matching = self._matching
-        secured = self._permissions is not None
         discovering.list_endpoints = self._endpoints_offered
         discovering.is_in_use = matching.shares_topics
         discovering.on_goodbye = matching.close_readers
         discovering.expiries.endpoint = endpoint
-        matching.interest_only = interest_only and secured
-        self._first_writes = FirstWrites(discovering, endpoint, matching, settle, secured=secured)
-        stack.callback(self._first_writes.close)
+        matching.seeking = seeking = Seeking(discovering, matching)
+        self.first_writes = FirstWrites(discovering, endpoint, matching, seeking, settle)
+        stack.callback(self.first_writes.close)
+        self.quiet.witnesses = discovering.awaited
+        self.quiet.awaits_sponsor = True
+        self.sponsors = Sponsors(discovering, self._clocks, self.quiet)
+        stack.callback(self.sponsors.close)
+        discovering.on_member = partial(self._follow, discovering)
+        stack.callback(self._stop_following, discovering)
+        if self._clocks.is_trusted:
+            discovering.add_properties(TRUSTED_CLOCK)
+        if (credentials := endpoint.connections.credentials) is not None:
+            discovering.add_properties(*permission_properties(credentials.identity))
         discovering.offer_tunnels(endpoint)
         discovering.tell_address(endpoint.address)
+
+    def _follow(self, discovering: Discovering) -> None:
+        """React to the present members and to later announcements."""
+        assert self.sponsors is not None
+        discovering.table.on_announced = self._announced
+        discovering.table.on_departed = self._departed
+        self.sponsors.review()
+        for peer in list(discovering.peers.values()):
+            self._announced(peer)
+
+    def _stop_following(self, discovering: Discovering) -> None:
+        discovering.table.on_announced = discovering.table.on_departed = lambda peer: None
+
+    def _announced(self, peer: Peer) -> None:
+        assert self.sponsors is not None
+        self.sponsors.review()
+        self._matching.wake()
+        if peer.address is not None and not self._needs_connection(peer.id):
+            self._notify_member_change(peer.id, reachable=True)
+
+    def _departed(self, peer: Peer) -> None:
+        assert self.sponsors is not None
+        self.quiet.departed(peer.id)
+        self.quiet.met()
+        self.sponsors.review()
+        self._notify_member_change(peer.id, reachable=False)
+
+    def _needs_connection(self, peer: ProcessId) -> bool:
+        """Whether a member's data connection shows if it is reachable. Otherwise discovery does."""
+        members = self._members
+        return not isinstance(members, Discovering) or members.connector.is_needed(peer)
 
     def _connection_failures(self) -> list[str]:
         connections = self._endpoint.connections
@@ -97,10 +139,13 @@ class ControlPlane:
         return failures
 
     def _endpoints_offered(self) -> Iterator[EndpointData]:
-        assert self._first_writes is not None
-        for key, reads, name, order in self._matching.offers() + self._first_writes.offers():
-            kind = EndpointKind.READER if reads else EndpointKind.WRITER
-            yield EndpointData(key, kind, name, qos=(("order", order),))
+        assert self.first_writes is not None
+        for each in self._matching.offers() + self.first_writes.offers():
+            kind = EndpointKind.READER if each.reads else EndpointKind.WRITER
+            durability = (("durability", DURABILITIES[each.requested]),) if each.requested else ()
+            yield EndpointData(
+                each.key, kind, each.topic, qos=(("order", each.domain), *durability)
+            )
 
     def _connected(self, peer: ProcessId) -> None:
         self._clocks.connected(peer)
@@ -109,8 +154,8 @@ class ControlPlane:
         if isinstance(self._members, Discovering):
             self.quiet.send_vacancy(peer)
         self._matching.connected(peer, self._endpoint.link(peer).peer_session)
-        if self._first_writes is not None:
-            self._first_writes.connected(peer)
+        if self.first_writes is not None:
+            self.first_writes.connected(peer)
         self.quiet.met()
         self.voting.connected(peer)
         self.hub_links.reset(peer)
@@ -121,14 +166,16 @@ class ControlPlane:
         self._matching.disconnected(peer)
         self.voting.disconnected(peer)
         self.hub_links.reset(peer)
-        self._notify_member_change(peer, reachable=False)
+        if self._needs_connection(peer):
+            self._notify_member_change(peer, reachable=False)
 
     def _notify_member_change(self, peer: ProcessId, reachable: bool) -> None:
-        name = self._members.names[peer]
+        if reachable == (peer in self._reached):
+            return
         if reachable:
-            self._reached[peer] = name
+            name = self._reached[peer] = self._members.names[peer]
         else:  # its id may have been reassigned
-            name = self._reached.pop(peer, name)
+            name = self._reached.pop(peer)
         if self._on_member is not None:
             try:
                 self._on_member(name, reachable)

@@ -125,12 +125,16 @@ class RouteTable:
                 "readers; read several topics with one pattern"
             )
 
+    def next_number(self) -> int:
+        """Return the number of a new reader or responder."""
+        self._readers_created += 1
+        return self._readers_created - 1
+
     def add_reader(self, reader: Subscriber, advertised: Subscribe) -> None:
         """Route the present and future topics that match a reader to it."""
         pattern = reader.pattern.text
         self._advertised[reader] = advertised
-        self.numbers[reader] = self._readers_created
-        self._readers_created += 1
+        self.numbers[reader] = self.next_number()
         self._matches[reader] = {}
         self._readers_by_topic.add(pattern, reader)
         for member, declared in self.declared_by_name.matching(pattern):

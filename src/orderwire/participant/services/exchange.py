@@ -21,18 +21,16 @@ from orderwire.kernel import (
     PermissionDeniedError,
     ProcessId,
 )
-from orderwire.participant.qos import Unordered
 from orderwire.participant.samples import Sample
 from orderwire.participant.services.calls import Address, Caller, Request
 from orderwire.participant.services.messages import META, Courier, Kind, Meta
 from orderwire.participant.services.responder import Handler, Responder
 from orderwire.participant.services.service import NoRespondersError, Service, topics_of
+from orderwire.participant.subscriptions import REQUESTS as REQUESTS
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.persistence.samples import Envelope
 
 _LOG = logging.getLogger(__name__)
-
-REQUESTS = Unordered(domain="orderwire-requests")
 
 ADVERTISEMENT_S = 0.2
 """A request waits this long for a responder whose advertisement is still in flight."""
@@ -125,7 +123,7 @@ class Exchange:
 
         def withdraw() -> None:
             del self._responders[token], self._backlogs[token]
-            self._matching.unsubscribe(token)
+            self._matching.remove_responder(token)
             self._found.cache_clear()
 
         responder = Responder(
@@ -139,7 +137,7 @@ class Exchange:
         name = responder.pattern.text
         if "*" not in name and not self._matching.table.may_read(self._me, name):
             raise PermissionDeniedError(f"answering {name!r} needs permission to subscribe to it")
-        token = self._matching.subscribe(name, self._domain.key).token
+        token = self._matching.add_responder(name)
         self._responders[token], self._backlogs[token] = responder, _Backlog()
         self._working.add(responder)
         return responder
@@ -168,9 +166,22 @@ class Exchange:
             raise PermissionDeniedError(f"requesting {name!r} needs permission to publish to it")
         if request.deadline is None:
             request.deadline = self._loop.time() + request.timeout_s
-        if found := self._find(name):
+        if found := self._recipients(request):
             self.caller.start(request, found, finished)
         return bool(found)
+
+    def _recipients(self, request: Request) -> list[Address]:
+        """A request to all spends up to half its time on the connections that are opening."""
+        found = self._find(request.name)
+        if request.to_all and self._matching.seeking and self._is_connecting(request.name):
+            assert request.deadline is not None
+            if request.deadline - self._loop.time() >= request.timeout_s / 2:
+                return []
+        return found
+
+    def _is_connecting(self, name: str) -> bool:
+        seeking = self._matching.seeking
+        return self._joining() if seeking is None else seeking.awaits_responders(name)
 
     async def run(self, request: Request) -> None:
         """Send a request and wait for its outcomes or its timeout. Raises `NoRespondersError`."""
@@ -196,9 +207,9 @@ class Exchange:
     async def _await_responder(self, request: Request) -> None:
         assert request.deadline is not None
         name, wait_s = request.name, min(ADVERTISEMENT_S, request.deadline - self._loop.time())
-        await self._matching.wait_until(lambda: self.ended or self._find(name), wait_s)
+        await self._matching.wait_until(lambda: self.ended or self._recipients(request), wait_s)
         self._require_open()
-        if not self._find(name) and (wait_s < ADVERTISEMENT_S or not self._joining()):
+        if not self._find(name) and (wait_s < ADVERTISEMENT_S or not self._is_connecting(name)):
             raise NoRespondersError(
                 f"no responders for {name!r}; start one, or wait for it with wait_responders()"
             )
@@ -208,6 +219,8 @@ class Exchange:
 
     def _search(self, name: str, changes: int) -> list[Address]:
         """`changes` only keeps `_found` from returning an outdated result."""
+        if self._matching.seeking is not None:
+            self._matching.seeking.seek_responders(name)
         return [
             (member, each.token)
             for member, each in self._matching.subscribers(name)

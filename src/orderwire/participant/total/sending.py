@@ -144,6 +144,10 @@ class Sending(Membership):
     def _reading_members(self, group: Group, outlet: Outlet) -> int:
         view = group.view
         mask = self._seats.mask(outlet.destinations, view.number, view.members)
+        if outlet.expected:  # no connection may have shown the certificate of such a member yet
+            for process in members_of(mask):
+                if not allows(self._identities[process].subscribe, outlet.name):
+                    mask &= ~(1 << process)
         if outlet.unseated or outlet.name in self._sent_to_unidentified:
             ours = [each for each in view.members if each.process not in self._rejected_members]
             if unidentified := self._seats.unidentified(ours):

@@ -139,6 +139,8 @@ class VotingGroups:
         if order.key not in self._links:
             links = self._links[order.key] = _Links(self._endpoint, members, order)
             links.inquire(links.voters())
+            if isinstance(members, Discovering):  # it may share no topic with them
+                members.seek_names(order.voters)
 
     def older_release(self, order: SelectiveTotal) -> str:
         """Describe the group's voters of release 0.7.0, or return an empty string."""
@@ -153,8 +155,6 @@ class VotingGroups:
             address = links.host, order.relay_port
             relay = await ChannelRelay.open(address, credentials=links.credentials)
             relay.reuses_ids = True
-            if isinstance(self._members, Discovering):  # a client may share no topic with it
-                self._members.connect_to_all()
             settings = VotingSettings(
                 name=name,
                 voters=order.voters,

@@ -1,0 +1,155 @@
+"""Gives a member what it cannot learn from its data connections, because it may have none.
+
+A newcomer asks one older member, its *sponsor*, over the connections of discovery. The sponsor
+responds with the group time, and with how long ago each member id was last in use, which shows
+whether the newcomer has restarted (see `quiet`). It responds only once it has its own sponsor's
+response, so the list also covers the time before it joined.
+
+A member keeps measuring its sponsor's clock, and takes another if that one leaves. The sponsors form
+a tree, along which the whole domain follows one group time. A member whose wall clock may be
+wrong changes to one whose clock is trusted, also to a younger one.
+"""
+
+import asyncio
+from typing import Annotated
+
+import msgspec
+
+from orderwire.discovery.messages import Note
+from orderwire.kernel import GROUP_SIZE_MAX, ProcessId, parsed
+from orderwire.participant.clocks import READING_PREFIX, Clocks
+from orderwire.participant.discovery.discovering import Discovering
+from orderwire.participant.discovery.peers import Peer
+from orderwire.participant.quiet import VACANCY_PREFIX, Quiet
+
+TRUSTED_CLOCK = ("clock", "trusted")
+"""The MAP property of a member whose wall clock is known to be right."""
+RETRY_S = 0.5
+RETRY_MAX_S = 4.0
+"""Bounds of the wait for a response, after which the next candidate is asked."""
+_REQUEST = b"\xc4"
+
+_Id = Annotated[int, msgspec.Meta(ge=0, lt=GROUP_SIZE_MAX)]
+_decode_vacancies = msgspec.msgpack.Decoder(dict[_Id, Annotated[int, msgspec.Meta(ge=0)]]).decode
+
+
+class Sponsors:
+    """Both sides of the exchange. Call `review` whenever the peers have changed."""
+
+    def __init__(self, discovering: Discovering, clocks: Clocks, quiet: Quiet) -> None:
+        self._discovering = discovering
+        self._clocks = clocks
+        self._quiet = quiet
+        self.informed = asyncio.Event()
+        """Set once a sponsor has responded, or no member could have anything to report."""
+        self._sponsor: Peer | None = None
+        self._asked: set[ProcessId] = set()
+        """The candidates that have not responded yet."""
+        self._requests: dict[ProcessId, int] = {}
+        """The incarnation of each member that waits for a response."""
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._retry_s = RETRY_S
+        discovering.on_note = self._receive
+        clocks.send_indirectly = discovering.send_note
+
+    def review(self) -> None:
+        """Ask another sponsor if the present one is gone or not the best, and answer requests."""
+        if self._discovering.is_member and not self._suits(self._sponsor):
+            self._ask()
+        if self.informed.is_set():
+            self._respond()
+
+    def close(self) -> None:
+        """Stop asking and responding."""
+        self._discovering.on_note = None
+        self._stop_timer()
+
+    def _suits(self, sponsor: Peer | None) -> bool:
+        present = None if sponsor is None else self._discovering.peers.get(sponsor.id)
+        if present is None or sponsor is None or present.inc != sponsor.inc:
+            return False
+        if self._timer is not None or self._clocks.is_trusted or _is_trusted(present):
+            return True
+        return not any(map(_is_trusted, self._candidates()))
+
+    def _candidates(self) -> list[Peer]:
+        own = self._discovering.inc, self._discovering.id or 0
+        takes_younger = self.informed.is_set() and not self._clocks.is_trusted
+        return [
+            peer
+            for peer in self._discovering.peers.values()
+            if peer.address is not None
+            and ((peer.inc, peer.id) < own or (takes_younger and _is_trusted(peer)))
+            and not peer.is_older
+        ]
+
+    def _ask(self) -> None:
+        self._stop_timer()
+        self._clocks.set_sponsor(None)
+        self._sponsor = None
+        if not (candidates := self._candidates()):
+            self._set_informed()
+            return
+        if self._asked.issuperset(peer.id for peer in candidates):
+            self._asked.clear()
+            self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
+        neighbours = self._discovering.neighbours
+        own, size = self._discovering.id or 0, len(self._discovering.names)
+
+        def rank(peer: Peer) -> tuple[bool, bool, bool, int]:
+            is_far = peer.listens not in neighbours
+            return peer.id in self._asked, not _is_trusted(peer), is_far, (own - peer.id) % size
+
+        self._sponsor = sponsor = min(candidates, key=rank)
+        self._asked.add(sponsor.id)
+        self._clocks.set_sponsor(sponsor.id)
+        self._discovering.send_note(sponsor.id, _REQUEST)
+        self._timer = self._loop.call_later(self._retry_s, self._ask)
+
+    def _receive(self, note: Note) -> None:
+        member, data = ProcessId(note.frm), memoryview(note.data)
+        peer = self._discovering.peers.get(member)
+        if data == _REQUEST:
+            self._requests[member] = note.inc  # its announcement may arrive later
+            self.review()
+        elif peer is None or peer.inc != note.inc:
+            return
+        elif data[:1] == READING_PREFIX:
+            self._clocks.receive_indirectly(member, data)
+        elif data[:1] == VACANCY_PREFIX:
+            self._on_response(member, parsed(_decode_vacancies, data[1:], "list of vacant ids"))
+
+    def _on_response(self, member: ProcessId, vacancies: dict[int, int]) -> None:
+        if not self.informed.is_set():
+            self._quiet.inherit(vacancies)
+            self._set_informed()
+        if self._sponsor is not None and member == self._sponsor.id:
+            self._stop_timer()
+            self._asked.clear()
+            self._retry_s = RETRY_S
+        self.review()
+
+    def _set_informed(self) -> None:
+        if not self.informed.is_set():
+            self.informed.set()
+            self._quiet.informed()
+
+    def _respond(self) -> None:
+        for member, inc in list(self._requests.items()):
+            peer = self._discovering.peers.get(member)
+            if peer is not None and peer.inc == inc:
+                del self._requests[member]
+                self._discovering.announce_now()  # so that the newcomer knows our latest readers
+                self._clocks.introduce(member)
+                vacancies = msgspec.msgpack.encode(self._quiet.vacancies())
+                self._discovering.send_note(member, VACANCY_PREFIX + vacancies)
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+
+def _is_trusted(peer: Peer) -> bool:
+    return TRUSTED_CLOCK in peer.known.participant.properties
