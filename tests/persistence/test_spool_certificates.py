@@ -168,7 +168,9 @@ async def test_a_renewed_fleet_loses_no_sample_when_its_old_certificates_expire(
             number, left = number + 1, left - ("closing a connection" in caplog.text)
             await asyncio.sleep(0.01)
         async with Participant("ben-2@ben", bootstrap=server, credentials=held["ben"]) as newcomer:
-            await until(lambda: len(newcomer.connected) == 2)
+            await newcomer.writer(topic).wait_matched(1, DEADLINE_S)
+            await newcomer.reader(topic, own=False).wait_matched(1, DEADLINE_S)
+            assert len(newcomer.connected) == 2
         assert (await ana.flush(DEADLINE_S), ana.unready()) == ({}, [])
 
 

@@ -52,7 +52,7 @@ class Fleet:
 
     async def admit(self, ana):
         self.ca.renew_all()
-        await until(lambda: not ana.unready() and ana.connected)
+        await until(lambda: not ana.unready() and ana.peers())
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ async def test_writers_readers_and_services_continue_under_another_id(
         assert await data(incoming, 1) == [b"welcome"]
         assert (await ana.request("ana/echo", b"1", timeout_s=DEADLINE_S)).data == b"1"
         ben.responder("ana/other", lambda request: b"from ben")
-        await until(lambda: ana.matching.subscribers("ana/other"))
+        await ana.wait_responders("ana/other", timeout_s=DEADLINE_S)
         assert (await ana.request("ana/other", timeout_s=DEADLINE_S)).data == b"from ben"
         assert await ana.flush(DEADLINE_S) == {}
         assert [each.pending for each in (*own, following, foreign)] == [0] * 6

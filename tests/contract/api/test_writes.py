@@ -1,13 +1,10 @@
 """Keys, headers, and the first writes of a new writer."""
 
 import asyncio
-from pathlib import Path
 
 import pytest
-from certificates import Authority
 from discovered import domain, in_a_loop, until
 from every_order import every_order, group, learn, take
-from loopback import free_members
 from polling import DEADLINE_S, NEVER_S
 
 from orderwire import (
@@ -206,34 +203,14 @@ async def test_a_reused_id_does_not_silence_a_causal_writer(
 
 @in_a_loop
 async def test_a_first_write_that_cannot_be_sent_is_reported(
-    caplog: pytest.LogCaptureFixture, tmp_path: Path
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
     topic = Topic("t", DeltaCausal(lifetime_ms=600_000))
     async with Participant("ben", wish=1) as ben:
         ben.reader(topic)
         for restarted in (False, True):
             async with Participant("ana", wish=5) as ana:
-                await ana.matching.wait_known(lambda: [ben.id], DEADLINE_S)
                 assert (ana.writer(topic).write(b"x") is None) == restarted
                 assert ("may have restarted" in caplog.text) == restarted
             await until(lambda: not ben.peers())
-    credentials = Authority(tmp_path, "test").credentials("cat")
-    async with Participant("cat", interest_only=True, credentials=credentials) as cat:
-        assert cat.writer(topic).write(b"x") is None
-        assert "with interest_only" in caplog.text
-
-
-@in_a_loop
-async def test_a_first_write_with_credentials_and_seeds(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
-    ca, seed, topic = Authority(tmp_path, "test"), free_members("ben")["ben"], Topic("t", Fifo())
-    async with Participant(
-        "ben", seeds=[seed], listen=seed, credentials=ca.credentials("ben")
-    ) as ben:
-        reader = ben.reader(topic)
-        async with Participant("ana", seeds=[seed], credentials=ca.credentials("ana")) as ana:
-            await until(lambda: ana.matching.is_known(ben.id))
-            assert ana.writer(topic).write(b"once") is not None
-            assert (await reader.read(DEADLINE_S)).data == b"once"

@@ -355,6 +355,8 @@ class Endpoint:
 
     def discard(self, peer: ProcessId) -> None:
         """Drop and count all messages that a member has not acknowledged."""
+        if not self._links[peer].peer_session:  # so no later message needs to wait for them
+            self._links[peer].reset(0)
         for channel in self._channels.values():
             if peer in channel.lanes:
                 channel.abandon(peer)

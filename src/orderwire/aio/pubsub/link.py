@@ -474,12 +474,16 @@ class Link(LinkState):
             for lane in self.lanes.values():
                 lane.readdress(session)
             return
-        self.former.append(before)
+        self.reset(before)
+
+    def reset(self, ended: int) -> None:
+        """Abandon and reset every lane after this incarnation, which is 0 if it never connected."""
+        self.former.append(ended)
         self.restarts += 1
         for lane in self.lanes.values():
             lane.receiver.pack(lane)
             self.flight_cost -= lane.outbound.abandon()
-            missing = lane.restart(session)
+            missing = lane.restart(self.peer_session)
             lane.receiver.restarted(self.peer)
             self._report_lost(lane, missing)
             lane.receiver.has_room()

@@ -1,0 +1,407 @@
+"""Members connect only when they share a topic, and lose nothing that a full mesh would give."""
+
+import asyncio
+import contextlib
+import time
+
+import pytest
+from discovered import in_a_loop, until
+from polling import DEADLINE_S, NEVER_S
+from ways_of_joining import PLAIN, SECURED, Servers
+
+from orderwire import (
+    DeltaCausal,
+    Fifo,
+    NoRespondersError,
+    Participant,
+    Persistent,
+    SelectiveTotal,
+    Topic,
+    TransientLocal,
+    sync,
+)
+from orderwire.aio.net.clock import GroupClock
+from orderwire.aio.net.identity import Identity
+from orderwire.aio.pubsub.dialling import Dialler
+from orderwire.participant.discovery import connector
+from orderwire.participant.discovery.first_writes import permission_properties
+from orderwire.participant.routing import control_plane
+
+pytestmark = pytest.mark.network
+
+every_way = pytest.mark.parametrize("setup", [*PLAIN, *SECURED])
+every_secured_way = pytest.mark.parametrize("setup", SECURED)
+LASTING = DeltaCausal(lifetime_ms=NEVER_S * 1_000)
+HOUR_NS = 3_600 * 10**9
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with contextlib.ExitStack() as stack:
+        yield Servers(tmp_path_factory.mktemp("servers"), stack)
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch):
+    """No wait for a running member ends because the machine is slow."""
+    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
+    monkeypatch.setattr("orderwire.participant.participant.LINGER_S", NEVER_S)
+    monkeypatch.setattr("orderwire.participant.discovery.seeking.CONNECT_S", NEVER_S)
+    monkeypatch.setattr("orderwire.participant.discovery.settling.ANNOUNCEMENTS_S", NEVER_S)
+
+
+@pytest.fixture
+def dialled(monkeypatch):
+    """The pairs of member ids between which a data connection was ever requested."""
+    pairs, start = set(), Dialler.start
+
+    def record(self, peer, **options):
+        pairs.add(frozenset((self._me, peer)))
+        start(self, peer, **options)
+
+    monkeypatch.setattr(Dialler, "start", record)
+    return pairs
+
+
+def pairs_of(*pairs):
+    return {frozenset((one.id, other.id)) for one, other in pairs}
+
+
+async def announced(member, *others):
+    """Wait until the others have this member's present announcement."""
+
+    def version(holder):
+        entry = holder._members._core.roster.entries.get(member.id)
+        return entry and entry.map and entry.map.ver
+
+    await until(lambda: not member._members.is_announcing)
+    own = member._members._core.own.map.ver
+    await until(lambda: all(version(each) == own for each in others))
+
+
+async def data(reader, count):
+    return [(await reader.read(DEADLINE_S)).data for _ in range(count)]
+
+
+@every_way
+@in_a_loop
+async def test_only_members_with_a_common_topic_connect(servers, setup, dialled):
+    async with servers.joining(setup) as create, contextlib.AsyncExitStack() as stack:
+        ring = [await stack.enter_async_context(create(f"p{at}")) for at in range(5)]
+        writers = [each.writer(Topic(each.name, LASTING)) for each in ring]
+        for at, each in enumerate(ring):
+            each.reader(Topic(ring[at - 1].name, LASTING))
+        for writer in writers:
+            await writer.wait_matched(1, DEADLINE_S)
+        await until(lambda: all(len(each.peers()) == 4 for each in ring))
+        assert dialled == pairs_of(*((each, ring[at - 1]) for at, each in enumerate(ring)))
+
+
+@every_way
+@in_a_loop
+async def test_a_program_that_writes_once_reaches_the_running_readers(servers, setup):
+    topics = [Topic("t/causal", LASTING), Topic("t/fifo", Fifo())]
+    topics.append(Topic("t/kept", Fifo(), durability=TransientLocal()))
+    async with servers.joining(setup) as create, create("ben") as ben, create("cat") as cat:
+        readers, following = [ben.reader(each) for each in topics], cat.reader("t/*")
+        await announced(ben, cat)
+        await announced(cat, ben)
+        async with create("ana") as ana:
+            assert not ana.connected
+            for topic in topics[:2]:
+                assert ana.writer(topic).write(topic.name.encode()).members == 2
+            ana.writer(topics[2]).write(b"t/kept")
+        for topic, reader in zip(topics, readers, strict=True):
+            assert await data(reader, 1) == [topic.name.encode()]
+        assert sorted(await data(following, 3)) == [each.name.encode() for each in topics]
+        assert (ana.counters.unsent, ana.counters.unconfirmed) == (0, 0)
+
+
+@every_secured_way
+@in_a_loop
+async def test_a_first_write_reaches_only_the_readers_that_may_read_it(servers, setup):
+    async with (
+        servers.joining(setup) as create,
+        create("ben") as ben,
+        create("eve", Identity("eve", subscribe=("public/*",))) as eve,
+    ):
+        everything, restricted = ben.reader("**", order=Fifo()), eve.reader("**", order=Fifo())
+        await announced(eve, ben)
+        await announced(ben, eve)
+        async with create("ana") as ana:
+            for name, destinations in ("secret/a", 1), ("public/a", 2):
+                written = ana.writer(Topic(name, Fifo())).write(name.encode())
+                assert written.members == destinations
+            assert await ana.flush(DEADLINE_S) == {}
+        assert await data(everything, 2) == [b"secret/a", b"public/a"]
+        assert await data(restricted, 1) == [b"public/a"]
+        assert (eve.counters.delivered, eve.counters.unclaimed) == (1, 0)
+
+
+@every_secured_way
+@in_a_loop
+async def test_no_sample_leaves_for_a_member_that_overstates_its_permissions(
+    servers, setup, monkeypatch
+):
+    claims = permission_properties(Identity())
+    monkeypatch.setattr(control_plane, "permission_properties", lambda identity: claims)
+    async with (
+        servers.joining(setup) as create,
+        create("eve", Identity("eve", subscribe=("public/*",))) as eve,
+    ):
+        reader = eve.reader("**", order=Fifo())
+        await announced(eve)
+        async with create("ana") as ana:
+            secret = ana.writer(Topic("secret/a", Fifo()))
+            assert secret.write(b"secret") is not None
+            assert await ana.flush(DEADLINE_S) == {"eve": 1}
+            assert secret.write(b"secret") is None
+            public = ana.writer(Topic("public/a", Fifo()))
+            await public.wait_matched(1, DEADLINE_S)
+            public.write(b"public")
+            assert await data(reader, 1) == [b"public"]
+            lanes = eve._endpoint.link(ana.id).lanes.values()
+            assert sum(lane.counters.received for lane in lanes) == 1
+
+
+def test_many_permissions_fit_an_announcement():
+    patterns = tuple(f"site/{index:04}/{'x' * 200}/*" for index in range(500))
+    properties = permission_properties(Identity(subscribe=patterns))
+    claimed = "".join(value for _, value in properties).split()
+    assert (len(properties), claimed) == (16, list(patterns[:32]))
+
+
+@in_a_loop
+async def test_a_sample_for_a_member_that_left_does_not_reach_the_next_holder_of_its_id(
+    monkeypatch,
+):
+    topic = Topic("t", Fifo(lifetime_ms=NEVER_S * 1_000))
+    async with Participant("ana", wish=0) as ana:
+        async with Participant("ben", wish=1) as ben:
+            ben.reader(topic)
+            await announced(ben, ana)
+            with monkeypatch.context() as patch:
+                patch.setattr(Dialler, "start", lambda *_, **__: None)
+                writer = ana.writer(topic)
+                assert writer.write(b"for ben") is not None
+                await announced(ana, ben)
+        await until(lambda: not ana.peers())
+        assert await ana.flush(DEADLINE_S) == {"ben": 1}
+        async with Participant("cat", wish=1) as cat:
+            reader = cat.reader(topic)
+            await writer.wait_matched(1, DEADLINE_S)
+            writer.write(b"for cat")
+            sample = await reader.read(DEADLINE_S)
+            assert (sample.data, sample.dropped_before) == (b"for cat", 0)
+
+
+@in_a_loop
+async def test_a_first_write_does_not_wait_for_a_reader_that_requires_more_durability():
+    async with Participant("ben") as ben:
+        ben.reader(Topic("t", Fifo(), durability=TransientLocal()))
+        async with Participant("ana") as ana:
+            assert ana.writer(Topic("t", Fifo())).write(b"volatile") is None
+
+
+@pytest.mark.parametrize("setup", ["local", "bootstrap tls"])
+@in_a_loop
+async def test_a_response_to_a_first_write_reaches_its_writer(servers, setup):
+    questions, answers = Topic("questions", Fifo()), Topic("answers", Fifo())
+    async with servers.joining(setup) as create, create("ben") as ben:
+        answering = ben.writer(answers)
+        answering.write(b"to nobody")
+        ben.reader(questions, callback=lambda sample: answering.write(sample.data))
+        async with create("ana") as ana:
+            delayed = []
+            control = ben._endpoint.connections.on_control
+            ben._endpoint.on_control(lambda peer, message: delayed.append((peer, bytes(message))))
+            reader = ana.reader(answers)
+            ana.writer(questions).write(b"why")
+            assert await data(reader, 1) == [b"why"]
+            ben._endpoint.on_control(control)
+            for peer, message in delayed:
+                control(peer, memoryview(message))
+
+
+def test_a_blocking_writer_is_connected_to_the_running_readers():
+    topic = Topic("t", DeltaCausal(lifetime_ms=20))
+    with sync.Participant("ben") as ben:
+        ben.reader(topic)
+        with sync.Participant("ana") as ana:
+            ana.writer(topic)
+            assert ana.connected == ("ben",)
+
+
+@pytest.mark.parametrize("setup", ["local", "bootstrap", "bootstrap tls", "address", "zookeeper"])
+@in_a_loop
+async def test_a_restart_is_noticed_by_a_member_that_never_connected(servers, setup, dialled):
+    """Cat joins after the first Ana has left, and only Ben, who has left too, saw that."""
+    topic = Topic("t", LASTING)
+    async with servers.joining(setup) as create, contextlib.AsyncExitStack() as stack:
+        async with create("ben", wish=21) as ben:
+            async with create("ana", wish=25):
+                await until(ben.peers)
+            await until(lambda: not ben.peers())
+            cat = await stack.enter_async_context(create("cat", wish=22))
+        cat.reader(topic)
+        await until(lambda: not cat.peers())
+        assert not dialled
+        for wish, is_held in (25, True), (26, False):
+            async with create("ana", wish=wish) as ana:
+                assert ana.id == wish
+                assert (ana.writer(topic).write(b"first") is None) == is_held
+        await stack.aclose()
+
+
+@in_a_loop
+async def test_a_newcomer_asks_another_member_if_its_sponsor_is_silent():
+    topic = Topic("t", LASTING)
+    async with Participant("ben", wish=1) as ben, Participant("cat", wish=2) as cat:
+        ben.reader(topic)
+        await announced(ben, cat)
+        asked = []
+        cat._members.on_note = asked.append
+        async with Participant("ana", wish=3) as ana:
+            assert asked
+            assert ana.writer(topic).write(b"first") is not None
+
+
+@pytest.mark.parametrize("offset_ns", [-HOUR_NS, HOUR_NS])
+@in_a_loop
+async def test_a_wrong_clock_adopts_the_group_time_without_a_connection(offset_ns, dialled):
+    topic = Topic("t", DeltaCausal(lifetime_ms=600_000))
+    wrong = GroupClock(wall_ns=lambda: time.time_ns() + offset_ns)
+    async with Participant("ben") as ben:
+        reader = ben.reader(topic)
+        async with Participant("ana", clock=wrong) as ana:
+            assert not dialled
+            assert abs(ana.now_ns() - time.time_ns()) < HOUR_NS // 10
+            wall_time = ana._clocks.wall_time
+            await until(
+                lambda: abs(wall_time.origin_ns() - ben._clocks.wall_time.origin_ns()) < 1e9
+            )
+            ana.writer(topic).write(b"in time")
+        assert await data(reader, 1) == [b"in time"]
+        assert abs(ben.now_ns() - time.time_ns()) < HOUR_NS // 10
+
+
+@in_a_loop
+async def test_members_without_connections_follow_a_step_of_the_group_time(dialled):
+    async with contextlib.AsyncExitStack() as stack:
+        members = [
+            await stack.enter_async_context(Participant(f"p{at}", clock=GroupClock()))
+            for at in range(4)
+        ]
+        await members.pop(1).close()
+        ahead_ns = members[-1]._clocks.catch_up(members[-1].now_ns() + HOUR_NS)
+        await until(lambda: all(each.now_ns() > ahead_ns - HOUR_NS // 10 for each in members))
+        assert not dialled
+
+
+@pytest.mark.parametrize("setup", ["local", "interest-only", "address tls"])
+@in_a_loop
+async def test_on_member_follows_the_members_and_not_their_connections(servers, setup, monkeypatch):
+    monkeypatch.setattr(connector, "LINGER_S", 0.01)
+    events, topic = [], Topic("t", Fifo())
+    async with (
+        servers.joining(setup) as create,
+        create("early"),
+        create("ana", on_member=lambda *event: events.append(event)) as ana,
+    ):
+        assert events == [("early", True)]
+        writer = ana.writer(topic)
+        async with create("ben") as ben:
+            await until(lambda: ("ben", True) in events)
+            reader = ben.reader(topic)
+            await writer.wait_matched(1, DEADLINE_S)
+            writer.close()
+            await until(lambda: not ana.connected and not ben.connected)
+            assert [peer.name for peer in ana.peers() if peer.id == ben.id] == ["ben"]
+            assert events[1:] == [("ben", True)]
+            await ana.writer(topic).wait_matched(1, DEADLINE_S)
+            ana._endpoint.connections.cut(ben.id)
+            await until(lambda: len(events) == 4)
+            reader.close()
+        await until(lambda: len(events) == 5)
+        assert events[1:] == [("ben", True), ("ben", False)] * 2
+
+
+@pytest.mark.parametrize("setup", ["local", "interest-only", "address tls"])
+@in_a_loop
+async def test_a_caller_connects_only_to_the_responders_of_its_service(servers, setup, dialled):
+    async with servers.joining(setup) as create, contextlib.AsyncExitStack() as stack:
+        ben, cat, dan = [await stack.enter_async_context(create(it)) for it in ("b", "c", "d")]
+        ben.responder("robots/r1/state", lambda request: b"exact")
+        cat.responder("robots/*/state", lambda request: b"pattern")
+        dan.responder("other", lambda request: b"other")
+        dan.reader("robots/r2/**")
+        for each in ben, cat, dan:
+            await announced(each, *{ben, cat, dan} - {each})
+        async with create("ana") as ana:
+            replies = await ana.request_all("robots/r1/state", timeout_s=DEADLINE_S)
+            assert sorted(each.data for each in replies) == [b"exact", b"pattern"]
+            with pytest.raises(NoRespondersError):
+                await ana.request("nobody", timeout_s=DEADLINE_S)
+            assert dialled == pairs_of((ana, ben), (ana, cat))
+            listed = {peer.name: peer.map.endpoints for peer in ana.peers()}
+            assert (listed["b"], listed["c"], ben.endpoints) == ((), (), ())
+
+
+@in_a_loop
+async def test_a_closed_responder_stays_connected_until_it_has_answered(monkeypatch):
+    monkeypatch.setattr(connector, "LINGER_S", 0.0)
+    started, finish = asyncio.Event(), asyncio.Event()
+
+    async def slowly(request):
+        started.set()
+        await finish.wait()
+        return b"late"
+
+    async with Participant("ben") as ben, Participant("ana") as ana:
+        responder = ben.responder("slow", slowly)
+        await ana.wait_responders("slow", timeout_s=DEADLINE_S)
+        reply = asyncio.create_task(ana.request("slow", timeout_s=DEADLINE_S))
+        await started.wait()
+        responder.close()
+        await announced(ben, ana)
+        await announced(ana, ben)
+        await until(lambda: not any(each._members.connector.lingering for each in (ana, ben)))
+        finish.set()
+        assert (await reply).data == b"late"
+
+
+@in_a_loop
+async def test_voters_connect_only_to_the_members_of_their_group(dialled):
+    order = SelectiveTotal(voters=("v0", "v1", "v2"))
+    async with contextlib.AsyncExitStack() as stack:
+        names = "bystander", "client", *order.voters
+        _, client, *voters = [await stack.enter_async_context(Participant(it)) for it in names]
+        for voter in voters:
+            voter.reader(Topic(voter.name, order))
+        own = Topic("own", order)
+        reader, writer = client.reader(own), client.writer(own)
+        await writer.wait_matched(1, DEADLINE_S)
+        writer.write(b"ordered")
+        assert await data(reader, 1) == [b"ordered"]
+        group = client, *voters
+        await until(lambda: all(len(each.connected) == 3 for each in group))
+        assert dialled == pairs_of(*((a, b) for a in group for b in group if a is not b))
+        await asyncio.gather(*(each.close(linger_s=0) for each in group))
+
+
+@pytest.mark.parametrize("setup", ["local", "interest-only", "bootstrap tls"])
+@in_a_loop
+async def test_a_writer_of_a_pattern_reaches_the_running_readers_of_its_topics(
+    servers, setup, dialled, tmp_path
+):
+    pattern = Topic("plant/**", Fifo(), durability=Persistent(kafka_topic="plant"))
+    async with servers.joining(setup) as create, create("ben") as ben, create("cat") as cat:
+        reader = ben.reader(Topic("plant/boiler", Fifo()))
+        cat.writer(Topic("office/door", Fifo()))
+        await announced(ben, cat)
+        offline = {"spool": tmp_path, "brokers": "127.0.0.1:9", "insecure": True}
+        async with create("ana", **offline) as ana:
+            ana.writer(pattern).write(b"70", key="plant/boiler")
+            assert await data(reader, 1) == [b"70"]
+            assert dialled == pairs_of((ana, ben))
+            await ana.close(linger_s=0)
