@@ -23,6 +23,7 @@ from orderwire import (
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.pubsub.dialling import Dialler
+from orderwire.kernel import GROUP_SIZE_MAX
 from orderwire.participant.discovery import connector
 from orderwire.participant.discovery.first_writes import permission_properties
 from orderwire.participant.routing import control_plane
@@ -56,7 +57,8 @@ def dialled(monkeypatch):
     pairs, start = set(), Dialler.start
 
     def record(self, peer, **options):
-        pairs.add(frozenset((self._me, peer)))
+        if GROUP_SIZE_MAX not in (self._me, peer):  # the id of a relay
+            pairs.add(frozenset((self._me, peer)))
         start(self, peer, **options)
 
     monkeypatch.setattr(Dialler, "start", record)
@@ -377,7 +379,9 @@ async def test_voters_connect_only_to_the_members_of_their_group(dialled):
         names = "bystander", "client", *order.voters
         _, client, *voters = [await stack.enter_async_context(Participant(it)) for it in names]
         for voter in voters:
+            stack.push_async_callback(voter.close, linger_s=0)
             voter.reader(Topic(voter.name, order))
+        stack.push_async_callback(client.close, linger_s=0)
         own = Topic("own", order)
         reader, writer = client.reader(own), client.writer(own)
         await writer.wait_matched(1, DEADLINE_S)
@@ -386,7 +390,6 @@ async def test_voters_connect_only_to_the_members_of_their_group(dialled):
         group = client, *voters
         await until(lambda: all(len(each.connected) == 3 for each in group))
         assert dialled == pairs_of(*((a, b) for a in group for b in group if a is not b))
-        await asyncio.gather(*(each.close(linger_s=0) for each in group))
 
 
 @pytest.mark.parametrize("setup", ["local", "interest-only", "bootstrap tls"])
