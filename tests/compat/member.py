@@ -39,6 +39,15 @@ def join(name, certificate=None, **options):
     return sync.Participant(name, **options), events
 
 
+def announced(participant):
+    """The topics in the announcements of its peers."""
+    return [each.topic for peer in participant.peers() for each in peer.map.endpoints]
+
+
+def connect_to_all(participant):
+    participant._owner.run(participant._inner.connect_to_all)
+
+
 def write(writer, messages):
     """Write (key, headers, data) tuples without a pause, so that they form bursts."""
     for key, headers, data in messages:

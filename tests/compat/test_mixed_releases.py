@@ -273,6 +273,28 @@ def test_every_order_and_size(setup, connect, processes):
         exchange(directions, ("SelectiveTotal", {"group": words[0], "session_ms": 20_000}))
 
 
+@pytest.mark.parametrize("setup", [each for each in SETUPS if not each.startswith("static")])
+def test_a_program_that_writes_once_reaches_a_reader_of_the_other_release(setup, connect):
+    for source, sink in connect(setup):
+        reader = sink.reader(source.name)
+        until(lambda it=source: it.name in it.module.announced(it.participant), "the reader")
+        source.leave()
+        source.join()
+        assert source.writer(source.name, matched=False).write(b"once") is not None
+        source.leave()
+        assert sink.take(reader, 1, ["data"]) == [(b"once",)]
+        source.join()
+
+
+@pytest.mark.parametrize("setup", ["bootstrap old", "bootstrap new"])
+def test_a_member_of_an_older_release_is_sought_without_a_common_topic(setup, connect):
+    (old, new), _ = connect(setup)
+    until(lambda: "old" in new.participant.members, "the old member")
+    assert not new.participant.connected
+    new.module.connect_to_all(new.participant)
+    until(lambda: old.participant.connected == ("new",), "the connection")
+
+
 @pytest.mark.parametrize("setup", [each for each in SETUPS if not each.startswith("static new")])
 def test_either_member_leaves_cleanly_and_returns(setup, connect, processes):
     directions = connect(setup)

@@ -38,7 +38,7 @@ def require_publish(identity: Identity, topic: str) -> None:
 
 def require_subscribe(identity: Identity, pattern: str) -> None:
     """Raise PermissionDeniedError if the certificate allows reading no topic of the pattern."""
-    if not any(overlap(pattern, granted) for granted in identity.subscribe):
+    if not any(granted == "**" or overlap(pattern, granted) for granted in identity.subscribe):
         raise _denied("subscribe", pattern, identity.subscribe)
 
 

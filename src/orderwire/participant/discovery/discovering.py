@@ -488,10 +488,10 @@ class Discovering:
         return self._announcer.address is not None
 
     @property
-    def neighbours(self) -> set[str]:
-        """The discovery addresses to which a connection is open."""
-        assert self._host is not None
-        return set(self._host.transport.connections)
+    def neighbours(self) -> set[int]:
+        """The members that share a discovery connection with this one."""
+        assert self._core is not None
+        return self._core.roster.linked
 
     @property
     def present(self) -> dict[ProcessId, str]:

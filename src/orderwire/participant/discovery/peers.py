@@ -129,6 +129,8 @@ class Concern:
         joined = "".join(levels)
         if separator != LEVEL or PATTERN_MARK in joined or LEVEL in joined:
             return True
+        if "" not in self._required and self._required.keys().isdisjoint(levels):
+            return False
         there = set(levels)
         return any(
             there.issuperset(required)

@@ -98,7 +98,7 @@ class Sponsors:
         own, size = self._discovering.id or 0, len(self._discovering.names)
 
         def rank(peer: Peer) -> tuple[bool, bool, bool, int]:
-            is_far = peer.listens not in neighbours
+            is_far = peer.id not in neighbours
             return peer.id in self._asked, not _is_trusted(peer), is_far, (own - peer.id) % size
 
         self._sponsor = sponsor = min(candidates, key=rank)
