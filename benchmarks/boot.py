@@ -1,8 +1,9 @@
 """Start-up of the discovery paper's population, in each way of joining that the guides use.
 
 Seven participants in eight have 79 endpoints and the others 630. Each creates its writers, then
-readers for its neighbour's topics. The clock runs from a common start, after imports and
-`Credentials.load`, which imports `cryptography`, until every writer that has a reader is matched.
+readers for its neighbour's topics. The clock runs from a common start, until every writer that has
+a reader is matched. Before it, each process has done its imports, which include `cryptography` in
+`Credentials.load`, and one garbage collection.
 
     local         `Participant(name)`
     address       `orderwire up`
@@ -26,6 +27,7 @@ has only loopback. The default id space holds 256 participants.
 
 import argparse
 import asyncio
+import gc
 import json
 import os
 import resource
@@ -71,6 +73,8 @@ def plan(me, n):
 
 
 def start():
+    # The imports may leave a full collection almost due, depending on their number of objects.
+    gc.collect()
     print("ready", flush=True)
     sys.stdin.readline()
 

@@ -256,7 +256,13 @@ class CompactMaps:
 
     def difference(self, old: bytes, new: bytes) -> bytes:
         """Return the delta between two local MAPs."""
-        return encode_delta(difference(decode_map(old), decode_map(new)))
+        before = decode_map(old)
+        if before.endpoints or before.foreign:
+            return encode_delta(difference(before, decode_map(new)))
+        after = _unpack(new, _map_decoder)  # Everything is new, so the delta has the same table.
+        data = None if after.participant == before.participant else after.participant
+        table = after.table if after.table.key_steps else None
+        return _pack(_DeltaBody(data, [], table, [], after.foreign, (), after.own_ver))
 
     def shortened(self, record: MapRecord) -> MapRecord:
         """Apply the deltas. A malformed or oversized record becomes empty, so it cannot grow."""

@@ -12,14 +12,17 @@ from contextlib import AsyncExitStack, contextmanager
 import pytest
 from discovered import first, in_a_loop, until
 from polling import DEADLINE_S
+from virtual_members import virtually
 
 from orderwire import Fifo, LocalProtocolError, Participant, Topic, sync
 from orderwire.aio.discovery.local import (
     DIRECTORY_VARIABLE,
+    LocalRegistry,
     local_deployment,
     registered_deployment,
     registry_path,
 )
+from orderwire.discovery.commands import IdWanted
 
 TOPIC = Topic("t", Fifo())
 MEMBER = """
@@ -50,6 +53,22 @@ def exchange() -> None:
         writer.wait_matched(timeout_s=DEADLINE_S)
         writer.write(b"hello")
         assert reader.take(timeout_s=DEADLINE_S).data == b"hello"
+
+
+@virtually
+async def test_the_registry_lists_known_members_only_for_joining(tmp_path) -> None:
+    commands: asyncio.Queue = asyncio.Queue()
+    async with AsyncExitStack() as stack:
+        for at in range(3):
+            submit = commands.put_nowait if at == 2 else lambda command: None
+            registry = LocalRegistry(
+                tmp_path / "d", f"a{at}", submit, id_space=4, wish=at, known={0}
+            )
+            stack.push_async_callback(registry.close)
+            await registry.open()
+            registry.wanted(IdWanted(0))
+        assert {each.id for each in (await commands.get()).members} == {0, 1}
+        assert {each.id for each in (await commands.get()).members} == {1}
 
 
 def test_blocking_participants_with_equal_names_exchange_samples() -> None:

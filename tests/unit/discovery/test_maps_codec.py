@@ -97,6 +97,14 @@ def test_the_core_gets_encoded_deltas(old: Map, new: Map) -> None:
     assert decode(MapRecord(2, encode_map(old), (delta,))) == new
 
 
+@settings(max_examples=40)
+@given(old=MAPS, new=MAPS)
+def test_the_first_delta_after_joining_is_encoded_like_any_other(old: Map, new: Map) -> None:
+    for empty in (Map.of(old.participant), Map.of(new.participant)):
+        delta = CompactMaps().difference(encode_map(empty), encode_map(new))
+        assert delta == encode_delta(difference(empty, new))
+
+
 def _mutate(data: bytes, at: int, byte: int, cut: int) -> bytes:
     at %= len(data)
     return data[:at] + bytes((byte,)) + data[at + 1 : len(data) - cut]

@@ -143,7 +143,7 @@ class FrameReader:
             elif kind == FrameKind.NEXT:
                 self._add_fragment(content)
             else:
-                yield FrameKind(kind), content
+                yield _KINDS[kind], content
                 continue
             if len(self._long) == self._long_bytes:
                 whole, self._long, self._long_bytes = self._long, bytearray(), 0
@@ -189,7 +189,7 @@ class FrameReader:
         self._long += content
 
 
-_KINDS = frozenset(FrameKind) - {FrameKind.TUNNEL}
+_KINDS = {kind.value: kind for kind in FrameKind if kind is not FrameKind.TUNNEL}
 _FIRST = frozenset({FrameKind.HELLO, FrameKind.REFUSED, FrameKind.ATTACH})
 _EMPTY = frozenset({FrameKind.CHOSEN, FrameKind.BYE, FrameKind.END, FrameKind.BYE_ACK})
 

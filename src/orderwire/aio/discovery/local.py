@@ -10,7 +10,7 @@ import logging
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
 from io import FileIO
@@ -160,9 +160,14 @@ def local_deployment(domain: str) -> str | None:
 
 def _locked(directory: Path, pattern: str) -> Iterator[tuple[str, bytes]]:
     for path in directory.glob(pattern):
-        with suppress(FileNotFoundError), path.open("rb") as file:
-            if not _try_lock(file.fileno(), fcntl.LOCK_SH):
-                yield path.name, file.read(_ENTRY_BYTES)
+        with suppress(FileNotFoundError):
+            if (entry := _read_if_locked(str(path))) is not None:
+                yield path.name, entry
+
+
+def _read_if_locked(path: str) -> bytes | None:
+    with FileIO(path) as file:
+        return None if _try_lock(file.fileno(), fcntl.LOCK_SH) else file.read(_ENTRY_BYTES)
 
 
 class LocalRegistry:
@@ -177,7 +182,9 @@ class LocalRegistry:
         id_space: int,
         wish: int | None = None,
         domain: str | None = None,
+        known: Container[int] = (),
     ) -> None:
+        """`known` holds the ids of the node's current peers, whose files need no rereading."""
         self.malformed = 0
         """Number of times that a live member's file could not be parsed."""
         self.trouble: str | None = None
@@ -188,6 +195,7 @@ class LocalRegistry:
         self._id_space = id_space
         self._wish = wish
         self._domain = domain
+        self._known = known
         self._reported: set[str] = set()
         self._own: Contact | None = None
         self._descriptor: int | None = None
@@ -221,7 +229,7 @@ class LocalRegistry:
                     _restore(self._path, self._domain)
                     self._lock(self._own)
                 os.utime(self._descriptor)
-                self._submit(Meet(self._members(self._own)))
+                self._submit(Meet(self._members(self._own, self._known)))
             self._report_deployments()
             self.trouble = None
         except (OSError, LocalProtocolError) as error:
@@ -275,20 +283,18 @@ class LocalRegistry:
             self._timer.cancel()
         self._unlock()
 
-    def _last_used(self) -> dict[int, float]:
+    def _last_used(self, skipped: Container[int] = ()) -> dict[int, float]:
         with os.scandir(self._path) as files:
-            return {int(each.name): each.stat().st_mtime for each in files if each.name.isdecimal()}
+            ids = {int(each.name): each for each in files if each.name.isdecimal()}
+        return {at: each.stat().st_mtime for at, each in ids.items() if at not in skipped}
 
-    def _members(self, own: Contact) -> tuple[Contact, ...]:
+    def _members(self, own: Contact, skipped: Container[int] = ()) -> tuple[Contact, ...]:
         members = []
         oldest = time.time() - UNRESPONSIVE_S
-        for identity, touched in self._last_used().items():
+        for identity, touched in self._last_used(skipped).items():
             if touched < oldest:
                 continue
-            with (self._path / str(identity)).open("rb") as file:
-                if _try_lock(file.fileno(), fcntl.LOCK_SH):
-                    continue
-                entry = file.read(_ENTRY_BYTES)
+            entry = _read_if_locked(f"{self._path}/{identity}")
             try:
                 if entry and (member := _decode(entry)) != own:
                     members.append(member)
