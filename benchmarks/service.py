@@ -18,7 +18,6 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from dataclasses import replace
 from pathlib import Path
 
 import harness
@@ -93,7 +92,7 @@ def stall(options, folders):
 def idle(options, folders):
     """An idle client has had one command confirmed, and keeps its writer."""
     ours = {}
-    with running_voters(next(folders), replace(PROBING, mesh=not options.no_mesh)) as service:
+    with running_voters(next(folders), PROBING) as service:
 
         def packets_and_commands_per_s(workers):
             service.load(service.voters, workers, 0)
@@ -196,11 +195,6 @@ def main() -> None:
     parser.add_argument("--rounds", type=harness.at_least(4), default=100, help="in all")
     parser.add_argument("--clients", type=harness.at_least(5), default=10, help="in the rounds")
     parser.add_argument("--idle", type=positive, nargs="+", default=[25], help="ascending")
-    parser.add_argument(
-        "--no-mesh",
-        action="store_true",
-        help="idle clients join with bootstrap=, so that they do not all connect to each other",
-    )
     parser.add_argument(
         "--workers",
         type=positive,

@@ -140,10 +140,11 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             with `orderwire sim replay --inputs FILE`.
         insecure: Allow non-loopback addresses without `credentials`, and brokers without TLS.
         restarted: Whether this member was running within the last lifetime plus clock error (Δ +
-            ε). If `None`, it finds out from its peers. Until all have responded, and for at most Δ
+            ε). If `None`, it finds out from its peers. Until they have responded, and for at most Δ
             + ε, its Δ-causal writers match no readers.
         on_member: Called as `on_member(name, reachable)` when a member becomes reachable, and when
-            it leaves or is unresponsive for `EndpointSettings.silence_s`.
+            it leaves or is unresponsive for `EndpointSettings.silence_s`. Without a common topic,
+            discovery notices a failure after 9 s.
         on_drop: Called with a `Dropped` shortly after messages are dropped. Each drop is reported
             once.
         impairment: Simulated delay, loss, duplication and reordering of outgoing datagrams.
@@ -805,7 +806,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
 
     @property
     def connected(self) -> tuple[str, ...]:
-        """Names of the other members that are currently connected."""
+        """Names of the other members with a data connection. Discovery opens those on demand."""
         endpoint = self._opened()
         return tuple(
             name

@@ -288,6 +288,20 @@ async def test_a_wrong_clock_adopts_the_group_time_without_a_connection(offset_n
 
 
 @in_a_loop
+async def test_an_unset_clock_takes_the_date_from_a_member_that_starts_later(dialled):
+    def in_1970():
+        start_ns = time.time_ns()
+        return GroupClock(wall_ns=lambda: time.time_ns() - start_ns)
+
+    async with Participant("a", clock=in_1970()) as ana, Participant("b", clock=in_1970()) as ben:
+        walls = [each._clocks.wall_time for each in (ana, ben)]
+        assert not any(each.is_set(each.origin_ns()) for each in walls)
+        async with Participant("c", clock=GroupClock()):
+            await until(lambda: all(each.is_set(each.origin_ns()) for each in walls))
+        assert not dialled
+
+
+@in_a_loop
 async def test_members_without_connections_follow_a_step_of_the_group_time(dialled):
     async with contextlib.AsyncExitStack() as stack:
         members = [

@@ -48,8 +48,6 @@ class Shape:
     """How long the service may take to return. These limits need an idle machine."""
     readiness_s: float = 10
     """How long `/readyz` may take to report a change."""
-    mesh: bool = True
-    """Whether the writers join with `address=` too, and so connect to every other participant."""
     traced: bool = False
     program: tuple = ("-m", "service_harness.member")
     """Python's arguments for a member's process."""
@@ -159,9 +157,6 @@ class Service:
             self.running[name] = Process(self.hosts[name], plan, self.shape.program, log)
 
     def _joining(self, name):
-        if self._roles[name]["role"] == "writer" and not self.shape.mesh:
-            listen = f"{self.hosts[name].address}:0"
-            return {"bootstrap": self.up.bootstrap, "brokers": self.log.address, "listen": listen}
         brokers = {} if self.log is self.up else {"brokers": self.log.address}
         return {"address": self.up.address, **brokers}
 

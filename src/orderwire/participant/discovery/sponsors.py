@@ -7,7 +7,7 @@ response, so the list also covers the time before it joined.
 
 A member keeps measuring its sponsor's clock, and takes another if that one leaves. The sponsors form
 a tree, along which the whole domain follows one group time. A member whose wall clock may be
-wrong changes to one whose clock is trusted, also to a younger one.
+wrong changes to one with a better clock, also to a younger one.
 """
 
 import asyncio
@@ -22,8 +22,9 @@ from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.quiet import VACANCY_PREFIX, Quiet
 
-TRUSTED_CLOCK = ("clock", "trusted")
-"""The MAP property of a member whose wall clock is known to be right."""
+CLOCK = "clock"
+"""The MAP property with the quality of a member's wall clock when it opened."""
+_QUALITIES = ("unset", "set", "trusted")
 RETRY_S = 0.5
 RETRY_MAX_S = 4.0
 """Bounds of the wait for a response, after which the next candidate is asked."""
@@ -50,6 +51,9 @@ class Sponsors:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._retry_s = RETRY_S
+        wall_time = clocks.wall_time
+        self._quality = 2 if clocks.is_trusted else int(wall_time.is_set(wall_time.origin_ns()))
+        discovering.add_properties((CLOCK, _QUALITIES[self._quality]))
         discovering.on_note = self._receive
         clocks.send_indirectly = discovering.send_note
 
@@ -69,18 +73,19 @@ class Sponsors:
         present = None if sponsor is None else self._discovering.peers.get(sponsor.id)
         if present is None or sponsor is None or present.inc != sponsor.inc:
             return False
-        if self._timer is not None or self._clocks.is_trusted or _is_trusted(present):
+        quality = max(self._quality, _quality_of(present))
+        if self._timer is not None or _QUALITIES[quality] == "trusted":
             return True
-        return not any(map(_is_trusted, self._candidates()))
+        return all(_quality_of(peer) <= quality for peer in self._candidates())
 
     def _candidates(self) -> list[Peer]:
         own = self._discovering.inc, self._discovering.id or 0
-        takes_younger = self.informed.is_set() and not self._clocks.is_trusted
+        takes_younger = self.informed.is_set()
         return [
             peer
             for peer in self._discovering.peers.values()
             if peer.address is not None
-            and ((peer.inc, peer.id) < own or (takes_younger and _is_trusted(peer)))
+            and ((peer.inc, peer.id) < own or (takes_younger and _quality_of(peer) > self._quality))
             and not peer.is_older
         ]
 
@@ -97,9 +102,9 @@ class Sponsors:
         neighbours = self._discovering.neighbours
         own, size = self._discovering.id or 0, len(self._discovering.names)
 
-        def rank(peer: Peer) -> tuple[bool, bool, bool, int]:
+        def rank(peer: Peer) -> tuple[bool, int, bool, int]:
             is_far = peer.id not in neighbours
-            return peer.id in self._asked, not _is_trusted(peer), is_far, (own - peer.id) % size
+            return peer.id in self._asked, -_quality_of(peer), is_far, (own - peer.id) % size
 
         self._sponsor = sponsor = min(candidates, key=rank)
         self._asked.add(sponsor.id)
@@ -151,5 +156,6 @@ class Sponsors:
             self._timer = None
 
 
-def _is_trusted(peer: Peer) -> bool:
-    return TRUSTED_CLOCK in peer.known.participant.properties
+def _quality_of(peer: Peer) -> int:
+    quality = peer.known.participant.property(CLOCK)
+    return _QUALITIES.index(quality) if quality in _QUALITIES else 0

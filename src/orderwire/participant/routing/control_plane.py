@@ -15,7 +15,7 @@ from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.first_writes import FirstWrites, permission_properties
 from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.discovery.seeking import Seeking
-from orderwire.participant.discovery.sponsors import TRUSTED_CLOCK, Sponsors
+from orderwire.participant.discovery.sponsors import Sponsors
 from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members
 from orderwire.participant.permissions import Permissions
@@ -92,8 +92,6 @@ class ControlPlane:
         stack.callback(self.sponsors.close)
         discovering.on_member = partial(self._follow, discovering)
         stack.callback(self._stop_following, discovering)
-        if self._clocks.is_trusted:
-            discovering.add_properties(TRUSTED_CLOCK)
         if (credentials := endpoint.connections.credentials) is not None:
             discovering.add_properties(*permission_properties(credentials.identity))
         discovering.offer_tunnels(endpoint)
