@@ -5,6 +5,7 @@ import sys
 import threading
 
 import pytest
+from certificates import Authority
 from loopback import free_members
 from polling import DEADLINE_S, Poller
 
@@ -24,13 +25,14 @@ def every_write_is_lone(monkeypatch):
     monkeypatch.setattr("orderwire.participant.bursts.sending.LONE_AFTER_NS", 0)
 
 
-def group(*more, **settings):
+def group(*more, ca=None, **settings):
     """Each reading advances their clock, so a busy machine does not look like a long path."""
     tick = itertools.count(10**9, 2_000).__next__
     clock = GroupClock(monotonic_ns=tick, wall_ns=lambda: 17 * 10**17 + tick())
     names = "ana", "ben", *more
     options = {"members": free_members(*names), "settings": EndpointSettings(**settings)}
-    return [sync.Participant(name, clock=clock, restarted=False, **options) for name in names]
+    options |= {"clock": clock, "restarted": False}
+    return [sync.Participant(n, credentials=ca and ca.credentials(n), **options) for n in names]
 
 
 def predicted(participant):
@@ -159,6 +161,17 @@ def test_a_direct_send_that_fills_the_socket_is_completed(monkeypatch):
         assert not writer._inner._domain.channel.predictor.blocked
         resume.set()
         assert [reader.take(DEADLINE_S).data for _ in sent] == sent
+
+
+def test_encrypted_datagrams_are_predicted(tmp_path):
+    ana, ben = group(ca=Authority(tmp_path, "test"), local=False)
+    with ana, ben:
+        writer, reader = ana.writer(Topic("t", CAUSAL)), ben.reader(Topic("t", CAUSAL))
+        writer.wait_matched(1, DEADLINE_S)
+        for number in range(20):
+            writer.write(b"x")
+            assert reader.take(DEADLINE_S).number == number
+        assert (predicted(ana), predicted(ben) > 0) == (20, True)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 from certificates import Authority
-from discovered import in_a_loop
+from discovered import in_a_loop, until
 from every_order import take
 from loopback import free_members
 from polling import DEADLINE_S
@@ -18,6 +18,8 @@ from orderwire import (
     Topic,
     Unordered,
 )
+from orderwire.aio.net.tcp_congestion import TcpController
+from orderwire.aio.pubsub import congestion
 from orderwire.aio.pubsub.outbound import WAITING_BYTES_MAX
 from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.aio.pubsub.stream import Stream
@@ -59,6 +61,26 @@ async def test_a_flood_is_streamed_and_a_later_message_does_not_overtake_it(encr
         assert [each.data for each in await take(reader, 4_001)] == [*written, b"last"]
         out = lane_of(ana).outbound
         assert out.next_number < 4_000 * 1_024 // (2 * LARGE_BYTES) < out.stream.sent
+
+
+@pytest.mark.parametrize(("fast", "near"), [(True, True), (True, False), (False, True)])
+@in_a_loop
+async def test_only_a_fast_stream_on_a_near_path_leaves_bbr(fast, near, monkeypatch):
+    asked = []
+    monkeypatch.setattr(Stream, "is_near", near)
+    monkeypatch.setattr(congestion, "FAST_BYTES", 1 if fast else sys.maxsize)
+    monkeypatch.setattr(TcpController, "compete", lambda _, competes: asked.append(competes))
+    members, topic = free_members("ana", "ben"), Topic("t", Unordered())
+    async with (
+        Participant("ana", members=members, **OPTIONS) as ana,
+        Participant("ben", members=members, **OPTIONS) as ben,
+    ):
+        ben.reader(topic)
+        writer = ana.writer(topic)
+        await writer.wait_matched(1, DEADLINE_S)
+        writer.write(bytes(2 * LARGE_BYTES))
+        await until(lambda: asked)
+        assert asked[0] == (fast and near)
 
 
 @pytest.mark.parametrize("lifetime_ms", [50, 60_000])

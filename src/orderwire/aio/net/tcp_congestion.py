@@ -11,10 +11,11 @@ _ROUND_TRIPS = struct.Struct("=68xI76xI")
 
 
 class TcpController:
-    """Replaces BBR with a loss-based controller while other traffic fills the path's queue.
+    """Replaces BBR with a loss-based controller behind other traffic, or on a fast and near path.
 
-    BBR keeps two minimum round trips in flight, which is a small share of a much longer queue.
-    Otherwise it stays, because random loss does not slow it down.
+    BBR keeps two minimum round trips in flight, which is a small share of a much longer queue. On a
+    near path, that limit and BBR's pacing timers hold a fast sender back. Otherwise BBR stays,
+    because random loss does not slow it down.
     """
 
     def __init__(self, tcp: socket.socket) -> None:

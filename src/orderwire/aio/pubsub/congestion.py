@@ -53,6 +53,8 @@ BURST_NS = 1 * NS_PER_MS
 BURST_START_SEGMENTS = 10
 """A path that has shown no limit gets bursts of at least TCP's initial window (RFC 6928)."""
 SLOW_BURSTS = 4
+FAST_BYTES = 64 << 10
+"""A fast flow carries this much in BURST_NS, which is about 500 Mbit/s."""
 PEAK_NS = 1 * NS_PER_S
 """How long the highest measured rate, and a sign that the path is limited, are remembered."""
 
@@ -148,6 +150,11 @@ class Flow(FlowState):
         if self._limited:
             return max(1, self._peak_bytes)
         return max(self._peak_bytes, BURST_START_SEGMENTS * self._segment)
+
+    @property
+    def is_fast(self) -> bool:
+        """Whether the path has recently carried a high rate."""
+        return self._peak_bytes >= FAST_BYTES
 
     def is_slow_for(self, size: int, now: int) -> bool:
         """Whether the path is known to queue or drop much of this many bytes sent at once."""

@@ -790,7 +790,8 @@ class Endpoint:
             link.trip.unanswered = 0
             lane.outbound.stream.acknowledge(first, now)
             flows = (each.outbound.stream.flow for each in link.lanes.values())
-            self.connections.compete(peer, any(flow.competes(now) for flow in flows))
+            competes = any(flow.competes(now) or (link.is_near and flow.is_fast) for flow in flows)
+            self.connections.compete(peer, competes)
             link.pump(lane, now)
             lane.receiver.has_room()
             self.watch(link, now)
