@@ -25,6 +25,7 @@ MODULES = (
     "orderwire.aio.pubsub.segments",
     "orderwire.aio.pubsub.shared_memory",
     "orderwire.aio.total.member",
+    "orderwire.aio.total.pack",
     "orderwire.aio.total.pdus",
     "orderwire.bridges.dds.fast_path",
     "orderwire.broker.compaction.offset_map",

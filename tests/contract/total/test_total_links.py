@@ -1,4 +1,4 @@
-"""Total order between network namespaces, with the kernel's rate limits and filters."""
+"""What total order sends on near, lossy and narrow links."""
 
 import asyncio
 import json
@@ -8,9 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from namespaces import INTERFACE, network
 from polling import DEADLINE_S
+from total_groups import fixed_group
 
 from orderwire import TotalGroup, TotalGroupSettings
-from orderwire.aio.total.relay import ChannelRelay
+from orderwire.aio.total.relay import ChannelRelay, RelaySettings
+from orderwire.aio.total.transport import RelayEndpoint
 
 pytestmark = pytest.mark.network
 
@@ -20,6 +22,33 @@ SIZE, COUNT = 40_000, 50
 def traffic(host, direction):
     (link,) = json.loads(host.run(f"ip -s -j link show {INTERFACE}"))
     return link["stats64"][direction]["bytes"]
+
+
+@pytest.mark.parametrize("lossy", [False, True])
+def test_a_backlog_uses_the_stream_of_a_near_path_without_loss(lossy, monkeypatch):
+    monkeypatch.setattr(RelayEndpoint, "is_lossy", lambda _: lossy)
+    monkeypatch.setattr("orderwire.aio.pubsub.stream.Stream.is_near", True)
+    monkeypatch.setattr("orderwire.aio.pubsub.link.Link._prefers_stream", lambda *_: False)
+    payloads = [number.to_bytes(200) for number in range(1_000)]
+    settings = TotalGroupSettings(datagram_bytes_max=1_400, linger_ns=0)
+
+    async def exchange(group):
+        for payload in payloads:
+            await group.write(payload)
+        messages = aiter(group)
+        return [await anext(messages) for _ in range(2 * len(payloads))]
+
+    async def main():
+        async with fixed_group(2, RelaySettings(datagram_bytes_max=1_400), settings) as both:
+            relay, groups = both
+            first, second = await asyncio.gather(*map(exchange, groups))
+            assert first == second
+            assert [each.payload for each in first if each.source == 1] == payloads
+            senders = relay._endpoint, groups[0]._port._connection.endpoint
+            return [lane.outbound.stream.sent for e in senders for lane in e.pdus.lanes.values()]
+
+    streamed = asyncio.run(asyncio.wait_for(main(), DEADLINE_S))
+    assert max(streamed) == 0 if lossy else min(streamed) > 100_000
 
 
 @pytest.mark.needs("root")

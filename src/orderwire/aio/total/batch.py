@@ -17,7 +17,7 @@ class Batch:
 
     `head(first)` returns the header of a datagram whose first PDU has that number; `send(data)`
     sends one. Each is at most `bytes_max` long, unless one PDU alone is longer. With `repeats`,
-    PDUs are repeated while `is_lossy()`.
+    PDUs are repeated while `is_lossy()`. At other times a backlog may fill `burst_bytes()` instead.
     """
 
     def __init__(
@@ -29,8 +29,11 @@ class Batch:
         bytes_max: int,
         repeats: bool,
         is_lossy: Callable[[], bool] = lambda: True,
+        burst_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
         self._is_lossy = is_lossy
+        self._burst_bytes = burst_bytes
+        self._head_bytes = head_bytes
         self._head = head
         self._send = send
         self._capacity_bytes = bytes_max - head_bytes
@@ -60,13 +63,19 @@ class Batch:
     def add(self, pdu: bytes) -> None:
         """Append a PDU, first sending the batch if the PDU does not fit."""
         size = len(pdu)
-        if self._pdus and (self._bytes + size > self._limit or len(self._pdus) >= BATCH_PDUS_MAX):
+        if self._pdus and not self._fits(self._bytes + size):
             self.overflowing = True
             self.flush()
             self.overflowing = False
         self._pdus.append(pdu)
         self._bytes += size
         self._next += 1
+
+    def _fits(self, total: int) -> bool:
+        return len(self._pdus) < BATCH_PDUS_MAX and (
+            total <= self._limit
+            or (not self._is_lossy() and self._head_bytes + total <= self._burst_bytes())
+        )
 
     def flush(self) -> None:
         """Send what has been added."""

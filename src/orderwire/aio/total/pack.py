@@ -54,10 +54,10 @@ def encode_pack(first: int, messages: Sequence[bytes]) -> bytes:
     write_varint(out, first)
     for message in messages:
         length = len(message)
-        if length < 0x80:
-            out.append(length)
-        else:
-            write_varint(out, length)
+        while length > 0x7F:
+            out.append(length & 0x7F | 0x80)
+            length >>= 7
+        out.append(length)
         out += message
     return bytes(out)
 
@@ -68,11 +68,16 @@ def decode_pack(pack: bytes) -> tuple[int, list[bytes]]:
     end = len(pack)
     messages: list[bytes] = []
     while True:
-        length, at = read_varint(pack, at)
-        if at + length > end:
+        if at < end and pack[at] < 0x80:
+            length, at = pack[at], at + 1
+        elif at + 1 < end and pack[at + 1] < 0x80:
+            length, at = pack[at] & 0x7F | pack[at + 1] << 7, at + 2
+        else:
+            length, at = read_varint(pack, at)
+        if length > end - at:
             raise RemoteProtocolError(f"a message of {length} bytes with {end - at} bytes left")
-        messages.append(pack[at : at + length])
-        at += length
+        start, at = at, at + length
+        messages.append(pack[start:at])
         if at == end:
             return first, messages
         if len(messages) == PACK_MESSAGES_MAX:

@@ -112,6 +112,7 @@ class _Connection:
             bytes_max=batch_bytes(port.address[0], settings.datagram_bytes_max),
             repeats=settings.repeats,
             is_lossy=lambda: not self.lossless or endpoint.is_lossy(),
+            burst_bytes=endpoint.burst_bytes,
         )
         self.repeater = Repeater(loop, settings.repeat_ns, self.up.repeat)
         self.chance = stream(welcome.seed, f"channel/down/{port.me}")

@@ -205,6 +205,7 @@ class ChannelRelay:
             bytes_max=self.datagram_bytes,
             repeats=self.settings.repeats,
             is_lossy=lambda: self.settings.loss > 0 or self._endpoint.is_lossy(),
+            burst_bytes=lambda: self._endpoint.burst_bytes(),
         )
 
     def renew(self, incarnation: int) -> None:

@@ -8,6 +8,9 @@ Three mechanisms can repair a loss, and on a busy host each adds to the delay th
 next. They therefore do not overlap. For a while after a loss, small PDUs are repeated in the next
 datagram. The transport's tail-loss probe covers only the datagrams that get no such copy, and ST
 polls only after a time without progress.
+
+On a near path without loss, a backlog travels in bursts on the stream, so that the kernel handles
+the single packets.
 """
 
 import socket
@@ -22,13 +25,16 @@ from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.endpoint import Endpoint, EndpointSettings
+from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.aio.total.frames import MAGIC
-from orderwire.kernel import Instant, ProcessId
+from orderwire.kernel import Instant, ProcessId, Via
 
 LOOPBACK_DATAGRAM_BYTES = 8_192
 """Largest batch of PDUs on this machine."""
 BATCH_BYTES = 1_200
 """Largest batch of PDUs between hosts, so that it fits one datagram on common paths."""
+BURST_DATAGRAMS_MAX = 8
+"""A burst that would need more datagrams uses the stream."""
 LOSSY_S = 30.0
 """PDUs are repeated for this long after the transport last had to retransmit."""
 _LOSS_CHECK_S = 0.01
@@ -94,12 +100,24 @@ class RelayEndpoint(Endpoint):
         """Return how much waits to be sent to a peer."""
         return self.link(peer).lanes[self.pdus.number].outbound.backlog
 
+    def burst_bytes(self) -> int:
+        """Return how large a batch may be on paths without loss; 0 if it must fit a datagram."""
+        if self.multicasts or not all(self._links[peer].is_near for peer in self.peers):
+            return 0
+        return min(LARGE_BYTES, self.pdus.burst_bytes(sum(1 << peer for peer in self.peers)))
+
     def send(self, peer: ProcessId, datagram: bytes, at_once: bool, is_repeated: bool) -> None:
         """Send PDUs. If they are repeated, the copy takes the place of a probe for their loss."""
+        lane = self._links[peer].lanes[self.pdus.number]
+        out = lane.outbound
+        is_burst = len(datagram) > BURST_DATAGRAMS_MAX * out.payload_bytes_max
+        if is_burst and lane.link.is_near and not self.is_lossy():
+            self.pdus.send(peer, datagram, via=Via.STREAM)
+            out.last_burst = out.next_number - 1
+            return
         if not is_repeated:
             self.pdus.send(peer, datagram, at_once=at_once)
             return
-        lane = self._links[peer].lanes[self.pdus.number]
         probes_until = lane.repairing_until
         lane.repairing_until = 0
         try:

@@ -91,7 +91,7 @@ def test_any_input_is_parsed_or_refused() -> None:
 
 
 def test_a_pack_holds_what_was_written() -> None:
-    messages = [b"", b"x" * 200, b"\0" * 20_000]
+    messages = [b"\x80" * size for size in (0, 127, 128, 200, 16_383, 16_384, 20_000)]
     assert decode_pack(encode_pack(70_000, messages)) == (70_000, messages)
 
 
@@ -128,6 +128,24 @@ def test_a_batch_is_bounded_and_its_numbers_are_dense(repeats: bool) -> None:
             number += 1
     assert reached == len(pdus)
     assert (copies > 0) == repeats
+
+
+@pytest.mark.parametrize(("lossy", "sizes"), [(False, [241, 241, 121]), (True, [61] * 10)])
+def test_a_backlog_fills_a_burst_unless_the_link_is_lossy(lossy: bool, sizes: list[int]) -> None:
+    sent: list[bytes] = []
+    batch = Batch(
+        lambda first: b"#",
+        sent.append,
+        head_bytes=1,
+        bytes_max=100,
+        repeats=False,
+        is_lossy=lambda: lossy,
+        burst_bytes=lambda: 300,
+    )
+    for _ in range(10):
+        batch.add(bytes(60))
+    batch.flush()
+    assert list(map(len, sent)) == sizes
 
 
 def test_the_last_datagram_is_repeated_once() -> None:
