@@ -607,6 +607,9 @@ class Matching:
                 absences.reconnected(member, lambda outlet: self._advertises(member, outlet))
             self.wake()
             for outlet in self.outlets():
+                if not outlet.written and self._advertises(member, outlet):
+                    self._update_audience(member, outlet)
+                    outlet.expect(member)  # as in `declare`: its first write may precede the Want
                 self._review(member, outlet, self._subscriptions[member].of(outlet.name))
             self.starts.connected(member, state.reports_starts)
             for each in self._subscriptions[member]:

@@ -225,6 +225,19 @@ async def test_a_response_to_a_first_write_reaches_its_writer(servers, setup):
                 control(peer, memoryview(message))
 
 
+@in_a_loop
+async def test_a_first_write_just_after_the_connection_has_opened():
+    written = []
+    async with Participant("ben") as ben:
+        reader = ben.reader("t")
+        async with Participant("ana") as ana:
+            writer = ana.writer(Topic("t", Fifo()))
+            ana.matching.on_known = lambda member: written.append(writer.write(b"first"))
+            await until(lambda: written)
+            assert written != [None]
+        assert await data(reader, 1) == [b"first"]
+
+
 def test_a_blocking_writer_is_connected_to_the_running_readers():
     topic = Topic("t", DeltaCausal(lifetime_ms=20))
     with sync.Participant("ben") as ben:

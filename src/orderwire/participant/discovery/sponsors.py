@@ -5,7 +5,7 @@ responds with the group time, and with how long ago each member id was last in u
 whether the newcomer has restarted (see `quiet`). It responds only once it has its own sponsor's
 response, so the list also covers the time before it joined.
 
-A member keeps measuring its sponsor's clock, and takes another if that one leaves. The sponsors form
+A member keeps measuring its sponsor's clock, and takes another if that one leaves. Sponsors form
 a tree, along which the whole domain follows one group time. A member whose wall clock may be
 wrong changes to one with a better clock, also to a younger one.
 """
