@@ -309,6 +309,7 @@ class Discovering:
                 id_space=settings.group_size,
                 wish=settings.wish,
                 domain=settings.domain,
+                known=core.roster.ring,
             )
         host: DiscoveryHost[Command, Any]
         if self.backbones is not None:

@@ -40,4 +40,6 @@ async def await_announcements(core: FdpNode, news: asyncio.Event) -> None:
         timer = loop.call_later(ANNOUNCEMENTS_POLL_S, news.set)
         await news.wait()
         timer.cancel()
-        missing = missing.intersection(roster.ring) - core.live().keys()
+        entries = roster.entries
+        missing.intersection_update(roster.ring)
+        missing = {each for each in missing if each not in entries or entries[each].map is None}
