@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Protocol
 
 _STALL_RATIO = 0.25
@@ -18,8 +19,8 @@ class Session:
         """Attempts in flight."""
         self.begun = 0
         """Number of attempts started."""
-        self.established = False
-        """A TCP handshake has completed, so no further attempt is started."""
+        self.established: set[asyncio.Task[None]] = set()
+        """The attempts that have completed TCP's handshake. No further one starts after that."""
         self.ended = False
         self.timers: list[asyncio.TimerHandle] = []
         self.queue: dict[Session, Caller] = {}
@@ -31,12 +32,15 @@ class Session:
         return not self.begun or bool(self.attempts)
 
     def end(self) -> None:
-        """Cancel the attempts and timers, and leave the queue."""
+        """Cancel the attempts and timers, and leave the queue.
+
+        A TLS handshake runs to its end, or the peer would report a certificate problem.
+        """
         self.ended = True
         self.queue.pop(self, None)
         for timer in self.timers:
             timer.cancel()
-        for task in list(self.attempts):
+        for task in self.attempts.keys() - self.established:
             task.cancel()
         self.attempts.clear()
 
@@ -165,16 +169,12 @@ class Dialler:
         why = ""
         if session.begun < self._attempts_max:
             self._attempt_in(self._attempt_s * 2 ** (session.begun - 1), link, session)
-
-        def established() -> None:
-            session.established = True
-
-        try:
-            await self._connect(link.address, established)
-        except OSError as error:
-            why = str(error) or type(error).__name__
         task = asyncio.current_task()
         assert task is not None
+        try:
+            await self._connect(link.address, partial(session.established.add, task))
+        except OSError as error:
+            why = str(error) or type(error).__name__
         if task in session.attempts:
             del session.attempts[task]
             link.attempt_failed(why or "the connection closed immediately")

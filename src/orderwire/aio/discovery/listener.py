@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import logging
 import socket
-import ssl
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -12,10 +11,13 @@ from functools import partial
 from orderwire.aio.discovery.faults import Fault, Reason
 from orderwire.aio.discovery.frames import FrameKind, frame
 from orderwire.aio.discovery.rendezvous import TICKET_BYTES
+from orderwire.aio.discovery.securing import secure
 from orderwire.aio.discovery.settings import TransportSettings, seconds
 from orderwire.aio.discovery.stream import DiscoveryStream
 from orderwire.aio.net.acceptor import Acceptor
 from orderwire.aio.net.addresses import unmapped
+from orderwire.aio.net.connecting import attach_accepted
+from orderwire.aio.net.tls import Credentials
 from orderwire.aio.security.tls_layer import explain
 
 _LOG = logging.getLogger(__name__)
@@ -47,7 +49,7 @@ class Listener:
         listening: socket.socket,
         make: Callable[[], DiscoveryStream],
         settings: TransportSettings,
-        context: ssl.SSLContext | None,
+        credentials: Credentials | None,
     ) -> None:
         self.refusals = Tally()
         self.last_refusal = ""
@@ -55,11 +57,12 @@ class Listener:
         self.faults: Counter[Fault] = Counter()
         """Connections refused or closed because of a peer's error, by category."""
         self.enter_tunnel: Callable[[bytes, socket.socket], bool] = lambda ticket, accepted: False
-        self._is_secured = context is not None
+        self._credentials = credentials
+        self._is_secured = credentials is not None
         self._listening = listening
         self._make = make
         self._settings = settings
-        self._acceptor = Acceptor(self._admit, context, seconds(settings.hello_ns), self._ready)
+        self._acceptor = Acceptor(self._admit, self._ready)
         self._acceptor.listening = listening
         self._loop = asyncio.get_running_loop()
         self._open = 0
@@ -120,9 +123,15 @@ class Listener:
             return
         self._open += 1
         stream = self._make()
-        task = stream.attempt = self._acceptor.connect(accepted, lambda: stream, self._screen)
+        task = stream.attempt = self._acceptor.connect(accepted, self._start(accepted, stream))
         self._unidentified[task] = host, self._loop.time()
         task.add_done_callback(partial(self._on_accept_done, stream, accepted, host))
+
+    async def _start(self, accepted: socket.socket, stream: DiscoveryStream) -> None:
+        if not await self._screen(accepted):
+            attach = partial(attach_accepted, accepted=accepted)
+            timeout_s = seconds(self._settings.hello_ns)
+            await secure(attach, lambda: stream, self._credentials, timeout_s, server=True)
 
     async def _screen(self, accepted: socket.socket) -> bool:
         """Look at the first bytes, before TLS; return whether the connection is dealt with."""

@@ -10,7 +10,6 @@ from orderwire.aio.discovery.faults import PeerFault, Reason, Refusal
 from orderwire.aio.discovery.frames import FrameKind, FrameReader, Hello, frame
 from orderwire.aio.net.addresses import unmapped
 from orderwire.aio.net.keepalive import watch_silence
-from orderwire.aio.net.renewal import watch_peer
 from orderwire.aio.security.tls_layer import HandshakeError
 from orderwire.kernel import RemoteProtocolError
 
@@ -121,7 +120,6 @@ class DiscoveryStream(asyncio.Protocol):
         self._transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX, low=UNSENT_BYTES_MAX // 4)
         self.opened = self.used = self._progressed = self._now()
         self._owner.stream_opened(self)
-        watch_peer(transport.get_extra_info("ssl_object"), self._transport)
 
     def data_received(self, data: bytes) -> None:
         """Pass complete frames to the owner."""
@@ -201,9 +199,10 @@ class DiscoveryStream(asyncio.Protocol):
     def stuck_s(self, now: float) -> float:
         """Return how long pending writes have made no progress. Call it periodically."""
         unsent = self.unsent_bytes
-        taken = self.written_bytes - unsent
-        if taken != self._taken_bytes or not unsent:
-            self._taken_bytes, self._progressed = taken, now
+        taken = self.written_bytes - unsent  # TLS overhead in the buffer lowers it
+        if taken > self._taken_bytes or not unsent:
+            self._progressed = now
+        self._taken_bytes = taken
         return now - self._progressed
 
     def send(self, kind: FrameKind, content: bytes = b"") -> None:

@@ -20,6 +20,7 @@ from orderwire.aio.discovery.hub import Hub
 from orderwire.aio.discovery.link import Link
 from orderwire.aio.discovery.listener import Listener, Tally
 from orderwire.aio.discovery.rendezvous import SERVER, Rendezvous
+from orderwire.aio.discovery.securing import secure
 from orderwire.aio.discovery.settings import TransportSettings, seconds
 from orderwire.aio.discovery.stream import DiscoveryStream
 from orderwire.aio.net.addresses import (
@@ -86,12 +87,7 @@ class DiscoveryTransport:
         self.last_failure = ""
         """The address and reason of the latest failure."""
         self.closing = False
-        self._listener = Listener(
-            listener,
-            lambda: self._stream(None),
-            settings,
-            None if credentials is None else credentials.server,
-        )
+        self._listener = Listener(listener, lambda: self._stream(None), settings, credentials)
         self._credentials = credentials
         self._untrusted = Refusals()
         self.nonce = secrets.randbits(64)
@@ -452,15 +448,9 @@ class DiscoveryTransport:
         self, address: Address, called: socket.socket, make: Callable[[], DiscoveryStream]
     ) -> None:
         """Run the TLS handshake, if any, and attach the stream. Raises OSError."""
-        tls = self._credentials is not None
+        attach = partial(attach_connected, connected=called)
         try:
-            await attach_connected(
-                make,
-                called,
-                ssl=self._credentials.client if self._credentials is not None else None,
-                server_hostname=split_address(address)[0] if tls else None,
-                ssl_handshake_timeout=seconds(self.settings.hello_ns) if tls else None,
-            )
+            await secure(attach, make, self._credentials, seconds(self.settings.hello_ns))
         except ssl.SSLError as error:
             self._untrusted.add(address, explain(error))
             if error.errno == ssl.SSL_ERROR_SSL:

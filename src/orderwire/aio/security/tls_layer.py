@@ -35,6 +35,9 @@ _WRITE_BYTES_MAX = 256 << 10
 class HandshakeError(RemoteProtocolError):
     """Authentication failed, or only one side uses TLS."""
 
+    failure: ssl.SSLError | None = None
+    """OpenSSL's error, if there was one."""
+
 
 class UnansweredHandshakeError(HandshakeError):
     """The server closed the connection during the handshake, as one without TLS does."""
@@ -120,7 +123,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         """Start the handshake."""
         self._socket = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
-        host = peer[0] if peer and not self._server else None
+        host = peer[0].encode() if peer and not self._server else None  # text would load IDNA
         self._tls = self._context.wrap_bio(self._incoming, self._outgoing, self._server, host)
         self._inner.connection_made(self)
         self.data_received(b"")
@@ -143,6 +146,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
             if plaintext:
                 self._outgoing.write(_HANDSHAKE_FAILURE)
             self._error = HandshakeError(_PLAINTEXT if plaintext else explain(error))
+            self._error.failure = error
             self._flush()
             self.abort()
         self._flush()
@@ -158,6 +162,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         pending = self._pending
         self._pending = bytearray()
         self.write(pending)
+        self._flush()  # `secured` may abort, and the peer must not see a failed handshake
         if self._secured is not None:
             self._secured(self._identity)
 
@@ -228,6 +233,10 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return the peer's "identity", or a property of the socket."""
         return self._identity if name == "identity" else self._socket.get_extra_info(name, default)
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Set the limits of the socket's buffer, which holds encrypted bytes."""
+        self._socket.set_write_buffer_limits(high, low)
 
     def get_write_buffer_size(self) -> int:
         """Return the bytes that the kernel has not taken."""

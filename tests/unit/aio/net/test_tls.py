@@ -1,14 +1,17 @@
 """Mutual TLS: members of the domain talk, everyone else learns nothing and is counted."""
 
 import asyncio
+import socket
 import ssl
 from pathlib import Path
 
 import pytest
+import uvloop
 from certificates import Authority
 from protocol_harness.discovery_net import RawPeer, RecordingPeer, in_virtual_time, until
 
 from orderwire.aio.discovery.faults import Fault
+from orderwire.aio.discovery.frames import FrameKind, frame
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net.tls import Credentials
 from orderwire.kernel import NS_PER_S, LocalProtocolError
@@ -16,7 +19,10 @@ from orderwire.kernel import NS_PER_S, LocalProtocolError
 pytestmark = pytest.mark.network
 
 
-def test_members_exchange_messages(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "run", [in_virtual_time, lambda work: uvloop.run(work())], ids=["asyncio", "uvloop"]
+)
+def test_members_exchange_messages(tmp_path: Path, run) -> None:
     authority = Authority(tmp_path, "domain")
 
     async def work() -> None:
@@ -32,7 +38,7 @@ def test_members_exchange_messages(tmp_path: Path) -> None:
         await asyncio.gather(*(place.transport.close() for place in places))
         assert [place.refused for place in places] == [0, 0]
 
-    in_virtual_time(work)
+    run(work)
 
 
 def client(authority: Authority | None, shows: tuple[Path, Path] | None) -> ssl.SSLContext:
@@ -104,6 +110,39 @@ def test_a_stalled_handshake_times_out(tmp_path: Path) -> None:
         assert place.transport.open_sockets == 0
         for peer in silent:
             await peer.close()
+        await place.transport.close()
+
+    in_virtual_time(work)
+
+
+def test_a_server_that_never_answers_the_handshake_is_unreachable(tmp_path: Path) -> None:
+    credentials = Authority(tmp_path, "domain").credentials("ana")
+
+    async def work() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as mute:
+            address = f"127.0.0.1:{mute.getsockname()[1]}"
+            place = await RecordingPeer.open(credentials=credentials, hello_ns=NS_PER_S)
+            place.post(address, b"m")
+            await until(lambda: place.unreachable == [address])
+            assert place.transport.last_failure == f"{address}: the TLS handshake timed out"
+            await place.transport.close()
+
+    in_virtual_time(work)
+
+
+def test_a_peer_that_stops_reading_is_cut_off(tmp_path: Path) -> None:
+    authority = Authority(tmp_path, "domain")
+
+    async def work() -> None:
+        place = await RecordingPeer.open(credentials=authority.credentials("ana"))
+        peer = await RawPeer.call(place, ssl=client(authority, authority.issue("bo")))
+        peer.send(peer.hello(place) + frame(FrameKind.CHOSEN))
+        await until(lambda: place.transport.connections == ["127.0.0.1:1"])
+        for _ in range(2):
+            place.post("127.0.0.1:1", bytes(15 << 20))
+        await until(lambda: place.transport.faults == {Fault.SLOW: 1})
+        assert place.transport.dropped.total(), "the backlog waits in the bounded queue"
+        await peer.close()
         await place.transport.close()
 
     in_virtual_time(work)
