@@ -3,7 +3,7 @@
 Seven participants in eight have 79 endpoints and the others 630. Each creates its writers, then
 readers for its neighbour's topics. The clock runs from a common start, until every writer that has
 a reader is matched. Before it, each process has done its imports, which include `cryptography` in
-`Credentials.load`, and one garbage collection.
+`Credentials.load`.
 
     local         `Participant(name)`
     address       `orderwire up`
@@ -27,7 +27,6 @@ has only loopback. The default id space holds 256 participants.
 
 import argparse
 import asyncio
-import gc
 import json
 import os
 import resource
@@ -73,8 +72,6 @@ def plan(me, n):
 
 
 def start():
-    # The imports may leave a full collection almost due, depending on their number of objects.
-    gc.collect()
     print("ready", flush=True)
     sys.stdin.readline()
 

@@ -96,7 +96,7 @@ class Exchange:
         self.news = True
         self.busy |= hop > 0
         entry = self._roster.entries[row.id]
-        if not entry.lacks_map and self._pulls.pop(row.id, None):
+        if not entry.lacks_map and self._pulls.pop(row.id, None) is not None:
             self._completed += 1
         for requester, have in self._deferred.pop(row.id, {}).items():
             self._servable.setdefault(requester, []).append(have)
