@@ -148,7 +148,7 @@ def ours(case, role, keys):
     else:
         options["insecure"] = True
     count, queue = Count(case), {"queue_samples_max": case.count, "queue_bytes_max": 1 << 30}
-    tags = {"key": b"valve-7", "headers": {"unit": b"bar"}} if case.keyed else {}
+    key, headers = (b"valve-7", {"unit": b"bar"}) if case.keyed else (None, None)
 
     def blocking_publisher(p):
         if case.request:
@@ -166,7 +166,7 @@ def ours(case, role, keys):
                 r.take(timeout_s=10)
         else:
             for w in itertools.islice(itertools.cycle(writers), case.count):
-                w.write(data, **tags) if tags else w.write(data)
+                w.write(data, key=key, headers=headers) if key else w.write(data)
             p.flush()
 
     def blocking_subscriber(p):
@@ -197,10 +197,10 @@ def ours(case, role, keys):
         for _ in range(0, case.count, len(turn)):
             for w in turn:
                 try:
-                    w.write(data, **tags) if tags else w.write(data)
+                    w.write(data, key=key, headers=headers) if key else w.write(data)
                 except ow.BufferFullError:
                     await w.drain()
-                    w.write(data, **tags)
+                    w.write(data, key=key, headers=headers)
             await w.drain()
             await asyncio.sleep(0)
 
