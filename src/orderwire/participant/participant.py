@@ -900,14 +900,14 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             self._endpoint.add_peer_at(
                 peer.id, peer.address, self._require_discovery().ticket_for(peer)
             )
+            self._control.found(peer.id)
 
     def _lost(self, peer: ProcessId) -> None:
         if self._endpoint is not None and not self._closed:
             assert self._matching is not None
             self._matching.forget(peer)
             self._endpoint.remove_peer(peer)
-            if self._control.first_writes is not None:
-                self._control.first_writes.lost(peer)
+            self._control.lost(peer)
 
     def _failed(self, why: str) -> None:
         """Stop sending at once, because this participant's id may now belong to another."""

@@ -23,8 +23,9 @@ from orderwire import (
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.pubsub.dialling import Dialler
+from orderwire.aio.pubsub.endpoint import EndpointSettings
 from orderwire.kernel import GROUP_SIZE_MAX
-from orderwire.participant.discovery import connector
+from orderwire.participant.discovery import connector, first_writes
 from orderwire.participant.discovery.first_writes import permission_properties
 from orderwire.participant.routing import control_plane
 
@@ -355,6 +356,31 @@ async def test_on_member_follows_the_members_and_not_their_connections(servers, 
         assert events[1:] == [("ben", True), ("ben", False)] * 2
 
 
+@in_a_loop
+async def test_a_member_whose_connection_does_not_open_is_reported_and_tried_again(monkeypatch):
+    monkeypatch.setattr(connector, "LINGER_S", 0.01)
+    events = []
+    options = {"on_member": lambda *event: events.append(event)}
+    async with (
+        Participant("ana", settings=EndpointSettings(silence_s=1), **options) as ana,
+        Participant("ben") as ben,
+    ):
+        reader = ben.reader("t/*", order=Fifo())
+        await announced(ben, ana)
+        with monkeypatch.context() as patch:
+            patch.setattr(first_writes, "HANDSHAKE_S", 0.01)
+            patch.setattr(Dialler, "start", lambda *_, **__: None)
+            writer = ana.writer(Topic("t/a", Fifo()))
+            writer.write(b"lost")
+            assert await ana.flush(DEADLINE_S) == {"ben": 1}
+            await until(lambda: events == [("ben", True), ("ben", False)])
+            writer.close()
+            await until(lambda: not any(it._members.connector.connected for it in (ana, ben)))
+        assert ana.writer(Topic("t/b", Fifo())).write(b"arrives") is not None
+        assert await data(reader, 1) == [b"arrives"]
+        assert events[2:] == [("ben", True)]
+
+
 @pytest.mark.parametrize("setup", ["local", "interest-only", "address tls"])
 @in_a_loop
 async def test_a_caller_connects_only_to_the_responders_of_its_service(servers, setup, dialled):
@@ -426,7 +452,7 @@ async def test_a_writer_of_a_pattern_reaches_the_running_readers_of_its_topics(
 ):
     pattern = Topic("plant/**", Fifo(), durability=Persistent(kafka_topic="plant"))
     async with servers.joining(setup) as create, create("ben") as ben, create("cat") as cat:
-        reader = ben.reader(Topic("plant/boiler", Fifo()))
+        reader = ben.reader("*/boiler", order=Fifo())
         cat.writer(Topic("office/door", Fifo()))
         await announced(ben, cat)
         offline = {"spool": tmp_path, "brokers": "127.0.0.1:9", "insecure": True}

@@ -147,7 +147,7 @@ class Discovering:
         """Whether a member's connection carries a matched topic."""
         self.on_goodbye: Callable[[ProcessId], None] = lambda member: None
         """Called before `lost` for a member that left cleanly."""
-        self.on_member: Callable[[], None] = lambda: None
+        self.on_ready: Callable[[], None] = lambda: None
         """Called when `is_member` has become true."""
         self.on_note: Callable[[Note], None] | None = None
         """Takes what a peer has passed to its `send_note`. It may raise RemoteProtocolError."""
@@ -524,7 +524,7 @@ class Discovering:
         self._announcer.address = join_address(split_address(self.listens)[0], address[1])
         self.offers_changed()
         self.connector.update_all()
-        self.on_member()
+        self.on_ready()
 
     def offer_tunnels(self, endpoint: Endpoint) -> None:
         """Let the data connections that fail directly pass through a rendezvous server."""

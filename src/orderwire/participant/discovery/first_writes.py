@@ -101,6 +101,7 @@ class FirstWrites:
 
     def lost(self, member: ProcessId) -> None:
         """Drop what waits for a member's handshake, because another may get its id."""
+        self._awaited.pop(member, None)
         if self._unverified.pop(member, None):
             self._endpoint.discard(member)
 
@@ -154,10 +155,10 @@ class FirstWrites:
         """Check the queued messages against a member's certificate, before any of them leaves."""
         may_read = self._matching.table.may_read
         if denied := {it for it in self._unverified.pop(member, ()) if not may_read(member, it)}:
-            self._endpoint.discard(member)
             for outlet in self._matching.outlets():
                 if outlet.name in denied:
                     outlet.set_readers(member, 0)
+            self._endpoint.discard(member)
 
     def _is_gone(self, peer: Peer, outlet: Outlet) -> bool:
         """Whether a member has disconnected, and is counted as absent or has been restarted."""
@@ -195,6 +196,7 @@ class FirstWrites:
         await asyncio.sleep(HANDSHAKE_S)
         if self._awaited.get(member) is awaited:
             self._discovering.connector.reconnect(member)
+            self._awaited[member] = awaited  # no further message waits for this connection
 
     def _withdrawn(self, outlet: Outlet) -> None:
         if outlet.written and outlet.destinations & ~(1 << self._endpoint.me):

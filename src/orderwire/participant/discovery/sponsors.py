@@ -35,7 +35,7 @@ _decode_vacancies = msgspec.msgpack.Decoder(dict[_Id, Annotated[int, msgspec.Met
 
 
 class Sponsors:
-    """Both sides of the exchange. Call `review` whenever the peers have changed."""
+    """Both sides of the exchange."""
 
     def __init__(self, discovering: Discovering, clocks: Clocks, quiet: Quiet) -> None:
         self._discovering = discovering
@@ -57,44 +57,49 @@ class Sponsors:
         discovering.on_note = self._receive
         clocks.send_indirectly = discovering.send_note
 
-    def review(self) -> None:
-        """Ask another sponsor if the present one is gone or not the best, and answer requests."""
-        if self._discovering.is_member and not self._suits(self._sponsor):
+    def start(self) -> None:
+        """Ask the first sponsor, once this member has joined."""
+        self._ask()
+
+    def announced(self, peer: Peer) -> None:
+        """Take a peer's announcement, which its request may have overtaken."""
+        if self._timer is None and self._is_better(peer):
             self._ask()
-        if self.informed.is_set():
-            self._respond()
+        self._respond()
+
+    def departed(self, peer: Peer) -> None:
+        """Replace the sponsor if it has gone."""
+        if self._sponsor is not None and peer.id == self._sponsor.id:
+            self._ask()
 
     def close(self) -> None:
         """Stop asking and responding."""
         self._discovering.on_note = None
         self._stop_timer()
 
-    def _suits(self, sponsor: Peer | None) -> bool:
-        present = None if sponsor is None else self._discovering.peers.get(sponsor.id)
-        if present is None or sponsor is None or present.inc != sponsor.inc:
+    def _is_candidate(self, peer: Peer) -> bool:
+        if peer.address is None or peer.is_older:
             return False
-        quality = max(self._quality, _quality_of(present))
-        if self._timer is not None or _QUALITIES[quality] == "trusted":
+        if (peer.inc, peer.id) < (self._discovering.inc, self._discovering.id or 0):
             return True
-        return all(_quality_of(peer) <= quality for peer in self._candidates())
+        # A younger member may be waiting for this one's response.
+        return self.informed.is_set() and _quality_of(peer) > self._quality
 
-    def _candidates(self) -> list[Peer]:
-        own = self._discovering.inc, self._discovering.id or 0
-        takes_younger = self.informed.is_set()
-        return [
-            peer
-            for peer in self._discovering.peers.values()
-            if peer.address is not None
-            and ((peer.inc, peer.id) < own or (takes_younger and _quality_of(peer) > self._quality))
-            and not peer.is_older
-        ]
+    def _is_better(self, peer: Peer) -> bool:
+        if self._sponsor is None:
+            return self._is_candidate(peer)
+        quality = max(self._quality, _quality_of(self._sponsor))
+        return _quality_of(peer) > quality and self._is_candidate(peer)
 
     def _ask(self) -> None:
         self._stop_timer()
         self._clocks.set_sponsor(None)
         self._sponsor = None
-        if not (candidates := self._candidates()):
-            self._set_informed()
+        candidates = list(filter(self._is_candidate, self._discovering.peers.values()))
+        if not candidates:
+            if not self.informed.is_set():
+                self._set_informed()
+                self._ask()  # younger members qualify now
             return
         if self._asked.issuperset(peer.id for peer in candidates):
             self._asked.clear()
@@ -116,8 +121,8 @@ class Sponsors:
         member, data = ProcessId(note.frm), memoryview(note.data)
         peer = self._discovering.peers.get(member)
         if data == _REQUEST:
-            self._requests[member] = note.inc  # its announcement may arrive later
-            self.review()
+            self._requests[member] = note.inc
+            self._respond()
         elif peer is None or peer.inc != note.inc:
             return
         elif data[:1] == READING_PREFIX:
@@ -133,14 +138,17 @@ class Sponsors:
             self._stop_timer()
             self._asked.clear()
             self._retry_s = RETRY_S
-        self.review()
+            if any(map(self._is_better, self._discovering.peers.values())):
+                self._timer = self._loop.call_later(RETRY_S, self._ask)
 
     def _set_informed(self) -> None:
-        if not self.informed.is_set():
-            self.informed.set()
-            self._quiet.informed()
+        self.informed.set()
+        self._quiet.informed()
+        self._respond()
 
     def _respond(self) -> None:
+        if not self.informed.is_set():
+            return
         for member, inc in list(self._requests.items()):
             peer = self._discovering.peers.get(member)
             if peer is not None and peer.inc == inc:

@@ -1,5 +1,6 @@
 """Dispatches a participant's connection events and control messages."""
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
@@ -39,6 +40,8 @@ class ControlPlane:
         self.sponsors: Sponsors | None = None
         self._reached: dict[ProcessId, str] = {}
         """The names of the members that were last reported as reachable."""
+        self._opening: dict[ProcessId, asyncio.TimerHandle] = {}
+        """With discovery: the timeout of each member's first handshake."""
         self.malformed = 0
 
     def open(
@@ -90,7 +93,7 @@ class ControlPlane:
         self.quiet.awaits_sponsor = True
         self.sponsors = Sponsors(discovering, self._clocks, self.quiet)
         stack.callback(self.sponsors.close)
-        discovering.on_member = partial(self._follow, discovering)
+        discovering.on_ready = partial(self._follow, discovering)
         stack.callback(self._stop_following, discovering)
         if (credentials := endpoint.connections.credentials) is not None:
             discovering.add_properties(*permission_properties(credentials.identity))
@@ -102,16 +105,34 @@ class ControlPlane:
         assert self.sponsors is not None
         discovering.table.on_announced = self._announced
         discovering.table.on_departed = self._departed
-        self.sponsors.review()
+        self.sponsors.start()
         for peer in list(discovering.peers.values()):
             self._announced(peer)
 
     def _stop_following(self, discovering: Discovering) -> None:
         discovering.table.on_announced = discovering.table.on_departed = lambda peer: None
+        for peer in list(self._opening):
+            self._stop_awaiting(peer)
+
+    def found(self, peer: ProcessId) -> None:
+        """Report a member as unreachable unless the connection that it now needs opens in time."""
+        self._opening[peer] = asyncio.get_running_loop().call_later(
+            self._endpoint.settings.silence_s, self._notify_member_change, peer, False
+        )
+
+    def lost(self, peer: ProcessId) -> None:
+        """Take note that a member has gone, or needs no connection any more."""
+        self._stop_awaiting(peer)
+        if self.first_writes is not None:
+            self.first_writes.lost(peer)
+
+    def _stop_awaiting(self, peer: ProcessId) -> None:
+        if (timer := self._opening.pop(peer, None)) is not None:
+            timer.cancel()
 
     def _announced(self, peer: Peer) -> None:
         assert self.sponsors is not None
-        self.sponsors.review()
+        self.sponsors.announced(peer)
         self._matching.wake()
         if peer.address is not None and not self._needs_connection(peer.id):
             self._notify_member_change(peer.id, reachable=True)
@@ -120,7 +141,7 @@ class ControlPlane:
         assert self.sponsors is not None
         self.quiet.departed(peer.id)
         self.quiet.met()
-        self.sponsors.review()
+        self.sponsors.departed(peer)
         self._notify_member_change(peer.id, reachable=False)
 
     def _needs_connection(self, peer: ProcessId) -> bool:
@@ -146,6 +167,7 @@ class ControlPlane:
             )
 
     def _connected(self, peer: ProcessId) -> None:
+        self._stop_awaiting(peer)
         self._clocks.connected(peer)
         if self._permissions is not None and self._permissions.changed(peer):
             self._matching.revoke(peer)
