@@ -239,6 +239,39 @@ async def test_a_first_write_just_after_the_connection_has_opened():
         assert await data(reader, 1) == [b"first"]
 
 
+@pytest.mark.parametrize("order", [Fifo(), LASTING])
+@in_a_loop
+async def test_a_running_reader_of_last_values_gets_every_early_sample(order):
+    topic = Topic("t", order, durability=TransientLocal(depth=1))
+    async with Participant("ben") as ben:
+        reader = ben.reader(topic)
+        async with Participant("ana") as ana:
+            writer = ana.writer(topic)
+            for number in range(5):
+                writer.write(b"%d" % number)
+            await writer.wait_matched(1, DEADLINE_S)
+            writer.write(b"5")
+            samples = [await reader.read(DEADLINE_S)]
+            while samples[-1].data != b"5":
+                samples.append(await reader.read(DEADLINE_S))
+        assert [(int(it.data), it.dropped_before) for it in samples] == [(n, 0) for n in range(6)]
+
+
+@in_a_loop
+async def test_samples_that_overflow_while_the_connection_opens_are_reported_to_the_reader():
+    topic, count = Topic("t", Fifo(), slow_member="drop"), 500
+    async with Participant("ben") as ben:
+        reader = ben.reader(topic)
+        async with Participant("ana") as ana:
+            writer = ana.writer(topic)
+            for _ in range(count):
+                writer.write(bytes(50_000))
+            missed = (await ana.flush(DEADLINE_S))["ben"]
+            writer.write(b"last")
+            samples = [await reader.read(DEADLINE_S) for _ in range(count - missed + 1)]
+        assert (samples[-1].data, sum(it.dropped_before for it in samples)) == (b"last", missed)
+
+
 def test_a_blocking_writer_is_connected_to_the_running_readers():
     topic = Topic("t", DeltaCausal(lifetime_ms=20))
     with sync.Participant("ben") as ben:

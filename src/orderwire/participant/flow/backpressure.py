@@ -209,6 +209,8 @@ class Backpressure:
     def left(self, member: ProcessId, outlet: Outlet) -> None:
         """Start counting what a reader's member misses while it is unreachable."""
         state = self._of(member)
+        if not state.session:  # it never connected, and the id may get another holder
+            state.totals.pop(outlet, None)
         state.absent_from.setdefault(outlet, outlet.samples)
         state.left_at = self._loop.time()
         state.name = self._names[member]
@@ -261,6 +263,8 @@ class Backpressure:
             if not history_reveals_gap:
                 state.totals[outlet] += missed
                 self._report(member, outlet)
+        elif outlet in state.totals:  # a report from before its handshake has not reached it
+            self._report(member, outlet)
 
     def report(self) -> None:
         """Report all gaps that are still open."""
@@ -272,6 +276,8 @@ class Backpressure:
     def _of(self, member: ProcessId) -> _Skipped:
         session = self._channel.session_of(member)
         state = self._members.get(member)
+        if state is not None and not state.session and not state.absent_from:
+            state.session = session  # it was skipped while its connection was opening
         if state is None or state.session != session:
             if state is not None:
                 self._count_recent(state)

@@ -31,9 +31,9 @@ class Keeper:
         self._early = self._readers()
         """Readers that existed before the outlet and have not been served."""
         self._adopters = set() if history.end else domain.matching.adopters(outlet.name)
-        """Members that are sent every sample live, although their readers are created later.
+        """Members that are sent every sample live, although their readers become known later.
 
-        They create those readers before they confirm the topic. Any later one needs the history.
+        That happens before they confirm the topic. Any later reader needs the history.
         """
         self.is_carried_over = False
         """Whether another writer continues the history."""
@@ -101,6 +101,8 @@ class Keeper:
         former = self._absent | (self._served - readers)
         self._absent = {each for each in former if not matching.is_known(each[0])}
         self._served &= readers
+        if not self.history.end:  # such as the members that a first write connects to
+            self._adopters |= self._outlet.expected
         self._adopters = {each for each in self._adopters if self._outlet.destinations >> each & 1}
         self._adopters &= self._outlet.expected
         reached = matching.reached.get(self._domain.key, ())
@@ -115,6 +117,8 @@ class Keeper:
                     depth=history.depth,
                     first=history.first,
                 )
+                if history.end and not self._announcing and not self._domain.tells_changes:
+                    self._announce_soon()  # so that it notices if the last ones have expired
             else:
                 snapshot = self._described(history.snapshot(self._domain.clock.now()))
             self._early.discard(reader)
