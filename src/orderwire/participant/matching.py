@@ -277,6 +277,12 @@ class Matching:
                 self.on_withdrawn(outlet)
             self._offers_changed()
 
+    def declare_closed(self, member: ProcessId, outlet: Outlet) -> None:
+        """Give a member the order and the schema of a topic that closed before it connected."""
+        described = outlet.name, outlet.domain, outlet.durability, outlet.history, outlet.schema
+        self._send(member, encode(Declare(outlet.number, *described)))
+        self._send(member, encode(Withdraw(outlet.number)))
+
     def offers(self) -> list[Offer]:
         """Return the local outlets, readers and responders."""
         written = [
@@ -377,6 +383,10 @@ class Matching:
     def is_known(self, member: ProcessId) -> bool:
         """Return whether a member is connected and has sent its topics and readers."""
         return member == self._me or (member in self._known and member in self._connected)
+
+    def was_known(self, member: ProcessId) -> bool:
+        """Like `is_known`, but also true if that connection has broken since."""
+        return member in self._known
 
     def shares_topics(self, member: ProcessId) -> bool:
         """Return whether a member reads or writes a topic that is matched here."""

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import time
 
+import msgspec
 import pytest
 from discovered import in_a_loop, until
 from polling import DEADLINE_S, NEVER_S
@@ -37,6 +38,10 @@ LASTING = DeltaCausal(lifetime_ms=NEVER_S * 1_000)
 HOUR_NS = 3_600 * 10**9
 
 
+class Position(msgspec.Struct):
+    x: int
+
+
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
     with contextlib.ExitStack() as stack:
@@ -49,6 +54,8 @@ def _patient(monkeypatch):
     monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
     monkeypatch.setattr("orderwire.participant.participant.LINGER_S", NEVER_S)
     monkeypatch.setattr("orderwire.participant.discovery.seeking.CONNECT_S", NEVER_S)
+    monkeypatch.setattr("orderwire.participant.discovery.seeking.HANDSHAKE_S", NEVER_S)
+    monkeypatch.setattr(first_writes, "HANDSHAKE_S", NEVER_S)
     monkeypatch.setattr("orderwire.participant.discovery.settling.ANNOUNCEMENTS_S", NEVER_S)
 
 
@@ -237,6 +244,23 @@ async def test_a_first_write_just_after_the_connection_has_opened():
             await until(lambda: written)
             assert written != [None]
         assert await data(reader, 1) == [b"first"]
+
+
+@pytest.mark.parametrize("setup", ["local", "bootstrap tls"])
+@pytest.mark.parametrize("order", [Fifo(), LASTING])
+@in_a_loop
+async def test_a_writer_that_closes_before_its_connection_opens_is_still_described(
+    servers, setup, order
+):
+    async with servers.joining(setup) as create, create("ben") as ben:
+        following = ben.reader("t/*")
+        async with create("ana") as ana:
+            writer = ana.writer(Topic("t/typed", order, type=Position))
+            writer.write(Position(7))
+            writer.close()
+            assert await ana.flush(DEADLINE_S) == {}
+        sample = await following.read(DEADLINE_S)
+        assert sample.schema.decode(sample.data) == {"x": 7}
 
 
 @pytest.mark.parametrize("order", [Fifo(), LASTING])
@@ -433,6 +457,23 @@ async def test_a_caller_connects_only_to_the_responders_of_its_service(servers, 
             assert dialled == pairs_of((ana, ben), (ana, cat))
             listed = {peer.name: peer.map.endpoints for peer in ana.peers()}
             assert (listed["b"], listed["c"], ben.endpoints) == ((), (), ())
+
+
+@in_a_loop
+async def test_a_request_waits_for_a_responder_that_is_slow_to_connect(monkeypatch):
+    monkeypatch.setattr("orderwire.participant.discovery.seeking.CONNECT_S", 0.0)
+    monkeypatch.setattr("orderwire.participant.services.exchange.ADVERTISEMENT_S", 0.001)
+    postponed = []
+    async with Participant("ben") as ben:
+        ben.responder("slow", lambda request: b"late")
+        async with Participant("ana") as ana:
+            with monkeypatch.context() as patch:
+                patch.setattr(Dialler, "start", lambda *call, **how: postponed.append((call, how)))
+                reply = asyncio.create_task(ana.request("slow", timeout_s=DEADLINE_S))
+                await until(lambda: len(postponed) == 2)
+            for call, how in postponed:
+                Dialler.start(*call, **how)
+            assert (await reply).data == b"late"
 
 
 @in_a_loop

@@ -21,14 +21,12 @@ from orderwire.kernel import ProcessId
 from orderwire.participant.control import VOLATILE
 from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.peers import Peer
-from orderwire.participant.discovery.seeking import Seeking
+from orderwire.participant.discovery.seeking import HANDSHAKE_S, Seeking
 from orderwire.participant.matching import Matching, Offer
 from orderwire.participant.permissions import allows
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.subscriptions import ANY_DOMAIN
 
-HANDSHAKE_S = 10.0
-"""Messages for a member that has not connected by then are dropped and counted."""
 ANNOUNCED_MIN_S = 0.25
 ANNOUNCED_MAX_S = 30.0
 """Bounds on how long a closed writer stays announced."""
@@ -70,7 +68,7 @@ class FirstWrites:
         """GUID of the participant that each link was last connected to."""
         self._awaited: dict[ProcessId, tuple[str, float]] = {}
         """GUID and handshake deadline of members that have messages queued."""
-        self._unverified: dict[ProcessId, set[str]] = {}
+        self._queued: dict[ProcessId, set[Outlet]] = {}
         """The topics of the messages that wait for a member's handshake."""
         self._closed: dict[tuple[int, int], Outlet] = {}
         self._withdrawing = False
@@ -86,6 +84,9 @@ class FirstWrites:
         A response to such a message must reach it, so its announced readers count from now on.
         """
         self._awaited.pop(member, None)
+        for outlet in self._queued.pop(member, ()):
+            if not outlet.writers:
+                self._matching.declare_closed(member, outlet)
         if (peer := self._discovering.peers.get(member)) is None:
             return
         self._linked[member] = peer.known.participant.guid
@@ -102,7 +103,7 @@ class FirstWrites:
     def lost(self, member: ProcessId) -> None:
         """Drop what waits for a member's handshake, because another may get its id."""
         self._awaited.pop(member, None)
-        if self._unverified.pop(member, None):
+        if self._queued.pop(member, None):
             self._endpoint.discard(member)
 
     async def wait_connected(self, outlet: Outlet) -> None:
@@ -123,7 +124,7 @@ class FirstWrites:
         for peer in self._connect(outlet):
             if "*" not in outlet.name and self._await(peer):
                 if not self._is_linked(peer):
-                    self._unverified.setdefault(peer.id, set()).add(outlet.name)
+                    self._queued.setdefault(peer.id, set()).add(outlet)
                 outlet.expect(peer.id)
 
     def _connect(self, outlet: Outlet) -> list[Peer]:
@@ -154,10 +155,9 @@ class FirstWrites:
     def _verify(self, member: ProcessId) -> None:
         """Check the queued messages against a member's certificate, before any of them leaves."""
         may_read = self._matching.table.may_read
-        if denied := {it for it in self._unverified.pop(member, ()) if not may_read(member, it)}:
-            for outlet in self._matching.outlets():
-                if outlet.name in denied:
-                    outlet.set_readers(member, 0)
+        if denied := [it for it in self._queued.get(member, ()) if not may_read(member, it.name)]:
+            for outlet in denied:
+                outlet.set_readers(member, 0)
             self._endpoint.discard(member)
 
     def _is_gone(self, peer: Peer, outlet: Outlet) -> bool:

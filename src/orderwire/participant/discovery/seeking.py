@@ -17,6 +17,8 @@ from orderwire.participant.subscriptions import REQUESTS_DOMAIN
 
 CONNECT_S = 2.0
 """How long a participant waits for a running member before it continues without it."""
+HANDSHAKE_S = 10.0
+"""How long messages and requests wait for a member's connection to open."""
 SERVICES_MAX = 256
 """The latest services that were called. Their new responders are connected before the next call."""
 _POLL_S = 0.05
@@ -78,31 +80,33 @@ class Seeking:
     def awaits_responders(self, service: str) -> bool:
         """Whether the connection to a responder of a service is about to open."""
         table, peers = self._discovering.table, self._discovering.peers
+        if any(peers[member].is_older for member in self._opening(CONNECT_S)):
+            return True  # such a member does not announce its responders
         return any(
-            peers[member].is_older
-            or table.readers_of(peers[member]).may_match(service, _RESPONDERS)
-            for member in self._opening()
+            table.readers_of(peers[member]).may_match(service, _RESPONDERS)
+            for member in self._opening(HANDSHAKE_S)
         )
 
     def is_connecting(self) -> bool:
         """Whether a connection is about to open, or the next announcement may need one."""
-        return self._discovering.is_announcing or bool(self._opening())
+        return self._discovering.is_announcing or bool(self._opening(CONNECT_S))
 
     async def wait_connected(self, members: Collection[ProcessId]) -> None:
         """Wait until these members have confirmed their readers, or have had `CONNECT_S`."""
 
         def are_known() -> bool:
-            return self._opening().isdisjoint(members)
+            return self._opening(CONNECT_S).isdisjoint(members)
 
         while not are_known():
             await self._matching.wait_until(are_known, _POLL_S)
 
-    def _opening(self) -> set[ProcessId]:
-        since = self._loop.time() - CONNECT_S
+    def _opening(self, within_s: float) -> set[ProcessId]:
+        """Return the members that were found this recently, and have never listed their readers."""
+        since = self._loop.time() - within_s
         return {
             member
             for member, found_at in self._connector.connected.items()
-            if found_at > since and not self._matching.is_known(member)
+            if found_at > since and not self._matching.was_known(member)
         }
 
     def _is_sought(self, peer: Peer) -> bool:
