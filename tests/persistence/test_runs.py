@@ -92,6 +92,8 @@ async def test_runs_equal_single_records(orderwire_broker, monkeypatch):
     async with Participant("cy", brokers=orderwire_broker) as cy:
         whole = await replay(cy, start="earliest")
         assert len(joined) > len(written) // 2
+        for index in (runs.RUN_MIN, 2 * runs.RUN_MIN + 1):  # inside the first run
+            assert (await replay(cy, start=whole[0][index].token))[0] == whole[0][index + 1 :]
         split = await replay(cy, start="earliest", queue_samples_max=40)
         separate = await replay(cy, start=Position("p"))
         monkeypatch.setattr(tail, "_DECODES_RUNS", False)

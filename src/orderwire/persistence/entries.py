@@ -49,7 +49,8 @@ class Entry(msgspec.Struct, gc=False):
     preceding: Sequence[Any] = ()
     """The samples between the previous entry and this one, which `size` includes.
 
-    They and both entries have one stream, equal causes and consecutive offsets.
+    They and both entries have one stream, equal causes and consecutive offsets. Their cursors share
+    one `PendingRun`.
     """
     group: bytes = b""
     """The record's `GROUP_HEADER`."""

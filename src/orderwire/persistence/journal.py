@@ -98,6 +98,22 @@ class Page(msgspec.Struct, dict=True, eq=False):
         )
 
 
+class PendingRun(msgspec.Struct, dict=True, eq=False):
+    """Replaces the page in the cursors of samples that are decoded and released together.
+
+    Their release then changes one object instead of each sample. Like a page, it has no fields.
+    """
+
+    def release(self, page: Page, index: int) -> None:
+        """Take the result of `Journal.add`."""
+        self._page = page
+        self._index = index
+
+    def token(self, _index: int, sequence: int, stamp: int) -> str:
+        """See `Page.token`."""
+        return self._page.token(self._index, sequence, stamp)
+
+
 class Journal:
     """The pages of one reader. Every entry that the merge releases must be passed to `add`."""
 

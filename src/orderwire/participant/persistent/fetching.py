@@ -17,10 +17,11 @@ from orderwire.persistence.lost_offsets import RepairPendingError, find_lost_off
 from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, kafka
 from orderwire.recorder.upload.worker import Worker
 
-FETCH_RECORDS = 1_024
+FETCH_RECORDS = 512
+"""The garbage collector tracks the client's messages, and runs once 700 such objects are new."""
 TOTAL_FETCH_RECORDS = 128
 """In a total order, records have many causes, and a stalled event loop gets its member excluded."""
-BATCHES_MAX = 16
+BATCHES_MAX = 32
 """Prefetched batches that share one request, so that a compacted log costs few round trips."""
 BATCHES_BYTES_MAX = 16 << 20
 

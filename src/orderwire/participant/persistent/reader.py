@@ -228,7 +228,7 @@ class PersistentReader(Reader):
             sequence = entry.sequence
             if entry.preceding:
                 first = sequence - len(entry.preceding)
-                add_to_journal(self._journal, entry.preceding, entry.stream, first)
+                entry.preceding[0].cursor.page.release(page, add(entry.stream, first, sequence - 1))
             index = add(entry.stream, sequence, sequence)
             if entry.sample is not None:
                 force_setattr(entry.sample, "cursor", Cursor(page, index, sequence))

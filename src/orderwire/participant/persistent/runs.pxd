@@ -3,7 +3,8 @@ from libc.stdint cimport int64_t
 
 cdef int _DIGIT_0, _DIGIT_9, _MINUS
 cdef int64_t _TENTH_MAX
-cdef object _Sample, _NONE_DROPPED, _NO_LIFETIME, _REPLAYED
+cdef object _Sample, _Cursor, _NONE_DROPPED, _NO_LIFETIME, _REPLAYED
+cdef object _NO_META, _NO_SCHEMA, _NO_INCARNATION, _NO_INDEX
 
 @cython.final
 cdef class _Template:
@@ -18,7 +19,7 @@ cdef class _Template:
     @cython.locals(text=bytes, at=Py_ssize_t, end=Py_ssize_t, first=Py_ssize_t, value=int64_t, byte=int, negative=bint)
     cdef int64_t _integer_after(self, bytes constant) except? -2
 
-@cython.locals(template=_Template, at=Py_ssize_t, others=list, samples=list, found=list, text=bytes, overhead=int64_t, size=int64_t, total=int64_t)
+@cython.locals(template=_Template, at=Py_ssize_t, others=list, samples=list, found=list, text=bytes, data=bytes, key=bytes, name=str, header_name=str, overhead=int64_t, size=int64_t, total=int64_t)
 cdef _add_run(list entries, list messages, Py_ssize_t start, list pairs, schemas, bint joins)
 
 cdef _successor(first, distance, sample, size)

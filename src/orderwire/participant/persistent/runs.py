@@ -12,7 +12,7 @@ from msgspec.structs import force_setattr
 
 from orderwire.participant.persistent.decoding import Schemas
 from orderwire.participant.samples import Cursor, Sample
-from orderwire.persistence.journal import Journal
+from orderwire.persistence.journal import Journal, PendingRun
 from orderwire.persistence.merge import Entry, Merge
 from orderwire.persistence.records import (
     HEADER,
@@ -32,8 +32,9 @@ _BACKOFF = 4
 _DIGIT_0, _DIGIT_9, _MINUS = b"09-"
 _TENTH_MAX = (1 << 63) // 10
 _Sample: Any = Sample
-_NONE_DROPPED = 0
-_NO_LIFETIME = None
+_Cursor: Any = Cursor
+_NONE_DROPPED = _NO_INCARNATION = _NO_INDEX = 0
+_NO_LIFETIME = _NO_META = _NO_SCHEMA = None
 _REPLAYED = True
 
 
@@ -159,6 +160,7 @@ def _add_run(
     headers = model.headers
     overhead = first.size - len(model.data) - len(model.key or b"") - 2 * len(pairs[0][1])
     kind = type(messages[start])
+    pending = PendingRun()
     value_of = kind.value
     key_of = kind.key
     header_name = HEADER
@@ -192,6 +194,10 @@ def _add_run(
             key,
             headers,
             _REPLAYED,
+            _NO_META,
+            _NO_SCHEMA,
+            _NO_INCARNATION,
+            _Cursor(pending, _NO_INDEX, template.sequence) if joins else None,
         )
         if schema:
             schemas.attach(sample, schema)

@@ -60,7 +60,7 @@ from orderwire.recorder.upload.worker import Worker
 
 _LOG = logging.getLogger(__name__)
 
-LAG_RECORDS = 4 * FETCH_RECORDS
+LAG_RECORDS = 8 * FETCH_RECORDS
 PARTITION_BYTES_MAX = 16 << 20
 """A partition is paused while this much of it waits for other partitions."""
 QUEUED_BYTES_MAX = 128 << 20
