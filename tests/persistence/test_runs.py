@@ -9,6 +9,7 @@ from polling import DEADLINE_S
 from orderwire import Participant, Position
 from orderwire.participant.persistent import runs, tail
 from orderwire.persistence.merge import Merge
+from orderwire.persistence.names import ALIASES_TOPIC
 from orderwire.persistence.records import (
     HEADER,
     Cause,
@@ -16,6 +17,7 @@ from orderwire.persistence.records import (
     encode_header,
     with_correction,
 )
+from orderwire.recorder.upload.worker import Worker
 
 TEXTS = (
     lambda text: with_correction(text, 5),
@@ -99,3 +101,21 @@ async def test_runs_equal_single_records(orderwire_broker, monkeypatch):
         monkeypatch.setattr(tail, "_DECODES_RUNS", False)
         assert whole == split == separate == await replay(cy, start="earliest")
     assert len(whole[0]) == len(written) - 2  # a duplicate, and one of another topic
+
+
+@asynchronous
+async def test_the_fetching_client_requests_no_missing_topic(orderwire_broker, monkeypatch):
+    """The broker delays that response, and with it the fetches on the same connection."""
+    requested, call = [], Worker.call
+
+    def record(worker, function, *arguments):
+        if function.__name__ == "list_topics":
+            requested.append(arguments[0])
+        return call(worker, function, *arguments)
+
+    monkeypatch.setattr(Worker, "call", record)
+    produce(orderwire_broker, "t", [{"value": b"the last one"}])
+    async with Participant("cy", brokers=orderwire_broker) as cy:
+        await replay(cy, start="earliest")
+    assert "t" in requested
+    assert ALIASES_TOPIC not in requested

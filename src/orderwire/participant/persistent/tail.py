@@ -511,13 +511,27 @@ class Tail:
 
     async def _is_shared(self) -> bool:
         """Return whether a shared Kafka topic may also hold the only topic that is read."""
-        if self.finds_shared and self._aliases_offset is None:
+        if self.finds_shared and self._aliases_offset is None and await self._may_have_aliases():
             found = await self._call(self._consumer.list_topics, ALIASES_TOPIC, REQUEST_S)
             if (error := found.topics[ALIASES_TOPIC].error) is None:
                 await self._read_aliases()
             elif is_denied(error):
                 self.finds_shared = False
         return any(parse_shared(each) and self._matches(each) for each in self._aliases)
+
+    async def _may_have_aliases(self) -> bool:
+        """Brokers delay the response for a missing topic. On the consumer, fetches would wait."""
+        (future,) = self._describe([ALIASES_TOPIC], REFRESH_S).values()
+        await self._finished(future)
+        failure = future.exception()
+        is_known = isinstance(failure, kafka().KafkaException)
+        return not (is_known and failure.args[0].name() == "UNKNOWN_TOPIC_OR_PART")
+
+    def _describe(self, logs: Iterable[str], timeout_s: float) -> Any:
+        if self._admin is None:
+            self._admin = self.brokers.client(kafka().admin.AdminClient, {})
+        topics = kafka().TopicCollection(list(logs))
+        return self._admin.describe_topics(topics, request_timeout=timeout_s)
 
     async def _attach(self) -> None:
         only = None if self._only is not None and await self._is_shared() else self._only
@@ -578,10 +592,7 @@ class Tail:
         """Detect a recreated topic, in which the consumer would continue at its old offset."""
         if not (logs := {log for log, _ in keys}):
             return
-        if self._admin is None:
-            self._admin = self.brokers.client(kafka().admin.AdminClient, {})
-        topics = kafka().TopicCollection(list(logs))
-        for log, future in self._admin.describe_topics(topics, request_timeout=REQUEST_S).items():
+        for log, future in self._describe(logs, REQUEST_S).items():
             await self._finished(future)
             if future.exception() is None:
                 found = str(future.result().topic_id)
