@@ -633,8 +633,9 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             topic: The topic to publish to.
 
         Returns:
-            The writer. It reaches the readers that are already known from its first write. Await
-            `Writer.wait_matched` for readers that may still be starting.
+            The writer. Its first samples wait for the connections to the running readers, within
+            their lifetime. Await `Writer.wait_matched` if that is short, or if readers may still be
+            starting.
 
         Raises:
             ClosedError: The participant is not open.

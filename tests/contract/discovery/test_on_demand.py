@@ -296,6 +296,20 @@ async def test_samples_that_overflow_while_the_connection_opens_are_reported_to_
         assert (samples[-1].data, sum(it.dropped_before for it in samples)) == (b"last", missed)
 
 
+@in_a_loop
+async def test_a_first_write_that_expires_before_its_connection_opens_is_reported(
+    monkeypatch, caplog
+):
+    topic = Topic("t", DeltaCausal(lifetime_ms=20))
+    monkeypatch.setattr(Dialler, "start", lambda *_, **__: None)
+    async with Participant("ben") as ben:
+        ben.reader(topic)
+        async with Participant("ana") as ana:
+            assert ana.writer(topic).write(b"too late") is not None
+    assert ana.counters.unsent == 1
+    assert "1 samples for ben expired or were dropped before its connection" in caplog.text
+
+
 def test_a_blocking_writer_is_connected_to_the_running_readers():
     topic = Topic("t", DeltaCausal(lifetime_ms=20))
     with sync.Participant("ben") as ben:

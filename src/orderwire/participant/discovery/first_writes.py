@@ -11,6 +11,7 @@ does not allow all their topics, the whole queue is dropped and counted.
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
@@ -26,6 +27,8 @@ from orderwire.participant.matching import Matching, Offer
 from orderwire.participant.permissions import allows
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.subscriptions import ANY_DOMAIN
+
+_LOG = logging.getLogger(__name__)
 
 ANNOUNCED_MIN_S = 0.25
 ANNOUNCED_MAX_S = 30.0
@@ -70,6 +73,8 @@ class FirstWrites:
         """GUID and handshake deadline of members that have messages queued."""
         self._queued: dict[ProcessId, set[Outlet]] = {}
         """The topics of the messages that wait for a member's handshake."""
+        self._dropped: dict[ProcessId, tuple[str, int]] = {}
+        """The name of such a member, and its link's count of drops before those messages."""
         self._closed: dict[tuple[int, int], Outlet] = {}
         self._withdrawing = False
         self._tasks: set[asyncio.Task[None]] = set()
@@ -84,6 +89,7 @@ class FirstWrites:
         A response to such a message must reach it, so its announced readers count from now on.
         """
         self._awaited.pop(member, None)
+        self._report_drops(member)
         for outlet in self._queued.pop(member, ()):
             if not outlet.writers:
                 self._matching.declare_closed(member, outlet)
@@ -105,6 +111,7 @@ class FirstWrites:
         self._awaited.pop(member, None)
         if self._queued.pop(member, None):
             self._endpoint.discard(member)
+            self._report_drops(member)
 
     async def wait_connected(self, outlet: Outlet) -> None:
         """Give the connections to a topic's announced readers a moment to open."""
@@ -119,12 +126,15 @@ class FirstWrites:
         self._matching.on_first_write = self._matching.on_withdrawn = None
         for task in self._tasks:
             task.cancel()
+        for member in list(self._dropped):
+            self._report_drops(member)
 
     def _first_write(self, outlet: Outlet) -> None:
         for peer in self._connect(outlet):
             if "*" not in outlet.name and self._await(peer):
                 if not self._is_linked(peer):
                     self._queued.setdefault(peer.id, set()).add(outlet)
+                    self._dropped.setdefault(peer.id, (peer.name, self._count_drops(peer.id)))
                 outlet.expect(peer.id)
 
     def _connect(self, outlet: Outlet) -> list[Peer]:
@@ -159,6 +169,20 @@ class FirstWrites:
             for outlet in denied:
                 outlet.set_readers(member, 0)
             self._endpoint.discard(member)
+
+    def _count_drops(self, member: ProcessId) -> int:
+        return sum(lane.outbound.dropped for lane in self._endpoint.link(member).lanes.values())
+
+    def _report_drops(self, member: ProcessId) -> None:
+        if member in self._dropped:
+            name, before = self._dropped.pop(member)
+            if count := self._count_drops(member) - before:
+                _LOG.warning(
+                    "%d samples for %s expired or were dropped before its connection opened; await "
+                    "wait_matched() before the first write",
+                    count,
+                    name,
+                )
 
     def _is_gone(self, peer: Peer, outlet: Outlet) -> bool:
         """Whether a member has disconnected, and is counted as absent or has been restarted."""
