@@ -20,11 +20,10 @@ from orderwire.participant.members import Members
 from orderwire.participant.qos import Order, SelectiveTotal
 from orderwire.participant.quiet import Quiet
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.participant.total.domain import TotalDomain, TotalPlace
 from orderwire.participant.total.durable.log_access import LogAccess
 from orderwire.participant.total.group_domain import GroupDomain
-from orderwire.participant.total.hub.domain import VoterDomain
 from orderwire.participant.total.hub.links import HubLinks
+from orderwire.participant.total.joining import TotalPlace
 from orderwire.participant.total.voting import VotingGroups
 from orderwire.participant.tracing import Trace
 from orderwire.recorder.upload.brokers import Brokers
@@ -146,6 +145,10 @@ class Domains:
         )
 
     def _open_total(self, order: SelectiveTotal) -> GroupDomain:
+        # Only the participants that use total order pay for these modules.
+        from orderwire.participant.total.domain import TotalDomain
+        from orderwire.participant.total.hub.domain import VoterDomain
+
         around = self._around
         for other in self._domains.values():
             if isinstance(other, GroupDomain) and other.order.group == order.group:

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar
 
 from orderwire.kernel import (
     ClosedError,
@@ -22,8 +22,10 @@ from orderwire.participant.replica.session import CHECK_S, Session
 from orderwire.participant.replica.snapshots import Progress, SnapshotFile, encode_snapshot
 from orderwire.participant.samples import Sample
 from orderwire.participant.topics import Topic
-from orderwire.participant.total.hub.domain import VoterDomain
 from orderwire.persistence.durability import Persistent
+
+if TYPE_CHECKING:
+    from orderwire.participant.total.hub.domain import VoterDomain
 
 _LOG = logging.getLogger(__name__)
 
@@ -105,6 +107,8 @@ class Replica(Generic[State]):
         self._reader = self._participant.reader(self._topic, start=self._start.token or "earliest")
         self._repeats = self._start.repeats
         domain: object = self._reader._domain
+        from orderwire.participant.total.hub.domain import VoterDomain  # loaded on first use
+
         find = partial(self._find_logged, domain) if isinstance(domain, VoterDomain) else None
         self._session = Session(self._participant, self._topic, self._repeats, find)
         for work in self._follow, self._send, self._save_periodically:
@@ -216,7 +220,7 @@ class Replica(Generic[State]):
         await self._reader.wait_replayed()
         await self._session.run()
 
-    async def _find_logged(self, domain: VoterDomain) -> set[CommandId]:
+    async def _find_logged(self, domain: "VoterDomain") -> set[CommandId]:
         """Return the unfinished commands that the log has, so that tables get no second row."""
         logged = set()
 
