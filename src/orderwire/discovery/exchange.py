@@ -57,7 +57,7 @@ class Exchange:
         self._deadlines: list[tuple[int, int]] = []
         """Heap of (deadline, id). It covers all of `_pulls`, and stale items are removed lazily."""
         self._completed = 0
-        """Counts the scheduled pulls whose MAPs have arrived."""
+        """Counts the MAPs that arrived while a pull of them was scheduled."""
         self._deferred: dict[int, dict[int, Have]] = {}
         """The pulls that wait for a MAP that we lack too: by its owner, then by the requester."""
         self._servable: dict[int, list[Have]] = {}
@@ -96,8 +96,12 @@ class Exchange:
         self.news = True
         self.busy |= hop > 0
         entry = self._roster.entries[row.id]
-        if not entry.lacks_map and self._pulls.pop(row.id, None) is not None:
-            self._completed += 1
+        self._completed += row.id in self._pulls
+        if not entry.lacks_map:
+            self._pulls.pop(row.id, None)
+        elif self._settings.reuse_connections and (pull := self._pulls.get(row.id)):
+            pull.due_ns = 0  # A neighbour's copy can be outdated: request the rest at once.
+            self._schedule_pull(row.id, pull)
         for requester, have in self._deferred.pop(row.id, {}).items():
             self._servable.setdefault(requester, []).append(have)
         return [Indicate(Learnt(row.id, entry.inc, record.ver, entry.addr, record, hop))]

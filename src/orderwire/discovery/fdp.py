@@ -296,10 +296,10 @@ class FdpNode(Node):
 
         Concurrent joins take about as long as ours did [S002:dec.8]. After a slow join the hosts
         are overloaded, and a connection to each owner would add load; JOINs and anti-entropy
-        deliver most MAPs anyway.
+        deliver most MAPs anyway. Pulls through the tree open no connection.
         """
         settings = self.settings
-        if took_ns <= BUSY_PULLS * settings.pull_ns:
+        if settings.reuse_connections or took_ns <= BUSY_PULLS * settings.pull_ns:
             return min(settings.pull_ns, took_ns)
         return min(took_ns, settings.ask_ns)
 

@@ -853,6 +853,15 @@ def test_maps_are_pulled_through_the_tree_while_it_delivers_and_then_from_their_
     assert pulls(driven.wake_at(ms(2_100))) == {"a10": [10]}
 
 
+def test_a_neighbour_that_serves_an_outdated_map_is_asked_again_at_once() -> None:
+    driven = Driven.joined(*range(4, 11), know=False, reuse_connections=True)
+    driven.wake_at(ms(100))
+    now = Instant(ms(100))
+    driven.node.receive("a7", Update(ME, 7, row(10, ver=2, hb=2), 2, 2, ME, UP, 1, b"new"), now)
+    driven.node.receive("a7", Maps(ME, 7, (carried(10),)), now)
+    assert posts(driven.node.wake(now), Pull) == [("a7", Pull(7, ME, (Have(10, 50, 1),)))]
+
+
 def test_a_listed_member_is_pulled_through_the_tree_unless_its_join_arrives() -> None:
     driven = Driven.joined(4, 5, 7, 8, reuse_connections=True)
     assert driven.node.submit(Meet(contacts(9, 10)), T0) == []
