@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 import socket
+import ssl
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -49,7 +50,7 @@ class Listener:
         listening: socket.socket,
         make: Callable[[], DiscoveryStream],
         settings: TransportSettings,
-        credentials: Credentials | None,
+        context: ssl.SSLContext | None,
     ) -> None:
         self.refusals = Tally()
         self.last_refusal = ""
@@ -57,12 +58,12 @@ class Listener:
         self.faults: Counter[Fault] = Counter()
         """Connections refused or closed because of a peer's error, by category."""
         self.enter_tunnel: Callable[[bytes, socket.socket], bool] = lambda ticket, accepted: False
-        self._credentials = credentials
-        self._is_secured = credentials is not None
+        self._credentials = None if context is None else Credentials(context, context)
+        self._is_secured = context is not None
         self._listening = listening
         self._make = make
         self._settings = settings
-        self._acceptor = Acceptor(self._admit, self._ready)
+        self._acceptor = Acceptor(self._admit, None, seconds(settings.hello_ns), self._ready)
         self._acceptor.listening = listening
         self._loop = asyncio.get_running_loop()
         self._open = 0
@@ -123,15 +124,18 @@ class Listener:
             return
         self._open += 1
         stream = self._make()
-        task = stream.attempt = self._acceptor.connect(accepted, self._start(accepted, stream))
+        start = partial(self._start, stream)
+        task = stream.attempt = self._acceptor.connect(accepted, lambda: stream, start)
         self._unidentified[task] = host, self._loop.time()
         task.add_done_callback(partial(self._on_accept_done, stream, accepted, host))
 
-    async def _start(self, accepted: socket.socket, stream: DiscoveryStream) -> None:
+    async def _start(self, stream: DiscoveryStream, accepted: socket.socket) -> bool:
+        """Attach the stream in place of the acceptor, which would use asyncio's TLS."""
         if not await self._screen(accepted):
             attach = partial(attach_accepted, accepted=accepted)
             timeout_s = seconds(self._settings.hello_ns)
             await secure(attach, lambda: stream, self._credentials, timeout_s, server=True)
+        return True
 
     async def _screen(self, accepted: socket.socket) -> bool:
         """Look at the first bytes, before TLS; return whether the connection is dealt with."""

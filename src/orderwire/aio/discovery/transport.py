@@ -87,7 +87,8 @@ class DiscoveryTransport:
         self.last_failure = ""
         """The address and reason of the latest failure."""
         self.closing = False
-        self._listener = Listener(listener, lambda: self._stream(None), settings, credentials)
+        context = None if credentials is None else credentials.server
+        self._listener = Listener(listener, lambda: self._stream(None), settings, context)
         self._credentials = credentials
         self._untrusted = Refusals()
         self.nonce = secrets.randbits(64)

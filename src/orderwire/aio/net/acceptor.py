@@ -4,9 +4,11 @@ import asyncio
 import errno
 import logging
 import socket
-from collections.abc import Callable, Coroutine
+import ssl
+from collections.abc import Awaitable, Callable
 from typing import Any
 
+from orderwire.aio.net.connecting import attach_accepted
 from orderwire.aio.net.fork import close_on_fork
 
 _LOG = logging.getLogger(__name__)
@@ -25,6 +27,8 @@ class Acceptor:
     def __init__(
         self,
         admit: Callable[[socket.socket, str], None],
+        context: ssl.SSLContext | None,
+        handshake_s: float,
         ready: Callable[[int], bool] = lambda count: True,
     ) -> None:
         self.tasks: set[asyncio.Task[None]] = set()
@@ -33,6 +37,8 @@ class Acceptor:
         """The non-blocking listening socket. Set it before `start`."""
         self._admit = admit
         self._ready = ready
+        self._context = context
+        self._handshake_s = None if context is None else handshake_s
         self._loop = asyncio.get_running_loop()
         self._exhausted = False
 
@@ -48,11 +54,25 @@ class Acceptor:
         self._loop.call_later(seconds, self.start)
 
     def connect(
-        self, accepted: socket.socket, handshake: Coroutine[Any, Any, None]
+        self,
+        accepted: socket.socket,
+        make: Callable[[], Any],
+        screen: Callable[[socket.socket], Awaitable[bool]] | None = None,
     ) -> asyncio.Task[None]:
-        """Run `handshake`, which attaches a protocol to the socket. It may fail with OSError."""
+        """Run the handshake, if any, and attach the protocol. The task may fail with OSError.
+
+        `screen` sees the socket first, and returns whether it has dealt with it.
+        """
+
+        async def handshake() -> None:
+            if screen is not None and await screen(accepted):
+                return
+            await attach_accepted(
+                make, accepted, ssl=self._context, ssl_handshake_timeout=self._handshake_s
+            )
+
         accepted.setblocking(False)
-        task = self._loop.create_task(handshake)
+        task = self._loop.create_task(handshake())
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
         return task

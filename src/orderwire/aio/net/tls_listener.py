@@ -12,7 +12,6 @@ from collections.abc import Callable
 from functools import partial
 
 from orderwire.aio.net.acceptor import Acceptor
-from orderwire.aio.net.connecting import attach_accepted
 
 
 class TlsListener(Acceptor):
@@ -27,11 +26,9 @@ class TlsListener(Acceptor):
         handshake_s: float,
     ) -> None:
         """`may_enter(host)` decides whether to accept a connection, and logs a refusal itself."""
-        super().__init__(self._take)
+        super().__init__(self._take, context, handshake_s)
         self.handshakes: Counter[str] = Counter()
-        self._attach = partial(
-            attach_accepted, make, ssl=context, ssl_handshake_timeout=handshake_s
-        )
+        self._make = make
         self._may_enter = may_enter
         self.address = ("", 0)
 
@@ -61,7 +58,7 @@ class TlsListener(Acceptor):
             accepted.close()
             return
         self.handshakes[host] += 1
-        self.connect(accepted, self._attach(accepted)).add_done_callback(
+        self.connect(accepted, self._make).add_done_callback(
             partial(self._on_handshake_done, host, accepted)
         )
 
