@@ -148,7 +148,8 @@ class FirstWrites:
         ]
         for peer in peers:
             self._discovering.connector.connect(peer)
-        return peers
+        added = self._endpoint.peers  # a participant that is closing adds none
+        return [peer for peer in peers if peer.id in added]
 
     def _is_linked(self, peer: Peer) -> bool:
         """Whether this very participant is connected, and not an earlier holder of its id."""
