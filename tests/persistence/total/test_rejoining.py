@@ -20,7 +20,7 @@ from service_harness.total_log import (
 )
 from service_harness.voter_groups import ORDER, VOTERS, names_in_view, people
 
-from orderwire import MembershipLostError, Topic, UnknownOrderError
+from orderwire import MembershipLostError, Topic, TransientLocal, UnknownOrderError
 from orderwire.aio.net.clock import GroupClock
 from orderwire.participant.persistent import agreed
 from orderwire.persistence.past import Past
@@ -118,6 +118,35 @@ async def test_repeated_exclusions_leave_nothing_behind(
         assert not group.writer._former_streams
         await until(lambda: len(appender._backlogs if spool else appender.streams) == 1)
         await until(lambda: len(domain_of(group.a).log.held.streams) == 1)
+
+
+@pytest.mark.parametrize("everybody", [False, True])
+@asynchronous
+async def test_last_values_outlast_an_exclusion(orderwire_broker, name, zookeeper, everybody):
+    async def values_of(reader, count):
+        return [(it.key, it.data) for it in [await reader.read(DEADLINE_S) for _ in range(count)]]
+
+    async with service(orderwire_broker, name, zookeeper) as group:
+        last_values = replace(group.topic, durability=TransientLocal())
+        running, other = group.b.reader(last_values), group.a.writer(group.topic)
+        await running.wait_matched(2, DEADLINE_S)
+        members = group.client, group.a, group.b
+        written = [(b"kept", b"0"), (b"own", b"1"), (b"shared", b"2")]
+        written += [(b"own", b"3"), (b"shared", b"4")]
+        for key, value in written:
+            if value in (b"3", b"4"):
+                await exclude(*(members if everybody else members[:1]))
+            writer = other if value == b"4" else group.writer
+            writer.write(value, key=key)
+            await writer.flush(DEADLINE_S)
+            await settled(*members)
+        for member in group.client, await group.start("late"):
+            late = member.reader(last_values)
+            latest = dict(await values_of(late, 4))
+            assert latest == {b"kept": b"0", b"own": b"3", b"shared": b"4"}
+        if not everybody:
+            group.writer.write(b"5")
+            assert await values_of(running, 6) == [*written, (None, b"5")]
 
 
 @asynchronous

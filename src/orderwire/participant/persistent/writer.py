@@ -126,6 +126,7 @@ class PersistentWriter(Writer):
         ]
         old = self._outlet
         matching = self._domain.matching
+        last_values = self._keeper.ended_histories()
         matching.withdraw(old)
         self._keeper.release()
         self._outlet = new = matching.declare(
@@ -136,6 +137,7 @@ class PersistentWriter(Writer):
         old._waiters = []
         self._announced = self._ready = False
         self._use(stream, keeper_of)
+        self._keeper.inherit(last_values)
 
     @property
     def _streams(self) -> list[Stream]:

@@ -1,5 +1,6 @@
 """Keeps an outlet's history and sends it to each newly matched `TransientLocal` reader."""
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import partial
 
@@ -11,6 +12,9 @@ from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.transient.history import History, Snapshot
 from orderwire.participant.transient.transfers import Transfers
+
+FORMER_MAX = 16
+"""Ended histories that a writer keeps for their last values. Beyond that, the oldest is dropped."""
 
 
 class Keeper:
@@ -37,11 +41,38 @@ class Keeper:
         """
         self.is_carried_over = False
         """Whether another writer continues the history."""
+        self._former: list[Snapshot] = []
+        """The histories of the writer's earlier memberships of a group, the oldest first."""
         self._announcing = False
         transfers.repairers[history.id] = self._repair
         outlet.on_change = self._serve
         self._serve()
         transfers.start()
+
+    def ended_histories(self) -> list[Snapshot]:
+        """Return what a writer that continues with a new history passes to its `inherit`."""
+        own = self._described(self.history.snapshot(self._domain.clock.now()))
+        return [*self._unreplaced(), own][-FORMER_MAX:] if own.samples else self._former
+
+    def inherit(self, former: list[Snapshot]) -> None:
+        """Also serve these histories' samples, until newer ones replace them."""
+        self._former = former
+
+    def _unreplaced(self) -> list[Snapshot]:
+        """Remove the former samples that are no longer the latest of their keys."""
+        if self._former:
+            newer = self.history.snapshot(self._domain.clock.now()).samples
+            counts = Counter(each.envelope.key for each in newer)
+            former, self._former = self._former, []
+            for snapshot in reversed(former):
+                samples = []
+                for kept in reversed(snapshot.samples):
+                    counts[kept.envelope.key] += 1
+                    if counts[kept.envelope.key] <= self.history.depth:
+                        samples.append(kept)
+                if samples:
+                    self._former.insert(0, replace(snapshot, samples=samples[::-1]))
+        return self._former
 
     def _watch(self) -> None:
         """Announce the next write to the readers. Total order loses no samples."""
@@ -78,6 +109,7 @@ class Keeper:
                 readers = self._served | self._absent
                 self._transfers.announce_last(self.history.id, self.history.end, readers)
             self._served.clear()
+            self._former = []
             self.history.on_next_add = None
             del self._transfers.repairers[self.history.id]
             del self._domain.histories[self.history.id]
@@ -123,5 +155,7 @@ class Keeper:
                 snapshot = self._described(history.snapshot(self._domain.clock.now()))
             self._early.discard(reader)
             self._served.add(reader)
+            for former in self._unreplaced():  # a reader ignores the samples that it has had
+                self._transfers.offer(*reader, former, lambda: None)
             self._transfers.offer(*reader, snapshot, partial(self._served.discard, reader))
         self._watch()
