@@ -107,7 +107,8 @@ async def test_a_stopped_process_does_not_block_others_and_is_found_when_it_resu
 
 
 @in_a_loop
-async def test_more_successive_writers_than_ids() -> None:
+async def test_more_successive_writers_than_ids(monkeypatch) -> None:
+    monkeypatch.setattr("orderwire.participant.participant.LINGER_S", DEADLINE_S)
     async with Participant("ben") as ben:
         reader = ben.reader(TOPIC)
         for number in range(300):
