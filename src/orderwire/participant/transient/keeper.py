@@ -155,7 +155,7 @@ class Keeper:
                 snapshot = self._described(history.snapshot(self._domain.clock.now()))
             self._early.discard(reader)
             self._served.add(reader)
-            for former in self._unreplaced():  # a reader ignores the samples that it has had
-                self._transfers.offer(*reader, former, lambda: None)
+            for ended in self._unreplaced():  # a reader ignores the samples that it has had
+                self._transfers.offer(*reader, ended, lambda: None)
             self._transfers.offer(*reader, snapshot, partial(self._served.discard, reader))
         self._watch()
