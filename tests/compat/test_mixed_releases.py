@@ -274,8 +274,12 @@ def test_every_order_and_size(setup, connect, processes):
 
 
 @pytest.mark.parametrize("setup", [each for each in SETUPS if not each.startswith("static")])
-def test_a_program_that_writes_once_reaches_a_reader_of_the_other_release(setup, connect):
+def test_a_program_that_writes_once_reaches_a_reader_of_the_other_release(
+    setup, connect, processes
+):
     for source, sink in connect(setup):
+        if source.name == "old" and processes.old_release != "0.7.0":
+            continue  # not all earlier writers wait for the announcements when they open
         reader = sink.reader(source.name)
         until(lambda it=source: it.name in it.module.announced(it.participant), "the reader")
         source.leave()

@@ -10,7 +10,7 @@ import logging
 import secrets
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple, Protocol, assert_never
+from typing import NamedTuple, Protocol, assert_never
 
 from orderwire.kernel import Destinations, LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.participant.control import (
@@ -46,9 +46,6 @@ from orderwire.participant.routing.topic_index import NameIndex
 from orderwire.participant.subscriptions import ANY_DOMAIN, REQUESTS_DOMAIN, Subscriptions
 from orderwire.schemas import Schema
 
-if TYPE_CHECKING:
-    from orderwire.participant.discovery.seeking import Seeking
-
 __all__ = ["RETIRED_MAX", "Absences", "Matching", "Offer", "Outlet", "Routes", "Subscriber"]
 
 _LOG = logging.getLogger(__name__)
@@ -64,6 +61,28 @@ class Offer(NamedTuple):
     domain: str
     requested: int = VOLATILE
     """The durability that a reader requires."""
+
+
+class Seeker(Protocol):
+    """Finds readers and responders at members that are not connected; see `discovery.seeking`."""
+
+    def has_unknown_live_readers(self, pattern: str) -> bool:
+        """Whether such a member may read a topic of a pattern without replaying the log."""
+
+    def seek_readers(self, topic: str) -> None:
+        """Connect to the readers of a topic."""
+
+    def seek_responders(self, service: str) -> None:
+        """Connect to the responders of a service."""
+
+    def awaits_responders(self, service: str) -> bool:
+        """Whether the connection to a responder of a service is about to open."""
+
+    def is_connecting(self) -> bool:
+        """Whether any connection is about to open."""
+
+    async def wait_connected(self, members: Collection[ProcessId]) -> None:
+        """Give the connections to these members a moment to open."""
 
 
 class Absences(Protocol):
@@ -139,7 +158,7 @@ class Matching:
         self.connection_failures: Callable[[], list[str]] = list
         """Returns why members could not be connected, for the errors of `wait_matched`."""
         self._warned = False
-        self.seeking: Seeking | None = None
+        self.seeking: Seeker | None = None
         """With discovery: finds the readers of the members that are not connected."""
         self._responders: dict[int, Offer] = {}
         """The local responders, by token."""
