@@ -49,7 +49,9 @@ def test_the_service_returns_and_its_history_is_linearizable(shape, disruptions,
 @pytest.mark.network
 @pytest.mark.serial
 def test_porcupine_rejects_a_service_without_fencing(tmp_path):
-    shape = Shape(program=("-m", "service_harness.unfenced"))
+    # Both groups also apply each other's commands from the log. Their orders differ only for
+    # commands of the same few milliseconds, which rarely share one of many keys.
+    shape = Shape(program=("-m", "service_harness.unfenced"), keys=1)
     with running_voters(tmp_path, shape) as service:
         assert linearizable(service) == "Ok"
         faults.play(service, ["replace frozen voters, hidden"])

@@ -42,6 +42,7 @@ class Shape:
     directories: bool = True
     log: str = "orderwire"
     """Or `kafka`."""
+    keys: int = 32
     think_s: float = 0.05
     """Each replica's mean pause between its commands."""
     recovery_s: float = 60
@@ -149,7 +150,7 @@ class Service:
                 http=f"127.0.0.1:{10_000 + number}",
                 history=str(self.history.path),
                 trace=str(self.folder / "trace") if self.shape.traced else None,
-                keys=32,
+                keys=self.shape.keys,
                 **self._roles[name],
             )
             self.disk(name).mkdir(parents=True, exist_ok=True)
