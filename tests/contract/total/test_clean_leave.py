@@ -44,3 +44,36 @@ async def test_a_lost_majority_is_reported_to_members_and_joiners(monkeypatch) -
                 await ana.write(b"x")
         async with await TotalGroup.enter(zookeeper, "g") as carl:
             assert carl.members == (carl.me,)
+
+
+async def cancel_after(turns, coroutine):
+    task = asyncio.create_task(coroutine)
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+@in_a_loop
+async def test_a_member_whose_closing_is_cancelled_does_not_block_the_group() -> None:
+    async with views("g") as zookeeper:
+        for turns in range(1, 6):
+            group = await TotalGroup.enter(zookeeper, "g")
+            assert group.members == (group.me,)
+            await cancel_after(turns, group.close(wait_s=0))
+            assert not group._views.scope.live
+
+
+@in_a_loop
+async def test_a_member_that_is_cancelled_as_it_gives_up_joining_leaves(monkeypatch) -> None:
+    async def cancelled(group):
+        abandoned.append(group)
+        await abandon(group)
+        raise asyncio.CancelledError
+
+    abandon, abandoned = TotalGroup._abandon, []
+    monkeypatch.setattr(TotalGroup, "_abandon", cancelled)
+    async with views("g") as zookeeper:
+        with pytest.raises(asyncio.CancelledError):
+            await TotalGroup.enter(zookeeper, "g", least=2, wait_s=1)
+        assert not abandoned[0]._views.scope.live

@@ -293,11 +293,13 @@ class TotalGroup:
                     await group._state_changed.wait()
         except BaseException as error:
             refused = None if group is None else group._port.refused
-            if group is not None:
-                await group._abandon()
             lacking = refused or views.lacking()
             hint = group._relay_hint() if group and not refused else ""
-            await views.leave()
+            try:
+                if group is not None:
+                    await group._abandon()
+            finally:
+                await views.leave()
             if type(error) is TimeoutError:
                 raise TimeoutError(f"{lacking} after {wait_s:g} s{hint}") from None
             raise
@@ -761,10 +763,17 @@ class TotalGroup:
             rested = self._member.core.is_at_rest
         except (TimeoutError, LocalProtocolError):
             pass
+        finally:
+            await self._leave(rested=rested)
+
+    async def _leave(self, *, rested: bool) -> None:
+        """Stop, and leave the views even if cancelled: a session left open blocks the group."""
         self._end(rested=rested)
-        await self._port.closed()
-        if self._views is not None:
-            await self._views.leave()
+        try:
+            await self._port.closed()
+        finally:
+            if self._views is not None:
+                await self._views.leave()
         if self._tracing is not None:
             await self._tracing.close()
 
