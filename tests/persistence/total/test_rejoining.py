@@ -149,6 +149,33 @@ async def test_last_values_outlast_an_exclusion(orderwire_broker, name, zookeepe
             assert await values_of(running, 6) == [*written, (None, b"5")]
 
 
+@pytest.mark.parametrize(
+    ("limit", "value", "memberships", "kept", "evicted"),
+    [
+        ("keeper.FORMER_MAX", 2, ["ab", "c", "d", "e"], "cde", 2),
+        ("history.PERSISTENT_BYTES_MAX", 1_100, ["ab", "acd"], "cd", 3),
+    ],
+    ids=["memberships", "bytes"],
+)
+@asynchronous
+async def test_last_values_of_former_memberships_are_evicted_first_and_counted(
+    orderwire_broker, name, zookeeper, monkeypatch, limit, value, memberships, kept, evicted
+):
+    monkeypatch.setattr(f"orderwire.participant.transient.{limit}", value)
+    async with service(orderwire_broker, name, zookeeper) as group:
+        for keys in memberships:
+            await exclude(group.client)
+            for key in keys:
+                group.writer.write(b"", key=key.encode())
+            await group.writer.flush(DEADLINE_S)
+            await settled(group.client, group.a, group.b)
+        late = group.client.reader(replace(group.topic, durability=TransientLocal()))
+        assert [(await late.read(DEADLINE_S)).key.decode() for _ in kept] == list(kept)
+        assert group.writer.evicted == evicted
+        await exclude(group.client)
+        assert group.writer.evicted >= evicted
+
+
 @asynchronous
 async def test_a_voter_keeps_joining_without_readers():
     async with people() as group:

@@ -126,7 +126,7 @@ class PersistentWriter(Writer):
         ]
         old = self._outlet
         matching = self._domain.matching
-        last_values = self._keeper.ended_histories()
+        last_values = self._keeper.ended()
         matching.withdraw(old)
         self._keeper.release()
         self._outlet = new = matching.declare(
@@ -159,7 +159,7 @@ class PersistentWriter(Writer):
     @property
     def evicted(self) -> int:
         """See `Writer.evicted`."""
-        return self._keeper.history.evicted
+        return self._keeper.evicted
 
     def close(self) -> None:
         """See `Writer.close`."""

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -14,7 +15,14 @@ from orderwire.participant.transient.history import History, Snapshot
 from orderwire.participant.transient.transfers import Transfers
 
 FORMER_MAX = 16
-"""Ended histories that a writer keeps for their last values. Beyond that, the oldest is dropped."""
+"""Ended histories that a writer keeps for their last values. Beyond that, the oldest is evicted."""
+
+
+class Ended(NamedTuple):
+    """What a writer passes on when it continues with a new history."""
+
+    histories: list[Snapshot]
+    evicted: int
 
 
 class Keeper:
@@ -43,22 +51,42 @@ class Keeper:
         """Whether another writer continues the history."""
         self._former: list[Snapshot] = []
         """The histories of the writer's earlier memberships of a group, the oldest first."""
+        self._former_evicted = 0
         self._announcing = False
         transfers.repairers[history.id] = self._repair
         outlet.on_change = self._serve
         self._serve()
         transfers.start()
 
-    def ended_histories(self) -> list[Snapshot]:
+    @property
+    def evicted(self) -> int:
+        """See `Writer.evicted`."""
+        self._retained()
+        return self._former_evicted + self.history.evicted
+
+    def ended(self) -> Ended:
         """Return what a writer that continues with a new history passes to its `inherit`."""
         own = self._described(self.history.snapshot(self._domain.clock.now()))
-        return [*self._unreplaced(), own][-FORMER_MAX:] if own.samples else self._former
+        histories = self._retained()
+        return Ended([*histories, own] if own.samples else histories, self.evicted)
 
-    def inherit(self, former: list[Snapshot]) -> None:
+    def inherit(self, ended: Ended) -> None:
         """Also serve these histories' samples, until newer ones replace them."""
-        self._former = former
+        self._former, self._former_evicted = ended
+        self._evict_former(keep=FORMER_MAX)
 
-    def _unreplaced(self) -> list[Snapshot]:
+    def _retained(self) -> list[Snapshot]:
+        """Return the former histories, without the samples that are replaced or evicted."""
+        self._remove_replaced()
+        if self.history.evicted:  # an older value must not stand in for an evicted one
+            self._evict_former(keep=0)
+        return self._former
+
+    def _evict_former(self, keep: int) -> None:
+        while len(self._former) > keep:
+            self._former_evicted += len(self._former.pop(0).samples)
+
+    def _remove_replaced(self) -> None:
         """Remove the former samples that are no longer the latest of their keys."""
         if self._former:
             newer = self.history.snapshot(self._domain.clock.now()).samples
@@ -72,7 +100,6 @@ class Keeper:
                         samples.append(kept)
                 if samples:
                     self._former.insert(0, replace(snapshot, samples=samples[::-1]))
-        return self._former
 
     def _watch(self) -> None:
         """Announce the next write to the readers. Total order loses no samples."""
@@ -155,7 +182,7 @@ class Keeper:
                 snapshot = self._described(history.snapshot(self._domain.clock.now()))
             self._early.discard(reader)
             self._served.add(reader)
-            for ended in self._unreplaced():  # a reader ignores the samples that it has had
+            for ended in self._retained():  # a reader ignores the samples that it has had
                 self._transfers.offer(*reader, ended, lambda: None)
             self._transfers.offer(*reader, snapshot, partial(self._served.discard, reader))
         self._watch()
