@@ -78,7 +78,8 @@ class AntiEntropy:
         period = (
             self._rng.uniform(settings.sync_min_ns, settings.sync_max_ns) * self._interval_factor
         )
-        self._timers.set(SYNC, Instant(now + int(period)))
+        shortest = min(self._timers.lateness.patience_ns, settings.sync_min_ns)
+        self._timers.set(SYNC, Instant(now + max(int(period), shortest)))
 
     def due(self, now: Instant) -> DiscoveryEffects:
         """Run one round.

@@ -271,6 +271,10 @@ class Broadcasts:
 
     def overdue(self, key: Key, now: Instant) -> DiscoveryEffects:
         """Handle an acknowledgement timeout: retransmit, or suspect and reroute. [FDP/1 R14]"""
+        timeout_ns = self._settings.ack_ns + self._timers.lateness.patience_ns
+        if now < (due := self.pending[key].sent_ns + timeout_ns):
+            self._timers.set(key, Instant(due))
+            return []
         pending = self._pop_pending(key)
         copy = aged(pending.message, now - pending.sent_ns)
         roster, to = self._roster, key[4]

@@ -230,9 +230,12 @@ class Exchange:
             waiting = self._pulls.get(row.id)
             if waiting is not None and waiting.attempts and waiting.due_ns > now:
                 continue
-            self._schedule_pull(row.id, _PendingPull(source, now + self._settings.ask_ns, 1))
+            self._schedule_pull(row.id, _PendingPull(source, self._retry_at(now), 1))
             wanted.append(entry.held())
         return tuple(wanted)
+
+    def _retry_at(self, now: Instant) -> int:
+        return now + self._settings.ask_ns + self._timers.lateness.patience_ns
 
     def _schedule_pull(self, identity: int, pull: _PendingPull) -> None:
         self._pulls[identity] = pull
@@ -245,12 +248,15 @@ class Exchange:
             heappop(deadlines)
         return Instant(deadlines[0][0])
 
-    def arm(self) -> None:
-        """Set the timer to the next pull, or cancel it if there is none or pulls are deferred."""
+    def arm(self, now: int = 0) -> None:
+        """Set the timer to the next pull, or cancel it if there is none or pulls are deferred.
+
+        It is never set before `now`, because that would count as a late timer.
+        """
         if not self._pulls:
             self._deadlines.clear()  # a pull that ends at once never reaches `_first_due`
         if self._pulls and not self.joining and self._roster.me is not None:
-            self._timers.set(FETCH, self._first_due())
+            self._timers.set(FETCH, Instant(max(now, self._first_due())))
         else:
             self._timers.cancel(FETCH)
 
@@ -285,7 +291,7 @@ class Exchange:
                 assert entry is not None
                 have = entry.held()
             pull.attempts += 1
-            pull.due_ns = now + self._settings.ask_ns
+            pull.due_ns = self._retry_at(now)
             self._schedule_pull(identity, pull)
             by_target.setdefault(addr, (holder, []))[1].append(have)
         assert roster.me is not None

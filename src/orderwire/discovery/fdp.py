@@ -42,6 +42,8 @@ from orderwire.kernel import Instant, RemoteProtocolError, probe
 
 BUSY_PULLS = 5
 """A join that takes longer than this multiple of `pull_ns` indicates overloaded hosts."""
+REVIVED_MAX = 2
+"""Connections to expired members that one member list may cause. [FDP/1 R19]"""
 
 
 class FdpNode(Node):
@@ -61,6 +63,8 @@ class FdpNode(Node):
         self._exchange = exchange = Exchange(settings, roster, own, timers)
         self._anti_entropy = AntiEntropy(settings, roster, own, exchange, entrance, timers, chance)
         self._joined_at = Instant(0)
+        self._revivable: list[Contact] = []
+        """The expired members that the current input lists as alive."""
 
     def live(self) -> dict[int, Entry]:
         """Return the live peers whose MAPs are known, by id."""
@@ -109,7 +113,16 @@ class FdpNode(Node):
         if self.settings.reuse_connections and contact.id in roster.contacts:
             self._exchange.want_contacts(Instant(now + self.settings.ask_ns))  # A JOIN may come.
             return []
+        if self.settings.reuse_connections:
+            self._revivable.append(contact)
+            return []
         return [Post(contact.addr, self._anti_entropy.message(contact.id, now))]
+
+    def _revive_some(self, now: Instant) -> DiscoveryEffects:
+        """Synchronise with a few expired members, whose responses also cover the others."""
+        listed, self._revivable = self._revivable, []
+        chosen = self._rng.sample(listed, min(len(listed), REVIVED_MAX))
+        return [Post(each.addr, self._anti_entropy.message(each.id, now)) for each in chosen]
 
     def _announce_update(self, now: Instant) -> DiscoveryEffects:
         own = self.own
@@ -314,7 +327,9 @@ class FdpNode(Node):
             self._anti_entropy.begin(now)
             if self._mechanisms.members:
                 exchange.want_contacts(Instant(now + self._pull_wait_ns(now - self._joined_at)))
-        exchange.arm()
+        if self._revivable:
+            effects += self._revive_some(now)
+        exchange.arm(now)
         return effects + exchange.serve_deferred(now)
 
 

@@ -72,7 +72,6 @@ class Node(ABC):
         self._id_source = entrance
         self._rng = chance
         self._timers = Timers()
-        self._checked_at: Instant | None = None
         self.roster = Roster(settings, address)
         self.own = Own(address, self.roster, form if form is not None else WholeMaps())
         self._early: list[tuple[Instant, Address, Addressed]] = []
@@ -217,16 +216,11 @@ class Node(ABC):
         return self._finish_leave()
 
     def _check_peers(self, now: Instant) -> None:
-        """Expire unresponsive peers, unless this process was paused and could not receive.
-
-        They then get a whole timeout. That is not repeated, so a busy process still expires them.
-        """
+        """Expire unresponsive peers. If this process was behind, they get another timeout."""
         fail_ns = self.settings.fail_ns
-        if self._checked_at is not None and now - self._checked_at > fail_ns // 2:
-            self._checked_at = None
+        if self._timers.lateness.postpones(self.roster.count_stale(now), now):
             self._timers.set(CHECK, Instant(now + fail_ns))
             return
-        self._checked_at = now
         self.roster.expire(now)
         self._timers.set(CHECK, Instant(now + fail_ns // 4))
 
@@ -257,7 +251,7 @@ class Node(ABC):
         self.own.announce_snapshot()
         self._restart_heartbeat(now)
         if self._mechanisms.detect:
-            self._checked_at = now
+            self._timers.lateness.restart(now)
             self._timers.set(CHECK, Instant(now + self.settings.fail_ns // 4))
         effects = [Indicate(Joined(granted.id, granted.inc)), *self._announce_join(now)]
         early, self._early, self._early_bytes = self._early, [], 0

@@ -3,6 +3,7 @@
 from collections.abc import Hashable, Iterator
 from heapq import heapify, heappop, heappush
 
+from orderwire.discovery.lateness import Lateness
 from orderwire.kernel import Instant
 
 SLACK = 1_024
@@ -16,6 +17,7 @@ class Timers:
         self._due: dict[Hashable, Instant] = {}
         self._heap: list[tuple[Instant, int, Hashable]] = []
         self._count = 0
+        self.lateness = Lateness()
 
     def set(self, name: Hashable, due: Instant) -> None:
         """Start a timer, replacing its earlier deadline."""
@@ -50,6 +52,8 @@ class Timers:
 
     def pop_due(self, now: Instant) -> Iterator[Hashable]:
         """Yield expired timers in deadline order, removing each first so that it can be reset."""
+        if (due := self.next()) is not None:
+            self.lateness.woke(due, now)
         while (due := self.next()) is not None and due <= now:
             _, _, name = heappop(self._heap)
             del self._due[name]

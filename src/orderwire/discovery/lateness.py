@@ -1,0 +1,64 @@
+"""Adapts timeouts to a host that is too busy to run a participant on time. [FDP/1 R20]
+
+On overloaded hosts, responses and heartbeats are late although nothing has failed. Each timeout
+then causes retransmissions, connections and transfers of MAPs, which add load until no participant
+finishes joining. A participant takes the delay of its own timers as the measure of that load.
+"""
+
+from orderwire.discovery.settings import PATIENCE_NS_MAX
+from orderwire.kernel import NS_PER_S, Instant
+
+DELAYS_PER_RESPONSE = 8
+"""A response waits for the processor several times, and at busier processes than this one."""
+RESPONSE_NS_MAX = 10 * NS_PER_S
+MANY_STALE = 3
+"""From this many overdue peers on, a participant under load does not take them for failed."""
+PAUSED_SHARE = 1 / 2
+"""A single delay of this share of the time between two checks of the peers is a pause."""
+LOADED_SHARE = 1 / 10
+"""Delays that add up to this share are load."""
+
+
+class Lateness:
+    """Measures how late a participant's timers run."""
+
+    def __init__(self) -> None:
+        self.patience_ns = 0
+        """How much longer than usual a response may take."""
+        self._mean_ns = 0
+        """Moving average of the delays."""
+        self._sum_ns = self._longest_ns = 0
+        """Of the delays since `_checked_at`."""
+        self._checked_at = Instant(0)
+        self._postponed_at: Instant | None = None
+        """The first of the consecutive checks that were postponed."""
+
+    def woke(self, due: Instant, now: Instant) -> None:
+        """Count the delay of a timer."""
+        if now >= due:
+            self._sum_ns += now - due
+            self._longest_ns = max(self._longest_ns, now - due)
+            self._mean_ns = (3 * self._mean_ns + now - due) // 4
+            self.patience_ns = min(DELAYS_PER_RESPONSE * self._mean_ns, RESPONSE_NS_MAX)
+
+    def restart(self, now: Instant) -> None:
+        """Begin the time until the next check."""
+        self._sum_ns = self._longest_ns = 0
+        self._checked_at = now
+
+    def postpones(self, stale: int, now: Instant) -> bool:
+        """Return whether to postpone a check that would expire this many peers.
+
+        A pause postpones it once. Load postpones it for many peers, and for a limited time, so
+        that a process that is always busy still notices failures.
+        """
+        elapsed_ns = now - self._checked_at
+        was_paused = self._longest_ns > PAUSED_SHARE * elapsed_ns
+        is_loaded = self._sum_ns > LOADED_SHARE * elapsed_ns and stale >= MANY_STALE
+        self.restart(now)
+        if self._postponed_at is None:
+            if is_loaded or was_paused:
+                self._postponed_at = now
+        elif not is_loaded or now - self._postponed_at > PATIENCE_NS_MAX:
+            self._postponed_at = None
+        return self._postponed_at is not None
