@@ -5,6 +5,8 @@ then causes retransmissions, connections and transfers of MAPs, which add load u
 finishes joining. A participant takes the delay of its own timers as the measure of that load.
 """
 
+from collections.abc import Mapping
+
 from orderwire.discovery.settings import PATIENCE_NS_MAX
 from orderwire.kernel import NS_PER_S, Instant
 
@@ -32,6 +34,8 @@ class Lateness:
         self._checked_at = Instant(0)
         self._postponed_at: Instant | None = None
         """The first of the consecutive checks that were postponed."""
+        self._stale: Mapping[int, int] = {}
+        """The argument of the last check."""
 
     def woke(self, due: Instant, now: Instant) -> None:
         """Count the delay of a timer."""
@@ -46,19 +50,21 @@ class Lateness:
         self._sum_ns = self._longest_ns = 0
         self._checked_at = now
 
-    def postpones(self, stale: int, now: Instant) -> bool:
-        """Return whether to postpone a check that would expire this many peers.
+    def postpones(self, stale: Mapping[int, int], now: Instant) -> bool:
+        """Return whether to postpone a check, given the heartbeat counter of each overdue peer.
 
-        A pause postpones it once. Load postpones it for many peers, and for a limited time, so
-        that a process that is always busy still notices failures.
+        A pause postpones it once, and so does load if many peers are overdue. That is repeated for
+        a limited time, while they or their counters change, which those of failed peers do not.
         """
         elapsed_ns = now - self._checked_at
         was_paused = self._longest_ns > PAUSED_SHARE * elapsed_ns
-        is_loaded = self._sum_ns > LOADED_SHARE * elapsed_ns and stale >= MANY_STALE
+        is_loaded = self._sum_ns > LOADED_SHARE * elapsed_ns and len(stale) >= MANY_STALE
+        is_unsettled = stale != self._stale
+        self._stale = stale
         self.restart(now)
         if self._postponed_at is None:
             if is_loaded or was_paused:
                 self._postponed_at = now
-        elif not is_loaded or now - self._postponed_at > PATIENCE_NS_MAX:
+        elif not (is_loaded and is_unsettled) or now - self._postponed_at > PATIENCE_NS_MAX:
             self._postponed_at = None
         return self._postponed_at is not None

@@ -218,7 +218,7 @@ class Node(ABC):
     def _check_peers(self, now: Instant) -> None:
         """Expire unresponsive peers. If this process was behind, they get another timeout."""
         fail_ns = self.settings.fail_ns
-        if self._timers.lateness.postpones(self.roster.count_stale(now), now):
+        if self._timers.lateness.postpones(self.roster.stale(now), now):
             self._timers.set(CHECK, Instant(now + fail_ns))
             return
         self.roster.expire(now)

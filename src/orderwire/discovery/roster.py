@@ -347,10 +347,11 @@ class Roster:
         """Whether an id is suspected."""
         return identity in self._suspects
 
-    def count_stale(self, now: Instant) -> int:
-        """Count the entries that `expire` would end."""
+    def stale(self, now: Instant) -> dict[int, int]:
+        """Return the heartbeat counters of the entries that `expire` would end, by id."""
         oldest = now - self._settings.fail_ns
-        return sum(each.fresh < oldest and each.is_live for each in self.entries.values())
+        entries = self.entries.values()
+        return {each.id: each.hb for each in entries if each.fresh < oldest and each.is_live}
 
     def expire(self, now: Instant) -> None:
         """Expire timed-out entries, and delete old tombstones and contacts. [FDP/1 R13]"""

@@ -144,7 +144,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             + ε, its Δ-causal writers match no readers.
         on_member: Called as `on_member(name, reachable)` when a member becomes reachable, and when
             it leaves or is unresponsive for `EndpointSettings.silence_s`. Without a common topic,
-            discovery notices a failure after 9 s.
+            discovery notices a failure after 9 s, or later if this process is busy.
         on_drop: Called with a `Dropped` shortly after messages are dropped. Each drop is reported
             once.
         impairment: Simulated delay, loss, duplication and reordering of outgoing datagrams.
@@ -519,9 +519,10 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
 
         Args:
             linger_s: Maximum wait, in seconds, for each shutdown step: for in-flight messages to be
-                acknowledged, and for callbacks to process queued samples. The log gets five times
-                as long, and at least 2 s. With a spool, what it has not acknowledged by then, or
-                once it is unreachable, stays there.
+                acknowledged, and for callbacks to process queued samples. A connection that is
+                still opening gets three times as long. The log gets five times as long, and at
+                least 2 s. With a spool, what it has not acknowledged by then, or once it is
+                unreachable, stays there.
 
         Raises:
             PersistenceError: Persistent samples are neither in the log nor in the spool.
@@ -571,6 +572,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
                 await spool.settle(CLOSE_LINGERS * LINGER_S)
                 spool.warn_of_backlog()
             return
+        await self._linger_for_first_writes(LINGER_S)
         try:
             await self.flush(LINGER_S)
         except (TimeoutError, LocalProtocolError) as error:
@@ -592,10 +594,15 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             await self._domains.settle()
         await self._transfers.sent()
 
+    async def _linger_for_first_writes(self, linger_s: float) -> None:
+        if self._control.first_writes is not None:
+            await self._control.first_writes.linger(linger_s)
+
     async def _linger(self, linger_s: float) -> None:
         """Wait for in-flight messages and for callbacks, for at most `linger_s` per step."""
         if self._exchange is not None:
             await self._exchange.finish(linger_s)
+        await self._linger_for_first_writes(linger_s)
         try:
             async with asyncio.timeout(linger_s):
                 await self._settle()

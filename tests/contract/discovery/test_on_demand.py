@@ -310,6 +310,28 @@ async def test_a_first_write_that_expires_before_its_connection_opens_is_reporte
     assert "1 samples for ben expired or were dropped before its connection" in caplog.text
 
 
+@pytest.mark.parametrize("is_dead", [False, True])
+@in_a_loop
+async def test_closing_waits_longer_for_a_reader_that_may_only_be_paused(monkeypatch, is_dead):
+    starts, start = [], Dialler.start
+    monkeypatch.setattr(Dialler, "start", lambda *given, **more: starts.append((given, more)))
+    monkeypatch.setattr(first_writes, "OPENING_LINGERS", NEVER_S * 100)
+    async with Participant("ben") as ben, Participant("ana") as ana:
+        reader = ben.reader(topic := Topic("t", LASTING))
+        await announced(ben, ana)
+        ana.writer(topic).write(b"once")
+        closing = asyncio.create_task(ana.close(linger_s=0.2))
+        assert not (await asyncio.wait([closing], timeout=0.5))[0]
+        if is_dead:
+            ana._endpoint.connections.dialler.failures[ben.id] = "Connection refused"
+        else:
+            for given, more in starts:
+                start(*given, **more)
+            assert await data(reader, 1) == [b"once"]
+        await closing
+    assert ana.counters.unsent == is_dead
+
+
 def test_a_blocking_writer_is_connected_to_the_running_readers():
     topic = Topic("t", DeltaCausal(lifetime_ms=20))
     with sync.Participant("ben") as ben:

@@ -7,7 +7,7 @@ from protocol_harness.discovery_runs import MS, S, exact_within, random_delay
 
 from orderwire.discovery.commands import Ended
 from orderwire.discovery.messages import Join, Sync
-from orderwire.discovery.settings import PATIENCE_NS_MAX, BootstrapSettings
+from orderwire.discovery.settings import BootstrapSettings
 from orderwire.participant.discovery.domain_settings import LIVE_SETTINGS
 from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld
 
@@ -60,7 +60,7 @@ def test_a_start_under_load_repeats_no_joins_and_expires_few():
     [
         (10 * MS, 8, NOTICED_NS),
         (200 * MS, 2, NOTICED_NS + S),
-        (200 * MS, 8, NOTICED_NS + PATIENCE_NS_MAX + LIVE_SETTINGS.fail_ns),
+        (200 * MS, 8, 3 * NOTICED_NS),
     ],
     ids=["idle", "few under load", "many under load"],
 )

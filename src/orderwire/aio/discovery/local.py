@@ -10,7 +10,7 @@ import logging
 import os
 import stat
 import time
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
 from io import FileIO
@@ -30,6 +30,8 @@ _LOG = logging.getLogger(__name__)
 DIRECTORY_VARIABLE = "ORDERWIRE_RUNTIME_DIR"
 REFRESH_S = 1.0
 """How often a participant touches its file and looks for unknown members."""
+MEMBERS_PER_REFRESH = 32
+"""In a larger domain it looks less often, so that the cost per second does not grow."""
 UNRESPONSIVE_S = 5.0
 """A member whose file is older is suspended or hung, and newcomers do not wait for it."""
 _ENTRY_BYTES = 128
@@ -182,7 +184,7 @@ class LocalRegistry:
         id_space: int,
         wish: int | None = None,
         domain: str | None = None,
-        known: Container[int] = (),
+        known: Collection[int] = (),
     ) -> None:
         """`known` holds the ids of the node's current peers, whose files need no rereading."""
         self.malformed = 0
@@ -196,6 +198,8 @@ class LocalRegistry:
         self._wish = wish
         self._domain = domain
         self._known = known
+        self._refreshes = 0
+        """Since the last look at the other files."""
         self._reported: set[str] = set()
         self._own: Contact | None = None
         self._descriptor: int | None = None
@@ -229,8 +233,12 @@ class LocalRegistry:
                     _restore(self._path, self._domain)
                     self._lock(self._own)
                 os.utime(self._descriptor)
-                self._submit(Meet(self._members(self._own, self._known)))
-            self._report_deployments()
+                self._refreshes += 1
+                if self._refreshes * MEMBERS_PER_REFRESH >= len(self._known):
+                    self._refreshes = 0
+                    self._submit(Meet(self._members(self._own, set(self._known))))
+            if not self._refreshes:
+                self._report_deployments()
             self.trouble = None
         except (OSError, LocalProtocolError) as error:
             if self.trouble is None:

@@ -35,6 +35,9 @@ ANNOUNCED_MAX_S = 30.0
 """Bounds on how long a closed writer stays announced."""
 ANNOUNCED_MAX = 16
 """Closed writers that stay announced, per set of destinations."""
+OPENING_LINGERS = 3
+"""Closing waits this many times its `linger_s` for a connection that holds up a first write."""
+_POLL_S = 0.05
 MAY_READ = "may-read"
 """A MAP property with patterns that the member's certificate allows it to read, one per line."""
 _MAY_READ_MAX = 16
@@ -116,6 +119,15 @@ class FirstWrites:
     async def wait_connected(self, outlet: Outlet) -> None:
         """Give the connections to a topic's announced readers a moment to open."""
         await self._seeking.wait_connected([peer.id for peer in self._connect(outlet)])
+
+    async def linger(self, linger_s: float) -> None:
+        """Wait while messages are queued for a member that may yet respond, as after a pause."""
+        deadline = self._loop.time() + OPENING_LINGERS * linger_s
+        unreachable = self._endpoint.connections.dialler.failures
+        while self._queued.keys() - unreachable and self._loop.time() < deadline:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_POLL_S):
+                    return await self._flush()
 
     def offers(self) -> list[Offer]:
         """Return the closed writers that stay announced, as `Matching.offers` does."""
