@@ -32,10 +32,10 @@ class Lateness:
         self._sum_ns = self._longest_ns = 0
         """Of the delays since `_checked_at`."""
         self._checked_at = Instant(0)
-        self._postponed_at: Instant | None = None
-        """The first of the consecutive checks that were postponed."""
+        self._is_lenient = False
+        """Whether the last check extended the timeout."""
         self._stale: Mapping[int, int] = {}
-        """The argument of the last check."""
+        """The peers that it spared."""
 
     def woke(self, due: Instant, now: Instant) -> None:
         """Count the delay of a timer."""
@@ -50,21 +50,19 @@ class Lateness:
         self._sum_ns = self._longest_ns = 0
         self._checked_at = now
 
-    def postpones(self, stale: Mapping[int, int], now: Instant) -> bool:
-        """Return whether to postpone a check, given the heartbeat counter of each overdue peer.
+    def grace_ns(self, stale: Mapping[int, int], now: Instant) -> int:
+        """Return this check's addition to the timeout, given the overdue peers' heartbeat counters.
 
-        A pause postpones it once, and so does load if many peers are overdue. That is repeated for
-        a limited time, while they or their counters change, which those of failed peers do not.
+        A pause gives one once, and so does load if many peers are overdue. That is repeated while
+        those peers or their counters change, which failed peers do not.
         """
-        elapsed_ns = now - self._checked_at
-        was_paused = self._longest_ns > PAUSED_SHARE * elapsed_ns
-        is_loaded = self._sum_ns > LOADED_SHARE * elapsed_ns and len(stale) >= MANY_STALE
-        is_unsettled = stale != self._stale
-        self._stale = stale
+        elapsed_ns, longest_ns = now - self._checked_at, self._longest_ns
+        are_many = max(len(stale), len(self._stale)) >= MANY_STALE
+        is_loaded = are_many and self._sum_ns > LOADED_SHARE * elapsed_ns
+        if self._is_lenient:
+            self._is_lenient = is_loaded and stale != self._stale
+        else:
+            self._is_lenient = is_loaded or longest_ns > PAUSED_SHARE * elapsed_ns
+        self._stale = stale if self._is_lenient else {}
         self.restart(now)
-        if self._postponed_at is None:
-            if is_loaded or was_paused:
-                self._postponed_at = now
-        elif not (is_loaded and is_unsettled) or now - self._postponed_at > PATIENCE_NS_MAX:
-            self._postponed_at = None
-        return self._postponed_at is not None
+        return PATIENCE_NS_MAX + longest_ns if self._is_lenient else 0

@@ -493,6 +493,11 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
+def encode_plain(message: Message) -> bytes:
+    """Encode a message without compression, which only costs time within one machine."""
+    return _encoder.encode(message)
+
+
 def encode(message: Message) -> bytes:
     """Encode a message; long member lists are compressed if the receiver will accept the ratio."""
     plain = _encoder.encode(message)

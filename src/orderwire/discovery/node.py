@@ -218,11 +218,9 @@ class Node(ABC):
     def _check_peers(self, now: Instant) -> None:
         """Expire unresponsive peers. If this process was behind, they get another timeout."""
         fail_ns = self.settings.fail_ns
-        if self._timers.lateness.postpones(self.roster.stale(now), now):
-            self._timers.set(CHECK, Instant(now + fail_ns))
-            return
-        self.roster.expire(now)
-        self._timers.set(CHECK, Instant(now + fail_ns // 4))
+        grace_ns = self._timers.lateness.grace_ns(self.roster.stale(now), now)
+        self.roster.expire(Instant(now - grace_ns))
+        self._timers.set(CHECK, Instant(now + (fail_ns if grace_ns else fail_ns // 4)))
 
     # -- joining and leaving ------------------------------------------------------------------
 

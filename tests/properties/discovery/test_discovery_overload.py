@@ -7,7 +7,7 @@ from protocol_harness.discovery_runs import MS, S, exact_within, random_delay
 
 from orderwire.discovery.commands import Ended
 from orderwire.discovery.messages import Join, Sync
-from orderwire.discovery.settings import BootstrapSettings
+from orderwire.discovery.settings import PATIENCE_NS_MAX, BootstrapSettings
 from orderwire.participant.discovery.domain_settings import LIVE_SETTINGS
 from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld
 
@@ -73,6 +73,18 @@ def test_crashes_are_still_noticed(late_ns, crashes, within_ns):
     world.run_for(within_ns)
     assert world.faults_of_views() == []
     assert set(world.ended) == crashed
+
+
+def test_a_crash_is_noticed_under_lasting_load():
+    world = LoadedWorld(late_ns=0)
+    assert exact_within(world, 10 * S, 500 * MS) is not None
+    world.late_ns = 3 * S
+    world.run_for(30 * S)
+    crashed = world.nodes()["p0"].id
+    world.crash("p0", silent=True)
+    world.run_for(PATIENCE_NS_MAX + 3 * NOTICED_NS)
+    assert not any(crashed in each.live() for each in world.nodes().values())
+    assert len(world.ended) - world.ended.count(crashed) <= 2 * MEMBERS
 
 
 def test_a_member_that_has_expired_everybody_does_not_connect_to_everybody():

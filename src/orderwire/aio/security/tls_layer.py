@@ -191,7 +191,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         if self._error is None and self._identity is None and not self._server:
             self._error = UnansweredHandshakeError(
                 "the peer did not complete the TLS handshake, so it may have no credentials or "
-                f"run Orderwire 0.1.0; {_REMEDY}"
+                f"run Orderwire 0.1.0. Unless it is merely overloaded, {_REMEDY}"
             )
         # Reference cycles keep this object until a full collection, but need not keep the buffers.
         inner = self._inner

@@ -53,7 +53,7 @@ from orderwire.discovery.gateway import ForeignChanged
 from orderwire.discovery.interest import InterestNode, Listed, Unreadable
 from orderwire.discovery.map_codec import CompactMaps
 from orderwire.discovery.maps import EndpointData
-from orderwire.discovery.messages import Note
+from orderwire.discovery.messages import Note, encode, encode_plain
 from orderwire.kernel import GROUP_SIZE_MAX, NS_PER_S, LocalProtocolError, ProcessId
 from orderwire.participant.discovery import announcer
 from orderwire.participant.discovery.backbone import Backbones
@@ -322,6 +322,7 @@ class Discovering:
                 transport,
                 self._on_indication,
                 unreachable=lambda address: Unreachable(address=address),
+                encode=encode_plain if is_loopback(transport.source) else encode,
             )
         self._host = host
         host.on_note = self._on_note
