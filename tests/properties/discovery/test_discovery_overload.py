@@ -46,23 +46,23 @@ class LoadedWorld(DiscoveryWorld):
         return sum(isinstance(each.message, kind) for each in self.posted)
 
 
-def test_a_start_under_load_repeats_no_joins_and_expires_few():
+def test_a_start_under_load_repeats_no_joins_and_expires_nobody():
     world = LoadedWorld(late_ns=2_500 * MS)
     world.run_for(60 * S)
     assert world.count(Join) <= MEMBERS * (MEMBERS - 1)
-    assert len(world.ended) <= 2 * MEMBERS
-    world.late_ns = 0
-    assert exact_within(world, 10 * S, 500 * MS) is not None
+    assert world.ended == []
+    assert world.faults_of_views() == []
 
 
 @pytest.mark.parametrize(
     ("late_ns", "crashes", "within_ns"),
     [
         (10 * MS, 8, NOTICED_NS),
-        (200 * MS, 2, NOTICED_NS + S),
+        (100 * MS, 2, NOTICED_NS + S),
+        (S // 2, 1, 3 * NOTICED_NS),
         (200 * MS, 8, 3 * NOTICED_NS),
     ],
-    ids=["idle", "few under load", "many under load"],
+    ids=["idle", "few under light load", "one under heavy load", "many under load"],
 )
 def test_crashes_are_still_noticed(late_ns, crashes, within_ns):
     world = LoadedWorld(late_ns)
@@ -84,7 +84,7 @@ def test_a_crash_is_noticed_under_lasting_load():
     world.crash("p0", silent=True)
     world.run_for(PATIENCE_NS_MAX + 3 * NOTICED_NS)
     assert not any(crashed in each.live() for each in world.nodes().values())
-    assert len(world.ended) - world.ended.count(crashed) <= 2 * MEMBERS
+    assert set(world.ended) == {crashed}
 
 
 def test_a_member_that_has_expired_everybody_does_not_connect_to_everybody():

@@ -127,7 +127,8 @@ class FirstWrites:
         while self._queued.keys() - unreachable and self._loop.time() < deadline:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_POLL_S):
-                    return await self._flush()
+                    await self._flush()
+                return
 
     def offers(self) -> list[Offer]:
         """Return the closed writers that stay announced, as `Matching.offers` does."""
