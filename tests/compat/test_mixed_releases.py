@@ -284,7 +284,9 @@ def test_a_program_that_writes_once_reaches_a_reader_of_the_other_release(
         until(lambda it=source: it.name in it.module.announced(it.participant), "the reader")
         source.leave()
         source.join()
-        assert source.writer(source.name, matched=False).write(b"once") is not None
+        # Unless it connects to all, 0.7.0 skips a reader between its handshake and its match.
+        waits = source.name == "old" and setup in ("bootstrap old", "bootstrap new")
+        assert source.writer(source.name, matched=waits).write(b"once") is not None
         source.leave()
         assert sink.take(reader, 1, ["data"]) == [(b"once",)]
         source.join()
