@@ -564,6 +564,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         await self._persistent.stop_status()
 
     async def _flush_writers_at_exit(self) -> None:
+        await self._linger_for_first_writes(LINGER_S)
         if (spool := self._persistent.spool) is not None:
             try:
                 await asyncio.wait_for(self._settle(), LINGER_S)
@@ -572,7 +573,6 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
                 await spool.settle(CLOSE_LINGERS * LINGER_S)
                 spool.warn_of_backlog()
             return
-        await self._linger_for_first_writes(LINGER_S)
         try:
             await self.flush(LINGER_S)
         except (TimeoutError, LocalProtocolError) as error:
