@@ -308,7 +308,10 @@ class Writer(BlockingWriter):
     @property
     def evicted(self) -> int:
         """Samples removed from a `TransientLocal` history because of its size limit."""
-        return self._inner.evicted
+        try:
+            return self._owner.call(lambda: self._inner.evicted)  # counting updates the history
+        except ClosedError:
+            return self._inner.evicted
 
     def wait_matched(self, readers: int = 1, timeout_s: float | None = None) -> None:
         """Wait until this many readers are matched, or raise `TimeoutError`."""
