@@ -72,10 +72,10 @@ def main():
         folder = held.enter_context(tempfile.TemporaryDirectory())
         results = {"local": run(spark, folder, lambda: read_by(*pids), options)}
         if options.s3:
-            proxy = counting_proxy(os.environ["AWS_ENDPOINT_URL"])
-            os.environ["AWS_ENDPOINT_URL"], sent = held.enter_context(proxy)
+            proxy = held.enter_context(counting_proxy(os.environ["AWS_ENDPOINT_URL"]))
+            os.environ["AWS_ENDPOINT_URL"] = proxy.url
             held.callback(remove_folder, root := locate(options.s3) / uuid.uuid4().hex)
-            results["s3"] = run(spark, root, lambda: sum(sent), options)
+            results["s3"] = run(spark, root, proxy.sent_bytes, options)
     print(json.dumps({"machine": machine(), **results}, indent=None if options.json else 2))
 
 

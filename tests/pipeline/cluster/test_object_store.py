@@ -113,15 +113,15 @@ def test_a_query_downloads_only_its_files_and_columns(spark, bucket, seaweedfs, 
     rows = {"id": ids, "part": [n // 1_000 for n in ids], "data": [rng.randbytes(100) for _ in ids]}
     append_rows(lake, "t", pa.table(rows), 0, ["part"])
     size = sum(file["size_bytes"] for file in lake.statistics("t").values())
-    with counting_proxy(seaweedfs) as (endpoint, sent):
-        monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
+    with counting_proxy(seaweedfs) as proxy:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.url)
         frame = lake.read(spark, "t")
         found = frame.where("part = 3").select("id").collect()
         assert [row.id for row in found] == [*range(3_000, 4_000)]
-        assert sum(sent) < size / 20
-        sent.clear()
+        assert proxy.sent_bytes() < size / 20
+        proxy.clear()
         assert frame.where("id = 7").collect() == [(7, 0, rows["data"][7])]
-        assert size / 20 < sum(sent) < size / 8
+        assert size / 20 < proxy.sent_bytes() < size / 8
 
 
 @pytest.mark.needs("seaweedfs")
