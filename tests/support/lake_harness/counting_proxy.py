@@ -4,6 +4,7 @@ It runs in a process of its own, so that it takes no time from the interpreter t
 """
 
 import asyncio
+import os
 import re
 import subprocess
 import sys
@@ -73,10 +74,9 @@ async def _serve(upstream, delay_s, journal):
     listener = await asyncio.start_server(connect, "127.0.0.1", 0, backlog=1_024)
     print(listener.sockets[0].getsockname()[1], flush=True)
     await asyncio.to_thread(sys.stdin.read)
+    os._exit(0)  # clients may still be connected
 
 
 if __name__ == "__main__":
     with open(sys.argv[3], "ab", buffering=0) as opened:
-        asyncio.new_event_loop().run_until_complete(
-            _serve(urlsplit(sys.argv[1]), float(sys.argv[2]), opened)
-        )
+        asyncio.run(_serve(urlsplit(sys.argv[1]), float(sys.argv[2]), opened))
