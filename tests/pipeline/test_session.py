@@ -11,7 +11,14 @@ import pytest
 from pyspark.sql import SparkSession
 
 from orderwire.kernel.java import JavaMissingError, java_major
-from orderwire.pipeline.spark.session import SessionSettings, check_java, spark_settings
+from orderwire.pipeline.spark.session import (
+    SessionSettings,
+    _merged_settings,
+    check_java,
+    choose_master,
+    spark_settings,
+)
+from orderwire.pipeline.spark.user_settings import user_settings
 
 
 @pytest.mark.parametrize(
@@ -57,6 +64,72 @@ def test_cluster_session_is_not_bound_to_loopback(tmp_path: Path) -> None:
     made = spark_settings(SessionSettings(master="spark://h:7077"), tmp_path)
     assert "spark.driver.bindAddress" not in made
     assert made["spark.executor.memory"] == "768m"
+
+
+@pytest.mark.parametrize(("master", "has_ui"), [("spark://h:7077", "true"), ("local[4]", "false")])
+def test_only_a_cluster_has_a_ui(tmp_path: Path, master: str, has_ui: str) -> None:
+    assert spark_settings(SessionSettings(master=master), tmp_path)["spark.ui.enabled"] == has_ui
+
+
+@pytest.fixture
+def conf(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
+    monkeypatch.setenv("SPARK_CONF_DIR", str(tmp_path))
+    monkeypatch.delenv("PYSPARK_SUBMIT_ARGS", raising=False)
+    return tmp_path / "spark-defaults.conf"
+
+
+@pytest.mark.parametrize("master", ["local[2]", "spark://h:7077"])
+def test_every_default_yields_to_the_users_setting(conf: Path, master: str) -> None:
+    settings = SessionSettings(master=master)
+    conf.write_text("".join(f"{name} own\n" for name in spark_settings(settings, conf.parent)))
+    (conf.parent / "log4j2.properties").touch()
+    ((name, options),) = _merged_settings(settings, conf.parent, {}).items()
+    assert (name, options.split()[-1]) == ("spark.driver.extraJavaOptions", "own")
+    assert "log4j" not in options
+
+
+def test_a_chosen_value_replaces_the_users_default(conf: Path) -> None:
+    conf.write_text("spark.driver.memory 2g\nspark.master spark://h:7077\nspark.cores.max 8")
+    settings = SessionSettings(memory_mib=900, more={"spark.cores.max": "2"})
+    merged = _merged_settings(settings, conf.parent, {})
+    assert (merged["spark.driver.memory"], merged["spark.cores.max"]) == ("900m", "2")
+    assert choose_master("local[2]", is_default=False) == "local[2]"
+    assert choose_master("local[2]", is_default=True) == "spark://h:7077"
+
+
+def test_the_users_settings_come_from_all_of_sparks_sources(
+    conf: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    conf.write_text("# spark.a 0\nspark.b = 1\n  spark.c:x\\:y \\\n    z\nspark.d\t2\nspark.e 3")
+    (conf.parent / "spark-env.sh").write_text("export SPARK_DRIVER_MEMORY=3g")
+    (other := conf.parent / "other").write_text("spark.d 4")
+    arguments = f"--conf spark.e=5 --conf=spark.f=a=b --master local --properties-file {other}"
+    monkeypatch.setenv("PYSPARK_SUBMIT_ARGS", f"{arguments} pyspark-shell")
+    given = {"spark.d": "4", "spark.e": "5", "spark.f": "a=b", "spark.master": "local"}
+    given["spark.driver.memory"] = "3g"
+    assert user_settings() == given
+    monkeypatch.setenv("PYSPARK_SUBMIT_ARGS", f"{arguments} --load-spark-defaults pyspark-shell")
+    assert user_settings() == given | {"spark.b": "1", "spark.c": "x:y z"}
+
+
+@pytest.mark.spark
+def test_the_jvm_starts_with_the_users_settings(
+    conf: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    conf.write_text("spark.driver.memory 600m\nspark.driver.extraJavaOptions -XX:+UseG1GC -Da=b")
+    arguments = "--master local[3] --conf spark.sql.shuffle.partitions=7 pyspark-shell"
+    monkeypatch.setenv("PYSPARK_SUBMIT_ARGS", arguments)
+    monkeypatch.setenv("SPARK_SUBMIT_OPTS", "-XX:TieredStopAtLevel=1")
+    program = """
+from orderwire.pipeline import spark_session
+with spark_session() as spark:
+    java = spark._jvm.java.lang
+    print(java.Runtime.getRuntime().maxMemory() >> 20, java.System.getProperty("a"))
+    print(spark.sparkContext.master, spark.conf.get("spark.sql.shuffle.partitions"))
+    print(spark.conf.get("spark.sql.session.timeZone"))
+"""
+    printed = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert printed.split() == ["600", "b", "local[3]", "7", "UTC"]
 
 
 @pytest.mark.spark

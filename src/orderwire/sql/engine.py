@@ -22,6 +22,7 @@ from orderwire.pipeline.queries.rows import Rows
 from orderwire.pipeline.queries.statements import LakeSession, VirtualTables, worker_settings
 from orderwire.pipeline.spark.failures import FAILURES, MISUSED, cause_of
 from orderwire.pipeline.spark.pools import JVM_ERRORS, JobGroup, is_stopped
+from orderwire.pipeline.spark.user_settings import user_settings
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.sql import allowed
 from orderwire.sql.errors import Code, QueryError, SqlError
@@ -35,6 +36,9 @@ _SPARK_SETTINGS = {
     # Sessions then share the code that Spark generates.
     "spark.sql.artifact.isolation.enabled": "false",
     "spark.python.sql.dataFrameDebugging.enabled": "false",
+}
+_SPARK_DEFAULTS = {
+    "spark.ui.enabled": "false",  # it would show and cancel queries without a login
     "spark.sql.ui.explainMode": "simple",
     # Spark keeps these histories and caches even without its UI.
     "spark.sql.ui.retainedExecutions": "10",
@@ -53,7 +57,9 @@ _WARM_UP = "SELECT id DIV 2, avg(id) FROM range(4) WHERE id > 0 GROUP BY 1 ORDER
 
 def spark_settings(master: str) -> dict[str, str]:
     """Return the settings of the service's Spark."""
-    return _SPARK_SETTINGS | worker_settings(master)
+    given = user_settings()
+    defaults = _SPARK_DEFAULTS | worker_settings(master)
+    return {name: given.get(name, value) for name, value in defaults.items()} | _SPARK_SETTINGS
 
 
 class Query(msgspec.Struct, frozen=True):

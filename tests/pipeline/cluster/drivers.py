@@ -60,7 +60,7 @@ def stalling_fleet(master, address, client, options, rows_max, lake, reports):
         result = run_task(task, item)
         context = TaskContext.get()
         name = f"{context.stageId()}.{context.partitionId()}"
-        is_merge = context.getLocalProperty("spark.job.description") == "maintenance of tables"
+        is_merge = "maintenance of tables" in context.getLocalProperty("spark.job.description")
         report = Path(reports, "merge.stalled" if is_merge else "batch.stalled")
         if context.attemptNumber():
             Path(reports, f"{name}.repeated").touch()

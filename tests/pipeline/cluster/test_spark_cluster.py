@@ -5,10 +5,13 @@ The reference fleet is here too, so that it shares the cluster.
 
 import gzip
 import json
+import re
 import sys
 import time
 import uuid
-from contextlib import ExitStack
+from collections import defaultdict
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import msgspec
@@ -126,6 +129,45 @@ def test_workers_without_the_libraries_decode_widen_and_upsert(cluster, lake, se
         assert driver.wait() == 0, cluster.log()
     rows = lake.read_arrow("encoded").to_pylist()
     assert {row["_key"]: row["data"] for row in rows} == {b"a": 2, b"c": 1, b"d": 0.5}
+
+
+@pytest.mark.needs("root", "seaweedfs")
+def test_an_ingest_has_a_ui_names_its_jobs_and_follows_spark_defaults(
+    cluster, lake, servers, orders, tmp_path
+):
+    (events := tmp_path / "events").mkdir()
+    defaults = {
+        "spark.master": cluster.url,
+        "spark.cores.max": "1",
+        "spark.executor.memory": "600m",
+        "spark.eventLog.enabled": "true",
+        "spark.eventLog.dir": str(events),
+        "spark.eventLog.compress": "false",
+        "spark.eventLog.rolling.enabled": "false",
+    }
+    (tmp_path / "spark-defaults.conf").write_text("\n".join(map(" ".join, defaults.items())))
+    line = f"ingest --address {servers} --topic {orders} --table named --lake {lake.root} --follow"
+    variables = (f"SPARK_CONF_DIR={tmp_path}", "SPARK_LOCAL_IP=127.0.0.1")
+    driver = cluster.start_driver("env", *variables, "orderwire", *line.split())
+    while "named" not in lake.tables() or not lake.rows("named"):
+        assert driver.poll() is None, cluster.log()
+        time.sleep(0.3)
+    address = re.findall(r"UI is at http://\S+:(\d+)", (cluster.folder / "driver.log").read_text())
+    with closing(HTTPConnection("127.0.0.1", int(address[-1]))) as ui:
+        ui.request("GET", "/api/v1/applications")
+        assert [each["name"] for each in json.load(ui.getresponse())] == ["orderwire-ingest"]
+    driver.terminate()
+    assert driver.wait() == 0, cluster.log()
+
+    logged_events = defaultdict(list)
+    for event in map(json.loads, next(events.glob("app-*")).read_text().splitlines()):
+        logged_events[event["Event"].removeprefix("SparkListener")].append(event)
+    assert defaults.items() <= logged_events["EnvironmentUpdate"][0]["Spark Properties"].items()
+    assert len(logged_events["ExecutorAdded"]) == 1
+    check, *jobs = (job["Properties"]["spark.job.description"] for job in logged_events["JobStart"])
+    offsets = f"{orders}/0 offsets 0 to 149, {orders}/1 offsets 0 to 149"
+    assert check.endswith("check the libraries of executors")
+    assert jobs == [f"ingest into table named; {offsets}; batch 0; decode"]
 
 
 @pytest.fixture(scope="module")

@@ -12,6 +12,7 @@ from polling import DEADLINE_S
 from pyspark.sql.types import StructType, VariantType
 
 from orderwire.pipeline.errors import DataLossError, OptionError, PipelineError, UnknownTopicError
+from orderwire.pipeline.log import offsets
 from orderwire.pipeline.log.kafka_client import KafkaClient
 
 CELSIUS = struct(celsius=pa.float64())
@@ -222,3 +223,16 @@ def test_a_topic_has_watermarks_as_soon_as_it_is_listed(servers, site):
                 assert not created.done() or created.result() is None
             assert [*client.bounds(client.partitions([name])).values()] == [(0, 0)]
             created.result(DEADLINE_S)
+
+
+def test_a_backlog_is_divided_unless_its_records_are_copied(servers, new_topic, load, monkeypatch):
+    monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_ROWS_MAX", 30)
+    busy, *quiet = topics = [new_topic("backlog", 1) for _ in range(4)]
+    produce(servers, busy, *(b'{"celsius": %d}' % number for number in range(97)))
+    for topic in quiet:
+        produce(servers, topic, b'{"celsius": -1}')
+    typed = load(",".join(topics), CELSIUS)
+    assert [offsets.size(task.work.ranges) for task in typed.tasks()] == [25] * 4
+    assert sorted(column(typed.read(), "celsius")) == [-1, -1, -1, *range(97)]
+    copied = load(",".join(topics), None, struct(value=pa.binary()), decode=None)
+    assert sorted(offsets.size(task.work.ranges) for task in copied.tasks()) == [1, 1, 1, 97]

@@ -301,3 +301,20 @@ def test_a_stalled_ingest_of_files_repeats_no_message(tmp_path, monkeypatch):
         done = ingest_files(inline_spark(), lake := Lake(tmp_path / "lake"), files[0])
     assert lake.rows("a") == 2
     assert "another ingest of files has committed" in done.damage[0]
+
+
+@only("typed", "raw")
+def test_a_backlog_is_divided_among_the_slots_that_exist_by_then(plant, monkeypatch):
+    def polls():
+        monkeypatch.setattr(type(plant.spark.sparkContext), "defaultParallelism", 4)
+        plant.write(quiet, 4)
+        plant.fields = {"image": "x" * 250_000}
+        plant.write(busy, 40)
+        yield
+
+    busy, quiet = plant.add_topic(), plant.add_topic()
+    plant.ingest(Polls(polls()))
+    lake = Lake(plant.root)
+    files = lake.statistics("plant" if plant.kind == "typed" else "raw_messages").values()
+    assert [file["num_records"] for file in files] == [11] * 4
+    assert plant.stored() == list(range(44))

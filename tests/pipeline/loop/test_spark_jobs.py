@@ -1,20 +1,30 @@
 """Spark's tasks decode every batch, however small, and its UI names the jobs."""
 
 import sys
+import threading
 import zipfile
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 from lake_harness.plant import Plant, Polls
+from polling import DEADLINE_S
+from pyspark import TaskContext
 
 from orderwire.pipeline.log.offsets import OffsetRange, describe_offsets
-from orderwire.pipeline.spark.jobs import map_tasks
+from orderwire.pipeline.spark.jobs import described, map_tasks
 
 TITLES = {
     "typed": "table plant",
     "raw": "table raw_messages",
     "upsert": "table plant",
     "fleet": "a table per topic",
+}
+STAGES = {
+    "typed": ["decode"],
+    "raw": ["copy records"],
+    "upsert": ["decode", "ranking", "comparison", "upsert"],
+    "fleet": ["divide", "decode"],
 }
 
 
@@ -46,13 +56,30 @@ def test_one_record_is_a_described_job_and_an_idle_poll_is_none(
         plant.write(where)
         plant.ingest()
         jobs = descriptions(spark, group)[earlier:]
-        assert set(jobs) == {f"ingest into {TITLES[kind]}: {where[0]}/0 offsets 2 to 2"}
-        assert len(jobs) == 1 or kind in ("upsert", "fleet")
+        batch = f"ingest into {TITLES[kind]}; {where[0]}/0 offsets 2 to 2; batch 1; "
+        assert all(each.startswith(batch) for each in jobs)
+        assert [each.removeprefix(batch) for each in jobs] == STAGES[kind]
 
         plant.ingest(Polls(iter([None])))
         assert len(descriptions(spark, group)) == earlier + len(jobs)
         assert spark.sparkContext.getLocalProperty("spark.job.description") == "the caller's own"
         assert plant.stored() == [0, 1, 2]
+
+
+@pytest.mark.spark
+def test_threads_describe_their_own_jobs(spark):
+    both = threading.Barrier(2)
+
+    def own_description(_):
+        return TaskContext.get().getLocalProperty("spark.job.description")
+
+    def run(name):
+        with described(spark, name):
+            both.wait(DEADLINE_S)
+            return map_tasks(spark, own_description, [0])
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(run, "ab")) == [["a; own description"], ["b; own description"]]
 
 
 def test_a_description_names_only_the_first_partitions():

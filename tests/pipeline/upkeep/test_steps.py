@@ -57,7 +57,7 @@ def watch_jobs(spark, monkeypatch, before=lambda tasks: None):
     parallelize = context.parallelize
 
     def watched(tasks, slices):
-        if context.getLocalProperty("spark.job.description") == "maintenance of tables":
+        if "maintenance of tables; " in context.getLocalProperty("spark.job.description"):
             sizes.append(len(tasks))
             before(tasks)
         return parallelize(tasks, slices)

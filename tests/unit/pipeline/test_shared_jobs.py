@@ -18,9 +18,9 @@ def jobs(monkeypatch):
     """The items of each task of each job."""
     seen, map_tasks = [], steps.map_tasks
 
-    def observed(spark, function, tasks):
+    def observed(spark, function, tasks, stage):
         seen.append([[item for _, calls in bundles for _, item in calls] for bundles in tasks])
-        return map_tasks(spark, function, tasks)
+        return map_tasks(spark, function, tasks, stage)
 
     monkeypatch.setattr(steps, "map_tasks", observed)
     return seen

@@ -16,7 +16,7 @@ from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.options.server import monitor, server_command
-from orderwire.cli.options.spark import MASTER, session
+from orderwire.cli.options.spark import MASTER, chosen_master, session
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
@@ -157,7 +157,8 @@ def command(
             kill_jvm()
         return EXIT_FAILED if has_failed else EXIT_GOOD
 
-    with listener, session("sql", master, more=spark_settings(master), optimizing=True) as spark:
+    more = spark_settings(chosen_master(master))
+    with listener, session("sql", master, more=more, optimizing=True) as spark:
         disable_error_logs(spark)
         run_until_stopped(work)
 

@@ -9,7 +9,14 @@ import click
 
 from orderwire.cli.lake.formats import FORMATS
 from orderwire.cli.options.paths import StoragePath
-from orderwire.cli.options.spark import JSON, MASTER, fail, has_session_options, session
+from orderwire.cli.options.spark import (
+    JSON,
+    MASTER,
+    chosen_master,
+    fail,
+    has_session_options,
+    session,
+)
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.kernel import OrderwireError
@@ -104,7 +111,7 @@ def _with_spark(lake: Lake, statement: str, time_zone: str, master: str) -> Rows
         worker_settings,
     )
 
-    with session("sql", master, more=worker_settings(master)) as spark:
+    with session("sql", master, more=worker_settings(chosen_master(master))) as spark:
         disable_error_logs(spark)
         return stored_rows(run_statement(spark, lake, statement, time_zone), time_zone)
 

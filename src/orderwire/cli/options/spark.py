@@ -9,7 +9,6 @@ from typing import Any, NoReturn, TypeVar
 
 import click
 from click.core import ParameterSource
-from msgspec.structs import replace
 
 from orderwire.cli.shell.output import EXIT_FAILED, progress
 
@@ -44,6 +43,18 @@ def _has_one_core() -> bool:
     return hasattr(os, "sched_getaffinity") and len(os.sched_getaffinity(0)) == 1
 
 
+def chosen_master(master: str) -> str:
+    """Return the master of a command's session, given the value of --master."""
+    from orderwire.pipeline.spark.session import choose_master
+
+    context = click.get_current_context(silent=True)
+    source = context.get_parameter_source("master") if context else None
+    is_default = source is ParameterSource.DEFAULT
+    if is_default and master == _TWO_TASKS and _has_one_core():
+        master = "local[1]"  # a second worker would only take memory
+    return choose_master(master, is_default=is_default)
+
+
 def _is_not_from_py4j(record: logging.LogRecord) -> bool:
     """Return whether to keep a log record. This filter drops those of Py4J.
 
@@ -73,17 +84,18 @@ def session(
 
     progress("starting Spark …")
     logging.getLogger().addFilter(_is_not_from_py4j)
-    settings = SessionSettings(
-        name=f"orderwire-{name}", master=master, more=more or {}, optimizing=optimizing
-    )
+    master = chosen_master(master)
+    chosen = {**(more or {}), "spark.master": master}
     context = click.get_current_context(silent=True)
-    is_default = context and context.get_parameter_source("master") is ParameterSource.DEFAULT
-    if is_default and master == _TWO_TASKS and _has_one_core():
-        settings = replace(settings, master="local[1]")  # a second worker would only take memory
     if context and (memory_mib := context.meta.get(_MEMORY_KEY)):
-        settings = replace(settings, memory_mib=memory_mib)
+        chosen |= {f"spark.{role}.memory": f"{memory_mib}m" for role in ("driver", "executor")}
+    settings = SessionSettings(
+        name=f"orderwire-{name}", master=master, more=chosen, optimizing=optimizing
+    )
     try:
         with spark_session(settings) as spark:
+            if address := spark.sparkContext.uiWebUrl:
+                progress(f"Spark's UI is at {address}")
             yield spark
     except KeyboardInterrupt:
         progress("interrupted")

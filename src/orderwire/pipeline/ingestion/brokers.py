@@ -7,6 +7,7 @@ from orderwire.pipeline.log.anchors import Anchor, Anchors
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import (
     OffsetRange,
+    RecordBytes,
     TopicPartition,
     Watermarks,
     refuse_unanswered,
@@ -59,9 +60,9 @@ class Brokers:
         """Return whether each topic is compacted, as far as that is known."""
         return {}
 
-    def estimated_bytes(self, ranges: Sequence[OffsetRange]) -> int:
-        """Estimate the size of ranges from the records that `last_records` has found in them."""
-        return 0
+    def record_bytes(self) -> RecordBytes:
+        """Return the size of the record that `last_records` has found in each partition."""
+        return {}
 
     def close(self) -> None:
         """Close the connections."""
@@ -99,9 +100,9 @@ class NativeBrokers(Brokers):
         """Return whether each topic is compacted, if its settings may be read."""
         return self.client.compacted(topics)
 
-    def estimated_bytes(self, ranges: Sequence[OffsetRange]) -> int:
-        """Estimate the size of ranges from the records that `last_records` has found in them."""
-        return self.client.estimated_bytes(ranges)
+    def record_bytes(self) -> RecordBytes:
+        """Return the size of the record that `last_records` has found in each partition."""
+        return self.client.record_bytes
 
     def close(self) -> None:
         """Close the connections."""

@@ -137,7 +137,8 @@ class Loop:
     def run(self, *work: tuple[Wanted, Destination]) -> None:
         """Ingest each selection of topics into its destination. Raises PipelineError."""
         prepare_executors(self.spark)
-        with self._lag_reporter:
+        titles = " and ".join(destination.title for _, destination in work)
+        with self._lag_reporter, described(self.spark, f"ingest into {titles}"):
             self._run_through_outages(work)
 
     def _run_through_outages(self, work: Sequence[tuple[Wanted, Destination]]) -> None:
@@ -291,8 +292,7 @@ class Loop:
             return False
         try:
             batch = planner.plan(destination.admit(starts, ends))
-            description = f"ingest into {destination.title}: {describe_offsets(batch.ranges)}"
-            with described(self.spark, description):
+            with described(self.spark, describe_offsets(batch.ranges)):
                 destination.land(batch)
         except DataLossError as error:  # since the survey; the next one decides what to do
             raise InterferenceError(str(error)) from None

@@ -10,7 +10,7 @@ committed. `resume` decides how a new planner continues from there.
 
 import logging
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -31,7 +31,7 @@ from orderwire.pipeline.journal.journal import Append, Journal
 from orderwire.pipeline.journal.state import IngestCommit, Position, Skipped, named, replaced_logs
 from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log.exclusion import RecordFilter, all_records
-from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition
+from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, RecordBytes, TopicPartition
 from orderwire.pipeline.log.shares import Share
 from orderwire.pipeline.log.surveys import Survey, Surveyor
 from orderwire.pipeline.log.topic_probe import RecordDigest
@@ -49,8 +49,8 @@ class Batch:
     ranges: list[OffsetRange]
     states: dict[str, IngestCommit]
     """The topics that the commit changes, as they are after it."""
-    estimated_bytes: int = 0
-    """Their size, if each is as large as the last one of its partition."""
+    record_bytes: RecordBytes = field(default_factory=dict)
+    """The size of each partition's last record, which stands for the others."""
     arrivals: list[Parcel] | None = None
     """Their numbers, if the tasks have reported them. Otherwise the new files are read."""
 
@@ -169,7 +169,7 @@ class Planner:
         batch = Batch([OffsetRange(*where, at.end, ends[where]) for where, at in old.items()], {})
         floors = {where: max(at.end, bounds[where].low) for where, at in old.items()}
         found = anchors.find(self.brokers.last_records, floors, {p: ends[p] for p in old})
-        batch.estimated_bytes = self.brokers.estimated_bytes(batch.ranges)
+        batch.record_bytes = self.brokers.record_bytes()
         for topic in sorted(self.unrecorded.union(batch.topics)):
             self.include(batch, topic)
         for where, at in old.items():

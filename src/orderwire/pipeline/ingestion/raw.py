@@ -22,7 +22,7 @@ from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.log import shares
 from orderwire.pipeline.log.offsets import Offsets
 from orderwire.pipeline.spark import compat
-from orderwire.pipeline.spark.jobs import map_tasks
+from orderwire.pipeline.spark.jobs import described, map_tasks
 from orderwire.pipeline.storage import lake_files
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
@@ -61,7 +61,11 @@ class RawMessages(Destination):
         self.lake = lake
         has_jvm = compat.has_jvm(spark)
         self._is_copied = self.table == RAW and has_jvm and source.format == OWN_FORMAT
-        self._cores = spark.sparkContext.defaultParallelism if has_jvm else 1
+
+    @property
+    def _cores(self) -> int:
+        """The number of task slots, which changes as a cluster's executors come and go."""
+        return self.spark.sparkContext.defaultParallelism if compat.has_jvm(self.spark) else 1
 
     @property
     def title(self) -> str:
@@ -134,9 +138,10 @@ class RawMessages(Destination):
         number = journal.claim()
         folder = journal.folder(number)
         client = tuple(self.source.native_settings().items())
-        parts = shares.divide(client, batch.ranges, batch.estimated_bytes, self._cores)
+        parts = shares.divide(client, batch.ranges, batch.record_bytes, self._cores)
         task = partial(copy_records, folder, planner.record_filter)
-        reports = map_tasks(self.spark, task, planner.without_known(parts))
+        with described(self.spark, f"batch {number}"):
+            reports = map_tasks(self.spark, task, planner.without_known(parts))
         rows = {name: count for written, _ in reports for name, count in written.items()}
         batch.arrivals = [parcel for _, parcels in reports for parcel in parcels]
         with self.lake.files_lock(RAW):

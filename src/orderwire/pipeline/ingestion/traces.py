@@ -25,6 +25,7 @@ from orderwire.pipeline.ingestion.writer import trace_lock
 from orderwire.pipeline.journal.journal import DESTS, EVENTS, RAW
 from orderwire.pipeline.journal.log import Skipped
 from orderwire.pipeline.journal.records import APPLICATION
+from orderwire.pipeline.spark.jobs import described
 from orderwire.pipeline.storage.lake import Lake, spark_schema
 from orderwire.pipeline.storage.lake_files import read_parquet, write_parquet
 from orderwire.pipeline.storage.statistics import is_within
@@ -162,6 +163,7 @@ class Traces(RawMessages):
         with trace_lock(lake), ExitStack() as held:
             self._finish_last_batch()
             number = planner.journal.claim()
+            held.enter_context(described(self.spark, f"batch {number}; store events"))
             events = None
             if messages is not None:
                 for topic in batch.topics if skip_bad else ():

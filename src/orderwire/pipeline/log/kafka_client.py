@@ -198,7 +198,8 @@ class KafkaClient:
         self._servers = given.get("bootstrap.servers", "")
         self._given = given
         self._admin: AdminClient | None = None
-        self._record_bytes: dict[TopicPartition, int] = {}
+        self.record_bytes: dict[TopicPartition, int] = {}
+        """The size of the record that `last_records` has found in each partition."""
 
     def _admin_client(self) -> AdminClient:
         if self._admin is None:  # an idle client is false, because its length is 0
@@ -255,13 +256,8 @@ class KafkaClient:
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
         """Identify the last record of each range that has one."""
         records = self.last_polled(wanted)
-        self._record_bytes |= {where: len(record) for where, record in records.items()}
+        self.record_bytes |= {where: len(record) for where, record in records.items()}
         return {where: anchor_of(record) for where, record in records.items()}
-
-    def estimated_bytes(self, ranges: Iterable[OffsetRange]) -> int:
-        """Estimate the size of ranges from the records that `last_records` has found in them."""
-        sizes = self._record_bytes
-        return sum((each.end - each.start) * sizes.get(each.where, 0) for each in ranges)
 
     def last_polled(self, wanted: list[OffsetRange]) -> dict[TopicPartition, Polled]:
         """Return the last record of each range that has one, reading all ranges at once."""

@@ -4,8 +4,10 @@ Pure functions: no Spark, no network.  An end offset is exclusive everywhere.  I
 offsets are `{"topic": {"0": 12, "1": 9}}`.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
+from math import ceil
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -19,6 +21,8 @@ LATEST = -1
 """Special values for the two watermarks in the JSON of `startingOffsets` and `endingOffsets`."""
 LOGS_KEY = "#logs"
 """An extra key in a checkpoint's offsets (see `source.positions`). No topic has this name."""
+_EXCESS_MAX = 0.15
+"""By how much of an even share a range may exceed it without being split."""
 
 
 class TopicPartition(NamedTuple):
@@ -72,6 +76,8 @@ class Loss(NamedTuple):
 
 Offsets: TypeAlias = Mapping[TopicPartition, int]
 Bounds: TypeAlias = Mapping[TopicPartition, Watermarks]
+RecordBytes: TypeAlias = Mapping[TopicPartition, int]
+"""The estimated size of each partition's records."""
 Wanted: TypeAlias = Literal["earliest", "latest"] | Offsets
 """An option's value: one watermark for all partitions, or an offset for each."""
 
@@ -211,22 +217,71 @@ def size(wanted: Iterable[OffsetRange]) -> int:
     return sum(each.end - each.start for each in wanted)
 
 
-def split(wanted: Iterable[OffsetRange], partitions_min: int | None) -> list[OffsetRange]:
-    """Split ranges into about `partitions_min` pieces of similar size.
+def estimated_bytes(wanted: Iterable[OffsetRange], record_bytes: RecordBytes) -> int:
+    """Return the size of these ranges, as far as that of their records is known."""
+    return sum((each.end - each.start) * record_bytes.get(each.where, 0) for each in wanted)
+
+
+def split(
+    wanted: Iterable[OffsetRange], partitions_min: int | None, sizes: RecordBytes | None = None
+) -> list[OffsetRange]:
+    """Split each range that clearly exceeds one in `partitions_min` of all offsets or bytes.
 
     A piece has at least one record. With None, each partition keeps a single range.
     """
     whole = list(wanted)
     total = size(whole)
-    if partitions_min is None or len(whole) >= partitions_min or not total:
+    if partitions_min is None or not total:
         return whole
+    record_bytes = sizes or {}
+    total_bytes = estimated_bytes(whole, record_bytes) or 1
     pieces = []
-    for topic, partition, start, end in whole:
-        rows = end - start
-        count = max(1, min(rows, round(rows * partitions_min / total)))
-        cuts = [start + rows * i // count for i in range(count + 1)]
-        pieces += [OffsetRange(topic, partition, a, b) for a, b in pairwise(cuts)]
+    for each in whole:
+        rows = each.end - each.start
+        share = max(rows / total, estimated_bytes([each], record_bytes) / total_bytes)
+        count = max(1, min(rows, ceil(share * partitions_min - _EXCESS_MAX)))
+        cuts = [each.start + rows * i // count for i in range(count + 1)]
+        pieces += [each._replace(start=a, end=b) for a, b in pairwise(cuts)]
     return pieces
+
+
+def balance(
+    wanted: Iterable[OffsetRange], count: int, record_bytes: RecordBytes
+) -> list[list[OffsetRange]]:
+    """Divide ranges into `count` parts that have equal numbers of both offsets and bytes.
+
+    The offsets are thus balanced even if the estimated sizes are wrong. A part has at most one
+    range per partition, and a partition's offsets ascend from part to part.
+    """
+    left = sorted(wanted, key=lambda each: (record_bytes.get(each.where, 0), each))
+    parts = []
+    for remaining in range(min(count, size(left)), 0, -1):
+        taken = list(zip(left, _average_run(left, remaining, record_bytes), strict=True))
+        parts.append(sorted(r._replace(end=r.start + rows) for r, rows in taken if rows))
+        left = [r._replace(start=r.start + rows) for r, rows in taken if r.start + rows < r.end]
+    return parts
+
+
+def _average_run(by_size: Sequence[OffsetRange], parts: int, sizes: RecordBytes) -> list[int]:
+    """Return how many records of each range make up one of `parts` equal parts.
+
+    With the records in the order of their size, the bytes of a run of fixed length grow with its
+    position. A binary search finds the run whose bytes are closest to the average.
+    """
+    edges = [0, *accumulate(each.end - each.start for each in by_size)]
+    bytes_at = [0, *accumulate(estimated_bytes([each], sizes) for each in by_size)]
+    length = edges[-1] // parts
+
+    def bytes_before(position: int) -> int:
+        at = bisect_left(edges, position, 1)
+        return bytes_at[at] - (edges[at] - position) * sizes.get(by_size[at - 1].where, 0)
+
+    def excess(first: int) -> int:
+        return parts * (bytes_before(first + length) - bytes_before(first)) - bytes_at[-1]
+
+    found = bisect_left(range(edges[-1] - length), 0, key=excess)
+    first = min(found, max(0, found - 1), key=lambda each: abs(excess(each)))
+    return [max(0, min(end, first + length) - max(start, first)) for start, end in pairwise(edges)]
 
 
 def limit_size(wanted: Iterable[OffsetRange], rows_max: int | None) -> list[OffsetRange]:

@@ -15,15 +15,18 @@ from orderwire.pipeline.log.arrow import mixed_batches, record_batches
 from orderwire.pipeline.log.client import ReadLimits, TopicClient, fewer_collections
 from orderwire.pipeline.log.exclusion import RecordFilter, all_records
 from orderwire.pipeline.log.kafka_client import CLIENTS, Epochs, KafkaClient, Polled
-from orderwire.pipeline.log.offsets import OffsetRange
+from orderwire.pipeline.log.offsets import OffsetRange, RecordBytes
 from orderwire.pipeline.log.outages import despite_outages
 from orderwire.pipeline.spark.sizes import BATCH_BYTES, TASKS_PER_CORE
 
 CLIENT_IDLE_MS = 60_000
-TASK_ROWS_MIN = 100_000
 ONE_TASK_ROWS_MAX = 100_000
 ONE_TASK_BYTES_MAX = 8 << 20
 """A batch within both limits is one task, because more tasks and files cost more than they save."""
+TASKS_MIN = 4
+"""Any larger batch can use this many cores."""
+TASK_ROWS_MIN = ONE_TASK_ROWS_MAX // TASKS_MIN
+TASK_BYTES_MIN = ONE_TASK_BYTES_MAX // TASKS_MIN
 SHORT_RANGE_ROWS = 2_000
 """Shorter ranges are read together, because starting a read costs more than their records."""
 
@@ -49,22 +52,37 @@ class Share:
             CLIENTS.give_back(client, CLIENT_IDLE_MS)
 
 
+def fits_one_task(ranges: Sequence[OffsetRange], record_bytes: RecordBytes) -> bool:
+    """Return whether a further task would cost more than it saves."""
+    size_bytes = offsets.estimated_bytes(ranges, record_bytes)
+    return offsets.size(ranges) <= ONE_TASK_ROWS_MAX and size_bytes <= ONE_TASK_BYTES_MAX
+
+
 def divide(
     client: Settings,
     ranges: Sequence[OffsetRange],
-    estimated_bytes: int,
+    record_bytes: RecordBytes,
     cores: int,
     task_rows_min: int = TASK_ROWS_MIN,
 ) -> list[Share]:
-    """Divide ranges among tasks. A range is split only if each task gets `task_rows_min` rows."""
-    rows = offsets.size(ranges)
-    if ranges and rows <= ONE_TASK_ROWS_MAX and estimated_bytes <= ONE_TASK_BYTES_MAX:
+    """Divide ranges into up to one task per core, by size.
+
+    A range is split only if each task gets `task_rows_min` rows or `TASK_BYTES_MIN`.
+    """
+    if ranges and fits_one_task(ranges, record_bytes):
         return [Share(client, ranges)]
+    by_bytes = offsets.estimated_bytes(ranges, record_bytes) // TASK_BYTES_MIN
+    count = min(cores, max(offsets.size(ranges) // task_rows_min, by_bytes))
+    parts = offsets.balance(ranges, count, record_bytes) if count > 1 else unsplit(ranges, cores)
+    return [Share(client, each) for each in parts]
+
+
+def unsplit(ranges: Sequence[OffsetRange], cores: int) -> list[list[OffsetRange]]:
+    """Divide ranges among tasks, so that each partition stays in one."""
     if len(ranges) <= TASKS_PER_CORE * cores:
-        pieces = offsets.split(ranges, min(cores, rows // task_rows_min))
-        return [Share(client, [each]) for each in pieces]
+        return [[each] for each in ranges]
     by_size = sorted(ranges, key=lambda each: each.end - each.start)
-    return [Share(client, sorted(by_size[at::cores])) for at in range(cores)]
+    return [sorted(by_size[at::cores]) for at in range(cores)]
 
 
 def read_ranges(

@@ -71,13 +71,13 @@ def complete(spark: "SparkSession | None", work: Work[T]) -> T:
 def _on_spark(spark: "SparkSession", tasks: Sequence[Task]) -> list[Any]:
     # Imported here, because the commands that start no session do without PySpark.
     from orderwire.pipeline.spark.failures import FAILURES, cause_of
-    from orderwire.pipeline.spark.jobs import described, map_tasks
+    from orderwire.pipeline.spark.jobs import described, map_tasks, stage_of
     from orderwire.pipeline.spark.shipping import prepare_executors
 
     try:
         prepare_executors(spark)
         with described(spark, "maintenance of tables"):
-            return map_tasks(spark, outcome_of, tasks)
+            return map_tasks(spark, outcome_of, tasks, stage_of(tasks))
     except FAILURES as error:
         _, cause = cause_of(error)
         return [PipelineError(f"the Spark job of maintenance failed: {cause}")] * len(tasks)

@@ -21,10 +21,12 @@ from orderwire.pipeline.queries.names import table_names as table_names
 from orderwire.pipeline.queries.plans import Outline, ParsedQuery, Reference
 from orderwire.pipeline.queries.rows import Columns
 from orderwire.pipeline.spark import compat
+from orderwire.pipeline.spark.user_settings import user_settings
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.scans import LOOKUPS
 from orderwire.pipeline.storage.snapshot import Snapshot
 
+_PARTITIONS = "spark.sql.shuffle.partitions"
 _DESCRIBE = re.compile(
     r"\s*desc(?:ribe)?\s+(?:table\s+)?(\S+(?:\s+version\s+as\s+of\s+\d+)?)", re.IGNORECASE
 )
@@ -101,9 +103,10 @@ class LakeSession:
             LOOKUPS: "true",
             "spark.sql.variable.substitute": "false",
             "spark.sql.parser.eagerEvalOfUnresolvedInlineTable": "false",
-            # To sort into several partitions, Spark reads its input twice. Two cores gain nothing.
-            "spark.sql.shuffle.partitions": str(max(1, spark.sparkContext.defaultParallelism // 2)),
         }
+        if _PARTITIONS not in user_settings():
+            # To sort into several partitions, Spark reads its input twice. Two cores gain nothing.
+            settings[_PARTITIONS] = str(max(1, spark.sparkContext.defaultParallelism // 2))
         for name, value in settings.items():
             self._session.conf.set(name, value)
 

@@ -1,7 +1,6 @@
 """What the batch and stream readers share: from ranges to tasks, and from those to Arrow."""
 
 import logging
-import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
@@ -164,18 +163,25 @@ class Reading:
 
     def _divided(
         self, client: TopicClient, wanted: Sequence[OffsetRange]
-    ) -> list[Sequence[OffsetRange]]:
+    ) -> Sequence[Sequence[OffsetRange]]:
         options = self.options
-        is_chosen = options.partitions_min is not None or options.task_rows_max is not None
-        if is_chosen or (not options.named and len(wanted) <= OWN_TASKS_MAX):
+        sizes = client.record_bytes if isinstance(client, KafkaClient) else {}
+        if options.partitions_min is not None or options.task_rows_max is not None:
             limited = plan.limit_size(wanted, options.task_rows_max)
-            return [[each] for each in plan.split(limited, options.partitions_min)]
-        size = client.estimated_bytes(wanted) if isinstance(client, KafkaClient) else 0
+            return [[each] for each in plan.split(limited, options.partitions_min, sizes)]
+        is_small = shares.fits_one_task(wanted, sizes)
         # A source does not know the cluster, so it assumes as many cores as the records can use.
-        cores = max(plan.size(wanted) / shares.TASK_ROWS_MIN, size / shares.ONE_TASK_BYTES_MAX)
-        # A partition stays in one task, which keeps its order.
-        parts = shares.divide(options.client, wanted, size, ceil(cores), task_rows_min=sys.maxsize)
-        return [each.ranges for each in parts]
+        # One unusually large record makes a partition's estimated size far too large.
+        by_bytes = plan.estimated_bytes(wanted, sizes) / shares.ONE_TASK_BYTES_MAX
+        cores = ceil(
+            max(plan.size(wanted) / shares.ONE_TASK_ROWS_MAX, min(by_bytes, OWN_TASKS_MAX))
+        )
+        if options.decode is not None and not is_small:
+            return plan.balance(wanted, shares.TASKS_MIN * ceil(cores / shares.TASKS_MIN), sizes)
+        # As in Spark's connector, a job that copies records keeps the order of each partition.
+        if not options.named and len(wanted) <= OWN_TASKS_MAX:
+            return [[each] for each in wanted]
+        return [wanted] if is_small else shares.unsplit(wanted, cores)
 
     def batches(self, client: TopicClient, work: Work) -> Iterator[pa.RecordBatch]:
         """Yield the rows of a task."""

@@ -19,7 +19,6 @@ from pathlib import Path
 
 import msgspec
 from py4j.protocol import Py4JError  # type: ignore[import-untyped]
-from pyspark import SparkConf
 from pyspark.sql import SparkSession
 
 from orderwire.kernel.java import find_java
@@ -28,6 +27,7 @@ from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.home import use_installed_pyspark
 from orderwire.pipeline.spark.pools import is_stopped
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
+from orderwire.pipeline.spark.user_settings import conf_folder, is_submitted, user_settings
 
 _LOCAL = re.compile(r"local(\[|$|-cluster)")
 _SOCKET_FOLDER_BYTES_MAX = 60  # a socket's path holds 104 bytes, and Spark's file names take 43
@@ -36,6 +36,7 @@ _SMALL_JVM = (
     *("-XX:+UnlockExperimentalVMOptions", "-XX:TrimNativeHeapInterval=10000"),
 )
 """Grow the heap only as needed, and return freed native memory. Spark ignores unknown flags."""
+_JAVA_OPTIONS = "spark.driver.extraJavaOptions"
 _EXIT_OUT_OF_MEMORY = 52
 _EXIT_SECONDS = 30
 """Longest wait for the exit status of a JVM that is shutting down."""
@@ -61,7 +62,7 @@ class SessionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     scratch: str | None = None
     """Folder for shuffle files, the warehouse and temporary data; None uses a temporary one."""
     more: Mapping[str, str] = {}
-    """Spark settings that override ours."""
+    """Spark settings that override all others."""
 
 
 def check_java() -> int:
@@ -71,15 +72,16 @@ def check_java() -> int:
 
 def spark_settings(settings: SessionSettings, scratch: Path) -> dict[str, str]:
     """Return a session's Spark configuration: our defaults, overridden by `settings.more`."""
-    flags = [f"-Dlog4j2.configurationFile={_log_settings().as_uri()}"]
-    flags += [f"-Djava.io.tmpdir={scratch / 'tmp'}", f"-Dderby.system.home={scratch / 'derby'}"]
+    flags = [f"-Djava.io.tmpdir={scratch / 'tmp'}", f"-Dderby.system.home={scratch / 'derby'}"]
+    if not (conf_folder() / "log4j2.properties").exists():
+        flags += [f"-Dlog4j2.configurationFile={_log_settings().as_uri()}"]
     if settings.quick:
         flags += [] if settings.optimizing else ["-XX:TieredStopAtLevel=1"]
         flags += ["-XX:+UseSerialGC", "-Xshare:auto", *_SMALL_JVM]
     ours = {
         "spark.app.name": settings.name,
         "spark.driver.memory": f"{settings.memory_mib}m",
-        "spark.driver.extraJavaOptions": shlex.join(flags),
+        _JAVA_OPTIONS: shlex.join(flags),
         "spark.log.structuredLogging.enabled": "false",
         "spark.sql.adaptive.enabled": str(settings.adaptive).lower(),
         "spark.sql.execution.arrow.maxBytesPerBatch": str(BATCH_BYTES),
@@ -90,7 +92,7 @@ def spark_settings(settings: SessionSettings, scratch: Path) -> dict[str, str]:
         "spark.sql.streaming.stateStore.providerClass": (
             "org.apache.spark.sql.execution.streaming.state.RocksDBStateStoreProvider"
         ),
-        "spark.ui.enabled": "false",
+        "spark.ui.enabled": str(not _LOCAL.match(settings.master)).lower(),
         "spark.ui.showConsoleProgress": "false",
     }
     if _LOCAL.match(settings.master):
@@ -105,12 +107,37 @@ def spark_settings(settings: SessionSettings, scratch: Path) -> dict[str, str]:
     return ours | compat.SESSION_SETTINGS | dict(settings.more)
 
 
+def choose_master(master: str, *, is_default: bool) -> str:
+    """Internal: let `spark.master` replace a default, and under spark-submit any local master."""
+    is_replaced = is_default or (is_submitted() and _LOCAL.match(master))
+    return user_settings().get("spark.master", master) if is_replaced else master
+
+
+def _merged_settings(
+    settings: SessionSettings, scratch: Path, sockets: Mapping[str, str]
+) -> dict[str, str]:
+    """Return `spark_settings` without the defaults that the user's own settings replace."""
+    given = user_settings()
+    options = given.get(_JAVA_OPTIONS, "")
+    if "-X" in options + given.get("spark.driver.defaultJavaOptions", ""):
+        settings = msgspec.structs.replace(settings, quick=False)  # Java refuses two collectors
+    ours = spark_settings(settings, scratch) | sockets
+    usual = SessionSettings(name=settings.name, master=settings.master)
+    defaults = spark_settings(usual, scratch) | sockets
+    merged = {k: v for k, v in ours.items() if k not in given or v != defaults.get(k)}
+    merged[_JAVA_OPTIONS] = f"{ours[_JAVA_OPTIONS]} {options}"
+    if "spark.driver.host" in given:  # the driver must listen there
+        merged.pop("spark.driver.bindAddress", None)
+    return merged | dict(settings.more)
+
+
 @contextmanager
 def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSession]:
     """Start a session and yield it; then stop it and remove its temporary scratch folder.
 
     Use one session per process: Spark's sessions share a JVM, so a second one keeps the first one's
-    memory and flags. Under spark-submit, its master and settings replace the defaults.
+    memory and flags. The settings of spark-submit, `PYSPARK_SUBMIT_ARGS` and `spark-defaults.conf`
+    replace Orderwire's, except for those that `settings` changes from their defaults.
 
     Raises JavaMissingError before anything is started, and SparkMemoryError if the work fails
     because the JVM has run out of memory.
@@ -119,19 +146,14 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
     check_java()
     scratch = Path(settings.scratch or tempfile.mkdtemp(prefix="orderwire-spark-"))
     (scratch / "tmp").mkdir(parents=True, exist_ok=True)
-    submitted: dict[str, str] = {}
-    if "PYSPARK_GATEWAY_PORT" in os.environ:  # spark-submit has started the JVM
-        compat.connect_to_jvm()
-        submitted = dict(SparkConf().getAll())
-        master = submitted.pop("spark.master")
-        if _LOCAL.match(settings.master):
-            settings = msgspec.structs.replace(settings, master=master)
-    else:
-        _set_environment(local=bool(_LOCAL.match(settings.master)))
-    builder = SparkSession.builder.master(settings.master)
-    with _worker_sockets(settings.master) as sockets:
-        ours = spark_settings(settings, scratch) | sockets
-        for name, value in (ours | submitted | {**settings.more}).items():
+    is_default = settings.master == SessionSettings().master and "spark.master" not in settings.more
+    master = choose_master(settings.master, is_default=is_default)
+    settings = msgspec.structs.replace(settings, master=master)
+    if not is_submitted():
+        _set_environment(local=bool(_LOCAL.match(master)))
+    builder = SparkSession.builder.master(master)
+    with _worker_sockets(master) as sockets:
+        for name, value in _merged_settings(settings, scratch, sockets).items():
             builder = builder.config(name, value)
         session = builder.getOrCreate()
         try:

@@ -26,6 +26,7 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.spark import compat
+from orderwire.pipeline.spark.jobs import described
 from orderwire.trace.locations import S3_VARIABLES
 
 SHIPPED = "orderwire-source.zip"
@@ -59,7 +60,9 @@ def prepare_executors(spark: SparkSession, *libraries: str) -> bool:
             _ship(context, SHIPPED, package.parent, sources)
             _available[context] = set()
         if wanted := {*_REQUIRED, *_LIBRARIES, *libraries} - _available[context]:
-            for name in _missing(context, sorted(wanted)):
+            with described(spark, "check the libraries of executors"):
+                missing = _missing(context, sorted(wanted))
+            for name in missing:
                 installed = importlib.metadata.distribution(_DISTRIBUTIONS.get(name, name))
                 files = (Path(file) for file in installed.files or () if ".." not in file.parts)
                 _ship(context, f"orderwire-{name}.zip", Path(str(installed.locate_file(""))), files)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from pyspark.sql import SparkSession
 
-from orderwire.pipeline.spark.jobs import map_tasks
+from orderwire.pipeline.spark.jobs import map_tasks, stage_of
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE
 
 TASK_BYTES = 8 << 20
@@ -98,7 +98,9 @@ def _run_job(
     work = [(bundle.run, [calls[index] for index in bundle.indexes]) for bundle in bundles]
     sizes = [_cost_bytes(own) for _, own in work]
     groups = _balanced(sizes, TASKS_PER_CORE * spark.sparkContext.defaultParallelism)
-    reports = map_tasks(spark, call_each, [[work[number] for number in group] for group in groups])
+    stage = stage_of(request.function for request in requests if request.items)
+    tasks = [[work[number] for number in group] for group in groups]
+    reports = map_tasks(spark, call_each, tasks, stage)
     results: dict[int, Any] = {}
     for number, report in zip(chain(*groups), chain(*reports), strict=True):
         results.update(zip(bundles[number].indexes, report, strict=True))

@@ -113,15 +113,16 @@ def ingest_files(
     sources = SchemaSources({}, types=type_files)
     prepare_executors(spark, "lz4", "mcap", "zstandard")
     staging = lake.root / "_staging" / "bags" / uuid.uuid4().hex
-    with lake.lock("bags", "ingest of files"):
+    with lake.lock("bags", "ingest of files"), described(spark, "ingest of files"):
         remove_folder(staging.parent)
         ledger = Ledger(lake)
         run = _Run(spark, lake, ledger, staging, folders, known, robot, sources, retry_dead_letters)
         try:
-            for shares in run.rounds(paths):
+            for number, shares in enumerate(run.rounds(paths)):
                 remove_folder(staging)
                 reset_folder(staging)
-                run.land(shares)
+                with described(spark, f"batch {number}"):
+                    run.land(shares)
             run.record_coverage()
         finally:
             remove_folder(staging)
@@ -238,7 +239,8 @@ class _Run:
         context = self.spark.sparkContext
         cores = context.defaultParallelism
         surveys = context.parallelize(paths, min(len(paths), TASKS_PER_CORE * cores))
-        layouts = surveys.map(partial(survey, dict(self.ledger.cuts))).collect()
+        with described(self.spark, "survey"):
+            layouts = surveys.map(partial(survey, dict(self.ledger.cuts))).collect()
         self.layouts = dict(zip(paths, layouts, strict=True))
         total = sum(block.size for layout in layouts for block in layout.blocks)
         task_bytes = min(max(total // (2 * cores), TASK_BYTES_MIN), TASK_BYTES_MAX)
@@ -264,7 +266,8 @@ class _Run:
         runs = groupby(shares, lambda s: s.path if self.layouts[s.path].copied else s.folder)
         groups = [list(each) for _, each in runs]
         tasks = context.parallelize(groups, len(groups))
-        reports = chain(*tasks.map(partial(divide_all, finished, planned)).collect())
+        with described(self.spark, "divide"):
+            reports = chain(*tasks.map(partial(divide_all, finished, planned)).collect())
         finished.destroy()
         planned.destroy()
         divided = list(zip(shares, reports, strict=True))
@@ -322,7 +325,7 @@ class _Run:
             self.land_table(table, own, tables[table], undone.get(table, {}))
             for table, own in plans.items()
         ]
-        with described(self.spark, f"ingest of files into {len(works)} tables"):
+        with described(self.spark, f"{len(works)} tables"):
             run_together(self.spark, works)
 
     def land_table(

@@ -45,7 +45,7 @@ from orderwire.pipeline.journal.state import named
 from orderwire.pipeline.log import offsets, shares
 from orderwire.pipeline.log.offsets import Offsets
 from orderwire.pipeline.maintenance.upkeep import Upkeep
-from orderwire.pipeline.spark.jobs import map_tasks
+from orderwire.pipeline.spark.jobs import described, map_tasks
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS, Lake
 from orderwire.pipeline.storage.lake_files import sync_files
 from orderwire.pipeline.storage.staged_files import Extent, StagedSizes, find_extents
@@ -186,7 +186,7 @@ class Fleet(Destination):
         cores = self.spark.sparkContext.defaultParallelism
         client = tuple(self.options.source.native_settings().items())
         task_rows_min = 1 + min(shares.TASK_ROWS_MIN, self._rows_max // 8) // cores
-        parts = shares.divide(client, batch.ranges, batch.estimated_bytes, cores, task_rows_min)
+        parts = shares.divide(client, batch.ranges, batch.record_bytes, cores, task_rows_min)
         parts = self.planner.without_known(parts)
         shared = self.planner.shared
         kept = self.planner.record_filter
@@ -201,9 +201,10 @@ class Fleet(Destination):
         folder = self._staging(number)
         make_folder(folder)
         task = Divide(folder, self.options.table_per == "type", self._routes.known)
-        reports = map_tasks(self.spark, task, parts)
-        batch.arrivals = [parcel for report in reports for parcel in report.arrivals]
-        reports += self._divide_unrouted(task, reports)
+        with described(self.spark, f"batch {number}"):
+            reports = map_tasks(self.spark, task, parts)
+            batch.arrivals = [parcel for report in reports for parcel in report.arrivals]
+            reports += self._divide_unrouted(task, reports)
         tables: StagedSizes = {}
         for report in reports:
             for name, files in report.files.items():
@@ -245,7 +246,8 @@ class Fleet(Destination):
             retried = fleet.retried if name == REFUSED else ()
             parts = _parts(extents[name], part_bytes)
             changes[self._tables[name]] = Change(parts, number, retried, keeps_types)
-        self._commit_tables(changes)
+        with described(self.spark, f"batch {number}"):
+            self._commit_tables(changes)
         remove_folder(folder)
 
     def _part_bytes(self, total_bytes: int) -> int:

@@ -43,6 +43,7 @@ from orderwire.pipeline.log import shares
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange, Offsets
 from orderwire.pipeline.sequences.arrivals import Parcel
+from orderwire.pipeline.spark.jobs import described
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.spark.steps import Steps
 from orderwire.pipeline.storage.lake import Lake
@@ -85,7 +86,6 @@ class TypedTable(Landing, Destination):
         self.declared = assembly.declarations(self.options.payload)
         self.retry = self.options.retry_dead_letters
         self._client = tuple(self.options.source.native_settings().items())
-        self._cores = self.spark.sparkContext.defaultParallelism
         self._staged_letters = 0
         self._format = assembly.format_of(self.options.payload)
         self._reads_contexts = False
@@ -168,6 +168,11 @@ class TypedTable(Landing, Destination):
         return (yield from super().accept(schema, staged))
 
     @property
+    def _cores(self) -> int:
+        """The number of task slots, which changes as a cluster's executors come and go."""
+        return self.spark.sparkContext.defaultParallelism
+
+    @property
     def _kafka(self) -> KafkaClient:
         brokers = self.planner.brokers
         assert isinstance(brokers, NativeBrokers)
@@ -221,7 +226,7 @@ class TypedTable(Landing, Destination):
         planner.journal.check_fence()
         self._staged_letters = 0
         task = self._task(number, topics)
-        with ExitStack() as held:
+        with ExitStack() as held, described(self.spark, f"batch {number}"):
             if self.options.transform is not None or upsert:
                 folder = self.lake.path(self.table) / STAGING / uuid.uuid4().hex
                 make_folder(folder)
@@ -290,7 +295,7 @@ class TypedTable(Landing, Destination):
     def _inputs(
         self, task: DecodeTask, batch: Batch, retried: Mapping[str, list[str]]
     ) -> list[Part]:
-        new = shares.divide(self._client, batch.ranges, batch.estimated_bytes, self._cores)
+        new = shares.divide(self._client, batch.ranges, batch.record_bytes, self._cores)
         origins = letters_of(retried) or (new if task.upsert else self.planner.without_known(new))
         needs_names = task.extra == kinds.NAME_COLUMNS and not task.shared
         shared = self.planner.shared if needs_names else None

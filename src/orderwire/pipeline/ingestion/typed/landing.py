@@ -83,7 +83,7 @@ def append_stored(
     """
     landing = Landing(spark, lake, table, SchemaSources({}))
     landing.sources.add_logged(schemas)
-    with described(spark, f"ingest into table {table}: {application}"):
+    with described(spark, f"ingest into table {table}; {application}"):
         return run_alone(spark, appending(landing, parts, application, extra, verify))
 
 
