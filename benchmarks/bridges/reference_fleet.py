@@ -234,7 +234,7 @@ def check_rows(lake, journal):
     files = [DeltaTable(lake / name).get_add_actions() for name in comparison.rows]
     size = sum(sum(each["size_bytes"].to_pylist()) for each in files)
     print(f"bytes per row in the current files: {size / comparison.rows.total():.0f}")
-    print(f"merges: {sum(checker.count_merges(lake / name) for name in comparison.rows)}")
+    print(f"merges: {sum(len(checker.merge_times_s(lake / name)) for name in comparison.rows)}")
     gaps = checker.gap_kinds(lake) - checker.HEALTHY_GAPS
     print(f"lake gaps: {gaps or 'none while the robots ran'}")
     return not (comparison.faults() or gaps)

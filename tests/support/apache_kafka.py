@@ -36,8 +36,9 @@ CLUSTER_ID = "b3JkZXJ3aXJlLXRlc3RzIQ"
 NODE_PROPERTIES = """
 node.id={node}
 controller.quorum.voters={voters}
-listeners=CLIENTS://{broker},PEERS://{peer},CONTROLLER://{controller}
-listener.security.protocol.map=CLIENTS:{protocol},PEERS:PLAINTEXT,CONTROLLER:PLAINTEXT
+listeners=CLIENTS://{broker},PEERS://{peer},CONTROLLER://{controller}{listener}
+advertised.listeners=CLIENTS://{broker},PEERS://{peer}{advertised}
+listener.security.protocol.map=CLIENTS:{protocol},FAR:{protocol},PEERS:PLAINTEXT,CONTROLLER:PLAINTEXT
 inter.broker.listener.name=PEERS
 auto.create.topics.enable=false
 default.replication.factor={nodes}
@@ -52,6 +53,8 @@ LOGIN_PROPERTIES = """
 sasl.enabled.mechanisms=SCRAM-SHA-256,SCRAM-SHA-512
 listener.name.clients.scram-sha-256.sasl.jaas.config={module} required;
 listener.name.clients.scram-sha-512.sasl.jaas.config={module} required;
+listener.name.far.scram-sha-256.sasl.jaas.config={module} required;
+listener.name.far.scram-sha-512.sasl.jaas.config={module} required;
 authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
 allow.everyone.if.no.acl.found={allows_without_acl}
 super.users=User:{admin};User:ANONYMOUS
@@ -119,7 +122,10 @@ class ApacheCluster(Cluster):
         controllers = list(free_members(*self.addresses).values())
         voters = ",".join(f"{node}@{address}" for node, address in enumerate(controllers))
         for node, broker in enumerate(self.addresses):
+            far = [f",FAR://{each}" for each in self.forwards[node]] if self.forwards else ["", ""]
             values = free_members("peer") | {
+                "advertised": far[0],
+                "listener": far[1],
                 "node": node,
                 "voters": voters,
                 "broker": broker,

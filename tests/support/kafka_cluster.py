@@ -6,6 +6,7 @@ with ApacheCluster(folder, 3) as brokers:
     brokers.restart_in_turn()
 """
 
+import sys
 import time
 from contextlib import suppress
 from functools import cached_property
@@ -27,7 +28,8 @@ from confluent_kafka.admin import (
 from loopback import free_members
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.child_process import reap
+from orderwire.aio.child_process import reap, spawn
+from orderwire.aio.zookeeper.server import managed_zookeeper
 
 ADMIN = "admin"
 MECHANISM = "SCRAM-SHA-256"
@@ -42,16 +44,30 @@ class Cluster:
     """Nodes on loopback, which run within `with`. `ADMIN` may do everything.
 
     Without `logins`, every client may. With `keys`, a folder in which `orderwire certs` has made
-    the certificate `server`, clients use TLS.
+    the certificate `server`, clients use TLS. If `is_forwarded`, each node has a second listener,
+    which advertises an address that the caller forwards to it.
     """
 
-    def __init__(self, folder, nodes=1, *, allows_without_acl=False, logins=True, keys=None):
+    def __init__(
+        self,
+        folder,
+        nodes=1,
+        *,
+        allows_without_acl=False,
+        logins=True,
+        keys=None,
+        is_forwarded=False,
+    ):
         folder.mkdir(parents=True, exist_ok=True)
         self.folder, self.keys = folder, keys
         self.logins, self.allows_without_acl = logins, allows_without_acl
         self.protocol = ("SASL_" if logins else "") + ("SSL" if keys else "PLAINTEXT")
         self.addresses = list(free_members(*map(str, range(nodes))).values())
         self.address = ",".join(self.addresses)
+        self.forwards = [
+            tuple(free_members("advertised", "listener").values())
+            for _ in range(nodes * is_forwarded)
+        ]
         self.processes = {}
         """The running nodes, by their index in `addresses`, which is also their broker id."""
 
@@ -171,6 +187,46 @@ class Cluster:
     def _propagate(self):
         """librdkafka cannot ask a chosen node."""
         time.sleep(_PROPAGATION_S * (len(self.addresses) > 1))
+
+
+class OrderwireCluster(Cluster):
+    """Brokers as the deployment guide runs them without `up`, and their ZooKeeper."""
+
+    def __enter__(self):
+        self.zookeeper = managed_zookeeper(self.folder / "zookeeper")
+        self.zookeeper.start()
+        users = self.folder / "users.txt"
+        users.touch(0o600)
+        users.write_text(f"{ADMIN}={self.password(ADMIN)}\n")
+        return super().__enter__()
+
+    def __exit__(self, *_):
+        super().__exit__()
+        self.zookeeper.stop()
+
+    def _spawn(self, node):
+        nodes = len(self.addresses)
+        security = [f"sasl={MECHANISM}"] * self.logins
+        if self.keys:
+            security += [f"tls-cert={self.keys}/server.pem", f"tls-key={self.keys}/server.key"]
+        options = [
+            f"data={self.folder}/node-{node}",
+            f"node-id={node}",
+            f"listen={self.addresses[node]}",
+            f"zookeeper={self.zookeeper.address}",
+            f"replication={nodes}",
+            f"topic-config=min.insync.replicas={nodes // 2 + 1}",
+            "no-auto-create",
+            *security,
+        ]
+        if self.logins:
+            options += [f"users={self.folder}/users.txt", "authorize", f"super-user=User:{ADMIN}"]
+            options += ["allow-without-acl"] * self.allows_without_acl
+        if self.forwards:
+            forward = "listener=name=forwarded,advertise={},listen={}".format(*self.forwards[node])
+            options.append(",".join([forward, *security]))
+        command = [sys.executable, "-m", "orderwire", "broker", *(f"--{each}" for each in options)]
+        return spawn(command, self.folder / f"node-{node}.log")
 
 
 def _results(futures):

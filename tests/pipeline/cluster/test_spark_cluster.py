@@ -367,7 +367,7 @@ def test_the_fleet_has_the_same_rows_if_workers_are_killed(cluster, fleet, fleet
     assert tables.keys() == fleet_tables.keys()
     for name, rows in tables.items():
         assert checker.as_text(rows) == checker.as_text(fleet_tables[name]), name
-    assert any(checker.count_merges(lake / name) for name in tables)
+    assert any(checker.merge_times_s(lake / name) for name in tables)
     assert checker.gap_kinds(lake) == checker.HEALTHY_GAPS
 
 

@@ -2,6 +2,7 @@
 
 `recording` has the reference robot's messages, and `messages` gives them new times and readings.
 `traffic` schedules them, and `robots` passes them to a real `bridge` or to the `mirror` of one.
-`site` runs the robots with the fleet guide's server, and `checker` compares the tables with what
-they have published.
+`site` runs the robots with the fleet guide's server, and `own_engines` with a team's brokers, Spark
+cluster and object store, which get `disruptions`. `checker` compares the tables with what the
+robots have published.
 """

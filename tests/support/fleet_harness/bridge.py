@@ -13,6 +13,8 @@ import msgspec
 from robot_harness.deployment import ROBOT as RECORDED_ROBOT
 
 from fleet_harness.traffic import HOST_DIGITS, ROBOTS, host_id
+from orderwire.aio.monitoring.families import Source
+from orderwire.aio.monitoring.monitor import Monitor
 from orderwire.bridges.adapter import Adapter
 from orderwire.bridges.bridge import Bridge
 from orderwire.bridges.dds.graph import HeaderSchedule
@@ -117,7 +119,10 @@ def create_bridge(config, stop):
     joining, flow = parsed
     flow = flow.with_kept_patterns(translate)
     adapter = Replay(*flow.selections(translate))
-    return Bridge(_settings("ros2", joining, flow, adapter), adapter, stop), adapter
+    bridge = Bridge(_settings("ros2", joining, flow, adapter), adapter, stop)
+    if joining.http is not None:
+        Monitor(joining.http, bridge.certificates).attach(Source(bridge.metrics, bridge.unready))
+    return bridge, adapter
 
 
 async def wait_for_upload(inbound):
@@ -148,5 +153,7 @@ async def replay(folder, robot, feeds, rounds, results):
             late_s = max(late_s, time.time() - until_ns / 1e9)
         await wait_for_upload(inbound)
         stop.set()
+    refused = sum(each.count for index, each in publishers.items() if feeds[index].is_refused)
+    adapter.report.dropped["in", "too_large"] -= refused
     assert not adapter.report.has_loss, adapter.report.summary()
     results.send(late_s)

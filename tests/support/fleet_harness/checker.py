@@ -5,7 +5,10 @@ and NaN equals NaN.
 """
 
 import json
+import os
 from collections import Counter, defaultdict
+from contextlib import suppress
+from functools import cache
 from typing import NamedTuple
 
 import numpy as np
@@ -13,8 +16,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from deltalake import DeltaTable
+from deltalake.exceptions import TableNotFoundError
+from pyarrow.fs import FileSelector, FileType, LocalFileSystem, S3FileSystem
 from robot_harness.checker import AFTER_NS, BEFORE_NS, DELAY_NS, FAULTS, table_name
 from robot_harness.deployment import lake_gaps
+from robot_harness.layout import E_STOP
 
 from fleet_harness.messages import Numbers
 from fleet_harness.traffic import ROBOTS, feeds
@@ -31,26 +37,54 @@ class Comparison(NamedTuple):
     rows: Counter
     kept: Counter
     """Camera messages outside an alarm's window, which stay on the robot."""
+    refused: Counter
+    """Messages that exceed a record, and a revoked robot's after each of its writers' last row."""
     missing: Counter
     repeated: Counter
     wrong: Counter
     unexpected: Counter
-    """Rows without a message, such as dead letters."""
+    """Rows without a message, such as dead letters, and those that the log had to refuse."""
 
     def faults(self):
         return {name: dict(getattr(self, name)) for name in FAULTS if getattr(self, name)}
 
 
-def read_table(path, columns=None):
-    """Return the current rows, in the table's current schema."""
-    table = DeltaTable(path)
+def open_table(path, version=None):
+    return DeltaTable(str(path), version, {"allow_http": "true"})
+
+
+def read_table(path, columns=None, version=None):
+    """Return a version's rows, in its schema."""
+    table = open_table(path, version)
     schema = pa.schema(table.schema().to_arrow())
-    return pq.read_table(table.file_uris(), schema=schema, columns=columns)
+    files = [each.removeprefix("s3://") for each in table.file_uris()]
+    return pq.read_table(files, schema=schema, columns=columns, filesystem=_file_system(path))
 
 
 def read_tables(lake):
-    for log in sorted(lake.glob("[!_]*/_delta_log")):
-        yield log.parent.name, read_table(log.parent)
+    entries = _file_system(lake).get_file_info(FileSelector(str(lake).removeprefix("s3://")))
+    for name in sorted(each.base_name for each in entries if each.type == FileType.Directory):
+        if not name.startswith("_"):
+            with suppress(TableNotFoundError):
+                yield name, read_table(lake / name)
+
+
+def _file_system(path):
+    is_on_s3 = str(path).startswith("s3://")
+    return _s3(os.environ["AWS_ENDPOINT_URL"]) if is_on_s3 else LocalFileSystem()
+
+
+@cache
+def _s3(endpoint):
+    return S3FileSystem(endpoint_override=endpoint, region=os.environ["AWS_REGION"])
+
+
+def alarm_rows(lake):
+    """Return the Kafka topic and offset of each alarm, by its time in microseconds."""
+    rows = read_table(lake / table_name(E_STOP), ["data", "_time", "_topic", "_offset"])
+    alarms = rows.filter(rows["data"])
+    times_us = alarms["_time"].cast("int64").to_pylist()
+    return dict(zip(times_us, alarms.select(["_topic", "_offset"]).to_pylist(), strict=True))
 
 
 def as_text(rows):
@@ -58,15 +92,22 @@ def as_text(rows):
     return sorted(map(repr, rows.select(sorted(rows.column_names)).to_pylist()))
 
 
-def gap_kinds(lake):
-    """Return the states and reasons that `lake gaps` lists."""
-    account = json.loads(lake_gaps(lake).stdout)
-    assert {each["source"] for each in account["coverage"]} == set(ROBOTS)
-    return {(gap["state"], gap["reason"]) for gap in account["gaps"]}
+def gaps(lake, robots=ROBOTS):
+    """Return what `lake gaps` lists, for a lake that has an account of exactly these robots."""
+    done = lake_gaps(lake)
+    assert done.stdout, done.stderr
+    account = json.loads(done.stdout)
+    assert {each["source"] for each in account["coverage"]} == set(robots)
+    return account["gaps"]
 
 
-def count_merges(path):
-    return sum(each["operation"] == "OPTIMIZE" for each in DeltaTable(path).history())
+def gap_kinds(lake, robots=ROBOTS):
+    return {(gap["state"], gap["reason"]) for gap in gaps(lake, robots)}
+
+
+def merge_times_s(path):
+    commits = open_table(path).history()
+    return [each["timestamp"] / 1_000 for each in commits if each["operation"] == "OPTIMIZE"]
 
 
 def compare(journal, tables):
@@ -101,13 +142,19 @@ def _compare_feed(journal, feed, rows):
         np.add.at(copies, messages, 1)
         wrong = np.sum(~_are_right(rows, feed, robots[messages], times_ns[messages]))
     is_due = _are_uploaded(journal, feed, robots, times_ns)
+    is_refused = np.full(len(numbers), feed.is_refused)
+    for robot, revoked_ns in journal.revoked_ns.items():
+        is_own = robots == robot
+        last = numbers[is_own & (copies > 0) & (times_ns < revoked_ns)].max(initial=0)
+        is_refused |= is_own & (numbers > last)
     return {
         "published": len(numbers),
         "kept": np.sum(~is_due & (copies == 0)),
-        "missing": np.sum(is_due & (copies == 0)),
+        "refused": np.sum(is_due & is_refused),
+        "missing": np.sum(is_due & ~is_refused & (copies == 0)),
         "repeated": np.sum(copies > 1),
         "wrong": wrong,
-        "unexpected": -copies.sum(),
+        "unexpected": -copies[~is_refused].sum(),
     }
 
 

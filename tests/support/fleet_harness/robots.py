@@ -1,7 +1,7 @@
-"""Runs all robots: python -m fleet_harness.robots FOLDER RATE
+"""Runs all robots: python -m fleet_harness.robots FOLDER RATE [clouds]
 
-It prints the time of their start. A robot's index on standard input presses its e-stop, and the
-response is the time of that message. The end of the input stops the robots.
+It prints the time of their start. A line on standard input has a method of `Player` and its
+arguments, and the response is the time that it returns. The end of the input stops the robots.
 """
 
 import asyncio
@@ -36,15 +36,16 @@ class Robot:
         def run():
             asyncio.run(replay(folder, index, feeds, self.rounds, sender))
 
-        _FORK.Process(target=run, daemon=True).start()
+        self.process = _FORK.Process(target=run, daemon=True)
+        self.process.start()
         sender.close()
 
 
 class Player:
     """Makes the messages of all robots together, which is several times cheaper."""
 
-    def __init__(self, folder, rate):
-        self.journal = Journal(0, rate)
+    def __init__(self, folder, rate, has_clouds):
+        self.journal = Journal(0, rate, has_clouds)
         self._feeds = feeds(self.journal)
         self._counts = [Counter() for _ in self._feeds]
         gc.freeze()
@@ -69,6 +70,10 @@ class Player:
 
     def stop(self):
         self.journal.end_ns = self._played_ns
+        for index in sorted(self.journal.revoked_ns, reverse=True):  # their uploads never end
+            process = self._robots.pop(index).process
+            assert process.is_alive()
+            process.kill()
         for robot in self._robots:
             robot.rounds.put(None)
         delays_s = [robot.results.recv() for robot in self._robots]
@@ -83,15 +88,24 @@ class Player:
             line = sys.stdin.readline()
             if not line:
                 return False
-            print(self._press(int(line)), flush=True)
+            method, *arguments = line.split()
+            print(getattr(self, method)(*map(int, arguments)), flush=True)
         return True
 
-    def _press(self, robot):
+    def press_e_stop(self, robot):
         """Make the e-stop's next message true, and return its time."""
         [feed] = [each for each in self._feeds if each.writer.topic == E_STOP]
         time_ns = feed.times_ns(feed.robots, feed.counts(self._played_ns) + 1)[robot].item()
         self.journal.alarms.append(Alarm(robot, time_ns))
         return time_ns
+
+    def publish_clouds(self):
+        self.journal.clouds_ns = self._played_ns + 1
+        return self.journal.clouds_ns
+
+    def note_revocation(self, robot):
+        self.journal.revoked_ns[robot] = time.time_ns()
+        return self.journal.revoked_ns[robot]
 
     def _take_due(self, until_ns):
         due = [[] for _ in BRIDGED]
@@ -119,9 +133,9 @@ def _seconds_until(time_ns):
     return max(0, time_ns / 1e9 - time.time())
 
 
-def main(folder, rate):
+def main(folder, rate, has_clouds):
     gc.set_threshold(30_000)  # as in a bridge
-    player = Player(folder, rate)
+    player = Player(folder, rate, has_clouds)
     print(player.journal.start_ns, flush=True)
     player.play()
     player.stop()
@@ -129,4 +143,4 @@ def main(folder, rate):
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), float(sys.argv[2]))
+    main(Path(sys.argv[1]), float(sys.argv[2]), "clouds" in sys.argv[3:])

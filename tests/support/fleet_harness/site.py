@@ -6,7 +6,9 @@ import subprocess
 import sys
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+from threading import Lock
 
 from loopback import free_members
 from polling import DEADLINE_S
@@ -31,34 +33,42 @@ def _stop(process):
     process.wait(DEADLINE_S)
 
 
-class Site:
-    """Its processes end with `stack`. A `core` confines a process and its descendants."""
+class Fleet:
+    """The guide's files, and its robots. A subclass sets `address` and runs the servers.
 
-    def __init__(self, stack, folder, *, ingests=True, core=None):
+    The processes end with `stack`. A `core` confines a process and its descendants.
+    """
+
+    address: str
+    has_clouds = False
+
+    def __init__(self, stack, folder):
         self.folder = folder
-        self.address, self.metrics, web = free_members("broker", "metrics", "web").values()
-        self.data = folder / "orderwire/up/data"
-        self.lake = folder / "orderwire/up/lake"
         self._stack = stack
+        self._asking = Lock()
         (folder / "keys").mkdir(parents=True)
-        _, credentials, await_ready = commands("Run the server permanently", folder)
+        _, credentials, self._await_ready = commands("Run the server permanently", folder)
         commands("Add a robot", folder)
         run(credentials)
-        self.login = read_login(folder / "admin.properties")
-        changes = {"listen": self.address, "http": self.metrics, "web": web}
-        if not ingests:
-            changes["ingest"] = None
-        write_settings(folder / "up.toml", folder / "up.toml", changes)
-        self.server = self._start("up", core, "orderwire", "up", "--config", folder / "up.toml")
-        run(await_ready.replace("127.0.0.1:9100", self.metrics))
-        with ThreadPoolExecutor(5) as pool:
-            list(pool.map(self._enrol, ROBOTS, free_members(*ROBOTS).values()))
 
-    def _enrol(self, robot, address):
+    @property
+    def login(self):
+        return read_login(self.folder / "admin.properties")
+
+    def _enrol_all(self, administrator, special):
+        """`special` has the settings that differ from the guide's, by robot."""
+        settings = [special.get(index, {}) for index in range(len(ROBOTS))]
+        with ThreadPoolExecutor(5) as pool:
+            addresses = free_members(*ROBOTS).values()
+            list(pool.map(partial(self._enrol, administrator), ROBOTS, addresses, settings))
+
+    def _enrol(self, administrator, robot, address, special):
         name = Path(robot).name
         login = str(self.folder / f"{name}.properties")
-        access = "--address", self.address, "--client-config", f"{self.folder}/admin.properties"
-        enrol([robot, login, *access], standalone_mode=False)
+        options = ["--address", self.address, "--client-config", str(administrator)]
+        if "record-mib" in special:
+            options.append(f"--record-mib={special['record-mib']}")
+        enrol([robot, login, *options], standalone_mode=False)
         member = f"bridge-{ROBOTS.index(robot):08x}"
         changes = {
             "brokers": self.address,
@@ -71,7 +81,7 @@ class Site:
             "dds-domain": None,
             "http": None,
         }
-        write_settings(self.folder / "bridge.toml", self.folder / f"{name}.toml", changes)
+        write_settings(self.folder / "bridge.toml", self.folder / f"{name}.toml", changes | special)
 
     def ingest_options(self):
         """Return the guide's settings that affect the rows, as arguments of `ingest_fleet`."""
@@ -84,25 +94,25 @@ class Site:
 
     def start_robots(self, rate=1.0, core=None):
         """At the rate 1, the robots upload 8,000 messages per second. Return when they began."""
-        command = "fleet_harness.robots", self.folder, rate
-        self.robots = self._start("robots", core, *command, stdout=subprocess.PIPE)
+        command = "fleet_harness.robots", self.folder, rate, *["clouds"] * self.has_clouds
+        self.robots = self.start("robots", core, *command, stdout=subprocess.PIPE)
         return self._read_time_ns()
 
     def press_e_stop(self, robot):
         """Return the time of the alarm, given an index in `ALARMED`."""
-        print(robot, file=self.robots.stdin, flush=True)
-        return self._read_time_ns()
+        return self.tell_robots("press_e_stop", robot)
+
+    def tell_robots(self, method, *arguments):
+        """Call a method of `Player`, and return its time."""
+        with self._asking:
+            print(method, *arguments, file=self.robots.stdin, flush=True)
+            return self._read_time_ns()
 
     def stop_robots(self):
         """Wait until the log has their messages, and return their journal."""
         self.robots.stdin.close()
         assert self.robots.wait(DEADLINE_S) == 0, self.output("robots")
         return read_journal(self.folder)
-
-    def stop_server(self, seconds):
-        """The ingest commits the waiting records before it ends."""
-        self.server.terminate()
-        assert self.server.wait(seconds) == 0, self.output("up")
 
     def output(self, name):
         return (self.folder / f"{name}.txt").read_text()
@@ -112,11 +122,12 @@ class Site:
         assert line, self.output("robots")
         return int(line)
 
-    def _start(self, name, core, *arguments, stdout=None):
+    def start(self, name, core, *arguments, stdout=None, **variables):
+        """Run a Python module."""
         pinned = () if core is None else ("taskset", "--cpu-list", core)
         command = [*map(str, (*pinned, sys.executable, "-m", *arguments))]
         paths = [str(Path(__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
-        env = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
+        env = os.environ | {"PYTHONPATH": os.pathsep.join(paths)} | variables
         with (self.folder / f"{name}.txt").open("w") as output:
             pipes = {"stdin": subprocess.PIPE, "stdout": stdout or output, "stderr": output}
             process = subprocess.Popen(command, env=env, text=True, process_group=0, **pipes)
@@ -124,3 +135,25 @@ class Site:
         self._stack.callback(kill_group, process.pid)
         self._stack.callback(_stop, process)
         return process
+
+
+class Site(Fleet):
+    """The guide's server, `orderwire up`."""
+
+    def __init__(self, stack, folder, *, ingests=True, core=None):
+        super().__init__(stack, folder)
+        self.address, self.metrics, web = free_members("broker", "metrics", "web").values()
+        self.data = folder / "orderwire/up/data"
+        self.lake = folder / "orderwire/up/lake"
+        changes = {"listen": self.address, "http": self.metrics, "web": web}
+        if not ingests:
+            changes["ingest"] = None
+        write_settings(folder / "up.toml", folder / "up.toml", changes)
+        self.server = self.start("up", core, "orderwire", "up", "--config", folder / "up.toml")
+        run(self._await_ready.replace("127.0.0.1:9100", self.metrics))
+        self._enrol_all(folder / "admin.properties", {})
+
+    def stop_server(self, seconds):
+        """The ingest commits the waiting records before it ends."""
+        self.server.terminate()
+        assert self.server.wait(seconds) == 0, self.output("up")

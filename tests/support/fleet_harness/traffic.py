@@ -4,10 +4,11 @@ from collections import Counter
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 from robot_harness import layout
 
 from fleet_harness import recording
-from fleet_harness.messages import Template, noise
+from fleet_harness.messages import HEADER_BYTES, Template, noise
 
 ROBOTS = [f"fleet/r{number}" for number in range(1, 21)]
 BRIDGED = range(4)
@@ -19,6 +20,13 @@ ALARMED = range(3)
 """The robots whose e-stop can be pressed."""
 UPDATED = (1, 2)
 """The robots whose arm has the second version of its message type."""
+SCANNING, REMOTE, STOLEN = ALARMED
+"""In a disrupted run, these publish the large clouds, lose their uplink and are revoked."""
+RECORD_MIB = 64
+"""The highest `record-mib` that a bridge takes."""
+CLOUDS = "/points"
+CLOUD_BYTES = (RECORD_MIB << 20) - (16 << 10), RECORD_MIB << 20
+"""With their other fields and their headers, only the first of these fits in a record."""
 SHARE = 0.2
 """A robot's full rate, as a share of the reference robot's."""
 JOURNAL = "journal.json"
@@ -30,6 +38,7 @@ _JITTER_NS = 10**6
 _FIRST_NS = 10**9
 """Every writer publishes within this time, so that a short run has the full width."""
 _ONCE_NS = 10**18
+_NEVER_NS = 2**62
 
 
 class Alarm(msgspec.Struct):
@@ -44,6 +53,12 @@ class Journal(msgspec.Struct):
 
     start_ns: int
     rate: float
+    has_clouds: bool = False
+    """Whether `SCANNING` has a writer for each of `CLOUD_BYTES`."""
+    clouds_ns: int = _NEVER_NS
+    """When they publish their only messages."""
+    revoked_ns: dict[int, int] = {}
+    """A time after each revocation, by robot."""
     end_ns: int = 0
     counts: dict[str, int] = {}
     """The messages of each DDS writer, by GUID."""
@@ -69,6 +84,7 @@ class Feed:
         self.robots = np.array(robots)
         self.hertz = hertz
         self.is_kept = writer.topic.startswith("/camera/")
+        self.is_refused = len(writer.first) > RECORD_MIB << 20
         self.template = Template(writer.schema, writer.first)
         self._journal = journal
         self._period_ns = round(10**9 / hertz) if hertz else _ONCE_NS
@@ -101,6 +117,25 @@ class Feed:
         return bodies
 
 
+class LargeCloud(Feed):
+    """One message of a further writer, whose points do not compress."""
+
+    def __init__(self, writers, size, journal):
+        [model] = [each for each in writers if each.topic == CLOUDS]
+        start, _, count = Template(model.schema, model.first).fields["data"]
+        start += HEADER_BYTES
+        points = size.to_bytes(4, "little") + bytes(size)
+        first = model.first[: start - 4] + points + model.first[start + count :]
+        guid = f"{_process(model)}{size:08x}"
+        super().__init__(replace(model, guid=guid, first=first), [SCANNING], 0, journal)
+
+    def counts(self, now_ns):
+        return np.array([int(now_ns >= self._journal.clouds_ns)])
+
+    def times_ns(self, robots, numbers):
+        return np.full(len(robots), self._journal.clouds_ns)
+
+
 def feeds(journal):
     writers = recording.load()
     robots = _robots_by_process(writers)
@@ -109,7 +144,7 @@ def feeds(journal):
     return [
         Feed(each, robots[_process(each)], hertz[each.topic] / copies[each.topic], journal)
         for each in writers
-    ]
+    ] + [LargeCloud(writers, size, journal) for size in CLOUD_BYTES if journal.has_clouds]
 
 
 def _process(writer):

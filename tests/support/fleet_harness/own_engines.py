@@ -1,0 +1,132 @@
+"""The fleet on a team's own engines: three brokers, a standalone Spark cluster and S3."""
+
+from functools import partial
+
+from apache_kafka import SMALL_JVM, ApacheCluster
+from broker_harness.monitoring import get
+from kafka_cluster import OrderwireCluster
+from lake_harness.counting_proxy import counting_proxy
+from lake_harness.object_store import running_store, using_bucket
+from lake_harness.spark_cluster import Cluster
+from loopback import free_members
+from polling import Poller
+
+from fleet_harness.site import Fleet, write_settings
+from fleet_harness.traffic import BRIDGED, RECORD_MIB, REMOTE, ROBOTS, SCANNING
+from fleet_harness.uplink import Uplink
+
+BROKERS = {
+    "apache": partial(ApacheCluster, jvm=(*SMALL_JVM, "-Xmx1g")),
+    "orderwire": OrderwireCluster,
+}
+S3_DELAY_S = 0.02
+RIGHTS = [
+    ("ingest", "TOPIC", "READ", "_orderwire_*"),
+    ("ingest", "TOPIC", "READ,DESCRIBE_CONFIGS", "orderwire_source.*"),
+    ("ingest", "GROUP", "READ", "orderwire-ingest:*"),
+    ("console", "TOPIC", "READ", "_orderwire_*"),
+    ("console", "TOPIC", "READ,DESCRIBE_CONFIGS", "orderwire_source.*"),
+    ("console", "GROUP", "DESCRIBE", "orderwire-ingest:*"),
+    ("console", "BROKER", "DESCRIBE", "kafka-cluster"),
+    ("operator", "BROKER", "ALTER,DESCRIBE", "kafka-cluster"),
+    ("operator", "TOPIC", "CREATE,READ,WRITE,ALTER_CONFIGS", "_orderwire_*"),
+    ("operator", "TOPIC", "CREATE,READ,WRITE,ALTER_CONFIGS", "orderwire_source.*"),
+]
+
+
+class OwnEngines(Fleet):
+    """The ingest and the console are services, whose logins have only the documented rights.
+
+    Their requests to S3 are delayed, and `proxy` counts the ingest's. `probes` has the address of
+    each service's and bridge's /readyz.
+    """
+
+    def __init__(
+        self, stack, folder, brokers, *, allows_without_acl, is_disrupted, delay_s=S3_DELAY_S
+    ):
+        super().__init__(stack, folder)
+        self.has_clouds = is_disrupted
+        self.probes = free_members("ingest", "console", *(ROBOTS[robot] for robot in BRIDGED))
+        self.metrics = self.probes["ingest"]
+        self.data = folder / "brokers"
+        endpoint = stack.enter_context(running_store(self._new_folder("s3")))
+        self.spark = Cluster(self._new_folder("spark"), stack)
+        self.brokers = BROKERS[brokers](
+            self.data,
+            3,
+            allows_without_acl=allows_without_acl,
+            keys=folder / "keys",
+            is_forwarded=is_disrupted,
+        )
+        self.address = stack.enter_context(self.brokers).address
+        self.uplink = stack.enter_context(Uplink(self.brokers.forwards))
+        self._grant_rights()
+        self.lake = stack.enter_context(using_bucket(endpoint)) / "lake"
+        self.proxy = stack.enter_context(counting_proxy(endpoint, delay_s))
+        self.start_ingest()
+        self._start_console(stack.enter_context(counting_proxy(endpoint, delay_s)))
+        special = {robot: {"http": self.probes[ROBOTS[robot]]} for robot in BRIDGED}
+        if is_disrupted:
+            special[SCANNING] |= {"record-mib": RECORD_MIB, "upload-kbit": None}
+            special[REMOTE]["brokers"] = ",".join(source for source, _ in self.brokers.forwards)
+        self._enrol_all(self.brokers.login_file("operator"), special)
+        self.await_ready("ingest", "console")
+
+    def _new_folder(self, name):
+        (self.folder / name).mkdir()
+        return self.folder / name
+
+    def _grant_rights(self):
+        self.brokers.login_file().replace(self.folder / "admin.properties")
+        for user in dict.fromkeys(user for user, *_ in RIGHTS):
+            self.brokers.add_user(user)
+        for user, resource, operations, name in RIGHTS:
+            self.brokers.allow(user, operations, name, resource=resource)
+
+    def start_ingest(self):
+        file = self.folder / "ingest.toml"
+        changes = {
+            "brokers": self.address,
+            "client-config": str(self.brokers.login_file("ingest")),
+            "lake": str(self.lake),
+            "master": self.spark.url,
+            "follow": True,
+            "http": self.metrics,
+        }
+        write_settings(file, file, changes)
+        command = "orderwire", "ingest", "--config", file
+        self.server = self.spark.start_driver(*command, AWS_ENDPOINT_URL=self.proxy.url)
+
+    def _start_console(self, proxy):
+        options = {
+            "brokers": self.address,
+            "client-config": self.brokers.login_file("console"),
+            "lake": self.lake,
+            "listen": free_members("page")["page"],
+            "http": self.probes["console"],
+        }
+        command = "orderwire", "web", *(f"--{name}={value}" for name, value in options.items())
+        variables = {"AWS_ENDPOINT_URL": proxy.url, "ORDERWIRE_RUNTIME_DIR": str(self.folder)}
+        self.console = self.start("console", None, *command, **variables)
+
+    def stop_server(self, seconds):
+        """The ingest commits the waiting records before it ends."""
+        self.server.terminate()
+        assert self.server.wait(seconds) == 0, self.spark.log()
+
+    def probe(self, name):
+        return get(self.probes[name], "/readyz")
+
+    def await_ready(self, *names):
+        for name in names:
+            self.until(lambda name=name: self.probe(name)[0] == 200, f"{name} is not ready")
+
+    def until(self, condition, what):
+        """Wait, as long as no service ends."""
+
+        def check():
+            assert self.server.poll() is None, self.spark.log()
+            assert self.console.poll() is None, self.output("console")
+            return condition()
+
+        return Poller(interval_s=0.5).blocking(check, what)
