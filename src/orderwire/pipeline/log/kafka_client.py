@@ -65,6 +65,7 @@ _MOVED = frozenset(
         KafkaError.UNKNOWN_LEADER_EPOCH,
     }
 )
+_SILENT = frozenset({KafkaError._TIMED_OUT, KafkaError._TIMED_OUT_QUEUE, KafkaError._TRANSPORT})
 LOOK_SECONDS = 1.0
 """Time without progress after which a read checks that its range still exists."""
 POLL_SECONDS_MAX = 0.2
@@ -542,32 +543,35 @@ class KafkaClient:
     def offsets_for_times(self, times_ms: Offsets) -> Offsets:
         """Return each partition's first offset at or after its time, or -1 if there is none.
 
-        Retries after a leader change, and omits partitions whose leader does not respond.
+        Retries after a leader change, and omits partitions whose leader does not respond. The first
+        attempts are short, because librdkafka keeps asking a leader that has stopped.
         """
         until = time.monotonic() + REQUEST_SECONDS_MAX
+        patience_s = min(LOOK_SECONDS, REQUEST_SECONDS_MAX)
         while True:
             asked = [ClientPartition(*partition, at) for partition, at in times_ms.items()]
-            is_over = time.monotonic() >= until
             try:
-                told = self._consumer.offsets_for_times(asked, timeout=REQUEST_SECONDS_MAX)
+                told = self._consumer.offsets_for_times(asked, timeout=patience_s)
                 failed = {TopicPartition(p.topic, p.partition): p.error for p in told if p.error}
-                if is_over or not self._is_retriable(failed):
+                if time.monotonic() >= until or not self._is_retriable(failed):
                     break
             except KafkaException as error:
-                if is_over or not self._is_retriable(dict.fromkeys(times_ms, error.args[0])):
+                failed = dict.fromkeys(times_ms, error.args[0])
+                if time.monotonic() >= until or not self._is_retriable(failed):
                     raise self._unreachable("watermarks", error) from None
             with contextlib.suppress(KafkaException):
-                self._consumer.list_topics(timeout=REQUEST_SECONDS_MAX)
+                self._consumer.list_topics(timeout=patience_s)
             time.sleep(MOVED_PAUSE_SECONDS)
+            patience_s = min(2 * patience_s, max(MOVED_PAUSE_SECONDS, until - time.monotonic()))
         return {TopicPartition(p.topic, p.partition): p.offset for p in told if p.error is None}
 
     def _is_retriable(self, failed: Mapping[TopicPartition, KafkaError]) -> bool:
         """Return whether a retry may overcome these errors.
 
-        It may if a leader has changed, or if the client does not know a new partition that is
-        listed.
+        It may if a leader has changed or is silent, or if the client does not know a new partition
+        that is listed.
         """
-        if any(error.code() in _MOVED for error in failed.values()):
+        if any(error.code() in _MOVED | _SILENT for error in failed.values()):
             return True
         unknown = {p for p, why in failed.items() if why.code() == KafkaError._UNKNOWN_PARTITION}
         return not unknown.isdisjoint(self.partitions(sorted({p.topic for p in unknown})))

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any
 
 from orderwire.kernel.extras import optional_imports
@@ -18,6 +17,9 @@ with optional_imports("persistent"):
 
 _BATCH_RECORDS = 5_000
 _POLL_S = 0.01
+_FIRST_PATIENCE_S = 1.0
+_PAUSE_S = 0.2
+_LASTING = ("TOPIC_AUTHORIZATION_FAILED", "UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC")
 RETIRED_MAX = 100_000
 _CONSUMER = {
     "group.id": "orderwire-status",  # required, but the group is never joined
@@ -41,7 +43,8 @@ class StatusFollower:
         """The status topics that the last `read` could not read to their ends, with the reasons."""
         self.existing: set[str] = set()
         """The status topics at the last `read`. The fold also keeps those that were deleted."""
-        self._admin = AdminClient({"log_level": 0, **config})
+        self._config = {"log_level": 0, **config}
+        self._admin = AdminClient(self._config)
         self._consumer = Consumer({"log_level": 0, **config, **_CONSUMER})
         self._ends: dict[str, int] = {}
         """The end offsets of the topics that are being read."""
@@ -115,14 +118,35 @@ class StatusFollower:
                 wanted[TopicPartition(name, PARTITION)] = latest
             else:
                 self.unreadable[name] = "it has no leader"
-        ends = {}
-        futures = self._admin.list_offsets(wanted, request_timeout=timeout_s) if wanted else {}
-        for partition, future in futures.items():
-            try:
-                ends[partition.topic] = future.result().offset
-            except KafkaException as failure:
-                self.unreadable[partition.topic] = failure.args[0].str()
+        ends, failures = self._list_offsets(wanted, timeout_s)
+        self.unreadable |= failures
         return ends
+
+    def _list_offsets(
+        self, wanted: dict[TopicPartition, Any], timeout_s: float
+    ) -> tuple[dict[str, int], dict[str, str]]:
+        """Return the offsets by topic, and why the others are missing.
+
+        An admin client keeps asking a partition's former leader, so each retry has a new client.
+        """
+        deadline = time.monotonic() + timeout_s
+        patience_s = min(_FIRST_PATIENCE_S, timeout_s)
+        offsets, failures = {}, {}
+        while wanted and patience_s >= _POLL_S:
+            futures = self._admin.list_offsets(wanted, request_timeout=patience_s)
+            left = {}
+            for partition, future in futures.items():
+                try:
+                    offsets[partition.topic] = future.result().offset
+                except KafkaException as failure:
+                    failures[partition.topic] = failure.args[0].str()
+                    if failure.args[0].name() not in _LASTING:
+                        left[partition] = wanted[partition]
+            if wanted := left:
+                self._admin = AdminClient(self._config)
+                time.sleep(_PAUSE_S)
+                patience_s = min(2 * patience_s, deadline - time.monotonic())
+        return offsets, {topic: why for topic, why in failures.items() if topic not in offsets}
 
     def _starts(self, ends: Mapping[str, int]) -> list[TopicPartition]:
         """Return where to read each topic that has changed."""
@@ -170,15 +194,11 @@ class StatusFollower:
 
     def _rewind(self, times_ms: Mapping[str, int], timeout_s: float) -> None:
         """Continue at these times, so that compaction does not cause all past runs to be read."""
-        offsets = dict.fromkeys(times_ms, 0)
         wanted = {
             TopicPartition(name, PARTITION): OffsetSpec.for_timestamp(time_ms)
             for name, time_ms in times_ms.items()
             if time_ms
         }
-        futures = self._admin.list_offsets(wanted, request_timeout=timeout_s) if wanted else {}
-        for partition, future in futures.items():
-            with suppress(KafkaException):
-                offsets[partition.topic] = max(0, future.result().offset)
-        for name, offset in offsets.items():
-            self._consumer.seek(TopicPartition(name, PARTITION, offset))
+        offsets, _ = self._list_offsets(wanted, timeout_s)
+        for name in times_ms:
+            self._consumer.seek(TopicPartition(name, PARTITION, max(0, offsets.get(name, 0))))
