@@ -26,8 +26,8 @@ def disrupt(site, say=print):
     def has_first_rows():
         return sum(map(bool, Scrape(site.metrics).values("ingest_rows_total"))) >= UPLOADED_TOPICS
 
-    site.until(has_first_rows, "tables have no rows")
     site.await_ready(*site.probes)
+    site.until(has_first_rows, "tables have no rows")
     say("the disruptions begin")
     site.uplink.is_cut = True
     _await_unready(site, REMOTE, say)
@@ -100,8 +100,8 @@ def _change_tables(site, say):
         version -= 1
     replace_commit(site.lake / REPLACED, version)
     say(f"another writer has replaced version {version} of {REPLACED}")
-    _await_alarm(site, alarm_ns)
     writer = site.start("writer", None, "fleet_harness.other_writer", site.lake / OPTIMIZED)
+    _await_alarm(site, alarm_ns)
     site.until(lambda: writer.poll() is not None, "OPTIMIZE does not end")
     assert writer.returncode == 0, site.output("writer")
     say(f"delta-spark has merged the files of {OPTIMIZED}")

@@ -70,7 +70,6 @@ class OwnEngines(Fleet):
             special[SCANNING] |= {"record-mib": RECORD_MIB, "upload-kbit": None}
             special[REMOTE]["brokers"] = ",".join(source for source, _ in self.brokers.forwards)
         self._enrol_all(self.brokers.login_file("operator"), special)
-        self.await_ready("ingest", "console")
 
     def _new_folder(self, name):
         (self.folder / name).mkdir()

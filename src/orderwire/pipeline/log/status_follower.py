@@ -12,7 +12,7 @@ from orderwire.persistence.status.retired import RETIRED_TOPIC, RETIRED_VALUE
 from orderwire.persistence.status.topics import is_status_topic
 
 with optional_imports("persistent"):
-    from confluent_kafka import Consumer, KafkaException, TopicPartition
+    from confluent_kafka import OFFSET_INVALID, Consumer, KafkaException, TopicPartition
     from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]
 
 _BATCH_RECORDS = 5_000
@@ -136,12 +136,16 @@ class StatusFollower:
             futures = self._admin.list_offsets(wanted, request_timeout=patience_s)
             left = {}
             for partition, future in futures.items():
+                failures[partition.topic] = "its leader does not respond"
                 try:
-                    offsets[partition.topic] = future.result().offset
+                    if (offset := future.result().offset) != OFFSET_INVALID:  # after a timeout
+                        offsets[partition.topic] = offset
+                        continue
                 except KafkaException as failure:
                     failures[partition.topic] = failure.args[0].str()
-                    if failure.args[0].name() not in _LASTING:
-                        left[partition] = wanted[partition]
+                    if failure.args[0].name() in _LASTING:
+                        continue
+                left[partition] = wanted[partition]
             if wanted := left:
                 self._admin = AdminClient(self._config)
                 time.sleep(_PAUSE_S)
