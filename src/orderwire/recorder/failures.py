@@ -24,6 +24,8 @@ class Failure(str):
         """Describe a `KafkaError`."""
         failure = cls(error.str())
         if error.name().endswith("AUTHORIZATION_FAILED"):
+            if not error.name().startswith("TRANSACTIONAL_ID"):
+                failure = cls(f"{failure}; allow Write on that topic, and Create unless it exists")
             failure.kind = AppendDeniedError
         elif error.name() in ("_AUTHENTICATION", "SASL_AUTHENTICATION_FAILED"):
             failure.kind = LoginRejectedError

@@ -154,7 +154,11 @@ class PersistentEndpoints:
             await self._status.stop()
 
     def problems(self) -> list[str]:
-        """Return why samples do not reach the log, or cannot be spooled."""
+        """Return why samples do not reach the log or the spool, or a bridge's status the log."""
+        refusal = self._status.refusal if self._status and self.role else ""
+        return [*self._upload_problems(), *filter(None, [refusal])]
+
+    def _upload_problems(self) -> list[str]:
         if self.spool is not None:
             return list(self.spool.status().problems)
         if (appender := self._appender) is not None and appender.buffer.samples:

@@ -34,13 +34,18 @@ class _RefusedError(Exception):
     """A retry would fail too, until an operator changes something."""
 
 
+class _DeniedError(_RefusedError):
+    """The brokers refuse the topic, whatever the records."""
+
+
 class Delivery:
     """Has one status in flight. A newer one replaces any that waits."""
 
     def __init__(
         self, brokers: Brokers, producer: StatusProducer, may_send: Callable[[], bool]
     ) -> None:
-        self.is_refused = False
+        self.refusal = ""
+        """Why the brokers refuse this run's status, with the remedy."""
         self.serial = 0
         """The serial number of the last heartbeat that the log has acknowledged."""
         self._brokers, self._producer, self._may_send = brokers, producer, may_send
@@ -67,11 +72,21 @@ class Delivery:
             await asyncio.sleep(_RETRY_MIN_S if not self._brokers.failing else RETRY_S)
 
     async def relay(self, snapshot: Snapshot) -> None:
-        """Send an earlier run's status, unless the brokers refuse it."""
-        try:
-            await self._send(snapshot, snapshot.pages)
-        except _RefusedError as error:
-            self._warn(snapshot.kafka_topic, error)
+        """Send an earlier run's status, unless the brokers refuse it.
+
+        If this run's status would be refused too, it waits for the missing ACL.
+        """
+        while True:
+            try:
+                await self._send(snapshot, snapshot.pages)
+                self.refusal = ""
+                return
+            except _RefusedError as error:
+                self._warn(topic := snapshot.kafka_topic, error)
+                if not isinstance(error, _DeniedError) or topic != self._latest.kafka_topic:
+                    return
+                self.refusal = _describe(topic, error)
+            await asyncio.sleep(REFUSED_S)
 
     async def run(self) -> None:
         """Send what is offered, until cancelled."""
@@ -81,9 +96,9 @@ class Delivery:
             self._offered.clear()
             try:
                 await self._send_changes(self._latest)
-                self.is_refused = False
+                self.refusal = ""
             except _RefusedError as error:
-                self.is_refused = True
+                self.refusal = _describe(self._latest.kafka_topic, error)
                 self._warn(self._latest.kafka_topic, error)
                 await asyncio.sleep(REFUSED_S)
 
@@ -123,7 +138,9 @@ class Delivery:
                 error = failure.args[0]
             self._producer.close()
             is_missing = error.name() in _MISSING
-            if is_denied(error) or error.name() in _REFUSALS or creations >= _CREATIONS_MAX:
+            if is_denied(error) or creations >= _CREATIONS_MAX:
+                raise _DeniedError(error.str())
+            if error.name() in _REFUSALS:
                 raise _RefusedError(error.str())
             if creations or not is_missing:
                 await asyncio.sleep(backoff.next())
@@ -132,9 +149,12 @@ class Delivery:
     def _warn(self, kafka_topic: str, error: _RefusedError) -> None:
         if kafka_topic not in self._warned:
             self._warned.add(kafka_topic)
-            _LOG.warning(
-                "cannot write status records to Kafka topic %r: %s. Recording continues, but "
-                "`orderwire lake gaps` and the console lack this source's losses and backlog; "
-                "allow Create and Write on that topic",
-                *(kafka_topic, error),
-            )
+            _LOG.warning("%s", _describe(kafka_topic, error))
+
+
+def _describe(kafka_topic: str, error: _RefusedError) -> str:
+    return (
+        f"cannot write status records to Kafka topic {kafka_topic!r}: {error}. Recording "
+        "continues, but `orderwire lake gaps` and the console lack this source's losses and "
+        "backlog; allow Create and Write on that topic"
+    )

@@ -56,6 +56,11 @@ class StatusReporter:
         self._tasks: tuple[asyncio.Task[None], asyncio.Task[None]] | None = None
         self._has_stopped = False
 
+    @property
+    def refusal(self) -> str:
+        """Why the brokers refuse the status; empty if they do not."""
+        return self._delivery.refusal
+
     async def use_spool(self, disk: "Disk") -> None:
         """Keep unsent status in this spool, and start if earlier runs have left anything."""
         journal = Journal(disk.store.directory)
@@ -132,7 +137,10 @@ class StatusReporter:
         doubt_s = DOUBT_S if was_current and self._appender.accepts_log else 0
         began = self._loop.time()
         pause_s = _POLL_MIN_S
-        while delivery.serial < snapshot.heartbeat.serial and not delivery.is_refused:
+        while delivery.serial < snapshot.heartbeat.serial:
+            if delivery.refusal:  # a later process may have the right to send it
+                await self._in_spool(Journal.save, snapshot)
+                return
             if self._loop.time() >= began + (doubt_s if self._appender.is_cut_off else wait_s):
                 self._brokers.doubts += 1
                 await self._in_spool(Journal.save, snapshot)
