@@ -16,6 +16,7 @@ from orderwire.fleet.access import REQUEST_SECONDS, Access, FleetError, Servers,
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
 from orderwire.persistence.requests import Request, requests_topic
+from orderwire.persistence.rights import read_remedy
 from orderwire.persistence.status.clock import BrokerClock
 from orderwire.persistence.status.runs import Run, Source
 from orderwire.persistence.status.topics import source_of, status_topic
@@ -56,6 +57,8 @@ class Robot:
         self._clock.before_read(time.time_ns() // NS_PER_MS)
         follower.read(REQUEST_SECONDS)
         self._clock.after_read(time.time_ns() // NS_PER_MS, is_complete=not follower.unreadable)
+        if topic in follower.denied | follower.hidden({topic} - follower.existing, REQUEST_SECONDS):
+            raise FleetError(f"not authorized to read topic {topic}; {read_remedy(topic)}")
         for source in follower.fold.sources(follower.fold.topics.keys() & {topic}):
             if source.name == self.name:
                 return source

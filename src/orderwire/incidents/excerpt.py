@@ -77,8 +77,10 @@ def read_window(
             selection = Selection(request.patterns, catalog, request.excluded)
             _await_status(statuses, selection, span.end_ns, on_wait)
             # The log is examined after the status, so that it has all acknowledged samples.
+            catalog.expected = statuses.announced_topics()
             catalog.refresh()
             selection = Selection(request.patterns, catalog, request.excluded)
+            catalog.check_aliases([*request.patterns, *request.excluded], selection.kafka_topics())
             sources = statuses.fold.sources()
             _require_topics(selection, sources, config["bootstrap.servers"])
             partitions = client.partitions(list(selection.kafka_topics()))

@@ -18,6 +18,7 @@ from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import ARRAY_SCHEMA, SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_TICKET
+from orderwire.persistence.rights import DENIED
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.type_hashes import TYPE_HASH
 
@@ -27,6 +28,7 @@ ARRAY = Schema("numpy.ndarray", "npy")
 READ_S = 10.0
 """Maximum wait for the next response while reading the schemas."""
 _POLL_S = 0.1
+_ENDS = ("_PARTITION_EOF", "UNKNOWN_TOPIC_OR_PART", DENIED)
 _UNREQUESTED_BYTES_MAX = 16 << 20
 """Limit on the schemas of enrolled sources that are cached before a record needs them."""
 
@@ -98,10 +100,13 @@ class LogSchemas:
         self.known: dict[str, Schema] = {}
         self.missing: set[str] = set()
         """Writers store a schema before its records, so these are not looked up again."""
+        self.denied: set[str] = set()
+        """The topics that may have `missing` schemas, and that this client may not read."""
         self.late: dict[Awaited, Schema] = {}
         self.undefined: set[Awaited] = set()
         """These are not looked up again until the caller removes them."""
         self._unrequested_bytes = 0
+        self._unlisted: set[str] = set()
 
     def of(self, headers: Iterable[tuple[str, bytes | None]] | None) -> Schema | None:
         """Return the schema of a record with these headers. Raises `SchemaError`."""
@@ -176,15 +181,26 @@ class LogSchemas:
         else:  # librdkafka would log a login that `close` interrupts as an authentication error
             consumer = kafka.Consumer({"log_level": 0, **settings, **fixed})
         try:
-            topics = set(filter(is_schemas_topic, consumer.list_topics(timeout=READ_S).topics))
+            listed = set(consumer.list_topics(timeout=READ_S).topics)
+            topics = set(filter(is_schemas_topic, listed))
             consumer.assign([kafka.TopicPartition(t, 0, kafka.OFFSET_BEGINNING) for t in topics])
             self._read(consumer, topics, wanted, late)
+            unlisted = set(map(schemas_topic, listed)) - listed
+            if wanted - self.known.keys():
+                self._find_hidden(consumer, unlisted)
         except kafka.KafkaException as failure:
             raise SchemaError(f"cannot read {SCHEMAS_TOPIC}: {failure.args[0].str()}") from None
         finally:
             consumer.close()
         self.missing |= wanted - self.known.keys()
         self.undefined |= late
+
+    def _find_hidden(self, consumer: Any, unlisted: set[str]) -> None:
+        for name in unlisted - self._unlisted:
+            error = consumer.list_topics(name, READ_S).topics[name].error
+            if error is not None and error.name() == DENIED:
+                self.denied.add(name)
+        self._unlisted = unlisted
 
     def _read(self, consumer: Any, unread: set[str], wanted: set[str], late: set[Awaited]) -> None:
         """Read until the `wanted` ids are known and `late` is empty, or to the end."""
@@ -202,9 +218,9 @@ class LogSchemas:
                     schema = _decode(value)[1]
                     self._add(record.topic(), schema, len(value), wanted)
                     self._add_late(record.key() or b"", schema, late)
-            elif record.topic() in unread and (
-                error.name() == "_PARTITION_EOF" or _is_absent(error)
-            ):
+            elif record.topic() in unread and error.name() in _ENDS:
+                if error.name() == DENIED:
+                    self.denied.add(record.topic())
                 waited_s = 0.0
                 unread.remove(record.topic())
             else:
@@ -239,7 +255,3 @@ def _hash_of(schema: Schema) -> str | None:
     except ImportError:  # without rosbags, no definition would decode anything
         return None
     return type_hash
-
-
-def _is_absent(error: Any) -> bool:
-    return error.name() in ("UNKNOWN_TOPIC_OR_PART", "TOPIC_AUTHORIZATION_FAILED")

@@ -108,7 +108,7 @@ def test_ingest_makes_dead_letters_of_false_names(operator, tmp_path):
     gaps = find_gaps(lake).gaps
     assert [(gap.topic, gap.state, gap.reason, gap.count) for gap in gaps] == [
         ("a/r1/**", "dead_letter", "forbidden_name", 1)
-    ] * 3
+    ] * 3 + [("a/r1/**", "unknown", "status_missing", None)]
     assert "a/r2" not in {gap.source for gap in gaps}
 
 

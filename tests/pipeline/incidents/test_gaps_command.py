@@ -108,7 +108,7 @@ def test_printed_times_are_accepted(lake):
 def test_one_table_does_not_vouch_for_another(servers, tmp_path):
     for name, seconds in [("long", [0, 100]), ("short", [40, 60])]:
         topic = f"vouch/{name}"
-        DatedRun(servers, name, topic, seconds).upload()
+        DatedRun(servers, name, topic, seconds).upload().report(*seconds, **ONLINE)
         source = TopicSource(bootstrap=servers)
         ingest_table(inline_spark(), source, Lake(tmp_path), topics=topic, table=name)
     gaps = json.loads(invoke(tmp_path, "--json", *window(30, 70)).stdout)["gaps"]

@@ -36,14 +36,21 @@ def totals(report):
     return tuple(map(sum, zip((0, 0, 0, 0), *parts, strict=True)))
 
 
+def located(report):
+    """Return the gaps, except the one that a recorder gets for never announcing its samples."""
+    silent = {each.source for each in report.coverage if not each.has_status}
+    return [g for g in report.gaps if g.reason != "status_missing" or g.source not in silent]
+
+
 def listed(report):
-    """Return each gap's state, count and reason, and its start and end in seconds."""
+    """Return each `located` gap's state, count and reason, and its start and end in seconds."""
 
     def seconds(time_ns):
         return None if time_ns is None else (time_ns - EPOCH) // SECOND
 
     return [
-        (g.state, g.count, g.reason, seconds(g.start_ns), seconds(g.end_ns)) for g in report.gaps
+        (g.state, g.count, g.reason, seconds(g.start_ns), seconds(g.end_ns))
+        for g in located(report)
     ]
 
 

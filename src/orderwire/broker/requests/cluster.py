@@ -146,7 +146,8 @@ def metadata(broker: BrokerState, request: Request, now: Instant) -> Reply | Out
         topics=topics,
         cluster_authorized_operations=_cluster_operations(broker, request),
     )
-    needs_delay = any(topic.error_code in RETRIED_AT_ONCE for topic in topics)
+    is_survey = body.include_topic_authorized_operations  # of an admin client, which does not retry
+    needs_delay = not is_survey and any(topic.error_code in RETRIED_AT_ONCE for topic in topics)
     return reply(request, response, delay_ns=RETRY_DELAY_NS if needs_delay else 0)
 
 

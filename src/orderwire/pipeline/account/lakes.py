@@ -14,6 +14,7 @@ from orderwire.pipeline.account.derive import derive, in_order
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.holdings import Holdings
+from orderwire.pipeline.account.missing_status import unlisted_streams, unread_sources
 from orderwire.pipeline.account.readings import Reading, Readings, status_folder
 from orderwire.pipeline.account.report import ANY_SOURCE, Coverage, Gap, GapReport, unknown
 from orderwire.pipeline.account.subsets import restricted
@@ -198,16 +199,21 @@ def _derived(
         rereads_batches=holdings.journal.is_typed and not holdings.has_upserts,
     )
     report = restricted(derive(evidence), evidence, holdings.states)
+    gaps = list(report.gaps)
     warnings = []
     if reading.problem:
+        gaps += unread_sources(report.coverage)
         warnings.append(f"the ingest cannot read status records ({reading.problem})")
     if silent := _without_status(report.coverage):
+        gaps += [gap for gap in unlisted_streams(evidence) if gap.source in silent]
         others = f" and {len(silent) - 1} more" if len(silent) > 1 else ""
         warnings.append(
-            f"status records of source {min(silent)}{others} are missing, so only losses before a "
-            "later row show. They need Orderwire 0.5, and access to the topics _orderwire_status*"
+            f"status records of source {min(silent)}{others} are missing, so its losses are "
+            "unknown. It needs Orderwire 0.5 and Write on its topic _orderwire_status*, and the "
+            "ingest needs Read"
         )
-    return replace(report, as_of_ns=reading.read_ms * NS_PER_MS or None, warnings=tuple(warnings))
+    as_of_ns = reading.read_ms * NS_PER_MS or None
+    return replace(report, gaps=tuple(gaps), as_of_ns=as_of_ns, warnings=tuple(warnings))
 
 
 def _without_status(coverage: Sequence[Coverage]) -> set[str]:

@@ -73,6 +73,8 @@ class Ledger:
         """Set by an ingest that leaves out some topics of a shared Kafka topic."""
         self.trimming: Trimming | None = None
         """Set by retention, for the next commit."""
+        self.checks: list[Callable[[Sequence[Series]], None]] = []
+        """Each gets the streams of a batch that has any, and may raise to prevent its commit."""
 
     def account_after(
         self,
@@ -89,6 +91,9 @@ class Ledger:
             arrivals = scan([DataFile(path, journal.is_typed) for path in files])
         else:
             arrivals = gathered(parcels)
+        if streams := [each for each in arrivals.series if each.kind == "stream"]:
+            for check in self.checks:
+                check(streams)
         holdings = Holdings(journal)
         account = self._counted(holdings, record)
         new = [

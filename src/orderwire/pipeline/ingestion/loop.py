@@ -212,7 +212,7 @@ class Loop:
                 wanted.excluded.patterns,
                 defers_commits=self._defers_commits,
             )
-            held.callback(status.close)
+            held.enter_context(status)
         expiry = None if table == EVENTS else self._expiry(wanted)
         trigger = None
         if status and self._defers_commits:
@@ -274,7 +274,10 @@ class Loop:
         selection, planner, destination, status, *_ = feed
         if status:
             status.read()
-        if plans := selection.survey(planner):
+        plans = selection.survey(planner, status.announced if status else ())
+        if status:
+            status.check_rights()
+        if plans:
             destination.add_topics(plans)
         is_behind = bool(planner.backlog()[0])
         # A start such as "latest" would move if the first batch failed.

@@ -7,12 +7,14 @@ offset 0, so that records which have already expired are reported instead of bei
 A shared Kafka topic that also holds other topics is read too, and its records are filtered.
 
 A missing named topic raises UnknownTopicError, unless it may appear later. A selection that matches
-nothing raises OptionError in a single run, and causes a warning in a following ingest.
+nothing raises OptionError in a single run, and causes a warning in a following ingest. A selected
+topic that is known, but may not be read, raises TopicAccessError.
 """
 
 import hashlib
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -27,6 +29,7 @@ from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
 from orderwire.pipeline.journal.journal import EVENTS, Journal
 from orderwire.pipeline.log import names
 from orderwire.pipeline.log.exclusion import Exclusion, Subset
+from orderwire.pipeline.sequences.spans import Series
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.trace.locations import Location
 
@@ -105,11 +108,21 @@ class Selection:
         self._filled: set[str] = set()
         """The topics for whose first new records the catalog has been refreshed."""
 
-    def survey(self, planner: Planner) -> dict[str, Resume]:
-        """Let the planner survey the topics that are selected now. Raises PipelineError."""
+    def survey(self, planner: Planner, announced: Iterable[str] = ()) -> dict[str, Resume]:
+        """Let the planner survey the topics that are selected now. Raises PipelineError.
+
+        `announced` are the Kafka topics that status records name.
+        """
         catalog = self._catalog
         journal = planner.journal
+        if catalog:
+            literal = self.named.intersection(self._wanted.names)
+            catalog.expected = literal.union(announced, journal.topics, planner.states)
         if self._topics is None:
+            if catalog:
+                catalog.refresh()
+                planner.ledger.checks.append(partial(_check_streams, catalog))
+                self._check_aliases(catalog, ())
             self._is_marked = (marker := self._marker(journal)).exists()
             self._predates_parts = self._is_marked and not marker.read_bytes()
             self._topics = self._select(planner, is_first=True)
@@ -118,6 +131,8 @@ class Selection:
             self._has_other_topics = journal.is_typed and has_topics
         elif catalog and (catalog.refresh() or self._is_outdated):
             self._topics = self._select(planner, is_first=False)
+        if catalog:
+            self._check_aliases(catalog, self._topics)
         plans = planner.survey(self._topics, self._start_of)
         self._has_started = True
         self._is_outdated = False
@@ -128,7 +143,7 @@ class Selection:
             self._filled |= filled
         planner.shared = frozenset(catalog.shared if catalog else ())
         if self._wanted.excluded and self._is_outdated:  # the new alias may be an excluded name
-            return plans | self.survey(planner)
+            return plans | self.survey(planner, announced)
         if catalog:
             whole = Subset(None, self._wanted.excluded.patterns)
             part = Subset(self._wanted.in_shared, whole.excluded)
@@ -141,6 +156,10 @@ class Selection:
                 f"topic {min(missing)} does not exist on {self._source.bootstrap}; create it first"
             )
         return plans
+
+    def _check_aliases(self, catalog: names.Catalog, topics: Iterable[str]) -> None:
+        absent = [name for name, topic in self._absent.items() if topic not in catalog.names]
+        catalog.check_aliases([*self.patterns, *absent, *self._wanted.excluded.patterns], topics)
 
     def has(self, topic: str) -> bool:
         """Return whether a Kafka topic is selected, or would be if it still existed."""
@@ -261,3 +280,7 @@ class Selection:
 
     def _marker(self, journal: Journal) -> Location:
         return journal.lake.path(journal.table) / STARTED / self._wanted.id
+
+
+def _check_streams(catalog: names.Catalog, streams: Sequence[Series]) -> None:
+    catalog.require_aliases(f"which topics {streams[0].kafka_topic} holds")

@@ -2,22 +2,33 @@
 
 The order matters: first the status records are read, and then the topics' end offsets. A sample
 that a status shows as acknowledged is therefore before those ends, or lost.
+
+An ingest that may not read the status of its sources stops, because it could not show their losses.
 """
 
 import logging
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property
+from typing import Self
 
 from confluent_kafka import KafkaException
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.enrolled import owner_of, samples_topic
+from orderwire.persistence.names import kafka_name
 from orderwire.persistence.status.clock import BrokerClock
 from orderwire.persistence.status.records import StreamStatus
+from orderwire.persistence.status.retired import RETIRED_TOPIC
 from orderwire.persistence.status.runs import Run
-from orderwire.persistence.status.topics import is_status_topic
+from orderwire.persistence.status.topics import (
+    COMMON_TOPIC,
+    is_status_topic,
+    source_of,
+    status_topic,
+)
 from orderwire.pipeline.account.changes import ChangeFold, Changes
 from orderwire.pipeline.account.evidence import shown_topic
 from orderwire.pipeline.account.readings import (
@@ -33,9 +44,12 @@ from orderwire.pipeline.ingestion.brokers import NativeBrokers
 from orderwire.pipeline.ingestion.planner import Planner
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.log import names
-from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
+from orderwire.pipeline.log.exclusion import Exclusion
+from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient, access_error
 from orderwire.pipeline.log.offsets import TopicPartition
 from orderwire.pipeline.log.status_follower import StatusFollower
+from orderwire.pipeline.sequences.spans import Series
+from orderwire.pipeline.spark.failures import FAILURES, cause_of
 
 _LOG = logging.getLogger(__name__)
 INTERVAL_S = 3.0
@@ -48,7 +62,8 @@ _LATEST = -1
 class StatusWatch:
     """Reads the status records for one selection, and stores them in its table's account.
 
-    Call `read` before a survey of the planner, and `save` after it. They raise PipelineError.
+    Call `read` before a survey of the planner, and `check_rights` and `save` after it. They raise
+    PipelineError.
     """
 
     def __init__(
@@ -86,6 +101,21 @@ class StatusWatch:
         self._read_ms: int | None = None
         self._problem = ""
         self._due_at = self._spent_s = 0.0
+        self._denied: set[str] = set()
+        self.announced: set[str] = set()
+        """The Kafka topics that the status records name."""
+        planner.ledger.checks.append(self._check_writers)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        """Close, and let the account show if a missing ACL has stopped the ingest."""
+        with closing(self), suppress(*FAILURES):
+            kind, cause = cause_of(error) if isinstance(error, FAILURES) else ("", "")
+            if kind == "TopicAccessError" and self._serial:
+                self._problem = f"it has stopped: {cause}"
+                self._store({}, dict(self._logs), self._saved_read_ms, is_first=False)
 
     def close(self) -> None:
         """Close the connections."""
@@ -119,6 +149,36 @@ class StatusWatch:
             _LOG.warning("cannot read status records, so some losses go unnoticed: %s", problem)
         self._read_ms = read_ms
         self._problem = problem
+
+    def check_rights(self) -> None:
+        """Raise TopicAccessError if the status of a selected source is denied."""
+        for topic in filter(self._concerns, sorted(self._denied)):
+            raise access_error(topic, self._source.bootstrap)
+
+    def _concerns(self, topic: str) -> bool:
+        """Return whether a status topic is known to report on selected topics."""
+        selected = self._planner.surveyed.bounds
+        runs = self._fold.topics[topic].runs.values() if topic in self._fold.topics else ()
+        if any(stream.kafka_topic in selected for run in runs for stream in run.streams()):
+            return True
+        if (source := source_of(topic)) is None or Exclusion(self._excluded).covers(f"{source}/**"):
+            return False
+        name = f"{source}/any"
+        is_matched = any(names.matcher(each)(kafka_name(name), name) for each in self._patterns)
+        return is_matched or samples_topic(source) in selected
+
+    def _check_writers(self, streams: Sequence[Series]) -> None:
+        """Raise TopicAccessError if the status of a batch's source may be in a denied topic."""
+        if (client := self._client) is None:
+            return
+        sources = {owner_of(each.kafka_topic) or each.source for each in streams}
+        if common := self._fold.topics.get(COMMON_TOPIC):
+            sources -= {run.heartbeat.source for run in common.runs.values()}
+        topics = set(map(status_topic, sources))
+        if not topics <= self._existing:
+            topics.add(COMMON_TOPIC)
+        if denied := (topics & self._denied).union(client.denials(topics - self._existing)):
+            raise access_error(max(denied), self._source.bootstrap)
 
     def save(self) -> None:
         """Store the status from `read` with the planner's last survey, if that is due."""
@@ -186,14 +246,21 @@ class StatusWatch:
         if (client := self._client) is None:
             return "only the Java client takes these settings"
         self._existing = set(client.topics())
-        if any(map(is_status_topic, self._existing)):
-            try:
-                self._follower.read(REQUEST_SECONDS_MAX)
-            except KafkaException as error:
-                return str(error.args[0])
-            if unreadable := self._follower.unreadable:
-                return ": ".join(min(unreadable.items()))
-        return ""
+        has_sources = any(is_status_topic(each) or owner_of(each) for each in self._existing)
+        if not (has_sources or self._fold.topics):
+            return ""
+        follower = self._follower
+        try:
+            if follower.read(REQUEST_SECONDS_MAX) or not self.announced:
+                self.announced = follower.announced_topics()
+        except KafkaException as error:
+            return str(error.args[0])
+        if RETIRED_TOPIC in follower.denied - self._denied:
+            denial = access_error(RETIRED_TOPIC, self._source.bootstrap)
+            _LOG.warning("retired sources count as offline: %s", denial)
+        self._denied = follower.denied
+        unreadable = [each for each in follower.unreadable.items() if each[0] not in self._denied]
+        return ": ".join(min(unreadable, default=()))
 
     @cached_property
     def _client(self) -> KafkaClient | None:

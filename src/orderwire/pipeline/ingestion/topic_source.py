@@ -158,6 +158,7 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         names.matcher(pattern)  # fails before connecting
         with closing(KafkaClient(self.native_settings().items())) as client:
             catalog = names.Catalog(client)
+        catalog.check_aliases([pattern], ())
         found = catalog.matching(pattern)
         catalog.warn_of_shared(pattern, found)
         return found
@@ -165,7 +166,9 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def is_shared(self, topic: str) -> bool:
         """Return whether a Kafka topic holds many topics, keyed by their names."""
         with closing(KafkaClient(self.native_settings().items())) as client:
-            return topic in names.Catalog(client).shared
+            catalog = names.Catalog(client)
+            catalog.check_aliases((), [topic])
+            return topic in catalog.shared
 
     def probe(self, spark: SparkSession, topic: str) -> TopicProbe:
         """Connect the driver to a topic, with the client library that the format uses."""

@@ -4,13 +4,18 @@ The confluent-kafka implementation is in `kafka_client.py`.
 """
 
 import gc
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
 import msgspec
 
-from orderwire.pipeline.errors import DataLossError, OffsetsWentBackError, ReadStuckError
+from orderwire.pipeline.errors import (
+    DataLossError,
+    OffsetsWentBackError,
+    ReadStuckError,
+    TopicAccessError,
+)
 from orderwire.pipeline.log.anchors import Anchors
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition, Watermarks
 
@@ -72,6 +77,10 @@ class TopicClient(Protocol):
 
     def topics(self) -> list[str]:
         """Return the names of all topics except the broker's internal ones."""
+        ...
+
+    def denials(self, topics: Collection[str]) -> dict[str, TopicAccessError]:
+        """Return an error for each topic that the ACLs hide from `topics`, even if it is absent."""
         ...
 
     def offsets_for_times(self, times_ms: Offsets) -> Offsets:
@@ -230,6 +239,10 @@ class MemoryClient:
     def topics(self) -> list[str]:
         """Return the names of all topics."""
         return sorted({p.topic for p in self.logs})
+
+    def denials(self, topics: Collection[str]) -> dict[str, TopicAccessError]:
+        """Return nothing: these topics have no ACLs."""
+        return {}
 
     def offsets_for_times(self, times_ms: Offsets) -> Offsets:
         """Return each partition's first offset at or after its time, or -1 if there is none."""

@@ -10,7 +10,7 @@ import os
 import threading
 import time
 from bisect import bisect_left
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeAlias, cast
 
@@ -20,6 +20,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType  # t
 from msgspec.structs import replace
 
 from orderwire.persistence.decompression import describe_failure, with_read_limits
+from orderwire.persistence.rights import hidden_topics, read_remedy
 from orderwire.pipeline.errors import (
     BrokerLoginError,
     BrokerUnavailableError,
@@ -118,15 +119,20 @@ Epochs: TypeAlias = Mapping[TopicPartition, int | None]
 """`ReadLimits.epoch_max` for each of several ranges."""
 
 
+def access_error(topic: str, servers: str) -> TopicAccessError:
+    """Return the error for a topic that the ACLs do not let this client read."""
+    return TopicAccessError(
+        f"not authorized to read topic {topic} on {servers} (TOPIC_AUTHORIZATION_FAILED); "
+        f"{read_remedy(topic)}"
+    )
+
+
 def metadata_error(topic: str, servers: str, error: KafkaError) -> PipelineError:
     """Translate an error that a broker reports for a topic."""
     if error.code() in (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC):
         return UnknownTopicError(f"topic {topic} does not exist on {servers}; create it first")
     if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-        return TopicAccessError(
-            f"not authorized to read topic {topic} on {servers} ({error.name()}); "
-            "grant this user an ACL with the Read operation"
-        )
+        return access_error(topic, servers)
     return BrokerUnavailableError(
         f"no metadata for topic {topic} on {servers}: {error.str()} ({error.name()})"
     )
@@ -278,8 +284,8 @@ class KafkaClient:
                     _check_decompression(got, its_range)
                 if got is None or code not in (None, *_RANGE_ENDS):
                     first = next(iter(left.values()))
-                    if error and code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-                        raise metadata_error(first.topic, self._servers, error)
+                    if got is not None and code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                        raise access_error(got.topic() or first.topic, self._servers)
                     if error:
                         self._record_error(error)
                     if time.monotonic() - progress > limits.stuck_ms / 1000:
@@ -305,6 +311,17 @@ class KafkaClient:
     def topics(self) -> list[str]:
         """Return the names of all topics except the broker's internal ones."""
         return sorted(self._all_topics().keys() - _INTERNAL_TOPICS)
+
+    def denials(self, topics: Collection[str]) -> dict[str, TopicAccessError]:
+        """Return an error for each topic that the ACLs hide from `topics`, even if it is absent."""
+        if not topics:
+            return {}
+        try:
+            hidden = hidden_topics(self._admin_client(), topics, REQUEST_SECONDS_MAX)
+        except KafkaException as error:
+            self._admin = None
+            raise self._unreachable("metadata", error) from None
+        return {topic: access_error(topic, self._servers) for topic in sorted(hidden)}
 
     def _all_topics(self) -> dict[str, Any]:
         try:
@@ -461,6 +478,8 @@ class KafkaClient:
                     where = (each.topic(), each.partition())
                     offset = each.offset()
                     error = each.error()
+                    if error and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
+                        continue  # the group is never used
                     if error and error.code() != KafkaError._PARTITION_EOF:
                         has_failed = True
                         break

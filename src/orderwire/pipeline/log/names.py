@@ -2,18 +2,24 @@
 
 import logging
 import re
-from collections.abc import Callable, Container
+import time
+from collections.abc import Callable, Container, Iterable
 from functools import lru_cache
 from itertools import chain, product
 
 from orderwire.kernel import names as bridged
+from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name, parse_shared, topic_name
+from orderwire.persistence.records import HEADER
+from orderwire.persistence.rights import RECHECK_S
 from orderwire.pipeline.errors import OptionError, TopicAccessError
 from orderwire.pipeline.log.client import ReadLimits, TopicClient
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, refuse_unanswered
 
 _LOG = logging.getLogger(__name__)
 KAFKA_NAME = re.compile(r"[A-Za-z0-9._-]+")
+_SAMPLED_OFFSETS = 16
+"""So many offsets at the end of a partition show whether its records are plain."""
 _ONE = "[^/]+(/|$)"
 _ANY = "([^/]+(/|$))*"
 _READER = {"*": _ONE, "**": _ANY}
@@ -59,10 +65,14 @@ def resolve(name: str, existing: Container[str]) -> str:
 class Catalog:
     """The Kafka topics at one moment.
 
+    The brokers do not list a topic that the user has no right to. The catalog includes it if an
+    alias or `expected` names it, so that a reader which selects it gets TopicAccessError.
+
     Attributes:
         names (dict[str, str | None]): The Orderwire name of each, if it has one.
         shared (dict[str, set[str]]): The patterns that are written to each that is keyed by name.
         aliases (dict[str, str]): The Kafka topic of each name that has an alias.
+        expected (set[str]): Kafka topics that may exist, for the next `refresh`.
     """
 
     def __init__(self, client: TopicClient) -> None:
@@ -70,16 +80,28 @@ class Catalog:
         self.shared: dict[str, set[str]] = {}
         self._client = client
         self.aliases: dict[str, str] = {}
+        self.expected: set[str] = set()
         self._read: Bounds = {}
+        self._seen: tuple[list[str], set[str], float] | None = None
+        """The listed topics, the other expected ones and the period of the last `refresh`."""
+        self._denial = ""
+        """Why the aliases cannot be read."""
+        self._plain: set[str] = set()
         self.refresh()
 
     def refresh(self) -> bool:
         """Bring the catalog up to date, and return whether it may have changed."""
         topics = self._client.topics()
+        seen = topics, self.expected.difference(topics), time.monotonic() // RECHECK_S
         has_aliases = ALIASES_TOPIC in topics and self._read_aliases()
-        if not has_aliases and topics == list(self.names):
+        if not has_aliases and seen == self._seen:
             return False
-        self.names = {topic: topic_name(topic) for topic in topics}
+        unlisted = {ALIASES_TOPIC, *self.expected, *self.aliases.values()}.difference(topics)
+        hidden = self._client.denials(unlisted)
+        if ALIASES_TOPIC in unlisted:
+            self._denial = str(hidden.pop(ALIASES_TOPIC, ""))
+        self.names = {topic: topic_name(topic) for topic in sorted([*topics, *hidden])}
+        self._seen = seen
         self.shared = {}
         for name, topic in self.aliases.items():
             if topic in self.names and (shared := parse_shared(name)) is not None:
@@ -93,6 +115,7 @@ class Catalog:
         client = self._client
         limits = ReadLimits(fail_on_data_loss=False)
         aliases = {}
+        self._denial = ""
         try:
             partitions = client.partitions([ALIASES_TOPIC])
             bounds = client.bounds(partitions)
@@ -104,11 +127,46 @@ class Catalog:
                     name = (each.key() or b"").decode(errors="replace")
                     # A tombstone leaves the name without a topic.
                     aliases[name] = (each.value() or b"").decode(errors="replace")
-        except TopicAccessError:
+        except TopicAccessError as error:
+            self._denial = str(error)
             return False
         self.aliases = aliases
         self._read = bounds
         return True
+
+    def check_aliases(self, given: Iterable[str], topics: Iterable[str]) -> None:
+        """Raise TopicAccessError if the aliases are denied, and they may change a result.
+
+        They cannot if plain Kafka `topics` are selected or excluded by their Kafka names.
+        """
+        if not self._denial:
+            return
+        for name in given:
+            if "/" in name or has_wildcard(name):
+                self.require_aliases(f"which Kafka topics hold {name!r}")
+        for topic in sorted(set(topics) - self._plain):
+            if owner_of(topic) or self._ends_with_samples(topic):
+                self.require_aliases(f"which topics {topic} holds")
+
+    def require_aliases(self, purpose: str) -> None:
+        """Raise TopicAccessError if the aliases are denied."""
+        if self._denial:
+            raise TopicAccessError(
+                f"{self._denial}. It shows {purpose}; only plain Kafka topics can be read without "
+                "it, by their Kafka names"
+            )
+
+    def _ends_with_samples(self, topic: str) -> bool:
+        client = self._client
+        for where, (low, high) in client.bounds(client.partitions([topic])).items():
+            if low < high:
+                last = OffsetRange(*where, max(low, high - _SAMPLED_OFFSETS), high)
+                records = chain(*client.read(last, ReadLimits(fail_on_data_loss=False)))
+                if any(HEADER in dict(each.headers() or ()) for each in records):
+                    self._plain.discard(topic)  # another partition may have added it
+                    return True
+                self._plain.add(topic)
+        return False
 
     def matching(
         self,

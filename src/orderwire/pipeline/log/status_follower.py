@@ -1,15 +1,21 @@
 """Reads all status topics, and the list of retired sources, into a `StatusFold`."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from orderwire.kernel.extras import optional_imports
 from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.records import PARTITION
+from orderwire.persistence.rights import DENIED, RECHECK_S, hidden_topics, read_remedy
 from orderwire.persistence.status.fold import StatusFold
 from orderwire.persistence.status.retired import RETIRED_TOPIC, RETIRED_VALUE
-from orderwire.persistence.status.topics import is_status_topic
+from orderwire.persistence.status.topics import (
+    COMMON_TOPIC,
+    is_status_topic,
+    source_of,
+    status_topic,
+)
 
 with optional_imports("persistent"):
     from confluent_kafka import OFFSET_INVALID, Consumer, KafkaException, TopicPartition
@@ -19,8 +25,9 @@ _BATCH_RECORDS = 5_000
 _POLL_S = 0.01
 _FIRST_PATIENCE_S = 1.0
 _PAUSE_S = 0.2
-_LASTING = ("TOPIC_AUTHORIZATION_FAILED", "UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC")
+_LASTING = (DENIED, "UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC")
 RETIRED_MAX = 100_000
+NOT_AUTHORIZED = f"not authorized to read the status topic; {read_remedy(COMMON_TOPIC)}"
 _CONSUMER = {
     "group.id": "orderwire-status",  # required, but the group is never joined
     "enable.auto.commit": False,
@@ -43,6 +50,11 @@ class StatusFollower:
         """The status topics that the last `read` could not read to their ends, with the reasons."""
         self.existing: set[str] = set()
         """The status topics at the last `read`. The fold also keeps those that were deleted."""
+        self.denied: set[str] = set()
+        """The topics that the ACLs kept the last `read` from, including any that may not exist."""
+        self._sought: tuple[set[str], float] | None = None
+        """The unlisted topics that were last requested by name, and the period of that."""
+        self._hidden: set[str] = set()
         self._config = {"log_level": 0, **config}
         self._admin = AdminClient(self._config)
         self._consumer = Consumer({"log_level": 0, **config, **_CONSUMER})
@@ -77,6 +89,25 @@ class StatusFollower:
         self.unreadable |= dict.fromkeys(self._ends, f"not read within {timeout_s:g} s")
         return changed
 
+    def announced_topics(self) -> set[str]:
+        """Return the Kafka topics to which the sources have written.
+
+        The claims of an enrolled source are left out, because its alias names its topic.
+        """
+        return {
+            stream.kafka_topic
+            for name, topic in self.fold.topics.items()
+            if source_of(name) not in self.fold.enrolled
+            for run in topic.runs.values()
+            for stream in run.streams()
+        }
+
+    def hidden(self, topics: Collection[str], timeout_s: float) -> set[str]:
+        """Return the topics that the user has no right to. Raises KafkaException."""
+        if not topics:
+            return set()
+        return hidden_topics(AdminClient(self._config), topics, timeout_s)
+
     def close(self) -> None:
         """Release the Kafka clients."""
         self._consumer.close()
@@ -93,6 +124,8 @@ class StatusFollower:
                 messages: list[Any] = self._consumer.consume(_BATCH_RECORDS, _POLL_S)
                 for message in (each for each in messages if each.topic() == RETIRED_TOPIC):
                     if (error := message.error()) is not None:
+                        if error.name() == DENIED:
+                            self.denied.add(RETIRED_TOPIC)
                         if is_complete := bool(error.name() == "_PARTITION_EOF"):
                             self._retired_end = end
                             self.fold.retire(retired)
@@ -111,6 +144,7 @@ class StatusFollower:
         # The consumer would otherwise wait up to a second for the metadata of a new topic.
         topics = self._consumer.list_topics(timeout=timeout_s).topics
         self.fold.enrolled = frozenset(filter(None, map(owner_of, topics)))
+        self._find_hidden(set(topics), timeout_s)
         for name, topic in topics.items():
             if not (is_status_topic(name) or name == RETIRED_TOPIC):
                 continue
@@ -152,6 +186,16 @@ class StatusFollower:
                 patience_s = min(2 * patience_s, deadline - time.monotonic())
         return offsets, {topic: why for topic, why in failures.items() if topic not in offsets}
 
+    def _find_hidden(self, listed: set[str], timeout_s: float) -> None:
+        """Request by name the topics that should be listed, and are not."""
+        known = {*self.fold.topics, *map(status_topic, self.fold.enrolled)}
+        unlisted = {*known, COMMON_TOPIC, RETIRED_TOPIC} - listed
+        if (sought := (unlisted, time.monotonic() // RECHECK_S)) != self._sought:
+            self._hidden = self.hidden(unlisted, timeout_s)
+            self._sought = sought
+        self.denied = set(self._hidden)
+        self.unreadable |= dict.fromkeys(sorted(known & self._hidden), NOT_AUTHORIZED)
+
     def _starts(self, ends: Mapping[str, int]) -> list[TopicPartition]:
         """Return where to read each topic that has changed."""
         self._resumed.clear()
@@ -175,7 +219,10 @@ class StatusFollower:
             if name not in self._ends or name in rewound:
                 continue
             if (error := message.error()) is not None:
-                if error.name() != "_PARTITION_EOF":
+                if error.name() == DENIED:
+                    self.denied.add(name)
+                    self.unreadable[name] = NOT_AUTHORIZED
+                elif error.name() != "_PARTITION_EOF":
                     self.unreadable[name] = error.str()
                 del self._ends[name]
                 continue

@@ -30,14 +30,16 @@ class NamedTopics:
         self._catalog = None
 
     def select(self, client: TopicClient) -> list[str]:
-        """Return the Kafka topics to read now. Raises OptionError."""
+        """Return the Kafka topics to read now. Raises OptionError and TopicAccessError."""
         if self._catalog is None or self._catalog.refresh():
             self._catalog = catalog = self._catalog or names.Catalog(client)
             left_out = self._exclusion.kafka_topics(catalog)
             self.required = set()
             self._found = {each: self._holding(each, catalog) - left_out for each in self._wanted}
             self.required -= left_out
-        return sorted(set().union(*self._found.values()))
+        topics = sorted(set().union(*self._found.values()))
+        self._catalog.check_aliases([*self._wanted, *self._exclusion.patterns], topics)
+        return topics
 
     def _holding(self, wanted: str, catalog: names.Catalog) -> set[str]:
         shared = catalog.sharing(wanted)

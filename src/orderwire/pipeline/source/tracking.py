@@ -78,6 +78,8 @@ class Tracker:
             shortened = plan.went_back(position.offsets, self.bounds)
             if not missing and not shortened and len(self.bounds) == len(selected):
                 break
+        for denial in self.client.denials({each.topic for each in missing}).values():
+            raise denial
         position = self._after_truncation(position, shortened)
         self._check_missing(missing, is_final=needs_all)
         if needs_all:

@@ -10,6 +10,7 @@ from typing import Any
 from confluent_kafka import KafkaException
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.rights import read_remedy
 from orderwire.persistence.status.clock import BrokerClock
 from orderwire.pipeline.log.status_follower import StatusFollower
 from orderwire.web.admin import Requests, kafka_admin
@@ -66,10 +67,11 @@ class Fleet:
         requests = Requests(client)
         metadata = client.metadata()
         client.api.poll(0)
-        self._roster.keep_only(metadata.topics)
         sources = self._read_sources(follower)
         for reason, count in Counter(follower.unreadable.values()).items():
             requests.warn(f"The status of {count:,} of the sources is missing: {reason}")
+        for topic in sorted(follower.denied - follower.unreadable.keys()):
+            requests.warn(f"This page may be wrong without the topic {topic}; {read_remedy(topic)}")
         ingests = self._ingests.rows(requests, metadata)
         summary = _totals(sources, ingests) | {"warnings": list(requests.warnings)[:WARNINGS_MAX]}
         tables = {"sources": sources, "losses": self._roster.losses(), "ingests": ingests}
@@ -82,6 +84,7 @@ class Fleet:
         self._clock.before_read(began_ms)
         changed = follower.read(REQUEST_S)
         self._clock.after_read(time.time_ns() // NS_PER_MS, is_complete=not follower.unreadable)
+        self._roster.keep_only(follower.existing)
         self._roster.update(changed, follower.unreadable)
         return self._roster.rows(began_ms + self._clock.offset_ms)
 

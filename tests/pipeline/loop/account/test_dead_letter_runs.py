@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 from lake_harness.plant import Plant
-from lake_harness.recorders import EPOCH, SECOND, Recorder, at, totals
+from lake_harness.recorders import EPOCH, SECOND, Recorder, at, located, totals
 from polling import DEADLINE_S
 
 from orderwire.pipeline import Lake, find_gaps
@@ -31,7 +31,7 @@ def record(plant, messages, partitions=1, **options):
 
 def runs(plant, device):
     """Return each gap's count, and its first and last second."""
-    gaps = find_gaps(Lake(plant.root), topics=f"{plant.site}/r1/{device}").gaps
+    gaps = located(find_gaps(Lake(plant.root), topics=f"{plant.site}/r1/{device}"))
     assert all(gap.state == "dead_letter" and "invalid JSON" in gap.reason for gap in gaps)
     return [(gap.count, *((ns - EPOCH) // SECOND for ns in gap.bounds)) for gap in gaps]
 
@@ -101,5 +101,5 @@ def test_elsewhere_a_plain_record_belongs_to_its_kafka_topic(plant, names):
         other.write(1)
     produce(plant, writer.kafka_topic, "CM")
     plant.ingest(topics=[writer.kafka_topic])
-    gaps = find_gaps(Lake(plant.root)).gaps
+    gaps = located(find_gaps(Lake(plant.root)))
     assert [(gap.topic, gap.count) for gap in gaps] == [(writer.topic, 2)]

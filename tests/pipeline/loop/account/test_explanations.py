@@ -51,7 +51,9 @@ def test_an_explanation_covers_only_its_source_and_its_interval(plant, robot):
     gaps(plant, *window(2, 3), status=0)
     assert not explain(plant, robot.source, 4, 9, "second half").stderr
     gaps(plant, status=0)
-    Recorder(plant, "r2").write(1, 3)
+    other = Recorder(plant, "r2")
+    other.write(1, 3)
+    other.announce(3)
     robot.announce(7, state="stopped")
     plant.ingest()
     unexplained = [gap for gap in gaps(plant, status=1)["gaps"] if not gap["explanation"]]

@@ -10,19 +10,16 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner
 from confluent_kafka import Producer
-from confluent_kafka.admin import AclBinding
 from lake_harness.ingest_model import Killed
 from lake_harness.plant import KINDS, Plant, Polls
-from lake_harness.recorders import Recorder, at, listed, totals
+from lake_harness.recorders import Recorder, at, listed, located, totals
 from msgspec.structs import replace
 from polling import DEADLINE_S
 from pyspark.sql.types import StructType
 
 from orderwire import Fifo, Persistent, Topic, sync
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 from orderwire.persistence.status.records import Drop
-from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import (
     DeadLetterLimitError,
     Lake,
@@ -185,7 +182,7 @@ def test_a_shared_stream_names_its_pattern_unless_dds_numbers_name_the_topic(pla
     plant.ingest()
 
     def selected(**selection):
-        return [(gap.topic, gap.count) for gap in report(plant, **selection).gaps]
+        return [(gap.topic, gap.count) for gap in located(report(plant, **selection))]
 
     pattern, named = (f"{mqtt.source}/**", 2), (f"{dds.source}/flow", 1)
     assert selected() == selected(topics="/flow") == [pattern, named]
@@ -391,20 +388,17 @@ def test_real_writers_are_complete(plant):
     assert (covered.rows, covered.has_status, covered.has_stopped) == (200, True, True)
 
 
-def test_an_ingest_that_may_not_read_the_status_continues(tmp_path):
-    options = "--authorize", "--allow-without-acl"
-    with BrokerProcess.start(tmp_path / "broker", *options) as broker:
-        plant = Plant(broker.address, tmp_path / "lake", "typed")
-        with closing(plant):
-            robot = Recorder(plant)
-            robot.write(1, 3)
-            robot.announce(9)
-            topic = status_topic(robot.source)
-            rule = AclBinding("TOPIC", topic, "LITERAL", "User:*", "*", "DELETE", "ALLOW")
-            plant.admin.create_acls([rule])[rule].result(DEADLINE_S)
-            assert ingested(plant) == [("lost", 1, None, 1, 3)]
-    assert "cannot read status records" in report(plant).warnings[0]
-    assert not report(plant).coverage[0].has_status
+@kinds(*KINDS)
+def test_a_source_without_status_is_unknown_until_that_arrives(plant):
+    robot = Recorder(plant)
+    robot.write(1, 2)
+    plant.ingest()
+    (gap,) = report(plant).gaps
+    assert (gap.source, gap.state, gap.reason) == (robot.source, "unknown", "status_missing")
+    assert (gap.start_ns, gap.end_ns, report(plant).coverage[0].has_status) == (at(1), None, False)
+    robot.announce(2)
+    plant.ingest()
+    assert report(plant).gaps == ()
 
 
 def test_a_missing_lake_is_an_error(tmp_path):
@@ -417,6 +411,7 @@ def test_spark_recomputes_what_no_history_shows(plant, spark):
     robot, lake = Recorder(plant), Lake(plant.root)
     assert gaps(spark, lake).collect() == []
     robot.write(1, 2, 4)
+    robot.announce(4)
     plant.ingest(rows_max=1)
     source = TopicSource(bootstrap=plant.servers)
     odd = {"table": "odd", "transform": lambda rows: rows.where("n = 1").select("n")}

@@ -27,6 +27,7 @@ from orderwire.pipeline.decoding.options import File as File
 from orderwire.pipeline.decoding.options import SchemaFiles, TypeFiles
 from orderwire.pipeline.decoding.remembered import KeyDecoding
 from orderwire.pipeline.errors import OptionError, SchemaLogUnavailableError
+from orderwire.pipeline.log.kafka_client import access_error
 from orderwire.schemas import Schema, SchemaError
 
 _LOG = logging.getLogger(__name__)
@@ -76,6 +77,7 @@ class SchemaSources:
         self._log = LogSchemas(client)
         self._late = _LateDefinitions(self._log)
         self._has_log = bool(client)
+        self._servers = client.get("bootstrap.servers", "")
         self._unframed = unframed
         self._decode_keys = decode_keys
         values = _by_id(value_files)
@@ -199,13 +201,15 @@ class SchemaSources:
     def look_up(self, references: Iterable[Reference]) -> None:
         """Look up these references, and add the results to `known`.
 
-        Raises SchemaLookupError if a source does not respond.
+        Raises SchemaLookupError if a source does not respond, and TopicAccessError.
         """
         ordered = sorted(references, key=lambda each: (len(each.text), each.text))
         ids = [each.id for each in ordered if isinstance(each.id, str)]
         if unknown := list(filter(self._log.needs_request, ids)):
             with _reading_log():
                 self._log.load(unknown)
+        if self._log.denied and not self._log.known.keys() >= set(ids):
+            raise access_error(max(self._log.denied), self._servers)
         if self._has_log:
             with _reading_log():
                 self._late.load(filter(None, map(self._awaited, ordered)))

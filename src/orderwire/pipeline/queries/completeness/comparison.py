@@ -19,6 +19,7 @@ from orderwire.persistence.names import topic_name
 from orderwire.persistence.status.topics import source_of
 from orderwire.pipeline.account.derive import derive, in_order
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
+from orderwire.pipeline.account.missing_status import STATUS_MISSING, unlisted_streams
 from orderwire.pipeline.account.report import NO_ACCOUNT, Gap, GapReport, unknown
 from orderwire.pipeline.account.subsets import within_subsets
 from orderwire.pipeline.errors import BrokerUnavailableError
@@ -26,7 +27,6 @@ from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.queries.completeness import columns, offsets
 from orderwire.pipeline.queries.completeness.log_records import read_metadata
-from orderwire.pipeline.queries.completeness.missing_status import STATUS_MISSING, unlisted_streams
 from orderwire.pipeline.queries.completeness.samples import Findings, findings_of, samples_of
 from orderwire.pipeline.queries.completeness.survey import BEFORE_ACCOUNT, EXPIRED, Job, Survey
 from orderwire.pipeline.sequences.spans import Series, Span

@@ -155,10 +155,13 @@ class Survey:
         """Find the job's Kafka topics, and return those that exist."""
         job = self._job
         catalog = names.Catalog(self._client)
+        catalog.expected = set(with_rows)
+        catalog.refresh()
         exclusion = Exclusion(job.excluded)
         if job.topics is None:
             found = {it for it in catalog.names if it in with_rows or not it.startswith("_")}
             found -= exclusion.kafka_topics(catalog)
+            catalog.check_aliases(job.excluded, found)
         else:
             found = set(NamedTopics(job.topics, job.excluded).select(self._client))
         existing = found & catalog.names.keys()

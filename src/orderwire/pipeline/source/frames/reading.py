@@ -93,7 +93,11 @@ class TypedReading(Reading):
         chosen = self._decoding.format
         if not chosen.needs_context:
             return work
-        shared = work.shared if self.options.named else Catalog(client).shared
+        shared = work.shared
+        if not self.options.named:
+            catalog = Catalog(client)
+            catalog.check_aliases((), work.topics)
+            shared = frozenset(catalog.shared)
         if not any(chosen.may_need_context(topic, shared) for topic in work.topics):
             return replace(work, contexts=dict.fromkeys(work.topics))
         time.sleep(chosen.context_delay_s)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.account.evidence import Evidence, announced_streams, shown_topic
-from orderwire.pipeline.account.report import Gap, unknown
+from orderwire.pipeline.account.report import Coverage, Gap, unknown
 from orderwire.pipeline.sequences.spans import NO_TIME, Span
 
 STATUS_MISSING = "status_missing"
@@ -32,6 +32,16 @@ def unlisted_streams(evidence: Evidence) -> Iterator[Gap]:
         if not evidence.excludes(topic):
             start_ns, end_ns = _interval(spans, listed_starts_ns[source, topic])
             yield unknown(source, topic, start_ns, end_ns, STATUS_MISSING)
+
+
+def unread_sources(coverage: Sequence[Coverage]) -> Iterator[Gap]:
+    """Yield a gap after each source's last status, for an ingest that has not read later ones."""
+    ends_ns: dict[str, int] = defaultdict(int)
+    for each in coverage:
+        if each.has_status:
+            ends_ns[each.source] = max(ends_ns[each.source], each.end_ns or 0)
+    for source, end_ns in ends_ns.items():
+        yield unknown(source, "**", end_ns or None, None, STATUS_MISSING)
 
 
 def _interval(spans: Sequence[Span], starts_ns: Sequence[int]) -> tuple[int | None, int | None]:
