@@ -2,7 +2,7 @@
 
 import importlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, Producer
@@ -13,6 +13,7 @@ from orderwire.persistence.enrolled import alias_of, is_own, owner_of, samples_t
 from orderwire.persistence.names import ALIASES_TOPIC, CLOCK_TOPIC
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.requests import REQUESTS_CONFIG, requests_topic
+from orderwire.persistence.rights import hidden_topics
 from orderwire.persistence.schemas import schemas_topic
 from orderwire.persistence.status.topics import status_topic
 from orderwire.recorder.upload.kafka_topics import RETENTION_FROM, new_topic_config
@@ -68,6 +69,22 @@ def _request(call: Callable[..., Any], subjects: list[Any], tolerated: int = 0) 
         return []
 
 
+def own_topics(source: str) -> tuple[str, str, str, str]:
+    """Return the Kafka topics of an enrolled source's samples, status, schemas and requests."""
+    samples = samples_topic(source)
+    return samples, status_topic(source), schemas_topic(samples), requests_topic(source)
+
+
+def _allowing(user: str, topic: str, operation: str) -> Any:
+    return _admin.AclBinding("TOPIC", topic, "LITERAL", f"User:{user}", "*", operation, "ALLOW")
+
+
+def _matching(user: str | None, permission: str, topic: str | None = None) -> Any:
+    """Return a filter for the ACLs of a user or of all, which apply to a topic or to anything."""
+    resource = ("ANY", None, "ANY") if topic is None else ("TOPIC", topic, "MATCH")
+    return _admin.AclBindingFilter(*resource, user and f"User:{user}", None, "ANY", permission)
+
+
 class Access:
     """Manages one user's login, ACLs and topics.
 
@@ -78,15 +95,6 @@ class Access:
         self._servers = servers
         self._name = name
         self._client = servers.client(_admin.AdminClient)
-        self._own_rules = _admin.AclBindingFilter(
-            restype=_admin.ResourceType.ANY,
-            name=None,
-            resource_pattern_type=_admin.ResourcePatternType.ANY,
-            principal=f"User:{name}",
-            host=None,
-            operation=_admin.AclOperation.ANY,
-            permission_type=_admin.AclPermissionType.ANY,
-        )
 
     def close(self) -> None:
         """Release the client, which has no close method."""
@@ -100,7 +108,7 @@ class Access:
     def check_new(self) -> None:
         """Raise unless ACLs are enforced and the user's name is free."""
         name = self._name
-        self._client.describe_acls(self._own_rules, request_timeout=REQUEST_SECONDS).result()
+        self._rules(_matching(name, "ANY"))
         if self._mechanisms():
             raise FleetError(
                 f"user {name!r} exists; to replace its login, run `orderwire fleet revoke` first"
@@ -152,35 +160,46 @@ class Access:
         resource = _admin.ConfigResource("topic", topic, incremental_configs=entries)
         _request(self._client.incremental_alter_configs, [resource])
 
-    def allow_recording(self) -> None:
-        """Replace the user's ACLs with those of a recorder."""
-        samples = samples_topic(self._name)
-        operations = _admin.AclOperation
-        rules = [
-            self._rule(topic, operation)
-            for topic, operation in (
-                (samples, operations.WRITE),
-                (samples, operations.READ),
-                (samples, operations.DESCRIBE_CONFIGS),
-                (status_topic(self._name), operations.WRITE),
-                (schemas_topic(samples), operations.WRITE),
-                (CLOCK_TOPIC, operations.WRITE),
-                (requests_topic(self._name), operations.READ),
-            )
-        ]
-        self.delete_rules()
-        _request(self._client.create_acls, rules)
+    def allow_recording(self, login: Mapping[str, str], operator: str) -> bool:
+        """Replace the user's ACLs with those of a recorder, given its working `login`.
 
-    def _rule(self, topic: str, operation: Any) -> Any:
-        return _admin.AclBinding(
-            _admin.ResourceType.TOPIC,
-            topic,
-            _admin.ResourcePatternType.LITERAL,
-            f"User:{self._name}",
-            "*",
-            operation,
-            _admin.AclPermissionType.ALLOW,
-        )
+        Return whether its topics were open to all users, for lack of ACLs. The first ACL closes a
+        topic, so the `operator` then gets its own, and an open clock topic gets none.
+        """
+        samples, status, schemas, requests = own = own_topics(self._name)
+        self._deny(())
+        open_topics = self._open_topics(login, [samples, CLOCK_TOPIC])
+        rights = [(samples, "READ"), (samples, "DESCRIBE_CONFIGS"), (requests, "READ")]
+        written = {samples, status, schemas} | ({CLOCK_TOPIC} - open_topics)
+        rights += [(topic, "WRITE") for topic in sorted(written)]
+        rules = [_allowing(self._name, *each) for each in rights]
+        if samples in open_topics:
+            rules += [_allowing(operator, topic, "ALL") for topic in own]
+        _request(self._client.create_acls, rules)
+        denials = [_matching(self._name, "DENY", topic) for topic in (*own, CLOCK_TOPIC)]
+        self._delete(denials)
+        return samples in open_topics
+
+    def _open_topics(self, login: Mapping[str, str], topics: list[str]) -> set[str]:
+        """Return the topics that have no ACL, and that the user has access to nevertheless.
+
+        The brokers do not reveal `allow.everyone.if.no.acl.found` otherwise.
+        """
+        bare = [each for each in topics if not self._rules(_matching(None, "ANY", each))]
+        if not bare:
+            return set()
+        client = self._servers.client(_admin.AdminClient, **login)
+        try:
+            return set(bare) - hidden_topics(client, bare, REQUEST_SECONDS)
+        except KafkaException as error:
+            raise FleetError(
+                f"{self._name!r} cannot log in with {login['sasl.mechanism']}: "
+                f"{error.args[0].str()}. Revoke it, and enrol it as an administrator who uses SCRAM"
+            ) from None
+
+    def is_denied(self) -> bool:
+        """Return whether the user has a deny rule, as after a revocation."""
+        return bool(self._rules(_matching(self._name, "DENY")))
 
     def prepare_requests(self) -> None:
         """Create the topic of the source's requests, unless it exists.
@@ -192,7 +211,7 @@ class Access:
         if name in topics:
             return
         if samples_topic(self._name) in topics and self._mechanisms():
-            rule = self._rule(name, _admin.AclOperation.READ)
+            rule = _allowing(self._name, name, "READ")
             _request(self._client.create_acls, [rule], tolerated=KafkaError.SECURITY_DISABLED)
         create_topic(self._client, name, REQUESTS_CONFIG)
 
@@ -204,7 +223,7 @@ class Access:
         _request(self._client.alter_user_scram_credentials, [change])
 
     def delete_login(self) -> bool:
-        """Delete the user, which closes its connections. Return whether it existed."""
+        """Delete the user and return whether it existed. Apache Kafka keeps its connections."""
         had_login = False
         deadline = time.monotonic() + 3 * REQUEST_SECONDS
         while mechanisms := self._mechanisms():  # Kafka takes one change per user and request
@@ -217,11 +236,51 @@ class Access:
                 time.sleep(_POLL_S)
         return had_login
 
-    def delete_rules(self) -> int | None:
-        """Delete the user's ACLs and return their number; None if ACLs are not enforced."""
-        delete = self._client.delete_acls
-        results = _request(delete, [self._own_rules], tolerated=KafkaError.SECURITY_DISABLED)
-        return len(results[0]) if results else None
+    def withdraw_rights(self) -> int | None:
+        """Turn the user's allow rules into deny rules; return their number, or None without ACLs.
+
+        Apache Kafka keeps a deleted user's connections, and may open a resource without any ACL to
+        all users. A deny rule on the same resource stops the user, and changes nothing for others.
+        """
+        try:
+            return self._deny(own_topics(self._name) if self._name in self.sources() else ())
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError.SECURITY_DISABLED:
+                raise
+            return None
+
+    def _deny(self, topics: Iterable[str]) -> int:
+        """Deny these topics and all that the user is allowed. Return the number of allow rules."""
+        allowing = _matching(self._name, "ALLOW")
+        allowed = self._rules(allowing)
+        resources = {(each.restype, each.name, each.resource_pattern_type) for each in allowed}
+        literal = _admin.ResourcePatternType.LITERAL
+        resources |= {(_admin.ResourceType.TOPIC, topic, literal) for topic in topics}
+        if not resources:
+            return 0
+        user = f"User:{self._name}"
+        rules = [_admin.AclBinding(*each, user, "*", "ALL", "DENY") for each in resources]
+        try:
+            _request(self._client.create_acls, rules)
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError.INVALID_REQUEST:
+                raise
+            self._delete([allowing])  # Orderwire's broker limits the number of ACLs
+            _request(self._client.create_acls, rules)
+        self._delete([allowing])
+        return len(allowed)
+
+    def _rules(self, selection: Any) -> list[Any]:
+        return list(self._client.describe_acls(selection, request_timeout=REQUEST_SECONDS).result())
+
+    def _delete(self, selections: list[Any]) -> None:
+        """Delete ACLs, and wait until a broker has applied that, and thus all earlier changes."""
+        _request(self._client.delete_acls, selections)
+        deadline = time.monotonic() + REQUEST_SECONDS
+        while any(map(self._rules, selections)):
+            if time.monotonic() > deadline:
+                raise FleetError(f"the brokers still have old ACLs of {self._name!r}; revoke it")
+            time.sleep(_POLL_S)
 
     def _mechanisms(self) -> list[Any]:
         describe = self._client.describe_user_scram_credentials

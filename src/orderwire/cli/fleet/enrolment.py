@@ -20,10 +20,9 @@ from orderwire.cli.options.persistence import (
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
 from orderwire.cli.topic import Servers
-from orderwire.fleet.access import Access, FleetError
+from orderwire.fleet.access import Access, FleetError, own_topics
 from orderwire.kernel.names import is_name
-from orderwire.persistence.enrolled import samples_topic
-from orderwire.persistence.names import kafka_name
+from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
 
 _PREFIX_CHARACTERS_MAX = 64
 """A shared name holds the prefix twice, and needs space for a pattern."""
@@ -74,7 +73,7 @@ def enrol(
     """Give a robot a login that can record only the topics below PREFIX.
 
     Creates its user, ACLs and Kafka topics, with a bridge's defaults, and writes its
-    --client-config to FILE. The brokers need --authorize.
+    --client-config to FILE. The brokers must enforce ACLs. It names the rights that readers need.
     """
     if os.path.lexists(file):
         raise click.UsageError(f"{file} already exists; remove it, or choose another file")
@@ -87,14 +86,30 @@ def enrol(
         access.create_topics(durability)
         samples_bytes = None if retention_mib is None else retention_mib << 20
         access.limit_topics(samples_bytes, durability.record_bytes_max)
-        access.allow_recording()
+        was_revoked = access.is_denied()
         _write_private(file, login)
         is_sha_512 = login["sasl.mechanism"] == "SCRAM-SHA-512"
         stored = "SCRAM-SHA-512" if is_sha_512 else "SCRAM-SHA-256"  # also serves PLAIN
         access.create_login(stored, login["sasl.password"])
-    kafka_topic = samples_topic(prefix)
+        was_open = access.allow_recording(login, client_config.get("sasl.username", ""))
+    kafka_topic, status, schemas, _ = own_topics(prefix)
+    read = [kafka_topic, status, schemas, *([] if was_open else [ALIASES_TOPIC])]
+    if was_open:
+        progress(
+            "its topics were open to all users, and now have ACLs. It can still use every resource "
+            "that has none, even after a revocation, so give the cluster one"
+        )
+    progress(
+        f"ingests and consoles need Read on {', '.join(read)}, and DescribeConfigs on the first"
+    )
+    if was_revoked:
+        progress(
+            "on Apache Kafka, a connection of the revoked login that is still open has these "
+            "rights too, until connections.max.reauth.ms or a restart of the brokers ends it"
+        )
     if as_json:
-        emit_json({"enrolled": prefix, "kafka_topic": kafka_topic, "client_config": str(file)})
+        names = {"enrolled": prefix, "kafka_topic": kafka_topic, "client_config": str(file)}
+        emit_json({**names, "readers_need": read})
     else:
         options = "--prefix", prefix, "--kafka-topic", kafka_topic, "--client-config", file.name
         emit(f"enrolled; run its bridge with {shlex.join(options)}")
@@ -109,7 +124,7 @@ def enrol(
 @CLIENT_CONFIG
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def revoke(name: str, bootstrap: str, client_config: dict[str, str], as_json: bool) -> None:
-    """Delete a robot's login and ACLs, and close its connections to the brokers.
+    """Delete a robot's login, and turn its ACLs into deny rules, which stop it at once.
 
     NAME is an enrolled prefix or any other user. Its records stay. If it has a certificate, also
     run `orderwire certs --revoke`.
@@ -118,13 +133,19 @@ def revoke(name: str, bootstrap: str, client_config: dict[str, str], as_json: bo
         raise click.UsageError(f"cannot revoke {name!r}; name one user other than your own")
     with _access("revoke", name, Servers(bootstrap, client_config)) as access:
         had_login = access.delete_login()
-        rules = access.delete_rules()
+        rules = access.withdraw_rights()
+        is_denied = rules is not None and access.is_denied()
         if not (had_login or rules or name in access.sources()):
             raise click.ClickException(
                 f"{bootstrap} has no user {name!r}; check the name, unless it is already revoked"
             )
     if rules is None:
         progress(f"without --authorize, {name!r} could create and change users; review them all")
+    elif not is_denied:
+        progress(
+            f"{name!r} had no ACL. On Apache Kafka, its open connections keep whatever all users "
+            "may do, until connections.max.reauth.ms or a restart of the brokers ends them"
+        )
     if as_json:
         emit_json({"revoked": name, "had_login": had_login, "acls": rules or 0})
     else:
