@@ -72,3 +72,15 @@ def test_rules_catch_what_they_ban() -> None:
     bad = "import random, time\nrandom.random()\ntime.time()\nhash(1)\nfrom time import monotonic\n"
     assert len(list(_banned(ast.parse(bad)))) == 4
     assert list(_banned(ast.parse("from random import Random\nRandom(1)"))) == []
+
+
+def test_no_group_request_uses_the_admin_client_of_librdkafka() -> None:
+    """It can abort the process when a broker restarts. `aio.net.kafka_groups` sends them."""
+    methods = re.compile(r"\b(list|describe|delete|alter)_(consumer_group\w*|groups)\b(?! import)")
+    users = {
+        (path.relative_to(SOURCE).as_posix(), found[0])
+        for path in MODULES
+        if _package(path) != "broker"
+        for found in methods.finditer(path.read_text())
+    }
+    assert users == set()

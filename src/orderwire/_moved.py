@@ -120,7 +120,17 @@ RELEASED_NAMES = {
     "recorder.upload.appender": ("constants", ["RECORD_BYTES_MAX"]),
     "verify.external.log": ("constants", ["CELLS_MAX"]),
     "verify.external.reader": ("audit", ["read_log"]),
-    "web.direct_requests": ("web", ["committed_offsets"]),
+    "web.direct_requests": (
+        "web",
+        [
+            "ITERATIONS_MAX",
+            "ITERATIONS_MIN",
+            "RESPONSE_BYTES_MAX",
+            "TIMEOUT_S",
+            "UnsupportedMechanismError",
+            "committed_offsets",
+        ],
+    ),
 }
 """For each module that has lost names to `_released`: the module there, and the names."""
 

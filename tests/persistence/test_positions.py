@@ -32,6 +32,7 @@ from polling import DEADLINE_S
 
 from orderwire import Participant, PersistenceError, Position
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.aio.net.kafka_connection import UnsupportedMechanismError
 from orderwire.cli.main import main
 from orderwire.participant.persistent import positions
 from orderwire.persistence import marks
@@ -234,15 +235,12 @@ async def test_a_position_that_may_not_write_pages_commits_with_a_warning(tmp_pa
 
 
 @asynchronous
-async def test_a_renewal_uses_no_admin_request(brokers, name):
-    """librdkafka can abort the process if a broker fails during an admin request for a group."""
-    async with Participant("ana", brokers=brokers) as ana:
-        writer = ana.writer(persistent(name))
-        writer.write(b"1")
-        await writer.flush(DEADLINE_S)
-        reader = ana.reader(persistent(name), start=Position(name))
-        await data(reader, 1)
-        await reader.commit()
-        store = reader._tail._positions
-        await store._renew()
-        assert store._admin is None
+async def test_pages_work_with_a_login_that_only_librdkafka_has(orderwire_broker, name, monkeypatch):
+    def refuse(*_):
+        raise UnsupportedMechanismError("they cannot be requested with SASL GSSAPI")
+
+    monkeypatch.setattr("orderwire.aio.net.kafka_groups.Connection", refuse)
+    await read_past_a_waiting_record(orderwire_broker, name, 260)
+    assert committed(orderwire_broker, name, name).metadata.startswith("orderwire3 ")
+    produce(orderwire_broker, name, [logged(name, 3, 1)])
+    assert await run_reader(orderwire_broker, name, 1) == [b"3.1"]

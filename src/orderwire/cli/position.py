@@ -1,13 +1,12 @@
 """`orderwire position`: the positions of persistent readers, on any Kafka-protocol broker."""
 
 import re
-from typing import Any
 
 import click
 
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, escape_controls
-from orderwire.cli.topic import REQUEST_SECONDS, Servers, _admin, _json, _result, _servers
+from orderwire.cli.topic import Servers, _json, _servers
 from orderwire.persistence.marks import PAGE_GROUP, is_position
 
 
@@ -24,18 +23,14 @@ def command() -> None:
 @_json
 def list_(servers: Servers, as_json: bool) -> None:
     """List the positions, with the offset at which each partition is read next."""
-    from confluent_kafka import ConsumerGroupTopicPartitions
-
-    admin = _admin(servers)
-    rows = []
-    for name in _groups(admin, servers):
-        future = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(name)])[name]
-        found = _result(future, f"group {name!r}").topic_partitions
-        rows += [
-            {"position": name, "topic": it.topic, "partition": it.partition, "offset": it.offset}
-            for it in sorted(found, key=lambda each: (each.topic, each.partition))
-            if is_position(it.metadata)
-        ]
+    with servers.groups() as groups:
+        commits = groups.commits(groups.list_all().complete()).complete()
+    rows = [
+        {"position": name, "topic": topic, "partition": partition, "offset": commit.offset}
+        for name in sorted(commits)
+        for (topic, partition), commit in sorted(commits[name].items())
+        if is_position(commit.metadata)
+    ]
     if as_json:
         emit_json({"positions": rows})
         return
@@ -52,25 +47,17 @@ def delete(name: str, servers: Servers, as_json: bool) -> None:
 
     Stop its reader first, because a running one commits it again.
     """
-    admin = _admin(servers)
-    groups = _groups(admin, servers)
-    if name not in groups:
-        raise click.ClickException(
-            f"{servers.bootstrap} has no position {name!r}; see `orderwire position list`"
-        )
-    _result(admin.delete_consumer_groups([name])[name], f"position {name!r}")
     page = re.compile(re.escape(name + PAGE_GROUP) + r"[ab]\d+")
-    for group in filter(page.fullmatch, groups):
-        _result(admin.delete_consumer_groups([group])[group], f"group {group!r}")
+    with servers.groups() as groups:
+        names = groups.list_all().complete()
+        pages = list(filter(page.fullmatch, names))
+        if name not in names and not pages:
+            raise click.ClickException(
+                f"{servers.bootstrap} has no position {name!r}; see `orderwire position list`"
+            )
+        groups.delete([name]).complete()  # first, because it is unusable without its pages
+        groups.delete(pages).complete()
     if as_json:
         emit_json({"deleted": name})
     else:
         emit(f"{name}: deleted")
-
-
-def _groups(admin: Any, servers: Servers) -> list[str]:
-    listing = admin.list_consumer_groups(request_timeout=REQUEST_SECONDS)
-    listed = _result(listing, servers.bootstrap)
-    if listed.errors:
-        raise click.ClickException(f"{servers.bootstrap}: {listed.errors[0].str()}")
-    return sorted(each.group_id for each in listed.valid if each.group_id)

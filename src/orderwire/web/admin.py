@@ -4,14 +4,13 @@ import importlib
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, TopicPartition
+from confluent_kafka import KafkaException, TopicPartition
 
-from orderwire.kernel import OrderwireError
+from orderwire.aio.net.kafka_groups import Commit, Description, Outcome
 from orderwire.web.client import REQUEST_S, Client
-from orderwire.web.direct_requests import Commit, UnsupportedMechanismError, commits
 from orderwire.web.log import Partition
 
 GROUPS_MAX = 1_000
@@ -25,7 +24,7 @@ class Requests:
     """Every method blocks."""
 
     def __init__(self, client: Client) -> None:
-        self._client = client
+        self._groups = client.groups
         self._admin = client.api
         self.warnings: dict[str, None] = {}
 
@@ -60,61 +59,24 @@ class Requests:
 
     def group_names(self, prefix: str = "") -> list[str]:
         """List the consumer groups with this prefix."""
-        names: list[str] = []
-        listing = self._admin.list_consumer_groups(request_timeout=REQUEST_S)
-        for _, result in self._results("groups", {None: listing}):
-            listed = {each.group_id for each in result.valid if each.group_id}
-            names = sorted(name for name in listed if name.startswith(prefix))
-            for error in result.errors:
-                self.warn(f"Cannot list some groups: {error.str()}")
+        listed = self._found("groups", self._groups.list_all())
+        names = sorted(name for name in listed if name.startswith(prefix))
         if len(names) > GROUPS_MAX:
             self.warn(f"Only {GROUPS_MAX:,} of {len(names):,} groups are shown")
         return names[:GROUPS_MAX]
 
-    def describe_groups(self, names: list[str]) -> dict[str, Any]:
+    def descriptions(self, names: list[str]) -> dict[str, Description]:
         """Return the groups' descriptions."""
-        if not names:
-            return {}
-        describing = self._admin.describe_consumer_groups(names, request_timeout=REQUEST_S)
-        return dict(self._results("groups", describing))
+        return self._found("groups", self._groups.describe(names))
 
-    def commits(self, described: Mapping[str, Any]) -> dict[str, dict[Partition, Commit]]:
-        """Request the offsets of groups from their coordinators."""
-        served: defaultdict[tuple[str, int], list[str]] = defaultdict(list)
-        for name, group in described.items():
-            served[group.coordinator.host, group.coordinator.port].append(name)
-        with ThreadPoolExecutor() as pool:
-            requests = [
-                pool.submit(commits, self._client.settings, *address, names)
-                for address, names in served.items()
-            ]
-        found: dict[str, dict[Partition, Commit]] = {}
-        reason = "a coordinator has moved or is loading"
-        for request in requests:
-            try:
-                found |= request.result()
-            except UnsupportedMechanismError:
-                return self._commits_by_admin(list(described))
-            except (OrderwireError, OSError, ValueError) as error:
-                reason = str(error)
-        if len(found) < len(described):
-            self.warn(f"Cannot read some committed offsets: {reason}")
-        return found
+    def commits(self, names: list[str]) -> dict[str, dict[Partition, Commit]]:
+        """Return the groups' offsets."""
+        return self._found("committed offsets", self._groups.commits(names))
 
-    def _commits_by_admin(self, names: list[str]) -> dict[str, dict[Partition, Commit]]:
-        fetching = {
-            name: self._admin.list_consumer_group_offsets(
-                [ConsumerGroupTopicPartitions(name)], request_timeout=REQUEST_S
-            )[name]
-            for name in names
-        }
-        return {
-            name: {
-                (each.topic, each.partition): Commit(each.offset, each.metadata)
-                for each in result.topic_partitions
-            }
-            for name, result in self._results("committed offsets", fetching)
-        }
+    def _found(self, what: str, outcome: Outcome[K]) -> dict[str, K]:
+        if outcome.errors:
+            self.warn(f"Cannot read some {what}: {outcome.errors[0]}")
+        return outcome.found
 
     def _results(self, what: str, futures: Mapping[K, Future[Any]]) -> Iterator[tuple[K, Any]]:
         deadline = time.monotonic() + 2 * REQUEST_S

@@ -9,6 +9,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from orderwire.aio.discovery.local import local_deployment
 from orderwire.aio.net.deployment import DEFAULT_DOMAIN, resolve
+from orderwire.aio.net.kafka_groups import Groups
 from orderwire.web.polling import UnavailableError
 
 REQUEST_S = 5.0
@@ -52,6 +53,7 @@ class Client:
 
     def __init__(self, kind: Callable[..., Any], settings: Mapping[str, Any]) -> None:
         self.settings, self.servers = settings, settings["bootstrap.servers"]
+        self.groups = Groups(settings)
         self._cause = ""
         try:
             self.api = kind({**settings, "error_cb": self._failed})

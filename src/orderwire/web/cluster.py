@@ -29,6 +29,11 @@ _SOURCES = {
     kafka_admin.ConfigSource.DEFAULT_CONFIG.value: "default",
 }
 
+_STATES = {
+    "PreparingRebalance": "preparing rebalancing",
+    "CompletingRebalance": "completing rebalancing",
+}
+
 _Partition: TypeAlias = tuple[str, int]
 
 
@@ -166,23 +171,23 @@ class Cluster:
     def _groups(self, requests: Requests) -> tuple[list[Row], list[Row]]:
         """Return the groups, and their partitions with committed offset and assigned member."""
         names = requests.group_names()
-        described = requests.describe_groups(names)
-        fetched = requests.commits(described)
+        described = requests.descriptions(names)
+        fetched = requests.commits(names)
         groups, positions = [], []
         for name in names:
             group = described.get(name)
             offsets = {key: at for key, (at, _) in fetched.get(name, {}).items() if at >= 0}
             owners = {
-                (each.topic, each.partition): f"{member.client_id} ({member.host.lstrip('/')})"
+                each: f"{member.client_id} ({member.host.lstrip('/')})"
                 for member in (group.members if group else ())
-                for each in (member.assignment.topic_partitions if member.assignment else ())
+                for each in member.partitions
             }
             keys = sorted(offsets.keys() | owners.keys())
             groups.append(
                 {
                     "group": name,
-                    "state": _label(getattr(group, "state", None)),
-                    "protocol": _label(getattr(group, "type", None)),
+                    "state": _STATES.get(group.state, group.state.lower()) if group else None,
+                    "protocol": group.protocol if group else None,
                     "members": len(group.members) if group else None,
                     "topics": sorted({topic for topic, _ in keys}),
                 }
@@ -217,11 +222,6 @@ def read_settings(settings: Mapping[str, Any], selection: Selection) -> Row:
     ]
     rows.sort(key=lambda row: (row["source"] != "topic", row["name"]))
     return {"topic": topic, "rows": rows}
-
-
-def _label(value: Any) -> str | None:
-    name = getattr(value, "name", "UNKNOWN")
-    return None if name == "UNKNOWN" else name.lower().replace("_", " ")
 
 
 def _sum(values: list[Any]) -> Any:

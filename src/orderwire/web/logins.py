@@ -7,13 +7,11 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
-from orderwire.aio.net.addresses import split_address
+from orderwire.aio.net.kafka_connection import Connection, LoginRefusedError, bootstrap_address
 from orderwire.kernel import OrderwireError
 from orderwire.web.client import Brokers
-from orderwire.web.direct_requests import LoginRefusedError, log_in
 
 RECHECK_S = 2.0
-_DEFAULT_PORT = 9092
 FAILURES_MAX = 10
 FAILURE_WINDOW_S = 60.0
 """A client address may fail to log in `FAILURES_MAX` times per window."""
@@ -122,11 +120,8 @@ class BrokerLogin:
 
 def _refuses(settings: Mapping[str, Any], server: str) -> bool | None:
     """Return whether a broker refuses the login, or None if it does not respond."""
-    address = server.strip().rpartition("://")[2]
-    if ":" not in address.rpartition("]")[2]:
-        address += f":{_DEFAULT_PORT}"
     try:
-        log_in(settings, *split_address(address))
+        Connection(settings, *bootstrap_address(server)).close()
     except LoginRefusedError:
         return True
     except (OrderwireError, OSError, ValueError):

@@ -164,10 +164,10 @@ def test_an_ingest_has_a_ui_names_its_jobs_and_follows_spark_defaults(
         logged_events[event["Event"].removeprefix("SparkListener")].append(event)
     assert defaults.items() <= logged_events["EnvironmentUpdate"][0]["Spark Properties"].items()
     assert len(logged_events["ExecutorAdded"]) == 1
-    check, *jobs = (job["Properties"]["spark.job.description"] for job in logged_events["JobStart"])
+    *checks, job = (it["Properties"]["spark.job.description"] for it in logged_events["JobStart"])
     offsets = f"{orders}/0 offsets 0 to 149, {orders}/1 offsets 0 to 149"
-    assert check.endswith("check the libraries of executors")
-    assert jobs == [f"ingest into table named; {offsets}; batch 0; decode"]
+    assert {each.rpartition("; ")[2] for each in checks} == {"check the libraries of executors"}
+    assert job == f"ingest into table named; {offsets}; batch 0; decode"
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,7 @@ from contextlib import closing
 from typing import Any
 
 import click
-from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import KafkaException
 
 from orderwire.cli.fleet.enrolment import enrol, revoke
 from orderwire.cli.fleet.fetch import fetch
@@ -67,13 +67,9 @@ def _unknown(servers: Servers, kind: str, name: str) -> click.ClickException:
 
 
 def _retire_ingest(servers: Servers, name: str) -> None:
-    admin, group = servers.client(_admin.AdminClient), GROUP_PREFIX + name
-    try:
-        admin.delete_consumer_groups([group], request_timeout=REQUEST_SECONDS)[group].result()
-    except KafkaException as error:
-        if error.args[0].code() == KafkaError.GROUP_ID_NOT_FOUND:
-            raise _unknown(servers, "ingest", name) from None
-        raise
+    with servers.groups() as groups:
+        if not all(groups.delete([GROUP_PREFIX + name]).complete().values()):
+            raise _unknown(servers, "ingest", name)
 
 
 def _retire_source(servers: Servers, name: str) -> None:

@@ -5,9 +5,9 @@ import importlib
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
@@ -33,10 +33,16 @@ from orderwire.pipeline.decoding.csv_header import with_csv_header
 from orderwire.schemas import json_text
 
 if TYPE_CHECKING:
+    from orderwire.aio.net.kafka_groups import Groups
     from orderwire.cli.topic.losses import Losses
 
 REQUEST_SECONDS = 15.0
 """How long an administrative request may take."""
+_ATTEMPT_SECONDS = 4.0
+"""How long a request that only reads waits for one broker."""
+_RETRY_SECONDS = 0.2
+_RETRIED = ("LEADER", "CONTROLLER", "TRANSPORT", "TIMED_OUT", "NOT_AVAILABLE", "DESTROY")
+"""Parts of the names of temporary errors."""
 DELIVERY_SECONDS = 60.0
 """How long a written message may wait for its acknowledgement."""
 READ_SECONDS = 30.0
@@ -68,6 +74,20 @@ class Servers(msgspec.Struct, frozen=True):
         except KafkaException as error:
             raise click.UsageError(f"--client-config: {error.args[0].str()}") from None
 
+    @contextmanager
+    def groups(self) -> Iterator["Groups"]:
+        """Yield a client for consumer groups, whose failures raise click.ClickException."""
+        from orderwire.aio.net.kafka_connection import RequestError
+        from orderwire.aio.net.kafka_groups import Groups
+
+        _admin(self)  # librdkafka validates the settings
+        settings = {"bootstrap.servers": self.bootstrap} | self.more
+        try:
+            with closing(Groups(settings, REQUEST_SECONDS)) as groups:
+                yield groups
+        except RequestError as error:
+            raise click.ClickException(f"{self.bootstrap}: {error}") from None
+
 
 def _servers(function: Wrapped) -> Wrapped:
     @functools.wraps(function)
@@ -91,16 +111,25 @@ def _admin(servers: Servers) -> Any:
     return servers.client(_api().AdminClient)
 
 
-def _result(future: "Future[T]", what: str) -> T:
-    """Wait for the result of an admin request. Raises click.ClickException if it fails."""
+def _results(
+    admin: Any, request: Callable[[], Mapping[Any, "Future[T]"]], what: str
+) -> dict[Any, T]:
+    """Send an admin request, and repeat it while a broker restarts. Raises click.ClickException."""
     from confluent_kafka import KafkaException
 
-    try:
-        return future.result(REQUEST_SECONDS)
-    except KafkaException as error:
-        raise click.ClickException(f"{what}: {error.args[0].str()}") from None
-    except TimeoutError:
-        raise click.ClickException(f"{what}: no response within {REQUEST_SECONDS} s") from None
+    deadline = time.monotonic() + REQUEST_SECONDS
+    while True:
+        try:
+            return {key: future.result(REQUEST_SECONDS) for key, future in request().items()}
+        except KafkaException as error:
+            is_temporary = any(word in error.args[0].name() for word in _RETRIED)
+            if not is_temporary or time.monotonic() >= deadline:
+                raise click.ClickException(f"{what}: {error.args[0].str()}") from None
+        except TimeoutError:
+            raise click.ClickException(f"{what}: no response within {REQUEST_SECONDS} s") from None
+        time.sleep(_RETRY_SECONDS)
+        with suppress(KafkaException):
+            admin.list_topics(timeout=_ATTEMPT_SECONDS)  # the client learns the new leaders
 
 
 def _topics(admin: Any, servers: Servers) -> Any:
@@ -137,7 +166,10 @@ def _settings(configs: tuple[str, ...]) -> dict[str, str]:
 
 def _configs(admin: Any, topic: str) -> dict[str, str]:
     resource = _api().ConfigResource(_api().ResourceType.TOPIC, topic)
-    configs = _result(admin.describe_configs([resource])[resource], topic)
+    request = functools.partial(
+        admin.describe_configs, [resource], request_timeout=_ATTEMPT_SECONDS
+    )
+    configs: Any = _results(admin, request, topic)[resource]
     return {name: configs[name].value for name in sorted(configs)}
 
 
@@ -212,8 +244,7 @@ def create(
     copies = _BROKERS_DEFAULT if replication is None else replication
     new = _api().NewTopic(topic, partitions, copies, config=settings)
     admin = _admin(servers)
-    futures = admin.create_topics([new], operation_timeout=REQUEST_SECONDS)
-    _result(futures[topic], topic)
+    _results(admin, lambda: admin.create_topics([new], operation_timeout=REQUEST_SECONDS), topic)
     warn_of_restore(admin, topic, settings, is_new=True)
     if as_json:
         emit_json({"topic": topic, "partitions": partitions})
@@ -257,23 +288,19 @@ def list_(servers: Servers, as_json: bool, with_sizes: bool = False) -> None:
 def describe(topic: str, servers: Servers, as_json: bool) -> None:
     """Show a topic's partitions, offsets, sizes and configuration."""
     topic = _existing(servers, topic)
-    from confluent_kafka import TopicPartition
-
-    api = _api()
+    spec = _api().OffsetSpec
     admin = _admin(servers)
     found = _topic(admin, servers, topic)
-    places = [TopicPartition(topic, index) for index in sorted(found.partitions)]
-    first = admin.list_offsets({place: api.OffsetSpec.earliest() for place in places})
-    last = admin.list_offsets({place: api.OffsetSpec.latest() for place in places})
+    indexes = sorted(found.partitions)
+    starts = _offsets(admin, topic, indexes, spec.earliest())
+    ends = _offsets(admin, topic, indexes, spec.latest())
     sizes = _sizes(admin, servers)
     rows = []
-    for place in places:
-        begin = _result(first[place], topic).offset
-        end = _result(last[place], topic).offset
-        told = found.partitions[place.partition]
+    for index in indexes:
+        told = found.partitions[index]
         where = {"leader": told.leader, "replicas": told.replicas, "in_sync": told.isrs}
-        held = {"start": begin, "end": end, "bytes": sizes.get((topic, place.partition))}
-        rows.append({"partition": place.partition, **where, **held})
+        held = {"start": starts[index], "end": ends[index], "bytes": sizes.get((topic, index))}
+        rows.append({"partition": index, **where, **held})
     values = _configs(admin, topic)
     warn_of_restore(admin, topic, values)
     if as_json:
@@ -329,7 +356,7 @@ def alter(
         api.ConfigEntry(key, "", incremental_operation=operations.DELETE) for key in {*reset}
     ]
     resource = api.ConfigResource(api.ResourceType.TOPIC, topic, incremental_configs=entries)
-    _result(admin.incremental_alter_configs([resource])[resource], topic)
+    _results(admin, lambda: admin.incremental_alter_configs([resource]), topic)
     if AGE_KEYS.intersection([*settings, *reset]):
         current = {}
         with suppress(click.ClickException):  # the change has succeeded
@@ -400,11 +427,12 @@ def delete_records(
         found = _offsets(admin, topic, indexes, spec.for_timestamp(before_ns // NS_PER_MS))
         limits = {index: ends[index] if found[index] < 0 else found[index] for index in indexes}
     asked = [TopicPartition(topic, index, limit) for index, limit in limits.items()]
-    futures = admin.delete_records(asked, operation_timeout=REQUEST_SECONDS)
+    request = functools.partial(admin.delete_records, asked, operation_timeout=REQUEST_SECONDS)
+    deleted: dict[Any, Any] = _results(admin, request, topic)
     rows = []
-    for place, future in sorted(futures.items(), key=lambda item: item[0].partition):
+    for place, result in sorted(deleted.items(), key=lambda item: item[0].partition):
         index = place.partition
-        start = _result(future, f"{topic}-{index}").low_watermark
+        start = result.low_watermark
         rows.append({"partition": index, "deleted": start - starts[index], "start": start})
         if not as_json:
             emit(f"{topic}-{index}: deleted {start - starts[index]} offsets; it starts at {start}")
@@ -415,8 +443,10 @@ def delete_records(
 def _offsets(admin: Any, topic: str, indexes: list[int], spec: Any) -> dict[int, int]:
     from confluent_kafka import TopicPartition
 
-    futures = admin.list_offsets({TopicPartition(topic, index): spec for index in indexes})
-    return {place.partition: _result(future, topic).offset for place, future in futures.items()}
+    wanted = {TopicPartition(topic, index): spec for index in indexes}
+    request = functools.partial(admin.list_offsets, wanted, request_timeout=_ATTEMPT_SECONDS)
+    found: dict[Any, Any] = _results(admin, request, topic)
+    return {place.partition: result.offset for place, result in found.items()}
 
 
 @command.command(epilog="Example:  orderwire topic delete frames", cls=SectionedCommand)
@@ -427,8 +457,7 @@ def delete(topic: str, servers: Servers, as_json: bool) -> None:
     """Delete a topic and all its messages."""
     admin = _admin(servers)
     topic = _existing(servers, topic)
-    futures = admin.delete_topics([topic], operation_timeout=REQUEST_SECONDS)
-    _result(futures[topic], topic)
+    _results(admin, lambda: admin.delete_topics([topic], operation_timeout=REQUEST_SECONDS), topic)
     if as_json:
         emit_json({"deleted": topic})
     else:

@@ -12,14 +12,18 @@ import contextlib
 import logging
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from orderwire.kernel import PersistenceError
 from orderwire.participant.persistent.fetching import Key, by_key
 from orderwire.persistence.marks import BYTES_MAX, PAGE_GROUP, Pages, shortened
-from orderwire.recorder.upload.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
+from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, is_denied, kafka
+
+if TYPE_CHECKING:
+    from orderwire.aio.net.kafka_groups import Groups
 
 _LOG = logging.getLogger(__name__)
 
@@ -61,7 +65,8 @@ class PositionStore:
         self._name = name
         self._consumer = consumer
         self._call = call
-        self._admin: Any = None
+        self._groups: Groups | None = None
+        """The client for pages, which few positions have."""
         self._stored: _Groups = {name: {}}
         """What this reader last read or wrote."""
         self._writing = asyncio.Lock()
@@ -76,13 +81,15 @@ class PositionStore:
         self._has_warned = False
 
     def reconnect(self, consumer: Any) -> None:
-        """Continue with another consumer and a new admin client."""
+        """Continue with another consumer and new connections."""
         self._consumer = consumer
-        self._admin = None
+        self.close()
 
     def close(self) -> None:
-        """Release the admin client."""
-        self._admin = None
+        """Release the connections for pages, after any request in progress."""
+        if self._groups is not None:
+            self._call(self._groups.close)
+        self._groups = None
 
     async def load(self, keys: Sequence[Key]) -> dict[Key, Commit]:
         """Return the commits that exist, with their whole metadata. Raises KafkaException."""
@@ -251,41 +258,56 @@ class PositionStore:
         request = _partitions(commits)
         by_key(await self._call(self._consumer.commit, offsets=request, asynchronous=False))
 
-    async def _read(self, groups: Mapping[str, Iterable[Key]]) -> _Groups:
-        requests = {
-            group: [kafka().TopicPartition(*key) for key in keys] for group, keys in groups.items()
+    async def _read(self, groups: Mapping[str, Sequence[Key]]) -> _Groups:
+        def by_consumer(consumer: Any, group: str) -> dict[Key, Commit]:
+            request = [kafka().TopicPartition(*key) for key in groups[group]]
+            return _commits(consumer.committed(request, 5 * REQUEST_S))
+
+        found = await self._request(groups, lambda client: client.commits(groups), by_consumer)
+        return {
+            group: {
+                key: Commit(commit.offset, commit.metadata or "")
+                for key, commit in found[group].items()
+                if key in keys
+            }
+            for group, keys in groups.items()
         }
-        found = await self._send_admin_requests("list_consumer_group_offsets", requests)
-        return {group: _commits(partitions) for group, partitions in found.items()}
 
     async def _write(self, groups: _Groups) -> None:
-        requests = {group: _partitions(commits) for group, commits in groups.items()}
-        for partitions in (
-            await self._send_admin_requests("alter_consumer_group_offsets", requests)
-        ).values():
-            by_key(partitions)
+        def by_consumer(consumer: Any, group: str) -> None:
+            by_key(consumer.commit(offsets=_partitions(groups[group]), asynchronous=False))
 
-    async def _send_admin_requests(
-        self, method: str, requests: Mapping[str, list[Any]]
-    ) -> dict[str, list[Any]]:
-        """Send one admin request per group, all at once.
+        pages = {group: {key: it[:2] for key, it in own.items()} for group, own in groups.items()}
+        await self._request(groups, lambda client: client.commit(pages), by_consumer)
 
-        librdkafka can abort the process if a broker fails meanwhile (its issue 4605). So only pages
-        use these requests, and only after the consumer has just had a response.
+    async def _request(
+        self,
+        names: Collection[str],
+        directly: Callable[["Groups"], Any],
+        by_consumer: Callable[[Any, str], Any],
+    ) -> Any:
+        """Return a result for each group of pages. Raises KafkaException.
+
+        If only librdkafka can log in, a temporary consumer of each group sends the request.
         """
-        if not requests:
+        if not names:
             return {}
-        if self._admin is None:
-            self._admin = self._brokers.client(kafka().admin.AdminClient, {})
-        admin = self._admin
-        futures: dict[str, Any] = {}
-        for group, partitions in requests.items():
-            request = kafka().ConsumerGroupTopicPartitions(group, partitions)
-            futures |= getattr(admin, method)([request], request_timeout=5 * REQUEST_S)
-        while not all(each.done() for each in futures.values()):
-            admin.poll(0)  # a callback could outlive the event loop
-            await asyncio.sleep(RETRY_S / 100)
-        return {group: future.result().topic_partitions for group, future in futures.items()}
+        from orderwire.aio.net.kafka_connection import RequestError, UnsupportedMechanismError
+        from orderwire.aio.net.kafka_groups import Groups
+
+        def with_consumer(group: str) -> Any:
+            settings = {"group.id": group, "enable.auto.commit": False, "session.timeout.ms": 6_000}
+            with closing(self._brokers.client(kafka().Consumer, settings)) as consumer:
+                return by_consumer(consumer, group)
+
+        self._groups = self._groups or self._brokers.client(Groups, {})
+        try:
+            return (await self._call(directly, self._groups)).complete()
+        except UnsupportedMechanismError:
+            return {group: await self._call(with_consumer, group) for group in names}
+        except RequestError as error:
+            code = error.code or kafka().KafkaError._TRANSPORT
+            raise kafka().KafkaException(kafka().KafkaError(code, str(error))) from None
 
 
 def _partitions(commits: Mapping[Key, Commit]) -> list[Any]:

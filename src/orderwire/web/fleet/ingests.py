@@ -10,6 +10,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+from orderwire.aio.net.kafka_groups import Commit
 from orderwire.persistence.ingest_groups import (
     GROUP_PREFIX,
     HEARTBEAT_S,
@@ -17,7 +18,6 @@ from orderwire.persistence.ingest_groups import (
     decode_heartbeat,
 )
 from orderwire.web.admin import Requests, kafka_admin
-from orderwire.web.direct_requests import Commit
 from orderwire.web.log import Partition
 from orderwire.web.polling import Row
 
@@ -35,7 +35,7 @@ class Ingests:
     def rows(self, requests: Requests, metadata: Any) -> list[Row]:
         """Return the ingests, those with a problem first. Blocks."""
         began = time.monotonic()
-        commits = requests.commits(requests.describe_groups(requests.group_names(GROUP_PREFIX)))
+        commits = requests.commits(requests.group_names(GROUP_PREFIX))
         runs = {group: run for group, own in commits.items() if (run := _latest_run(own))}
         self._seen = {
             group: (heartbeat, self._sent_at(group, heartbeat))
