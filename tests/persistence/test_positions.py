@@ -235,7 +235,9 @@ async def test_a_position_that_may_not_write_pages_commits_with_a_warning(tmp_pa
 
 
 @asynchronous
-async def test_pages_work_with_a_login_that_only_librdkafka_has(orderwire_broker, name, monkeypatch):
+async def test_pages_work_with_a_login_that_only_librdkafka_has(
+    orderwire_broker, name, monkeypatch
+):
     def refuse(*_):
         raise UnsupportedMechanismError("they cannot be requested with SASL GSSAPI")
 

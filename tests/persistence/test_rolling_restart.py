@@ -23,6 +23,7 @@ from orderwire.cli.main import main
 from orderwire.persistence.ingest_groups import GROUP_PREFIX
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.ingestion import lag
+from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.sync import Participant
 
 WRITERS = 260
@@ -41,6 +42,7 @@ def cluster(request, tmp_path):
         running.create_topics("t", "plant", *(f"_orderwire_status.r{n}" for n in range(3)))
         running.create_topics("wide", partitions=3)
         yield running
+        CLIENTS.sweep(0)
 
 
 def restore_leaders(cluster):
@@ -132,7 +134,10 @@ def test_every_client_continues(cluster, tmp_path, monkeypatch):
         write_spooled()
         pool = held.enter_context(ThreadPoolExecutor(2))
         held.callback(stop.set)
-        source, lake = TopicSource(bootstrap=cluster.address, client=cluster.login()), Lake(tmp_path / "lake")
+        source, lake = (
+            TopicSource(bootstrap=cluster.address, client=cluster.login()),
+            Lake(tmp_path / "lake"),
+        )
         following = {"topics": "plant", "table": "plant", "interval_s": 1, "stop": stop}
         ingest = pool.submit(ingest_table, inline_spark(), source, lake, **following)
         commands = pool.submit(run_commands, cluster, stop)

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from confluent_kafka import KafkaException, TopicPartition
 
 from orderwire.aio.net.kafka_groups import Commit, Description, Outcome
+from orderwire.recorder.upload.brokers import answered
 from orderwire.web.client import REQUEST_S, Client
 from orderwire.web.log import Partition
 
@@ -82,7 +83,7 @@ class Requests:
         deadline = time.monotonic() + 2 * REQUEST_S
         for key, future in futures.items():
             try:
-                yield key, future.result(max(0, deadline - time.monotonic()))
+                yield key, answered(future.result(max(0, deadline - time.monotonic())))
             except KafkaException as error:
                 self.warn(f"Cannot read some {what}: {error.args[0].str()}")
             except TimeoutError:

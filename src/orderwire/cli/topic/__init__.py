@@ -41,7 +41,7 @@ REQUEST_SECONDS = 15.0
 _ATTEMPT_SECONDS = 4.0
 """How long a request that only reads waits for one broker."""
 _RETRY_SECONDS = 0.2
-_RETRIED = ("LEADER", "CONTROLLER", "TRANSPORT", "TIMED_OUT", "NOT_AVAILABLE", "DESTROY")
+_RETRIED = ("LEADER", "NOENT", "CONTROLLER", "TRANSPORT", "TIMED_OUT", "NOT_AVAILABLE", "DESTROY")
 """Parts of the names of temporary errors."""
 DELIVERY_SECONDS = 60.0
 """How long a written message may wait for its acknowledgement."""
@@ -117,10 +117,13 @@ def _results(
     """Send an admin request, and repeat it while a broker restarts. Raises click.ClickException."""
     from confluent_kafka import KafkaException
 
+    from orderwire.recorder.upload.brokers import answered
+
     deadline = time.monotonic() + REQUEST_SECONDS
     while True:
         try:
-            return {key: future.result(REQUEST_SECONDS) for key, future in request().items()}
+            results = {key: future.result(REQUEST_SECONDS) for key, future in request().items()}
+            return {key: answered(result) for key, result in results.items()}
         except KafkaException as error:
             is_temporary = any(word in error.args[0].name() for word in _RETRIED)
             if not is_temporary or time.monotonic() >= deadline:

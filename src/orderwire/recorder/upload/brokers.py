@@ -203,6 +203,17 @@ def _addresses(servers: str) -> set[str]:
     return {each.strip() for each in servers.split(",")}
 
 
+def answered(result: Any) -> Any:
+    """Return an admin request's result, or raise KafkaException if it hides a timeout.
+
+    If a partition's leader does not respond, `list_offsets` succeeds with OFFSET_INVALID.
+    """
+    if getattr(result, "offset", None) == kafka().OFFSET_INVALID:
+        error = kafka().KafkaError
+        raise kafka().KafkaException(error(error._TIMED_OUT, "the leader has not responded"))
+    return result
+
+
 def is_denied(error: Any) -> bool:
     """Whether retrying after this `KafkaError` is pointless."""
     return bool(error.fatal() or error.name().endswith(("AUTHORIZATION_FAILED", "_AUTHENTICATION")))

@@ -9,7 +9,14 @@ from orderwire.persistence.durability import RECORD_BYTES_DEFAULT, Persistent
 from orderwire.persistence.names import CLOCK_TOPIC, GROUPS_PREFIX
 from orderwire.persistence.schemas import is_schemas_topic
 from orderwire.persistence.status.topics import is_status_topic, topic_config
-from orderwire.recorder.upload.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
+from orderwire.recorder.upload.brokers import (
+    REQUEST_S,
+    RETRY_S,
+    Brokers,
+    answered,
+    is_denied,
+    kafka,
+)
 
 _LOG = logging.getLogger(__name__)
 
@@ -54,7 +61,7 @@ async def request(brokers: Brokers, admin: Any, call: Any, subject: Any) -> Any:
         if brokers.rejection is not None:
             raise kafka().KafkaException(brokers.rejection)
         await asyncio.sleep(_POLL_S)
-    return future.result()
+    return answered(future.result())
 
 
 class KafkaTopics:
