@@ -192,17 +192,20 @@ def open_input(file: Location) -> pa.NativeFile:
     return pa.OSFile(str(file), "rb")
 
 
-def open_output(file: Location) -> pa.NativeFile:
-    """Create or replace a file. An object appears only when it is closed."""
+def open_output(file: Location, *, lazily: bool = False) -> pa.NativeFile:
+    """Create or replace a file. An object appears only when it is closed.
+
+    With `lazily`, a small object takes one request instead of three, and fails only on closing.
+    """
     if isinstance(file, S3Path):
-        return _store().open_output_stream(file.key, compression=None)
+        return _store(small=lazily).open_output_stream(file.key, compression=None)
     return pa.OSFile(str(file), "wb")
 
 
 def put(file: Location, content: bytes, *, sync: bool) -> None:
     """Create or replace a file atomically, creating its folder if necessary."""
     if isinstance(file, S3Path):
-        with _store(small=True).open_output_stream(file.key, compression=None) as output:
+        with open_output(file, lazily=True) as output:
             output.write(content)
     else:
         make_directories(file.parent)

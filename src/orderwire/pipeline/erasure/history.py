@@ -25,8 +25,7 @@ def discard(lake: Lake, name: str, applications: Collection[str]) -> None:
     checkpoints.checkpoint(before.root, version)
     _trim_checkpoint(before.root, version, applications)
     table = lake.existing(name, version)
-    for file in LogFiles(table).before(version):
-        file.unlink(missing_ok=True)
+    delete(LogFiles(table).before(version))
     delete((table.root / "_delta_log").glob(".*.tmp*"))
     _delete_unused(table)
 

@@ -22,7 +22,7 @@ from orderwire.pipeline.maintenance.map_evolution import outdated_files
 from orderwire.pipeline.maintenance.repair import correct_all
 from orderwire.pipeline.storage import retention
 from orderwire.pipeline.storage.lake import FILES_LOCK_SECONDS, Lake
-from orderwire.pipeline.storage.retention import LogFiles, delete, time_before
+from orderwire.pipeline.storage.retention import CLOCK_SLACK_S, LogFiles, delete, time_before
 from orderwire.pipeline.storage.retention import Retention as Retention
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.tables import UPSERT
@@ -35,7 +35,6 @@ _LOG = logging.getLogger(__name__)
 ATTEMPTS_MAX = 5
 JOB_TABLES_MAX = 250
 """Each table of a job keeps two lock files open."""
-CLOCK_SLACK_S = 3_600
 USUAL_FILES_MAX = 1_000_000
 """More files per table can use up the inodes of a small disk."""
 
@@ -275,8 +274,7 @@ def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = Fa
             for folder in chain(earlier, {file.parent for file in indexes}):
                 if str(folder) not in used:
                     remove_folder(folder)
-            for file in log_files:  # last, because they name the files to delete
-                file.unlink(missing_ok=True)
+            delete(log_files)  # last, because they name the files to delete
     size = sum(stored[file].size for file in files)
     return Vacuumed(len(files), size, len(records), len(log_files))
 
@@ -313,11 +311,13 @@ def _unused(
     # deltalake takes live deletion vectors for unused files, so they are left to Delta's VACUUM.
     data = (file for file in stored if not file.name.startswith("deletion_vector_"))
     candidates = {str(file): file for file in data if str(file) not in table.files}
+    if not candidates:
+        return set()
     hours = ceil(unlisted_seconds / 3_600)
     listed = table.delta().vacuum(hours, dry_run=True, enforce_retention_duration=False, full=True)
     # deltalake escapes the paths that it takes from the log, but not those that it finds on disk.
     unlisted = {str(table.root / each) for path in listed for each in (path, unquote(path))}
-    for path in log.removals(oldest, table.version()):
+    for path in log.removals_since(oldest):
         candidates.pop(path, None)
     unused = {file for path, file in candidates.items() if path in unlisted}
     internal = f"{table.root}/_"

@@ -6,6 +6,7 @@ that a finished task reports, so Spark may repeat a task. A vacuum deletes what 
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,9 +14,10 @@ import pyarrow as pa
 
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.sequences.spans import EARLIEST_MS
+from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
 from orderwire.pipeline.storage.masks import where
 from orderwire.pipeline.storage.parts import PartitionValues, PartWriter, file_batches
-from orderwire.trace.locations import Location
+from orderwire.trace.locations import Location, locate
 
 NEVER = int(np.iinfo(np.int64).max)
 DAY_MS = 86_400_000
@@ -50,10 +52,22 @@ def merge_files(
 ) -> Written:
     """Copy the rows of some files into one, in order. See `PartWriter` for `compact`."""
     writer = PartWriter(root, compact=compact)
-    for file in files:
-        for batch in file.batches(columns):
-            writer.write(pa.table(batch))
+    for batch in batches_of(files, columns):
+        writer.write(pa.table(batch))
     return writer.close()
+
+
+def batches_of(files: Sequence[StoredFile], columns: pa.Schema) -> Iterator[pa.RecordBatch]:
+    """Yield the rows of a group of small files. Objects are downloaded several at a time."""
+    place = locate(files[0].path)
+    if len(files) == 1 or isinstance(place, Path):  # a single file may be large
+        yield from (batch for file in files for batch in file.batches(columns))
+        return
+    for at in range(0, len(files), FILES_AT_ONCE):
+        together = files[at : at + FILES_AT_ONCE]
+        contents = concurrently(place, lambda file: locate(file.path).read_bytes(), together)
+        for file, content in zip(together, contents, strict=True):
+            yield from file_batches(pa.py_buffer(content), columns, file.partition)
 
 
 @dataclass(frozen=True)

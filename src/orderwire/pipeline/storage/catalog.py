@@ -1,8 +1,9 @@
 """The tables in a lake's folder, and what their Delta logs record. Needs no Spark."""
 
 import re
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from deltalake.exceptions import DeltaError, TableNotFoundError
 from orderwire.kernel.paths import UnsupportedLocationError
 from orderwire.pipeline.errors import LakeError, LakeLocationError, OptionError
 from orderwire.pipeline.storage import checkpoints, delta_log, features, parts
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
 from orderwire.pipeline.storage.tables import TABLES
 from orderwire.trace.locations import Location, locate, open_input
@@ -22,6 +24,7 @@ _MISREAD = re.compile(r"%[0-9A-Fa-f]{2}|[\\\x00-\x1f\x7f\udc80-\udcff]")
 _TABLE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 EXPIRY = "expiry"
 """The application whose transaction version counts the rows that retention has removed."""
+_pinned: ContextVar[Mapping["Catalog", set[str]]] = ContextVar("pinned")
 
 
 class Catalog:
@@ -34,7 +37,8 @@ class Catalog:
         except UnsupportedLocationError as error:
             raise LakeLocationError(str(error)) from None
         self._names = set(TABLES)
-        self._newest: dict[str, Snapshot] = {}
+        self._newest: dict[str, Snapshot | None] = {}
+        """What the last lookup or commit of each table has found."""
         resolved = self.root.resolve() if isinstance(self.root, Path) else self.root
         if found := _MISREAD.search(str(resolved)):
             raise LakeLocationError(
@@ -57,19 +61,51 @@ class Catalog:
 
     def path(self, name: str) -> Location:
         """The table's folder. Raises LakeError unless it is built in, declared or exists."""
-        if name not in self._names and name not in (known := self._discover()):
+        if name not in self._names and name not in (known := self.discover()):
             raise LakeError(f"the lake has no table {name!r}; its tables: {', '.join(known)}")
         return self.root / name
 
     def tables(self) -> list[str]:
         """The tables that exist."""
-        return [name for name in self._discover() if self._load(name) is not None]
+        names = self.discover()
+        found = concurrently(self.root, self._load, names)
+        return [name for name, table in zip(names, found, strict=True) if table is not None]
 
-    def _discover(self) -> list[str]:
-        for folder in self.root.glob("*"):
-            if _TABLE.fullmatch(folder.name) and (folder / "_delta_log").is_dir():
-                self._names.add(folder.name)
+    def discover(self) -> list[str]:
+        """Internal: return the names that are built in, declared or have a log. It opens none."""
+
+        def examine(name: str) -> None:
+            if _TABLE.fullmatch(name) and (self.root / name / "_delta_log").is_dir():
+                self._names.add(name)
+
+        concurrently(self.root, examine, {each.name for each in self.root.glob("*")} - self._names)
         return [*TABLES, *sorted(self._names - set(TABLES))]
+
+    @contextmanager
+    def pinned(self, known: Iterable[str] = ()) -> Iterator[None]:
+        """Internal: look for each table's newest version only once in this block.
+
+        For the `known` tables, the last lookup or commit before the block counts. A commit to an
+        outdated version fails and unpins its table, so that the usual retry follows. Only a
+        deletion of files, or the diagnosis of a failure, must call `unpin` first.
+        """
+        outer = _pinned.get({})
+        names = outer.get(self, set())
+        names.update(name for name in known if name in self._newest)
+        token = _pinned.set({**outer, self: names})
+        try:
+            yield
+        finally:
+            _pinned.reset(token)
+
+    def unpin(self, name: str) -> None:
+        """Internal: make the next use of a `pinned` table look for its newest version."""
+        _pinned.get({}).get(self, set()).discard(name)
+
+    def known_version(self, name: str) -> int | None:
+        """Internal: return the version of the last lookup or commit, without any request."""
+        table = self._newest.get(name)
+        return None if table is None else table.version()
 
     def delta(self, name: str, version: int | None = None) -> DeltaTable:
         """Open a table with the `deltalake` package. Raises LakeError if it does not exist."""
@@ -88,6 +124,7 @@ class Catalog:
         """Internal: replace corrupt checkpoints. With `force`, also check the older ones."""
         if (table := self._load(name)) and (table.corrupt or force):
             checkpoints.repair_log(table.root)
+            self.unpin(name)
             self._newest.pop(name, None)
 
     def version(self, name: str) -> int | None:
@@ -135,9 +172,16 @@ class Catalog:
 
     def commit_info(self, name: str, version: int) -> dict[str, Any] | None:
         """Return one entry of `history`; None if the commit has expired or does not exist."""
-        if (actions := delta_log.read_commit(self.path(name), version)) is None:
+        if (actions := self.actions(name, version)) is None:
             return None
         return {**delta_log.commit_info(actions), "version": version}
+
+    def actions(self, name: str, version: int) -> list[dict[str, Any]] | None:
+        """Internal: return those of a commit; None if it has expired or does not exist."""
+        table = self._newest.get(name) if name in _pinned.get({}).get(self, ()) else None
+        if table and table.version() == version and (content := table.commit_content()):
+            return delta_log.parse_commit(content)
+        return delta_log.read_commit(self.path(name), version)
 
     def removals(self, name: str, after: int) -> tuple[list[str], bool]:
         """Return other programs' operations after a version that removed rows, and restores.
@@ -147,7 +191,7 @@ class Catalog:
         operations = list[str]()
         newest = self.version(name) or 0
         for version in range(newest, after, -1):
-            if (actions := delta_log.read_commit(self.path(name), version)) is None:
+            if (actions := self.actions(name, version)) is None:
                 return operations, False
             if operation := delta_log.removal(actions):
                 operations.append(operation)
@@ -215,15 +259,23 @@ class Catalog:
         return LakeError(f"{self.path(name)}: {wanted} cannot be opened: {error}")
 
     def _load(self, name: str, version: int | None = None) -> Snapshot | None:
-        known = self._newest.get(name)
-        if known and version in (None, known.version()) and known.is_newest():
-            return known
+        pinned = _pinned.get({}).get(self, set())
+        table = self._newest.get(name)
+        if version not in (None, table and table.version()):
+            return self._open(name, version)
+        if name in pinned:
+            return table
+        if table is None or not table.is_newest():
+            if version is not None:
+                return self._open(name, version)
+            table = self._newest[name] = self._open(name, None)
+        pinned.add(name)
+        return table
+
+    def _open(self, name: str, version: int | None) -> Snapshot | None:
         try:
-            table = Snapshot(self.path(name), version)
+            return Snapshot(self.path(name), version)
         except TableNotFoundError:
             return None
         except DeltaError as error:
             raise self._unreadable(name, version, error) from None
-        if version is None:
-            self._newest[name] = table
-        return table

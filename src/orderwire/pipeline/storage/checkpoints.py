@@ -23,7 +23,6 @@ from orderwire.pipeline.storage.log_segment import (
     read_checkpoint,
     read_hint,
 )
-from orderwire.pipeline.storage.snapshot import delta_arguments
 from orderwire.trace.locations import Location, put
 
 _LOG = logging.getLogger(__name__)
@@ -31,9 +30,6 @@ _LOG = logging.getLogger(__name__)
 
 def checkpoint(root: Location, version: int) -> None:
     """Write the checkpoint of a version. Raises LakeError or DeltaError."""
-    if not isinstance(root, Path):  # an object is durable when it appears
-        DeltaTable(**delta_arguments(root), version=version).create_checkpoint()
-        return
     segment = find_segment(root, version)
     _write(segment)
     if segment.corrupt:

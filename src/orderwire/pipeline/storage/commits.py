@@ -26,8 +26,10 @@ from orderwire.pipeline.storage.checkpoints import repair_log
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.pipeline.storage.delta_log import COMMIT_KEY, commit_content, log_file, log_json
 from orderwire.pipeline.storage.features import check_removable as check_removable
+from orderwire.pipeline.storage.objects import Tag
 from orderwire.pipeline.storage.retention import MAINTAINED, allows_cleanup, respelled
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
+from orderwire.trace.locations import Location
 
 Action = AddAction | RemoveAction
 CHECKPOINT_INTERVAL = "delta.checkpointInterval"
@@ -90,26 +92,27 @@ def _write(table: Snapshot, info: _Entry, entries: list[_Entry]) -> Snapshot:
     is_checkpoint = _is_checkpoint(table, version)
     entries = [{"commitInfo": info}, *(_respelling(table, entries) if is_checkpoint else entries)]
     content = "".join(f"{log_json(entry)}\n" for entry in entries).encode()
-    publish(table, content)
+    tags = publish(table, content)
     if is_checkpoint or table.corrupt or any("metaData" in entry for entry in entries):
         return Snapshot(table.root, version)
-    return table.after(entries, content)
+    return table.after(entries, content, tags)
 
 
-def publish(table: Snapshot, content: bytes) -> None:
-    """Store the next commit durably, and its checkpoint if one is due. See `commit`."""
+def publish(table: Snapshot, content: bytes) -> dict[int, Tag]:
+    """Store the next commit durably, and its checkpoint if one is due.
+
+    Returns the result of `Snapshot.check_log` afterwards. See `commit` for errors.
+    """
     root = table.root
     version = table.version() + 1
     # The name of an expired commit is free again, but no reader would see a new one there.
-    if not table.is_retained():
-        raise CommitFailedError(f"version {version - 1} has expired, or the table was replaced")
-    file = log_file(root, version)
-    # After a lost response, the store's client repeats its request and finds its own commit.
-    if not put_if_absent(file, content) and commit_content(root, version) != content:
+    if (tags := table.check_log()) is None:
+        raise CommitFailedError(f"version {version - 1} has expired, or was replaced")
+    if max(tags, default=0) >= version or not _create(root, version, content):
         raise CommitFailedError(f"another writer has committed version {version}")
-    if not table.is_retained():
+    if (tags := table.check_log()) is None:
         raise InterferenceError(
-            f"version {version - 1} of {root} expired during a commit; run again"
+            f"version {version - 1} of {root} expired or was replaced during a commit; run again"
         )
     if table.corrupt:
         repair_log(root)
@@ -117,6 +120,14 @@ def publish(table: Snapshot, content: bytes) -> None:
         checkpoint(root, version)
         if MAINTAINED not in table.metadata().configuration and allows_cleanup(table):
             DeltaTable(**delta_arguments(root), version=version).cleanup_metadata()
+    return tags
+
+
+def _create(root: Location, version: int, content: bytes) -> bool:
+    if put_if_absent(log_file(root, version), content):
+        return True
+    # After a lost response, the store's client repeats its request and finds its own commit.
+    return commit_content(root, version) == content
 
 
 def _is_checkpoint(table: Snapshot, version: int) -> bool:

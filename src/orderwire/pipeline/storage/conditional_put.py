@@ -1,13 +1,13 @@
-"""Create a file only if it does not exist. Arrow's S3 client cannot send that condition."""
+"""Create a file only if it does not exist."""
 
 import os
 import uuid
 from pathlib import Path
-from typing import Any
 
 from orderwire.kernel.files import make_directories, sync_data, sync_directory
 from orderwire.pipeline.errors import LakeError
-from orderwire.trace.locations import Location, S3Access, S3Path
+from orderwire.pipeline.storage import objects
+from orderwire.trace.locations import Location, S3Path
 
 
 def put_if_absent(file: Location, content: bytes) -> bool:
@@ -33,18 +33,10 @@ def _link(file: Path, content: bytes) -> bool:
 
 
 def _upload(file: S3Path, content: bytes) -> bool:
-    from obstore.exceptions import AlreadyExistsError, BaseError
-    from obstore.store import S3Store
-
-    options: Any = S3Access.from_environment().store_options()
-    plain = options.pop("AWS_ALLOW_HTTP", "") == "true"
-    options.pop("AWS_EC2_METADATA_DISABLED", None)  # only deltalake knows it
-    bucket, _, key = file.key.partition("/")
     try:
-        store = S3Store(bucket, config=options, client_options={"allow_http": plain})
-        store.put(key, content, mode="create")
-    except AlreadyExistsError:
+        objects.create(file, content)
+    except FileExistsError:
         return False
-    except BaseError as error:
-        raise LakeError(f"{file} was not written: {error}") from None
+    except OSError as error:
+        raise LakeError(str(error)) from None
     return True

@@ -2,7 +2,7 @@
 
 deltalake syncs nothing, so a power cut could leave an empty commit, or one whose data files are
 empty. For a local table it therefore commits to a temporary copy, whose new files are then stored
-durably. An object store needs no such step.
+durably. An object store needs no such step, but a new table takes fewer requests with it.
 """
 
 import shutil
@@ -31,13 +31,11 @@ Change = Callable[[DeltaTable], object]
 
 def create(root: Location, **definition: Any) -> None:
     """Create a table with the arguments of `DeltaTable.create`, unless it exists."""
-    if not isinstance(root, Path):
-        DeltaTable.create(**delta_arguments(root), mode="ignore", **definition)
-        return
     with temporary_table() as folder:
         DeltaTable.create(folder, **definition)
         content = log_file(folder, 0).read_bytes()
-    content = content.replace(folder.as_uri().encode(), root.as_uri().encode())
+    uri = root.as_uri() if isinstance(root, Path) else delta_arguments(root)["table_uri"]
+    content = content.replace(folder.as_uri().encode(), uri.encode())
     if not any(name[0].isdigit() for name in log_names(root)):
         put_if_absent(log_file(root, 0), content)
 
@@ -47,10 +45,13 @@ def commit(catalog: Catalog, name: str, change: Change) -> None:
     root = catalog.path(name)
     if not isinstance(root, Path):
         change(catalog.delta(name))
+        catalog.unpin(name)
         return
     for _ in range(ATTEMPTS_MAX):
+        table = catalog.existing(name)
+        catalog.unpin(name)
         with suppress(CommitFailedError):
-            _commit_through_copy(catalog.existing(name), root, change)
+            _commit_through_copy(table, root, change)
             return
     raise InterferenceError(f"other programs keep committing to table {name}; run again")
 

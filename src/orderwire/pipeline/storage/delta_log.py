@@ -15,6 +15,7 @@ import pyarrow.parquet as pq
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.kernel.paths import local_path
 from orderwire.pipeline.errors import InterferenceError
+from orderwire.pipeline.storage.objects import read_file
 from orderwire.trace.locations import Location, locate, walk_files
 
 COMMIT_KEY = "orderwire"
@@ -82,7 +83,7 @@ def commit_content(root: Location, version: int) -> bytes | None:
         if isinstance(root, Path):  # a vacuum reads a week of commits, and a Path doubles the time
             with open(f"{root}/{LOG}/{version:020}.json", "rb", buffering=0) as file:
                 return file.read()
-        return log_file(root, version).read_bytes()
+        return read_file(log_file(root, version))
     except FileNotFoundError:
         return None
 

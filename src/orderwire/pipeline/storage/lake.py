@@ -55,7 +55,6 @@ ROW_GROUP_ROWS = parts.ROW_GROUP_ROWS
 COMPRESSION = parts.COMPRESSION
 LOCK_SECONDS = 2.0
 """How long a writer waits for a predecessor that is shutting down."""
-CREATE_SECONDS = 60.0
 FILES_LOCK_SECONDS = 3_600.0
 """Longest wait for a vacuum, or for another trace topic's batch."""
 CHECKPOINT_COMMITS = 100
@@ -91,10 +90,13 @@ class Lake(Catalog):
             return leased(self.root / "_locks" / name, activity, wait)
         return lake_files.exclusive(self.root / "_locks" / name, activity, wait)
 
-    def files_lock(self, name: str) -> AbstractContextManager[None]:
+    @contextmanager
+    def files_lock(self, name: str) -> Iterator[None]:
         """Exclude a vacuum while a writer reads the table's files."""
-        name = "events" if name == "dests" else name
-        return self.lock(f"files.{name}", f"writer of table {name}", FILES_LOCK_SECONDS)
+        locked = "events" if name == "dests" else name
+        with self.lock(f"files.{locked}", f"writer of table {locked}", FILES_LOCK_SECONDS):
+            self.unpin(name)
+            yield
 
     def schema(self, name: str, version: int | None = None) -> pa.Schema:
         """The table's columns."""
@@ -375,6 +377,7 @@ class Lake(Catalog):
                 committed = commits.commit(table, actions, properties, schema)
             except CommitFailedError:
                 attempts += 1
+                self.unpin(name)
                 newer = self.snapshot(name)
                 if attempts == _COMMIT_ATTEMPTS_MAX or newer is None:
                     raise
@@ -387,8 +390,21 @@ class Lake(Catalog):
 
     def set_properties(self, name: str, table: Snapshot, properties: Mapping[str, str]) -> Snapshot:
         """Internal: commit properties directly after a version. Raises CommitFailedError."""
-        self._newest[name] = commits.alter(table, properties)
-        return self._newest[name]
+        return self._alter(name, table, properties)
+
+    def _alter(
+        self,
+        name: str,
+        table: Snapshot,
+        properties: Mapping[str, str],
+        schema: Schema | None = None,
+    ) -> Snapshot:
+        try:
+            altered = self._newest[name] = commits.alter(table, properties, schema)
+        except CommitFailedError:
+            self.unpin(name)
+            raise
+        return altered
 
     def sync_log(self, name: str, versions: Iterable[int]) -> None:
         """Make commits durable: deltalake syncs nothing itself."""
@@ -447,22 +463,22 @@ class Lake(Catalog):
             raise LakeError(f"table {name} cannot store these columns: {error}") from None
         if (table := self.snapshot(name)) is None:
             definition.check_partition_columns(name, schema, partition_by)
-            with self.lock("create", "creation of a table", CREATE_SECONDS):
-                delegated.create(
-                    self.path(name),
-                    schema=wanted,
-                    name=name,
-                    partition_by=list(partition_by) or None,
-                    raise_if_key_not_exists=False,
-                    configuration={
-                        **(properties or {}),
-                        **statistics.CHECKED,
-                        commits.CHECKPOINT_INTERVAL: str(self._checkpoint_interval()),
-                        statistics.PROPERTY: ",".join(
-                            definition.default_statistics(name, wanted, partition_by)
-                        ),
-                    },
-                )
+            delegated.create(
+                self.path(name),
+                schema=wanted,
+                name=name,
+                partition_by=list(partition_by) or None,
+                raise_if_key_not_exists=False,
+                configuration={
+                    **(properties or {}),
+                    **statistics.CHECKED,
+                    commits.CHECKPOINT_INTERVAL: str(self._checkpoint_interval()),
+                    statistics.PROPERTY: ",".join(
+                        definition.default_statistics(name, wanted, partition_by)
+                    ),
+                },
+            )
+            self.unpin(name)
         own = {k: v for k, v in (properties or {}).items() if not k.startswith("delta.")}
         table = self._extend(name, table or self.existing(name), wanted, own)
         if definition.wanted_statistics(name, table) != statistics.listed_columns(table):
@@ -475,7 +491,7 @@ class Lake(Catalog):
 
         A fleet's tables commit together, so one batch would otherwise wait for all checkpoints.
         """
-        group = len(self._newest) // _TABLES_PER_INTERVAL
+        group = sum(map(bool, list(self._newest.values()))) // _TABLES_PER_INTERVAL
         return CHECKPOINT_COMMITS - group % (CHECKPOINT_COMMITS // 2)
 
     def _extend(
@@ -489,7 +505,7 @@ class Lake(Catalog):
             if schema is None and properties.items() <= table.metadata().configuration.items():
                 return table
             with suppress(CommitFailedError):
-                self._newest[name] = commits.alter(table, properties, schema)
+                self._alter(name, table, properties, schema)
             table = self.existing(name)
         raise InterferenceError(f"other programs keep committing to table {name}; run again")
 

@@ -18,6 +18,7 @@ import pyarrow.parquet as pq
 from orderwire.kernel.files import make_directories, sync_data, sync_directory
 from orderwire.pipeline.errors import LakeError, WriterConflictError
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE
+from orderwire.pipeline.storage.objects import open_at_footer
 from orderwire.pipeline.storage.parts import (
     COMPRESSION,
     ROW_GROUP_ROWS,
@@ -25,7 +26,7 @@ from orderwire.pipeline.storage.parts import (
     read_batches,
     write_batches,
 )
-from orderwire.trace.locations import Location, S3Path, locate, open_input, remove_folder
+from orderwire.trace.locations import Location, S3Path, locate, remove_folder
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -147,7 +148,7 @@ def reported_files(folder: Location, rows: Mapping[str, int]) -> list[Location]:
     files = [folder / name for name in rows]
     for file in files:
         try:
-            with open_input(file) as opened:
+            with open_at_footer(file) as opened:
                 found = f"{pq.read_metadata(opened).num_rows} rows"
         except (pa.ArrowException, OSError) as error:
             found = f"it unreadable ({error})"

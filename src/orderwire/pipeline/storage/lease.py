@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
 from orderwire.pipeline.errors import WriterConflictError
+from orderwire.pipeline.storage.objects import delete_files
 from orderwire.trace.locations import Location, files_under, put
 
 LEASE_SECONDS = 15.0
@@ -43,7 +44,7 @@ def leased(folder: Location, activity: str, wait_seconds: float) -> Iterator[Non
         released.set()
         renewer.join()
         with suppress(OSError):  # it expires anyway
-            mine.unlink()
+            delete_files([mine])
 
 
 def _acquire(folder: Location, activity: str, deadline: float) -> Location:

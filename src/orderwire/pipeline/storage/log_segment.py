@@ -1,17 +1,19 @@
 """The part of a Delta log that defines one version: an intact checkpoint and the later commits.
 
 deltalake lists the whole log whenever it opens a local table, fails at a corrupt checkpoint, and
-gives its files their names before they are durable. It therefore works on a temporary copy of a
-segment. The copy does not grow with the log, and no reader sees what deltalake writes into it.
+gives its files their names before they are durable. From an object store, it downloads each commit
+several times. It therefore works on a temporary copy of a segment. The copy does not grow with the
+log, and no reader sees what deltalake writes into it.
 """
 
 import os
 import re
 import tempfile
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property, partial
 from pathlib import Path
 
 import msgspec
@@ -19,6 +21,7 @@ from deltalake.exceptions import TableNotFoundError
 
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
 from orderwire.pipeline.storage.delta_log import (
     CHECKPOINT,
     HINT,
@@ -30,6 +33,7 @@ from orderwire.pipeline.storage.delta_log import (
     log_names,
     sidecar_name,
 )
+from orderwire.pipeline.storage.objects import Tag, read_file, tags_under
 from orderwire.trace.locations import Location
 
 PROBED_VERSIONS = 200
@@ -39,6 +43,8 @@ _CHECKPOINT_NAME = re.compile(
     r"(?P<version>\d{20})\.checkpoint"
     r"(\.\d{10}\.(?P<parts>\d{10})|\.(?P<id>[-0-9a-f]{36}))?\.(parquet|json)"
 )
+_Names = Mapping[str, Tag | None]
+"""The files of a log. Only objects have a tag."""
 
 
 class Hint(msgspec.Struct, omit_defaults=True):
@@ -87,6 +93,8 @@ class LogSegment:
     checkpoint: Checkpoint
     corrupt: tuple[str, ...]
     """The names of the files that were bypassed. Other programs may fail at them."""
+    tags: Mapping[int, Tag]
+    """In an object store, those of its commits, as listed before any of them was read."""
 
     def transactions(self) -> dict[str, int]:
         """Return the last batch of each application."""
@@ -112,9 +120,22 @@ class LogSegment:
                     link.symlink_to(file)
             yield table
 
+    def last_commit(self) -> bytes | None:
+        """Return the content of this version's commit. A checkpoint can exist without it."""
+        return self._contents.get(self.version) or commit_content(self.root, self.version)
+
+    @cached_property
+    def _contents(self) -> dict[int, bytes | None]:
+        versions = range(self.checkpoint.version + 1, self.version + 1)
+        if versions and self.tags and versions[0] not in self.tags:  # the others are of no use
+            return {versions[0]: None}
+        read = partial(commit_content, self.root)
+        contents = concurrently(self.root, read, versions, FILES_AT_ONCE)
+        return dict(zip(versions, contents, strict=True))
+
     def _commits(self) -> Iterator[tuple[int, bytes, list[_Action]]]:
-        for version in range(self.checkpoint.version + 1, self.version + 1):
-            if (content := commit_content(self.root, version)) is None:
+        for version, content in self._contents.items():
+            if content is None:
                 raise self._incomplete(version, "is missing or has expired")
             try:
                 actions = _ACTIONS.decode_lines(content)
@@ -150,19 +171,20 @@ def find_segment(
     Raises TableNotFoundError, and LakeError for a version that the table never had.
     """
     hint = read_hint(root)
-    if hint and isinstance(root, Path) and not thorough:
+    if hint and not thorough:
         names = _names_since(root, hint.version)
         if f"{hint.version:020}.json" in names:
             segment = _among(root, names, hint, version, thorough)
             if segment.checkpoint.contents and not segment.corrupt:
                 return segment
-    return _among(root, list(log_names(root)), hint, version, thorough)
+    names = dict.fromkeys(log_names(root)) if isinstance(root, Path) else tags_under(root / LOG)
+    return _among(root, names, hint, version, thorough)
 
 
 def read_hint(root: Location) -> Hint | None:
     """Return `_last_checkpoint`; None if it is missing or corrupt."""
     try:
-        return msgspec.json.decode((root / LOG / HINT).read_bytes(), type=Hint)
+        return msgspec.json.decode(read_file(root / LOG / HINT), type=Hint)
     except (FileNotFoundError, NotADirectoryError, *UNREADABLE):
         return None
 
@@ -190,7 +212,7 @@ def read_checkpoint(
     while waiting:
         name = waiting.pop()
         try:
-            contents[name] = (root / LOG / name).read_bytes()
+            contents[name] = read_file(root / LOG / name)
             actions = checkpoint_actions(name, contents[name], columns, thorough=thorough)
         except (FileNotFoundError, CorruptCheckpointError):
             return None
@@ -199,22 +221,34 @@ def read_checkpoint(
     return Checkpoint(version, contents, transactions)
 
 
-def _names_since(root: Path, first: int) -> list[str]:
-    """Find the commits and single-file checkpoints from a version on, without a listing."""
+def commit_tags(root: Location, first: int) -> dict[int, Tag]:
+    """List the commits in an object store from a version on, with one request."""
+    return _tags_among(_names_since(root, first))
+
+
+def _tags_among(names: _Names) -> dict[int, Tag]:
+    commits = ((name, tag) for name, tag in names.items() if _COMMIT_NAME.fullmatch(name))
+    return {int(name[:20]): tag for name, tag in commits if tag is not None}
+
+
+def _names_since(root: Location, first: int) -> _Names:
+    """Find the commits and single-file checkpoints from a version on, without a full listing."""
+    if not isinstance(root, Path):
+        return tags_under(root / LOG, after=f"{first:020}")
     log = str(root / LOG)
-    names = []
+    names: dict[str, Tag | None] = {}
     version = newest = first
     while version <= newest + PROBED_VERSIONS:
         for name in (f"{version:020}.json", f"{version:020}.{CHECKPOINT}"):
             if os.access(f"{log}/{name}", os.F_OK):
-                names.append(name)
+                names[name] = None
                 newest = version
         version += 1
     return names
 
 
 def _among(
-    root: Location, names: Collection[str], hint: Hint | None, version: int | None, thorough: bool
+    root: Location, names: _Names, hint: Hint | None, version: int | None, thorough: bool
 ) -> LogSegment:
     checkpoints = checkpoints_among(names)
     versions = [int(name[:20]) for name in names if _COMMIT_NAME.fullmatch(name)]
@@ -235,10 +269,13 @@ def _among(
     else:
         is_misleading = HINT in names and read_hint(root) is None  # it may have just appeared
     corrupt = [HINT] if is_misleading else []
+    start = _NO_CHECKPOINT
     for own, files in checkpoints:
         if own > version:
             continue
         if checkpoint := read_checkpoint(root, own, files, thorough=thorough):
-            return LogSegment(root, version, checkpoint, tuple(corrupt))
+            start = checkpoint
+            break
         corrupt += [name for name in files if (root / LOG / name).exists()]
-    return LogSegment(root, version, _NO_CHECKPOINT, tuple(corrupt))
+    tags = {own: tag for own, tag in _tags_among(names).items() if start.version <= own <= version}
+    return LogSegment(root, version, start, tuple(corrupt), tags)

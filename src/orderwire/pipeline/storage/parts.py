@@ -127,7 +127,7 @@ class PartWriter:
         if isinstance(self._folder, Path):
             make_directories(self._folder)
         self._name = f"{self._prefix}-{uuid.uuid4().hex}.parquet"
-        self._output = open_output(self._folder / self._name)
+        self._output = open_output(self._folder / self._name, lazily=True)
         chosen = encodings.smallest(rows) if self._compact else encodings.by_type(rows)
         return encodings.parquet_writer(self._output, rows.schema, chosen)
 
@@ -239,9 +239,9 @@ def searched(
 
 
 def file_batches(
-    file: str, schema: pa.Schema, partition: PartitionValues | None = None
+    file: str | pa.Buffer, schema: pa.Schema, partition: PartitionValues | None = None
 ) -> Iterator[pa.RecordBatch]:
-    """Yield the rows of a file as `dataset` would, but in batches of limited size.
+    """Yield the rows of a file, or of its content, as `dataset` would, but in limited batches.
 
     A dataset's scanner counts only rows, so it reads a whole file of images ahead.
     """
@@ -254,7 +254,7 @@ def file_batches(
             return pa.nulls(len(batch), field.type)
         return pa.repeat(pa.scalar(known[field.name], field.type), len(batch))
 
-    with open_input(locate(file)) as opened:
+    with open_input(locate(file)) if isinstance(file, str) else pa.BufferReader(file) as opened:
         about = _footer(opened)
         encoded = {field.name for field in schema if pa.types.is_dictionary(field.type)}
         stored = pq.ParquetFile(

@@ -12,8 +12,7 @@ import re
 import time
 from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from itertools import pairwise
+from itertools import chain, pairwise
 from math import ceil, inf
 from pathlib import Path
 from typing import NamedTuple
@@ -22,8 +21,11 @@ import numpy as np
 
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.spark.intervals import interval_seconds
+from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
 from orderwire.pipeline.storage.delta_log import (
     CHECKPOINT,
+    CorruptCheckpointError,
+    checkpoint_actions,
     commit_content,
     data_file,
     log_file,
@@ -32,6 +34,7 @@ from orderwire.pipeline.storage.delta_log import (
 )
 from orderwire.pipeline.storage.lake_files import sync_files
 from orderwire.pipeline.storage.log_segment import read_checkpoint
+from orderwire.pipeline.storage.objects import delete_files, read_file
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.trace.locations import Location, walk_files
 
@@ -52,8 +55,7 @@ RECENT_CHECKPOINTS = 5
 """The newest checkpoints, which readers may be opening."""
 EXPIRY_STEPS = 8
 """Up to about this many more are spread over the log, so that it can expire in steps."""
-_REQUESTS_MAX = 16
-"""Concurrent requests to an object store."""
+CLOCK_SLACK_S = 3_600
 _COMMITS_PER_READ = 256
 _VERSIONED = re.compile(r"\.?(\d{20})\.(.+)")
 _PLAIN_INTERVAL = re.compile(r"interval \d+ [a-z]+")
@@ -196,12 +198,38 @@ class LogFiles:
             actions = parse_commit(content) if b'"remove"' in content else ()
             return [data_file(root, each["remove"]["path"]) for each in actions if "remove" in each]
 
-        with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
-            each_version = map if isinstance(root, Path) else pool.map
-            for at in range(0, len(versions), _COMMITS_PER_READ):
-                chosen = versions[at : at + _COMMITS_PER_READ].tolist()
-                for removed in each_version(removed_by, chosen):
-                    yield from removed
+        for at in range(0, len(versions), _COMMITS_PER_READ):
+            chosen = versions[at : at + _COMMITS_PER_READ].tolist()
+            for removed in concurrently(root, removed_by, chosen, FILES_AT_ONCE):
+                yield from removed
+
+    def removals_since(self, oldest: int) -> Iterator[str]:
+        """Like `removals` up to the newest version, but cheaper in an object store.
+
+        There, the last checkpoint stands in for the commits that it remembers. Its times are the
+        writers', so the commits that closely follow `oldest` are still read.
+        """
+        table = self._table
+        newest = table.version()
+        began = self.time_of(oldest + 1)
+        checkpoint = max(self._checkpoints(), default=0)
+        if isinstance(table.root, Path) or began is None:
+            return self.removals(oldest, newest)
+        read_through = self.version_at(began + 2 * CLOCK_SLACK_S)
+        remembered_since = time.time() - table_seconds(table, FILE_RETENTION)
+        if checkpoint <= read_through or began + CLOCK_SLACK_S < remembered_since:
+            return self.removals(oldest, newest)
+        try:
+            remembered = _removed_since(table.root, checkpoint, began + CLOCK_SLACK_S)
+        except (FileNotFoundError, CorruptCheckpointError):
+            return self.removals(oldest, newest)
+        first = self.removals(oldest, read_through)
+        return chain(first, remembered, self.removals(checkpoint, newest))
+
+    def _checkpoints(self) -> list[int]:
+        return sorted(
+            own for own, path in self._other_files if path.endswith(f"/{own:020}{_CHECKPOINT}")
+        )
 
     def before(self, version: int) -> list[Location]:
         """Return the files of earlier versions, oldest first. Delete them in this order."""
@@ -215,14 +243,23 @@ class LogFiles:
         """Return the files that no version from `oldest` on needs, unless the table keeps them."""
         if not allows_cleanup(self._table):
             return []
-        checkpoints = sorted(
-            own for own, path in self._other_files if path.endswith(f"/{own:020}{_CHECKPOINT}")
-        )
+        checkpoints = self._checkpoints()
         # A reader may have listed the log just before the newest checkpoint appeared.
         old = (each for each in reversed(checkpoints[:-1]) if each <= oldest)
         first = next((each for each in old if _can_replace_log(self._table.root, each)), 0)
         remaining = [each for each in checkpoints if each >= first]
         return self.before(first) + _superseded(self._table.root, remaining)
+
+
+def _removed_since(root: Location, version: int, since_s: float) -> list[str]:
+    """Return the data files that were removed since a time, according to a checkpoint."""
+    file = log_file(root, version, CHECKPOINT)
+    columns = ["remove.path", "remove.deletionTimestamp", "sidecar.path"]
+    actions = checkpoint_actions(file.name, read_file(file), columns)
+    if actions["sidecar"]:
+        raise FileNotFoundError(f"the removals of {file} are in other files")
+    removed = ((each["path"], each["deletionTimestamp"] or inf) for each in actions["remove"])
+    return [data_file(root, path) for path, time_ms in removed if time_ms >= since_s * 1_000]
 
 
 def allows_cleanup(table: Snapshot) -> bool:
@@ -272,6 +309,5 @@ def _superseded(root: Location, checkpoints: Sequence[int]) -> list[Location]:
 
 
 def delete(files: Iterable[Location]) -> None:
-    """Delete files in any order."""
-    with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
-        list(pool.map(lambda file: file.unlink(missing_ok=True), files))
+    """Delete files of one table."""
+    delete_files(list(files))

@@ -2,6 +2,9 @@
 
 deltalake lists the whole log whenever it opens, updates or commits to a table. A batch would
 therefore take longer with each version that the table retains.
+
+In an object store, a writer that sends no condition can replace a commit, even after later ones.
+A snapshot therefore compares the tags of all commits since the checkpoint with a listing.
 """
 
 import copy
@@ -29,7 +32,8 @@ from orderwire.pipeline.storage.delta_log import (
     logged_transaction,
 )
 from orderwire.pipeline.storage.file_entries import Entry, FileEntries
-from orderwire.pipeline.storage.log_segment import LogSegment, find_segment
+from orderwire.pipeline.storage.log_segment import LogSegment, commit_tags, find_segment
+from orderwire.pipeline.storage.objects import Tag
 from orderwire.pipeline.storage.parts import PartitionValues
 from orderwire.trace.locations import Location, S3Access
 
@@ -37,6 +41,13 @@ _LOG = logging.getLogger(__name__)
 DELETED = "deleted_records"
 """The key of the rows that a deletion vector removes, in the entry of a file that has one."""
 TRANSACTION_RETENTION = "delta.setTransactionRetentionDuration"
+TAGS_MAX = 100
+
+
+def _newest_tags(tags: Mapping[int, Tag], version: int) -> dict[int, Tag]:
+    """Return the tags to compare for a version; none if its own is unknown."""
+    versions = range(version - TAGS_MAX + 1, version + 1) if version in tags else ()
+    return {each: tags[each] for each in versions if each in tags}
 
 
 def delta_arguments(root: Location) -> dict[str, Any]:
@@ -62,15 +73,11 @@ class Snapshot:
         self._in_place: DeltaTable | None = None
         self._transactions: dict[str, int | None] = {}
         try:
-            if isinstance(root, Path):
-                self._open_segment(find_segment(root, version))
-            else:  # a store lists only the end of the log
-                self._open_in_place(version)
+            self._open_segment(find_segment(root, version))
         except TableNotFoundError:
             raise
         except (DeltaError, LakeError):  # corruption, or the log was cut meanwhile
             self._open_segment(find_segment(root, version, thorough=True))
-        self._commit = commit_content(root, self._version)
         if self.corrupt:
             _LOG.warning(
                 "cannot use %s in the log of %s, so its commits were read instead. Other programs "
@@ -82,13 +89,15 @@ class Snapshot:
     def _open_segment(self, segment: LogSegment) -> None:
         self._transactions = dict(segment.transactions())
         self.corrupt = segment.corrupt
+        self._commit = segment.last_commit()
+        self._tags = _newest_tags(segment.tags, segment.version)
         try:
             with segment.copied() as folder:
                 self._read(DeltaTable(folder))
         except (OSError, TableNotFoundError):  # a vacuum must work without temporary space
             self._open_in_place(segment.version)
 
-    def _open_in_place(self, version: int | None) -> None:
+    def _open_in_place(self, version: int) -> None:
         table = DeltaTable(**delta_arguments(self.root), version=version)
         self._read(table)
         self._in_place = table
@@ -175,6 +184,10 @@ class Snapshot:
         keys = (key for key in entry if key.startswith("partition."))
         return {key.removeprefix("partition."): entry[key] for key in keys}
 
+    def commit_content(self) -> bytes | None:
+        """Return the commit of this version, unless only a checkpoint has it."""
+        return self._commit
+
     def commit_timestamp(self) -> int:
         """Return the `inCommitTimestamp` of this version, or 0 if it has none."""
         first = json.loads(self._commit.partition(b"\n")[0]) if self._commit else {}
@@ -201,19 +214,38 @@ class Snapshot:
             files += map(str, self.root.rglob("deletion_vector_*"))
         return find_segment(self.root, self._version, thorough=bool(self.corrupt)).copied(files)
 
-    def is_retained(self) -> bool:
-        """Return False if this version has expired from the log, or the table was replaced."""
+    def check_log(self) -> dict[int, Tag] | None:
+        """Return None if this version has expired, or the table or one of its commits was replaced.
+
+        Otherwise, return the tags of the recent and all later commits in an object store.
+        """
+        if self._tags:
+            listed = commit_tags(self.root, min(self._tags))
+            is_same = all(listed.get(each, tag) == tag for each, tag in self._tags.items())
+            return listed if is_same and self._version in listed else None
         if self._commit is None:  # another program has left only a checkpoint
-            return any((self.root / "_delta_log").glob(f"{self._version:020}.checkpoint*"))
-        return commit_content(self.root, self._version) == self._commit
+            is_same = any((self.root / "_delta_log").glob(f"{self._version:020}.checkpoint*"))
+        else:
+            is_same = commit_content(self.root, self._version) == self._commit
+        if not is_same:
+            return None
+        return {} if isinstance(self.root, Path) else commit_tags(self.root, self._version)
 
     def is_newest(self) -> bool:
-        """Return whether no commit has followed."""
+        """Return whether no commit has followed or changed."""
         # Commits expire oldest first, so the checks must be in this order.
-        return not log_file(self.root, self._version + 1).exists() and self.is_retained()
+        if isinstance(self.root, Path) and log_file(self.root, self._version + 1).exists():
+            return False
+        tags = self.check_log()
+        return tags is not None and max(tags, default=0) <= self._version
 
-    def after(self, entries: Iterable[Mapping[str, Any]], content: bytes) -> "Snapshot":
-        """Return the next version, given a commit of this writer that keeps the metadata."""
+    def after(
+        self, entries: Iterable[Mapping[str, Any]], content: bytes, tags: Mapping[int, Tag]
+    ) -> "Snapshot":
+        """Return the next version, given a commit of this writer that keeps the metadata.
+
+        `tags` is the result of `check_log` after that commit.
+        """
         added: dict[str, Entry] = {}
         removed = []
         transactions = dict(self._transactions)
@@ -229,6 +261,9 @@ class Snapshot:
         following = copy.copy(self)
         following._version += 1
         following._commit = content
+        following._tags = _newest_tags(tags, following._version)
+        if following._tags and tags[following._version].size != len(content):
+            following._tags = {}  # it has been replaced already, which its content will show
         following._transactions = transactions
         following.files = following._logged = self.files.changed(added, removed)
         vars(following).pop("rows", None)

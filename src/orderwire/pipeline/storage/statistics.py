@@ -27,8 +27,9 @@ from deltalake.transaction import AddAction, RemoveAction
 
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.delta_log import log_json
+from orderwire.pipeline.storage.objects import open_at_footer
 from orderwire.pipeline.storage.parts import PartitionValues
-from orderwire.trace.locations import INT96_UNIT, Location, open_input
+from orderwire.trace.locations import INT96_UNIT, Location
 
 _LOG = logging.getLogger(__name__)
 PROPERTY = "delta.dataSkippingStatsColumns"
@@ -206,7 +207,7 @@ def add_action(
     data_change: bool = True,
 ) -> AddAction:
     """Describe a Parquet file below a table's folder. It must hold its partition columns."""
-    with open_input(file) as opened:
+    with open_at_footer(file) as opened:
         statistics = file_statistics(pq.read_metadata(opened), columns, opened)
         size = opened.size()
         partition = {name: _partition_value(opened, file, name) for name in partition_by}
