@@ -57,7 +57,8 @@ class IngestService:
         """Return why records do not reach their tables."""
         if (progress := self._progress) is None:
             return ["starting"]
-        return [progress.outage] if progress.outage else []
+        tables = (f"table {name} gets no rows: {why}" for name, why in progress.suspended.items())
+        return [*filter(None, [progress.outage]), *tables]
 
     @property
     def strays(self) -> dict[str, int]:

@@ -21,7 +21,7 @@ from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
 from orderwire.pipeline.journal.bag_removals import record_removal
-from orderwire.pipeline.journal.fleet_layout import FOLDER, POSITION, STAGED, home_of
+from orderwire.pipeline.journal.fleet_layout import FOLDER, POSITION, STAGED, held_batch, home_of
 from orderwire.pipeline.journal.journal import RAW, Journal
 from orderwire.pipeline.journal.records import FleetBatch, SharedRecords
 from orderwire.pipeline.journal.rows import tally_topics
@@ -118,9 +118,16 @@ def _check_finished(lake: Lake, names: Sequence[str]) -> None:
     last = Journal(home := home_of(lake), POSITION).last
     if last and (home.root / STAGED / str(last.batch)).exists():
         raise LakeError(f"the fleet has an unfinished batch; {advice}")
+    due = (
+        last.fleet.tables | dict.fromkeys(last.fleet.staged, last.batch)
+        if last and last.fleet
+        else {}
+    )
     for name in names:
         if not name.endswith(SUFFIX):
             journal = Journal(lake, name)
+            if name in due and held_batch(journal) != due[name]:
+                raise LakeError(f"table {name} lacks a batch of the fleet; {advice}")
             newest = journal.last
             removals = lake.removals(name, newest.read_version)[0] if newest else []
             if journal.is_restored or journal.has_lost_records or "RESTORE" in removals:

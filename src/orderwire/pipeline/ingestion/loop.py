@@ -5,6 +5,7 @@ continues from what the tables hold, because the outcome of the last commit may 
 """
 
 import logging
+import math
 import re
 import time
 from abc import ABC, abstractmethod
@@ -42,6 +43,8 @@ from orderwire.pipeline.storage.lake import Lake
 _LOG = logging.getLogger(__name__)
 BATCH_ROWS_PER_CORE = 2_000_000
 """Default size of a batch: the work that a crash can undo."""
+CATCH_UP_S = 5.0
+"""After this time on the records that some tables lack, a following ingest takes new ones."""
 
 
 class Destination(ABC):
@@ -77,6 +80,14 @@ class Destination(ABC):
 
     def retry_defined(self) -> None:  # noqa: B027 (a raw table has no dead letters)
         """Decode the dead letters whose definitions have reached the log since."""
+
+    def catch_up(self) -> bool:
+        """Store some records that a table lacks before its position; return whether any did."""
+        return False
+
+    def troubles(self) -> Mapping[str, Exception]:
+        """Return why some tables get no rows, while the others continue."""
+        return {}
 
     @abstractmethod
     def tables(self) -> list[tuple[Lake, str]]:
@@ -131,6 +142,8 @@ class Loop:
         self._lag = 0
         self._caught_up_at = time.time()
         self._outage = ""
+        self._troubles: dict[str, str] = {}
+        self._is_catching_up = False
         self._has_connected = False
         self._lag_reporter = LagReporter(self.options.source, follows=self.options.follows)
 
@@ -169,6 +182,9 @@ class Loop:
                         feed.planner.refresh()
                         feed.planner.journal.check_takeover()
                 raise
+            for feed in feeds:
+                for trouble in feed.destination.troubles().values():
+                    raise trouble
 
     def _poll_until_stopped(self, feeds: Sequence[_Feed]) -> None:
         while True:
@@ -177,7 +193,7 @@ class Loop:
             self._poll(feeds)
             if self._poll_s is None:
                 return
-            left_s = began + self._poll_s - time.monotonic()
+            left_s = 0 if self._is_catching_up else began + self._poll_s - time.monotonic()
             if self.options.stop.wait(max(0, left_s)):
                 break
         if self._defers_commits:
@@ -199,7 +215,8 @@ class Loop:
         destination.open(planner)
         for home, name in [(lake, table), *destination.tables()]:
             home.declare(name)
-            home.repair_log(name)
+            with home.pinned(known=[name]):
+                home.repair_log(name)
         self._lag_reporter.watch(wanted, planner)
         status = None
         if table != EVENTS:
@@ -236,16 +253,33 @@ class Loop:
         for feed in feeds:
             self._survey(feed)
         self._count_lag(feeds)
-        self._lag_reporter.update(self._caught_up_at, outage="")
+        self._lag_reporter.update(self._caught_up_at, "; ".join(self._troubles.values()))
+        self._catch_up(feeds)
         due = [feed for feed in feeds if feed.trigger is None or feed.trigger.is_due()]
         for feed in due:
             self._land_backlog(feed, feeds)
         for feed in feeds:
             if not self.options.stop.is_set():
                 feed.destination.retry_defined()
-        if not self._lag:
+        self._note_completeness(feeds, polled_at)
+        self._after_step(feeds, is_behind=self._is_catching_up or (bool(due) and self._lag > 0))
+
+    def _catch_up(self, feeds: Sequence[_Feed]) -> None:
+        until = time.monotonic() + (CATCH_UP_S if self.options.follows else math.inf)
+        try:
+            self._is_catching_up = any(feed.destination.catch_up() for feed in feeds)
+            while self._is_catching_up and time.monotonic() < until:
+                if self.options.stop.is_set():
+                    return
+                self._is_catching_up = any(feed.destination.catch_up() for feed in feeds)
+        except DataLossError as error:  # since the survey; the next one decides what to do
+            raise InterferenceError(str(error)) from None
+
+    def _note_completeness(self, feeds: Sequence[_Feed], polled_at: float) -> None:
+        troubles = (each for feed in feeds for each in feed.destination.troubles().items())
+        self._troubles = {name: str(error) for name, error in troubles}
+        if not (self._lag or self._troubles or self._is_catching_up):
             self._caught_up_at = polled_at
-        self._after_step(feeds, is_behind=bool(due) and self._lag > 0)
 
     def _land_backlog(self, feed: _Feed, feeds: Sequence[_Feed]) -> None:
         while not self.options.stop.is_set() and self._land_next(feed):
@@ -266,8 +300,7 @@ class Loop:
             if feed.status:
                 feed.status.save()
         self._count_lag(feeds)
-        if not self._lag:
-            self._caught_up_at = polled_at
+        self._note_completeness(feeds, polled_at)
         self._report()
 
     def _survey(self, feed: _Feed) -> None:
@@ -345,7 +378,8 @@ class Loop:
             self._upkeep.finish(tables, expiries, has_time=lambda: not stop.is_set())
 
     def _report(self) -> None:
-        self._lag_reporter.update(self._caught_up_at, self._outage)
+        waiting = self._outage or "; ".join(self._troubles.values())
+        self._lag_reporter.update(self._caught_up_at, waiting)
         if self.options.on_progress:
             progress = Progress(
                 rows=dict(self.totals.rows),
@@ -357,5 +391,6 @@ class Loop:
                 strays=dict(+self.totals.strays),
                 untimed=dict(+self.totals.untimed),
                 expired=dict(self.totals.expired),
+                suspended=self._troubles,
             )
             self.options.on_progress(progress)

@@ -222,7 +222,7 @@ class Planner:
         return appended
 
     def _after_reading(self, batch: Batch) -> None:
-        self._verify(batch)
+        self.verify(batch)
         self._include_losses(batch)
 
     def _include_losses(self, batch: Batch) -> None:
@@ -233,7 +233,7 @@ class Planner:
             if lost not in known:
                 self.include(batch, each.topic, skipped=(*known, lost))
 
-    def _verify(self, batch: Batch) -> None:
+    def verify(self, batch: Batch) -> None:
         """Check, after a batch was read, that the logs are still those that it was planned from."""
         ids = self.brokers.topic_ids(batch.topics)
         for topic in batch.topics:

@@ -40,3 +40,5 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     """Rows of this run whose time fields were missing or implausible, by table."""
     expired: dict[str, int] = {}
     """Rows that `Maintenance.keep_days` has removed in this run, by table."""
+    suspended: dict[str, str] = {}
+    """Why some of a fleet's tables get no rows at present, by table. The others continue."""

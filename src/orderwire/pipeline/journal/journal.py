@@ -179,6 +179,7 @@ class Journal:
             return True
         empty = Record(version=VERSION, batch=batch)
         is_revoked = self.records.create(empty) or self.records.read(batch) == empty
+        self.lake.unpin(self.table)
         self.check_fence()  # or a vacuum may have deleted the batch's real record
         return is_revoked
 
@@ -220,6 +221,7 @@ class Journal:
 
         Both restart the ingest. A failure that had another cause then occurs again.
         """
+        self.lake.unpin(self.table)
         self.check_fence()
         if self._unrecorded is not None and self.records.file(self._unrecorded).exists():
             raise self.fenced()  # it has revoked the batch, and deleted its files
@@ -241,6 +243,13 @@ class Journal:
             if operations:
                 raise _changed(table, operations[0])
             self._checked[table] = version
+        if self.last and self.last.is_shared and self.lake.rows_ever(self.table) < self._rows:
+            raise _changed(self.table, "a writer that replaced one of its commits")
+
+    def expect_again(self, rows: int) -> None:
+        """Announce that the next commit returns rows that the table has lost, and counted."""
+        assert self.last is not None
+        self.last = replace(self.last, rows=self.last.rows - rows)
 
     def check_unchanged(self) -> None:
         """Run `check_fence` and `check_rows`, the checks that precede a commit."""
@@ -300,7 +309,9 @@ class Journal:
             self.check_unchanged()
             return record
 
-        return self._commit(append, record, recheck)
+        appended = self._commit(append, record, recheck)
+        self._checked[self.table] = appended.version
+        return appended
 
     def _draft(self, **fields: Any) -> Record:
         if self.last:

@@ -1,11 +1,12 @@
 """Which commit describes a typed table. Its rows cannot show that, as a transform chose them."""
 
-from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain, pairwise
+from typing import Any, NamedTuple, TypeVar
 
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.log import IngestCommit, IngestLog
-from orderwire.pipeline.journal.records import FLEET_VERSION, Record, Records, batch_in
+from orderwire.pipeline.journal.records import Record, Records, batch_in
 from orderwire.pipeline.storage import delta_log
 from orderwire.pipeline.storage.lake import Lake
 
@@ -26,7 +27,9 @@ def effective_record(records: Records, version: int) -> tuple[Record | None, lis
     if version == 0:
         return None, []
     if batch is not None:
-        return records.require(batch), removals
+        copy = records.copy_in(lake.commit_info(table, version) or {})
+        # The shared file is large, and every table would download it.
+        return copy if copy and copy.is_shared else records.require(batch), removals
     batch = records.newest()
     if batch is None and lake.rows(table) and _shows_commits(records):
         raise records.lost()  # the table lets transaction versions expire
@@ -37,10 +40,44 @@ def effective_record(records: Records, version: int) -> tuple[Record | None, lis
                 return record, [*removals, EXPIRED]
             return record, removals
         batch = record.previous
-        is_shared = record.version == FLEET_VERSION and record.fleet is None
-        if is_shared and batch is not None and records.read(batch) is None:
+        if record.is_shared and batch is not None and records.read(batch) is None:
             break  # the fleet's position then shows that the table lacks batches
     return None, []
+
+
+class Hole(NamedTuple):
+    """The batches of a fleet among which another writer has replaced a commit of their table."""
+
+    after: int
+    through: int
+    intact_version: int
+    """A version of the table from before them."""
+
+
+def find_hole(records: Records, last: Record | None, removals: Sequence[str]) -> Hole | None:
+    """Return where a fleet's table lacks commits although it has later ones, given its last one.
+
+    The history is read only if rows are missing, and no operation has removed them.
+    """
+    if last is None or last.fleet_batch is None or removals:
+        return None
+    missing = last.rows - records.lake.rows_ever(records.table)
+    if missing <= 0:
+        return None
+    # Before the first commit, the table was empty.
+    is_whole = records.lake.commit_info(records.table, 0) is not None
+    start = [Record(version=last.version, batch=-1)] if is_whole else []
+    copies = filter(None, map(records.copy_in, records.lake.history(records.table)))
+    through = -1
+    for newer, older in pairwise(chain(copies, start)):
+        if newer.previous in (None, older.batch):
+            continue
+        through = max(through, newer.fleet_batch or 0)
+        missing -= newer.rows - sum(newer.files.values()) - older.rows
+        if missing <= 0:
+            after = -1 if older.fleet_batch is None else older.fleet_batch
+            return Hole(after, through, older.read_version) if after < through else None
+    return None
 
 
 def effective_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]]:
@@ -105,7 +142,7 @@ def _search(
     Returns the result, the version at which the search ended, and the removals after it.
     """
     removals: list[str] = []
-    while version > after and (actions := delta_log.read_commit(lake.path(table), version)):
+    while version > after and (actions := lake.actions(table, version)):
         info = delta_log.commit_info(actions) | {"version": version}
         if (found := find(info)) is not None:
             return found, version, removals

@@ -23,6 +23,7 @@ from orderwire.pipeline.journal.state import IngestCommit, Skipped
 from orderwire.pipeline.sequences.segments import Account
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.pipeline.storage.lake import COMMIT_KEY, Lake
+from orderwire.pipeline.storage.objects import read_file
 from orderwire.pipeline.storage.snapshot import TRANSACTION_RETENTION, Snapshot
 from orderwire.trace.locations import Location
 
@@ -45,7 +46,7 @@ class FleetBatch(msgspec.Struct, frozen=True, omit_defaults=True):
 
     per: str
     tables: dict[str, int]
-    """The last earlier batch in each table."""
+    """The last earlier batch that had records for each table. The table may still lack it."""
     staged: dict[str, dict[str, int]]
     """The records of this batch for each table: bytes per file."""
     creators: dict[str, int] = {}
@@ -83,6 +84,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     fleet_batch: int | None = None
     """In a fleet's table: the last batch of the fleet that it holds."""
     account: Account | None = None
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether it is the record of a fleet's table, which `SharedRecords` stores."""
+        return self.version == FLEET_VERSION and self.fleet is None
 
 
 class _SharedFile(msgspec.Struct):
@@ -193,13 +199,16 @@ class SharedRecords:
 
     def _has_passed(self, table: str, batch: int) -> bool:
         self._lake.declare(table)
-        newest = Records(self._lake, table).newest()
+        try:
+            newest = Records(self._lake, table).newest()
+        except (LakeError, PermissionError):  # it may need the record once it can be opened
+            return False
         return self._lake.version(table) is None if newest is None else newest > batch
 
     def _tables(self, batch: int) -> dict[str, msgspec.Raw]:
         file = self.file(batch)
         try:
-            content = file.read_bytes()
+            content = read_file(file)
         except FileNotFoundError:
             return {}
         return decode_versioned(content, str(file), _SharedFile, FLEET_VERSION).tables
@@ -229,22 +238,35 @@ class Records:
             record = replace(record, topics={}, packed=packed)
         return put_if_absent(self.file(record.batch), msgspec.json.encode(record) + b"\n")
 
+    def batches(self) -> list[int]:
+        """Return the batches that have a file of their own, in ascending order."""
+        return _batches_in(self.folder)
+
+    def read_file(self, batch: int) -> Record | None:
+        """Return a record if it has a file of its own."""
+        try:
+            return decode_record(read_file(self.file(batch)), str(self.file(batch)))
+        except FileNotFoundError:
+            return None
+
+    def copy_in(self, info: Mapping[str, Any]) -> Record | None:
+        """Return the record in an entry of the table's history, if it has one."""
+        if batch_in(info) is None or not (copy := info[COMMIT_KEY].get("ingest")):
+            return None
+        origin = f"version {info['version']} of table {self.table}"
+        return decode_record(msgspec.json.encode(copy), origin)
+
     def read(self, batch: int, version: int | None = None) -> Record | None:
         """Return a record from its file, or else from its commit, at or before a version."""
-        try:
-            return decode_record(self.file(batch).read_bytes(), str(self.file(batch)))
-        except FileNotFoundError:
-            pass
-        if record := self.shared.read(batch, self.table):
+        if record := self.read_file(batch) or self.shared.read(batch, self.table):
             return record
         if version is None:
             version = self.lake.version(self.table) or 0
         for number in range(version, -1, -1):
             if (info := self.lake.commit_info(self.table, number)) is None:
                 break
-            if batch_in(info) == batch and (copy := info[COMMIT_KEY].get("ingest")):
-                origin = f"version {info['version']} of table {self.table}"
-                return decode_record(msgspec.json.encode(copy), origin)
+            if batch_in(info) == batch and (record := self.copy_in(info)):
+                return record
         return None
 
     def require(self, batch: int) -> Record:
@@ -287,7 +309,7 @@ class Records:
         the table shows neither that nor the opposite.
         """
         shared = (each for each in self.shared.batches() if self.shared.read(each, self.table))
-        batches = sorted({*_batches_in(self.folder), *shared}, reverse=True)
+        batches = sorted({*self.batches(), *shared}, reverse=True)
         stored = (record for record in map(self.read, batches) if record)
         written = (each for each in stored if each != Record(version=VERSION, batch=each.batch))
         if (last := next(written, None)) is None:

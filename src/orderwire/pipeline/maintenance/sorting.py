@@ -21,7 +21,13 @@ import pyarrow.compute as pc
 
 from orderwire.pipeline.decoding.formats.tags.columns import SORT_ORDER, STORED, is_tag_table
 from orderwire.pipeline.log.arrays import used_entries
-from orderwire.pipeline.maintenance.tasks import DAY_MS, StoredFile, Written, milliseconds
+from orderwire.pipeline.maintenance.tasks import (
+    DAY_MS,
+    StoredFile,
+    Written,
+    batches_of,
+    milliseconds,
+)
 from orderwire.pipeline.sequences.spans import EARLIEST_MS
 from orderwire.pipeline.storage.parts import FILE_PREFIX, READ_ROWS, PartWriter
 from orderwire.trace.locations import Location
@@ -84,13 +90,12 @@ def sort_files(
     columns = pa.schema(map(_as_held, columns))
     written: Written = {}
     buffer = _Buffer(columns)
-    for file in files:
-        last_day = day_of(file.path, file.ingested_ms)
-        for batch in filter(len, file.batches(columns)):
-            buffer.add(batch, last_day)
-            if buffer.size > MEMORY_BYTES:
-                written |= buffer.write(root, compact=compact)
-                buffer = _Buffer(columns)
+    for file, batch in batches_of(files, columns):
+        if len(batch):
+            buffer.add(batch, day_of(file.path, file.ingested_ms))
+        if buffer.size > MEMORY_BYTES:
+            written |= buffer.write(root, compact=compact)
+            buffer = _Buffer(columns)
     written |= buffer.write(root, compact=compact)
     del buffer
     pa.default_memory_pool().release_unused()  # the worker process stays

@@ -52,22 +52,25 @@ def merge_files(
 ) -> Written:
     """Copy the rows of some files into one, in order. See `PartWriter` for `compact`."""
     writer = PartWriter(root, compact=compact)
-    for batch in batches_of(files, columns):
+    for _, batch in batches_of(files, columns):
         writer.write(pa.table(batch))
     return writer.close()
 
 
-def batches_of(files: Sequence[StoredFile], columns: pa.Schema) -> Iterator[pa.RecordBatch]:
+def batches_of(
+    files: Sequence[StoredFile], columns: pa.Schema
+) -> Iterator[tuple[StoredFile, pa.RecordBatch]]:
     """Yield the rows of a group of small files. Objects are downloaded several at a time."""
     place = locate(files[0].path)
     if len(files) == 1 or isinstance(place, Path):  # a single file may be large
-        yield from (batch for file in files for batch in file.batches(columns))
+        yield from ((file, batch) for file in files for batch in file.batches(columns))
         return
     for at in range(0, len(files), FILES_AT_ONCE):
         together = files[at : at + FILES_AT_ONCE]
         contents = concurrently(place, lambda file: locate(file.path).read_bytes(), together)
         for file, content in zip(together, contents, strict=True):
-            yield from file_batches(pa.py_buffer(content), columns, file.partition)
+            for batch in file_batches(pa.py_buffer(content), columns, file.partition):
+                yield file, batch
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,11 @@ The tables that are due wait in a queue. A step visits them in order, until it h
 or planned enough work. A visit deletes expired files, stores the ingest's settings and removes
 superseded checkpoints. It then plans the removal of old rows and the merging of small files. One
 Spark job does that work for all visited tables, and the driver commits each. A table that had work
-returns to the end of the queue.
+returns to the end of the queue. In an object store, many tables are visited or committed at once.
+
+A table joins the queue after the ingest has committed to it. A visit works on the version that the
+ingest knows, and looks for a newer one only every `IDLE_VISIT_S`. A batch therefore causes no
+request for an idle table.
 
 Failed maintenance does not stop the ingest. After a conflict with another writer, the next call
 continues. After an error of the table or its storage, that table is left alone for `RETRY_S`.
@@ -13,7 +17,7 @@ continues. After an error of the table or its storage, that table is left alone 
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from threading import Event
@@ -26,10 +30,11 @@ from orderwire.pipeline.maintenance import compaction, jobs, operations, repair,
 from orderwire.pipeline.maintenance.settings import Maintenance as Maintenance
 from orderwire.pipeline.storage import retention
 from orderwire.pipeline.storage.commits import CHECKPOINT_INTERVAL
+from orderwire.pipeline.storage.concurrency import TABLES_AT_ONCE, concurrently
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS, Lake
 from orderwire.pipeline.storage.retention import MAINTAINED, WEEK_S
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.trace.locations import files_under, put
+from orderwire.trace.locations import S3Path, files_under, put
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -46,7 +51,7 @@ LONG_LOG_VERSIONS = 1_000
 """From this version on, a table has that folder, so that a restart need not repeat a vacuum."""
 RETRY_S = 60.0
 IDLE_VISIT_S = 600.0
-"""The longest time between two visits while the ingest commits nothing."""
+"""The longest time for which maintenance does not look for other programs' commits."""
 VISITS_S = 1.5
 """After this time, a step visits no further table."""
 STEP_BUDGET = 0.5
@@ -66,6 +71,8 @@ class _Schedule:
     name: str
     visit_at: float = -math.inf
     """When the table joins the queue, even without a commit."""
+    version: int | None = None
+    """The version at the last visit."""
     conflict: Exception | None = None
     """Set if another writer got in the way since the table's last visit began."""
     vacuum_at: float = -math.inf
@@ -79,7 +86,6 @@ class _Schedule:
 
 
 class _Planned(NamedTuple):
-    schedule: _Schedule
     work: jobs.Work[None]
     expiry: "Expiry | None" = None
     """Set if the work removes old rows."""
@@ -137,7 +143,7 @@ class Upkeep:
     ) -> None:
         """Do one step of the work that is due, and further ones while `has_time` returns True.
 
-        Without `has_commits` since the last call, only the tables whose time has come are opened.
+        Without `has_commits` since the last call, only the tables whose time has come are visited.
         """
         if not self._settings.enabled:
             return
@@ -147,7 +153,8 @@ class Upkeep:
                 lake.declare(name)
                 self._schedules[key] = _Schedule(lake, name)
             schedule = self._schedules[key]
-            if has_commits or now >= schedule.visit_at or _expiry_due(expiries, name):
+            has_changed = has_commits and lake.known_version(name) != schedule.version
+            if has_changed or now >= schedule.visit_at or _expiry_due(expiries, name):
                 self._queue[schedule] = None
         while self._queue:
             self._step(expiries)
@@ -179,50 +186,83 @@ class Upkeep:
     def _step(self, expiries: Sequence["Expiry"]) -> None:
         deadline = time.monotonic() + VISITS_S
         budget = STEP_BUDGET * jobs.cores(self._spark)
-        planned: list[_Planned] = []
-        with ExitStack() as locks:
-            for schedule in list(self._queue):
-                del self._queue[schedule]
-                own = self._visit(schedule, _expiry_due(expiries, schedule.name), budget, locks)
-                planned += own
-                budget -= sum(each.work.cost for each in own)
-                if budget <= 0 or len(planned) >= STEP_COMMITS_MAX or time.monotonic() >= deadline:
-                    break
-            jobs.run(self._spark, [each.work for each in planned])
-            for schedule, work, expiry in planned:
-                with _guarded(schedule, expiry):
-                    work.finish()
+        planned: dict[_Schedule, list[_Planned]] = {}
+        is_full = False
+        for group in _groups(list(self._queue)):
+            tables = concurrently(group[0].lake.root, self._begin_visit, group)
+            for schedule, table in zip(group, tables, strict=True):
+                if is_full:
                     self._queue[schedule] = None
+                elif own := self._plan(
+                    schedule, table, _expiry_due(expiries, schedule.name), budget
+                ):
+                    planned[schedule] = own
+                    budget -= sum(each.work.cost for each in own)
+                    is_full = budget <= 0 or sum(map(len, planned.values())) >= STEP_COMMITS_MAX
+            if is_full or time.monotonic() >= deadline:
+                break
+        if planned:
+            self._carry_out(planned)
 
-    def _visit(
-        self, schedule: _Schedule, expiry: "Expiry | None", budget: float, locks: ExitStack
-    ) -> list[_Planned]:
-        """Return the table's work, and lock the table if it has any."""
+    def _begin_visit(self, schedule: _Schedule) -> Snapshot | None:
+        """Clean a table up, and return it unless it is missing or has failed."""
         lake = schedule.lake
         name = schedule.name
         now = time.monotonic()
+        del self._queue[schedule]
         schedule.conflict = None
-        schedule.visit_at = schedule.retry_at if now < schedule.retry_at else now + IDLE_VISIT_S
+        is_due = now >= schedule.visit_at
+        if is_due:
+            schedule.visit_at = schedule.retry_at if now < schedule.retry_at else now + IDLE_VISIT_S
         table = None
         if now >= schedule.retry_at:
-            with _guarded(schedule):
+            with _guarded(schedule), lake.pinned(known=[] if is_due else [name]):
                 table = self._clean_up(lake, name, schedule)
+        schedule.version = lake.known_version(name)
+        return table
+
+    def _plan(
+        self, schedule: _Schedule, table: Snapshot | None, expiry: "Expiry | None", budget: float
+    ) -> list[_Planned]:
+        lake = schedule.lake
         planned = []
         expiring: frozenset[str] = frozenset()
         if expiry is not None:
-            with _guarded(schedule, expiry):
-                if removal := expiry.plan(lake, name, budget):
-                    planned.append(_Planned(schedule, removal, expiry))
+            with _guarded(schedule, expiry), lake.pinned(known=[schedule.name]):
+                if removal := expiry.plan(lake, schedule.name, budget):
+                    planned.append(_Planned(removal, expiry))
                     expiring = removal.files
                     budget -= removal.cost
         if table is not None:
             with _guarded(schedule):
                 planned += self._merges(schedule, table, expiring, budget)
-        if planned:
-            with _guarded(schedule, expiry):
-                locks.enter_context(operations.exclusively(lake, name, wait_seconds=0))
-                return planned
-        return []
+        return planned
+
+    def _carry_out(self, planned: Mapping[_Schedule, Sequence[_Planned]]) -> None:
+        """Lock the tables, run the tasks of those that are free as one job, and commit."""
+        place = next(iter(planned)).lake.root
+        locks = {schedule: ExitStack() for schedule in planned}
+        locked: list[_Schedule] = []
+
+        def lock(schedule: _Schedule) -> None:
+            with _guarded(schedule, planned[schedule][0].expiry):
+                exclusive = operations.exclusively(schedule.lake, schedule.name, wait_seconds=0)
+                locks[schedule].enter_context(exclusive)
+                locked.append(schedule)
+
+        def finish(schedule: _Schedule) -> None:
+            with locks[schedule], schedule.lake.pinned(known=[schedule.name]):
+                for work, expiry in planned[schedule]:
+                    with _guarded(schedule, expiry):
+                        work.finish()
+                        self._queue[schedule] = None
+
+        with ExitStack() as held:
+            for each in locks.values():
+                held.enter_context(each)
+            concurrently(place, lock, planned)
+            jobs.run(self._spark, [each.work for schedule in locked for each in planned[schedule]])
+            concurrently(place, finish, locked)
 
     def _merges(
         self, schedule: _Schedule, table: Snapshot, expiring: frozenset[str], budget: float
@@ -236,7 +276,7 @@ class Upkeep:
             return []
         is_step = target_bytes is None  # with a small target, any file may stay
         work = compaction.merging(schedule.lake, schedule.name, table, groups, is_step=is_step)
-        return [_Planned(schedule, work)]
+        return [_Planned(work)]
 
     def _clean_up(self, lake: Lake, name: str, schedule: _Schedule) -> Snapshot | None:
         """Do the work that needs no task, and return the table if it exists."""
@@ -285,6 +325,20 @@ class Upkeep:
             operations.remove_expired(schedule.lake, schedule.name, kept)
             if has_long_log:
                 put(table.root / VACUUMED / "last", b"", sync=False)
+
+
+def _groups(schedules: Sequence[_Schedule]) -> Iterator[list[_Schedule]]:
+    """Yield the tables to visit at once. The vacuum of a long log needs the processor itself."""
+    group: list[_Schedule] = []
+    for each in schedules:
+        group.append(each)
+        has_long_log = (each.lake.known_version(each.name) or 0) >= LONG_LOG_VERSIONS
+        is_slow = has_long_log and each.is_stored and time.monotonic() >= each.vacuum_at
+        if is_slow or len(group) == TABLES_AT_ONCE or not isinstance(each.lake.root, S3Path):
+            yield group
+            group = []
+    if group:
+        yield group
 
 
 def _vacuum_age_s(table: Snapshot) -> float:

@@ -11,12 +11,15 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, closing
 from itertools import chain, islice
 from math import ceil
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.spark.jobs import map_tasks, stage_of
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE
+from orderwire.pipeline.storage.concurrency import concurrently
+from orderwire.trace.locations import Location
 
 TASK_BYTES = 8 << 20
 """The input that justifies a Spark task of its own."""
@@ -52,6 +55,8 @@ class Bundle(NamedTuple):
 
 
 FindBundles = Callable[[Sequence[Call]], list[Bundle]]
+RunTask = Callable[[Sequence[Any]], list[Any]]
+"""Does what `call_each` does, for the function and the calls of each bundle of a Spark task."""
 
 
 def run_alone(spark: SparkSession, work: Steps[T]) -> T:
@@ -60,10 +65,29 @@ def run_alone(spark: SparkSession, work: Steps[T]) -> T:
 
 
 def run_together(
-    spark: SparkSession, works: Sequence[Steps[T]], find_bundles: FindBundles = lambda _: []
+    spark: SparkSession,
+    works: Sequence[Steps[T]],
+    find_bundles: FindBundles = lambda _: [],
+    *,
+    run_task: RunTask | None = None,
+    place: Location | None = None,
 ) -> list[T]:
-    """Return each generator's result. If one of them or a job fails, all are closed."""
+    """Return each generator's result. If one of them or a job fails, all are closed.
+
+    A result that is an exception is raised in its generator. If the generators do their I/O in the
+    `place` of an object store, several run at once.
+    """
     results: dict[int, T] = {}
+
+    def advance(step: tuple[int, Any]) -> Tasks | None:
+        index, response = step
+        error = next((each for each in response or () if isinstance(each, Exception)), None)
+        try:
+            return works[index].send(response) if error is None else works[index].throw(error)
+        except StopIteration as end:
+            results[index] = end.value
+            return None
+
     ready: deque[tuple[int, Any]] = deque((index, None) for index in range(len(works)))
     with ExitStack() as started:
         for work in works:
@@ -72,21 +96,20 @@ def run_together(
             requests: dict[int, Tasks] = {}
             locks = 0
             while ready and locks < LOCKS_MAX:
-                index, response = ready.popleft()
-                try:
-                    requests[index] = works[index].send(response)
-                except StopIteration as end:
-                    results[index] = end.value
-                else:
-                    locks += requests[index].holds_lock
-            responses = _run_job(spark, list(requests.values()), find_bundles)
+                steps = [ready.popleft() for _ in range(min(len(ready), LOCKS_MAX - locks))]
+                yielded = concurrently(place or Path(), advance, steps)
+                for (index, _), request in zip(steps, yielded, strict=True):
+                    if request is not None:
+                        requests[index] = request
+                        locks += request.holds_lock
+            responses = _run_job(spark, [*requests.values()], find_bundles, run_task or call_each)
             # These continue first, so that they release their locks.
             ready = deque([*zip(requests, responses, strict=True), *ready])
     return [results[index] for index in range(len(works))]
 
 
 def _run_job(
-    spark: SparkSession, requests: Sequence[Tasks], find_bundles: FindBundles
+    spark: SparkSession, requests: Sequence[Tasks], find_bundles: FindBundles, run_task: RunTask
 ) -> list[list[Any]]:
     """Return the results of each request. A task receives only the functions of its own items."""
     calls = [(request.function, item) for request in requests for item in request.items]
@@ -100,7 +123,7 @@ def _run_job(
     groups = _balanced(sizes, TASKS_PER_CORE * spark.sparkContext.defaultParallelism)
     stage = stage_of(request.function for request in requests if request.items)
     tasks = [[work[number] for number in group] for group in groups]
-    reports = map_tasks(spark, call_each, tasks, stage)
+    reports = map_tasks(spark, run_task, tasks, stage)
     results: dict[int, Any] = {}
     for number, report in zip(chain(*groups), chain(*reports), strict=True):
         results.update(zip(bundles[number].indexes, report, strict=True))

@@ -7,8 +7,7 @@ stream per table, each to a file of its own.
 
 import struct
 import uuid
-from collections.abc import Iterable, Iterator, Mapping
-from functools import cache
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
@@ -17,9 +16,13 @@ import pyarrow as pa
 
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.errors import LakeError
-from orderwire.trace.locations import Location, open_input, open_output
+from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
+from orderwire.trace.locations import Location, S3Path, open_input, open_output
 
 SUFFIX = ".streams"
+SMALL_BYTES = 1 << 20
+"""Downloading this much takes about as long as a further request."""
+LOADED_BYTES_MAX = 64 << 20
 _INDEX_SIZE = struct.Struct("<Q")
 _Index = dict[str, list[tuple[int, int, int]]]
 """For each table, the last three fields of its extents."""
@@ -54,7 +57,7 @@ class StagedWriter:
         with pa.ipc.new_stream(content, records.schema, options=options) as stream:
             stream.write_batch(records)
         if self._output is None:
-            self._output = open_output(self._file)
+            self._output = open_output(self._file, lazily=True)
         extent = self._output.tell(), content.tell(), records.nbytes
         self._output.write(content.getvalue())
         self._index.setdefault(table, []).append(extent)
@@ -78,13 +81,15 @@ def find_extents(
     folder: Location, staged: Mapping[str, Mapping[str, int]]
 ) -> dict[str, list[Extent]]:
     """Return each table's extents in its files. Raises FileNotFoundError or LakeError."""
-    index_of = cache(_read_index)
+    names = {name for files in staged.values() for name in files if name.endswith(SUFFIX)}
+    indexed = [folder / name for name in sorted(names)]
+    indexes = dict(zip(indexed, concurrently(folder, _read_index, indexed), strict=True))
     found: dict[str, list[Extent]] = {table: [] for table in staged}
     for table, files in staged.items():
         for name, size in files.items():
             file = folder / name
             if file.suffix == SUFFIX:
-                found[table] += [Extent(file, *each) for each in index_of(file)[table]]
+                found[table] += [Extent(file, *each) for each in indexes[file][table]]
             else:
                 found[table].append(Extent(file, start=0, length=None, size_bytes=size))
     return found
@@ -112,10 +117,51 @@ def _corrupt(file: Location) -> LakeError:
     )
 
 
-def read_extents(extents: Iterable[Extent]) -> Iterator[pa.RecordBatch]:
-    """Yield the records of these extents."""
+def download_small(extents: Iterable[Extent]) -> dict[Extent, pa.Buffer]:
+    """Return the content of small extents in an object store, with one request for neighbours.
+
+    A task has the extents of many tables, each of which would take its own requests.
+    """
+    in_store = (each for each in extents if isinstance(each.file, S3Path))
+    runs: list[list[Extent]] = []
+    total = 0
+    for each in sorted(each for each in in_store if 0 < (each.length or 0) <= SMALL_BYTES):
+        last = runs[-1][-1] if runs else None
+        if last and last.file == each.file and each.start - _end(last) <= SMALL_BYTES:
+            total += _end(each) - _end(last)
+            runs[-1].append(each)
+        else:
+            total += _end(each) - each.start
+            runs.append([each])
+        if total >= LOADED_BYTES_MAX:
+            break
+    parts = concurrently(runs[0][0].file, _download, runs, FILES_AT_ONCE) if runs else []
+    return {extent: content for part in parts for extent, content in part.items()}
+
+
+def _end(extent: Extent) -> int:
+    return extent.start + (extent.length or 0)
+
+
+def _download(run: Sequence[Extent]) -> dict[Extent, pa.Buffer]:
+    start = run[0].start
+    with open_input(run[0].file) as opened:
+        opened.seek(start)
+        content = opened.read_buffer(_end(run[-1]) - start)
+    return {each: content[each.start - start : _end(each) - start] for each in run}
+
+
+def read_extents(
+    extents: Iterable[Extent], loaded: Mapping[Extent, pa.Buffer] | None = None
+) -> Iterator[pa.RecordBatch]:
+    """Yield the records of these extents. `loaded` may have the content of some."""
     options = pa.ipc.IpcReadOptions(use_threads=False)
-    for file, own in groupby(extents, lambda each: each.file):
+    known = loaded or {}
+    for file, own in groupby(extents, lambda each: None if each in known else each.file):
+        if file is None:
+            for each in own:
+                yield from pa.ipc.open_stream(known[each], options=options)
+            continue
         with open_input(file) as opened:
             for _, start, length, _ in own:
                 opened.seek(start)

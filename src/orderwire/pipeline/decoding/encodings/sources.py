@@ -8,6 +8,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from threading import Lock
 from typing import Any
 
 from orderwire.kernel.extras import optional_imports
@@ -56,6 +57,10 @@ class _LateDefinitions:
         """Let `load` look for the missing definitions again, unless it has just done so."""
         if time.monotonic() >= self._recheck_at:
             self._log.undefined.clear()
+
+
+_SHARED = Lock()
+"""Guards what the results of `for_table` share, because their tables work in several threads."""
 
 
 class SchemaSources:
@@ -183,11 +188,12 @@ class SchemaSources:
             for key, each in self.known.items()
             if isinstance(each, Schema) and not awaited_by(each, key.type_hash.encode())
         }
-        self._late.forget_undefined()
+        with _SHARED:
+            self._late.forget_undefined()
 
     def awaited_by(self, headers: Mapping[str, bytes | None]) -> Awaited | None:
         """Return which definition a record with these headers awaits. Raises SchemaLookupError."""
-        with _reading_log():
+        with _SHARED, _reading_log():
             logged = self._log.of_header(headers.get(SCHEMA_HEADER))
         return awaited_by(logged, headers.get(TYPE_HASH_HEADER))
 
@@ -203,6 +209,10 @@ class SchemaSources:
 
         Raises SchemaLookupError if a source does not respond, and TopicAccessError.
         """
+        with _SHARED:
+            self._look_up(references)
+
+    def _look_up(self, references: Iterable[Reference]) -> None:
         ordered = sorted(references, key=lambda each: (len(each.text), each.text))
         ids = [each.id for each in ordered if isinstance(each.id, str)]
         if unknown := list(filter(self._log.needs_request, ids)):

@@ -2,18 +2,21 @@
 
 Delta has no transaction across tables, so a table without rows holds the fleet's position. Its
 commit names the batch's records, staged by table. Each table then commits its part, also after a
-crash or a takeover, and whatever the brokers have deleted by then.
+crash or a takeover, and whatever the brokers have deleted by then. A table that misses its part
+gets it from the log later (`members`, `refill`).
 
 A batch takes one Spark job to stage its records, and one to decode them. New names, unknown schemas
 and changed types add jobs, which all tables share as well.
 """
 
 import logging
+import uuid
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import compress
 from math import ceil
 from pathlib import Path
 
@@ -25,9 +28,11 @@ from orderwire.persistence.schemas import Awaited
 from orderwire.pipeline.decoding import assembly
 from orderwire.pipeline.errors import DataLossError, LakeError, OptionError
 from orderwire.pipeline.ingestion.bags.ingest import ROUND_BYTES_PER_CORE, TASK_BYTES_MAX
+from orderwire.pipeline.ingestion.fleet.members import Members
+from orderwire.pipeline.ingestion.fleet.refill import Refill
 from orderwire.pipeline.ingestion.fleet.routes import Routes
 from orderwire.pipeline.ingestion.fleet.stable_types import StableLanding
-from orderwire.pipeline.ingestion.fleet.table import Change, FleetTable, commit_together
+from orderwire.pipeline.ingestion.fleet.table import Change, FleetTable
 from orderwire.pipeline.ingestion.fleet.tasks import REFUSED, Divide, Divided, Group, Staged
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination
 from orderwire.pipeline.ingestion.options import IngestOptions
@@ -38,14 +43,17 @@ from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
 from orderwire.pipeline.ingestion.typed.inputs import Input, letters_of
+from orderwire.pipeline.ingestion.typed.landing import check_table_name
 from orderwire.pipeline.journal import fleet_migration
 from orderwire.pipeline.journal.fleet_layout import POSITION, STAGED, home_of
-from orderwire.pipeline.journal.records import FleetBatch, Records, SharedRecords
+from orderwire.pipeline.journal.records import FleetBatch, Records
 from orderwire.pipeline.journal.state import named
 from orderwire.pipeline.log import offsets, shares
+from orderwire.pipeline.log.exclusion import RecordFilter
 from orderwire.pipeline.log.offsets import Offsets
 from orderwire.pipeline.maintenance.upkeep import Upkeep
 from orderwire.pipeline.spark.jobs import described, map_tasks
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS, Lake
 from orderwire.pipeline.storage.lake_files import sync_files
 from orderwire.pipeline.storage.staged_files import Extent, StagedSizes, find_extents
@@ -54,6 +62,10 @@ from orderwire.trace.locations import Location, remove_folder
 _LOG = logging.getLogger(__name__)
 FIRST_ROWS = 500
 """Size of the first batch, whose records may be images. Later ones follow the records' size."""
+REFILL_ROWS_PER_CORE = 250_000
+"""The other tables wait while this many records are read again."""
+_REFILL = "refill-"
+"""Begins the name of a staging folder that no commit names."""
 _NO_ROWS = pa.schema([("batch", pa.int64())])
 
 
@@ -74,7 +86,6 @@ class Fleet(Destination):
         self._home = home_of(self.lake)
         self._rows_max = FIRST_ROWS
         self._upkeep = Upkeep()
-        self._tables: dict[str, FleetTable] = {}
 
     @property
     def title(self) -> str:
@@ -89,10 +100,11 @@ class Fleet(Destination):
     def open(self, planner: Planner) -> None:
         """Check that the tables are as they were left, and give them the last batch."""
         self.planner = planner
-        self._tables = {}
+        self._tables = Members(self.spark, self.lake, planner, self._make_table)
+        self._refill = Refill(self.spark, planner, self._tables)
         last = planner.journal.last
         creators = dict(last.fleet.creators) if last and last.fleet else {}
-        self._routes = Routes(self.lake, self.schemas, self._tables, self._open_table, creators)
+        self._routes = Routes(self.lake, self.schemas, self._tables, self._tables.add, creators)
         if last and last.fleet:
             self._check_per(last.fleet.per)
             is_staged = self._staging(last.batch).exists()
@@ -112,17 +124,47 @@ class Fleet(Destination):
         """Retry the dead letters of the first topics, if that was requested."""
         if not self.retry:
             return
-        if REFUSED in self._tables:
+        while self.catch_up():  # or the retry would store records that a table is yet to get
+            pass
+        if REFUSED in self._tables.current:
             self._retry_refused(plans)
-        tables = (table for name, table in self._tables.items() if name != REFUSED)
-        retries = {table: table.retry(plans, self.planner.shared) for table in tables}
-        self._commit_tables({table: each for table, each in retries.items() if each.retried})
+        tables = {name: table for name, table in self._tables.current.items() if name != REFUSED}
+        retries = {name: table.retry(plans, self.planner.shared) for name, table in tables.items()}
+        self._tables.commit({name: each for name, each in retries.items() if each.retried})
         self.retry = False
+
+    def catch_up(self) -> bool:
+        """Give the tables that are behind one round of their batches. See `Destination`."""
+        planner = self.planner
+        self._tables.check()
+        cores = self.spark.sparkContext.defaultParallelism
+        planned = self._refill.next_round(min(self._rows_max, cores * REFILL_ROWS_PER_CORE))
+        if planned is None:
+            return False
+        if planner.must_commit:  # so that the account has the loss before a table hides it
+            self.land(planner.plan({}))
+        _LOG.warning(
+            "reading %d offsets again, because %d tables lack them, such as %s",
+            *(offsets.size(planned.ranges), len(planned.tables), min(planned.tables)),
+        )
+        folder = self._staging(_REFILL + uuid.uuid4().hex)
+        batch = Batch(planned.ranges, planner.states, planner.brokers.record_bytes())
+        with described(self.spark, f"batch {max(planned.tables.values())} again"):
+            staged = self._stage(batch, folder, self._refill.new_records(planned))
+            planner.verify(batch)
+            self._commit_staged(
+                folder, {n: staged.get(n, {}) for n in planned.tables}, planned.tables
+            )
+        return True
+
+    def troubles(self) -> Mapping[str, Exception]:
+        """See `Destination.troubles`."""
+        return self._tables.troubles
 
     def retry_defined(self) -> None:
         """See `Destination.retry_defined`."""
         planner = self.planner
-        tables = {name: table for name, table in self._tables.items() if name != REFUSED}
+        tables = {name: table for name, table in self._tables.current.items() if name != REFUSED}
         awaited = set[Awaited]()
         for name, table in tables.items():
             awaited |= table.late.awaited(planner.totals.rows[name + SUFFIX])
@@ -130,12 +172,12 @@ class Fleet(Destination):
             return
         keeps_types = any(map(owner_of, planner.journal.topics))
         changes = {}
-        for table in tables.values():
+        for name, table in tables.items():
             if topics := table.late.take_topics(arrived, planner.states):
-                changes[table] = table.retry(topics, planner.shared)._replace(
+                changes[name] = table.retry(topics, planner.shared)._replace(
                     keeps_types=keeps_types
                 )
-        self._commit_tables({table: each for table, each in changes.items() if each.retried})
+        self._tables.commit({name: each for name, each in changes.items() if each.retried})
 
     def admit(self, starts: Offsets, ends: Offsets) -> Offsets:
         """See `Destination.admit`."""
@@ -143,13 +185,15 @@ class Fleet(Destination):
 
     def tables(self) -> list[tuple[Lake, str]]:
         """See `Destination.tables`."""
-        return [(self.lake, name + suffix) for name in self._tables for suffix in ("", SUFFIX)]
+        names = self._tables.current
+        return [(self.lake, name + suffix) for name in names for suffix in ("", SUFFIX)]
 
     def land(self, batch: Batch, done: Collection[str] = ()) -> None:
         """Commit a batch. The tables that are `done` have its records already."""
         number = self.planner.journal.claim()
-        staged = {t: files for t, files in self._stage(batch, number).items() if t not in done}
-        self._commit(batch, number, staged)
+        with described(self.spark, f"batch {number}"):
+            staged = self._stage(batch, self._staging(number), self.planner.record_filter)
+        self._commit(batch, number, {t: files for t, files in staged.items() if t not in done})
 
     def _retry_refused(self, topics: Collection[str]) -> None:
         """Stage these topics' refused records again, as a batch without new offsets."""
@@ -157,19 +201,20 @@ class Fleet(Destination):
             batch = self.planner.plan({})
             number = self.planner.journal.claim()
             parts = [Input(each, self.planner.shared) for each in letters_of(files)]
-            staged = self._divide(batch, number, parts)
+            with described(self.spark, f"batch {number}"):
+                staged = self._divide(batch, self._staging(number), parts)
             self._commit(batch, number, {**staged, REFUSED: staged.get(REFUSED, {})}, tuple(files))
 
     def _commit(
         self, batch: Batch, number: int, staged: StagedSizes, retried: tuple[str, ...] = ()
     ) -> None:
         if REFUSED in staged and REFUSED not in self._tables:
-            self._open_table(REFUSED)
+            self._tables.add(REFUSED)
         if self.planner.journal.last is None:
             fleet_migration.retire(self._home.root, self.options.table_per)
-        held = {name: at for name, table in self._tables.items() if (at := table.held) is not None}
-        creators = {t: by for t, by in self._routes.creators.items() if t in held or t in staged}
-        fleet = FleetBatch(self.options.table_per, held, staged, creators, retried)
+        due = dict(sorted(self._tables.due.items()))
+        creators = {t: by for t, by in self._routes.creators.items() if t in due or t in staged}
+        fleet = FleetBatch(self.options.table_per, due, staged, creators, retried)
         append = partial(self._home.append_files, POSITION, _NO_ROWS, lambda _: ())
         version = self.planner.commit(batch, number, append, fleet=fleet).version
         self._distribute(number, fleet)
@@ -177,10 +222,10 @@ class Fleet(Destination):
         if version % CHECKPOINT_COMMITS == 0:
             self._upkeep.run([(self._home, POSITION)])
 
-    def _staging(self, number: int) -> Location:
-        return self._home.root / STAGED / str(number)
+    def _staging(self, name: int | str) -> Location:
+        return self._home.root / STAGED / str(name)
 
-    def _stage(self, batch: Batch, number: int) -> StagedSizes:
+    def _stage(self, batch: Batch, folder: Location, kept: RecordFilter) -> StagedSizes:
         if not batch.ranges:
             return {}
         cores = self.spark.sparkContext.defaultParallelism
@@ -189,22 +234,19 @@ class Fleet(Destination):
         parts = shares.divide(client, batch.ranges, batch.record_bytes, cores, task_rows_min)
         parts = self.planner.without_known(parts)
         shared = self.planner.shared
-        kept = self.planner.record_filter
-        tables = self._divide(batch, number, [Input(each, shared, kept=kept) for each in parts])
+        tables = self._divide(batch, folder, [Input(each, shared, kept=kept) for each in parts])
         size = sum(sum(files.values()) for files in tables.values())
         fitting = 1 + batch.size * ROUND_BYTES_PER_CORE // (size + 1)
         self._rows_max = cores * min(BATCH_ROWS_PER_CORE, fitting)
         return tables
 
-    def _divide(self, batch: Batch, number: int, parts: Sequence[Input]) -> StagedSizes:
+    def _divide(self, batch: Batch, folder: Location, parts: Sequence[Input]) -> StagedSizes:
         """Store the records durably. Those with new names are divided in a second pass."""
-        folder = self._staging(number)
         make_folder(folder)
         task = Divide(folder, self.options.table_per == "type", self._routes.known)
-        with described(self.spark, f"batch {number}"):
-            reports = map_tasks(self.spark, task, parts)
-            batch.arrivals = [parcel for report in reports for parcel in report.arrivals]
-            reports += self._divide_unrouted(task, reports)
+        reports = map_tasks(self.spark, task, parts)
+        batch.arrivals = [parcel for report in reports for parcel in report.arrivals]
+        reports += self._divide_unrouted(task, reports)
         tables: StagedSizes = {}
         for report in reports:
             for name, files in report.files.items():
@@ -231,23 +273,41 @@ class Fleet(Destination):
         return map_tasks(self.spark, task, parts)
 
     def _distribute(self, number: int, fleet: FleetBatch) -> None:
-        folder = self._staging(number)
-        keeps_types = any(map(owner_of, self.planner.journal.topics))
-        left = {n: files for n, files in fleet.staged.items() if self._tables[n].lacks(number)}
-        try:
-            extents = find_extents(folder, left)
-        except FileNotFoundError:
-            for name in left:  # another writer may have finished the batch
-                self._tables[name].journal.check_fence()
-            raise
-        part_bytes = self._part_bytes(sum(sum(files.values()) for files in left.values()))
-        changes = {}
-        for name in sorted(left):
-            retried = fleet.retried if name == REFUSED else ()
-            parts = _parts(extents[name], part_bytes)
-            changes[self._tables[name]] = Change(parts, number, retried, keeps_types)
+        """Give the current tables their records of a committed batch."""
+        tables = self._tables
+        current = tables.current
+        left = {
+            name: files
+            for name, files in fleet.staged.items()
+            if name in current and current[name].held != number
+        }
+        tables.due |= dict.fromkeys(fleet.staged, number)
         with described(self.spark, f"batch {number}"):
-            self._commit_tables(changes)
+            batches = dict.fromkeys(left, number)
+            self._commit_staged(self._staging(number), left, batches, fleet.retried)
+
+    def _commit_staged(
+        self,
+        folder: Location,
+        staged: StagedSizes,
+        batches: Mapping[str, int],
+        retried: tuple[str, ...] = (),
+    ) -> None:
+        """Commit each table's records as one of these batches, and remove their folder."""
+        keeps_types = any(map(owner_of, self.planner.journal.topics))
+        try:
+            extents = find_extents(folder, staged)
+        except FileNotFoundError:
+            for name in staged:  # another writer may have finished the batch
+                self._tables.opened[name].journal.check_fence()
+            raise
+        part_bytes = self._part_bytes(sum(sum(files.values()) for files in staged.values()))
+        changes = {}
+        for name in sorted(staged):
+            parts = _parts(extents[name], part_bytes)
+            own_retried = retried if name == REFUSED else ()
+            changes[name] = Change(parts, batches[name], own_retried, keeps_types)
+        self._tables.commit(changes)
         remove_folder(folder)
 
     def _part_bytes(self, total_bytes: int) -> int:
@@ -257,17 +317,12 @@ class Fleet(Destination):
         """
         return max(TASK_BYTES_MAX, 1 + total_bytes // self.spark.sparkContext.defaultParallelism)
 
-    def _commit_tables(self, changes: Mapping[FleetTable, Change]) -> None:
-        if changes:
-            shared = SharedRecords(self.lake)
-            commit_together(self.spark, shared, changes)
-            shared.remove_superseded({table.journal.newest for table in self._tables.values()})
-
     def _remove_abandoned(self) -> None:
         """Remove the staged records of the batches that can no longer be committed."""
         journal = self.planner.journal
-        for folder in (self._home.root / STAGED).glob("[0-9]*"):
-            if journal.revoke(int(folder.name)):
+        for folder in (self._home.root / STAGED).glob("*"):
+            name = folder.name
+            if name.startswith(_REFILL) or (name.isdecimal() and journal.revoke(int(name))):
                 remove_folder(folder)
 
     def _check_per(self, per: str) -> None:
@@ -277,17 +332,16 @@ class Fleet(Destination):
                 f"{self.options.table_per}; use another lake"
             )
 
-    def _open_table(self, name: str) -> FleetTable:
+    def _make_table(self, name: str) -> FleetTable:
         planner = self.planner
         landing = StableLanding(self.spark, self.lake, name, self.schemas.for_table())
-        self._tables[name] = FleetTable(
+        return FleetTable(
             landing,
             self.declared,
             planner.recovery,
             planner.totals,
             trim_headers=self.options.trim_headers,
         )
-        return self._tables[name]
 
     def _is_ours(self, name: str) -> bool:
         if name.endswith(SUFFIX):
@@ -295,31 +349,19 @@ class Fleet(Destination):
         try:
             last = next(Records(self.lake, name).committed(), None)
             is_migrated = self.lake.recorded(name, fleet_migration.APPLICATION) is not None
-        except LakeError:  # another program's table, which no ingest can open
+        except (LakeError, PermissionError):  # another program's table, which no ingest can open
             return False
         return is_migrated or (last is not None and last.fleet_batch is not None)
 
     def _open_tables(self, finished: Mapping[str, int], pending: Mapping[str, int]) -> None:
-        """Raise LakeError if a table lacks its finished batch, or has an unknown one."""
-        others = set(self.lake.tables()) - {*finished, *pending}
-        for name in sorted({*finished, *pending, *filter(self._is_ours, others)}):
-            table = self._open_table(name)
-            expected = finished.get(name)
-            held = table.held
-            if held != expected and (held is None or held != pending.get(name)):
-                self.planner.journal.check_fence()
-                if held is not None and (expected is None or held > expected):
-                    raise LakeError(
-                        f"table {name} is newer than {self._home.root}, so rows would be repeated; "
-                        "restore both from one backup, or use another lake"
-                    )
-                if not self.planner.recovery.accept_deleted_rows:
-                    raise LakeError(
-                        f"table {name} was deleted or restored, and lacks rows that were ingested; "
-                        "pass --accept-deleted-rows to continue without them, or use another lake"
-                    )
-                self.planner.must_commit = self.planner.ledger.has_lost_tables = True
-        self._commit_tables({each: Change() for each in self._tables.values() if each.was_changed})
+        """Raise LakeError if a table has a batch that is neither finished nor pending."""
+        names = {*finished, *pending}
+        for name in names:
+            check_table_name(self.lake, name)
+        others = sorted(set(self.lake.discover()) - names)
+        names.update(compress(others, concurrently(self.lake.root, self._is_ours, others)))
+        self._tables.due = dict(finished)
+        self._tables.open(names, pending)
 
     def _migrate(self, ledger: fleet_migration.Ledger) -> None:
         """Continue from the ledger of 0.4.0, and finish its last batch."""

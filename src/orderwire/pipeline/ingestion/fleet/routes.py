@@ -23,6 +23,7 @@ from orderwire.pipeline.ingestion.fleet.tasks import (
     too_many_tables,
 )
 from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
 from orderwire.schemas import Schema
@@ -65,8 +66,7 @@ class Routes:
             others = set(self.tables).difference(self.creators, [REFUSED])
             if len(groups) >= GROUPS_MAX or (new and len(others) + len(new) > TABLES_MAX):
                 raise too_many_tables(min(new or names.values()))
-            for name in new:
-                self.open_table(name)
+            concurrently(self.lake.root, self.open_table, new)
         usable = set(self.tables) - in_use
         self.known |= {group: name for group, name in names.items() if name in usable}
         return frozenset(group for group, name in names.items() if name in in_use)
@@ -93,7 +93,8 @@ class Routes:
         if new and Counter(self.creators.values())[creator] + len(new) > TABLES_MAX:
             _LOG.warning("%s gets no new tables, because it needs over %d", source, TABLES_MAX)
             return in_use
-        for name in new:
+
+        def open_new(name: str) -> None:
             try:
                 self._check_unused(name)
                 self.open_table(name)
@@ -104,6 +105,8 @@ class Routes:
                 in_use.add(name)
             else:
                 self.creators[name] = creator
+
+        concurrently(self.lake.root, open_new, new)
         return in_use
 
     def _check_unused(self, name: str) -> None:
@@ -111,7 +114,8 @@ class Routes:
         lake = self.lake
         if not any((lake.root / each).exists() for each in (name, name + DEAD_SUFFIX)):
             return
-        if name not in lake.tables() or "_raw" not in lake.schema(name).names:
+        lake.declare(name)
+        if lake.version(name) is None or "_raw" not in lake.schema(name).names:
             raise LakeError("another program uses this name")
         journal = Journal(lake, name)
         if journal.topics or journal.earlier_ingests:

@@ -2,19 +2,24 @@
 
 They follow the protocol of `journal` together: all decode their records in the same Spark jobs,
 one file takes the commit records of all, and then each table commits. No lock is held meanwhile.
+In an object store, many tables take each of these steps at once.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
 import pyarrow as pa
+from deltalake.exceptions import DeltaError
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.account.ledger import Ledger
 from orderwire.pipeline.decoding.kinds import NAME_COLUMNS, Kind
-from orderwire.pipeline.ingestion.fleet import bundles
+from orderwire.pipeline.errors import FencedError, InterferenceError, LakeError, OptionError
+from orderwire.pipeline.ingestion.failures import outage_of
+from orderwire.pipeline.ingestion.fleet import bundles, decode_job
 from orderwire.pipeline.ingestion.fleet.stable_types import StableLanding
 from orderwire.pipeline.ingestion.planner import open_journal
 from orderwire.pipeline.ingestion.progress import Totals
@@ -26,9 +31,12 @@ from orderwire.pipeline.ingestion.typed.late_definitions import LateDefinitions
 from orderwire.pipeline.ingestion.typed.task import Stored
 from orderwire.pipeline.journal import fleet_files, fleet_migration
 from orderwire.pipeline.journal.fleet_layout import held_batch
+from orderwire.pipeline.journal.lineage import Hole, find_hole
 from orderwire.pipeline.journal.records import APPLICATION, Record, SharedRecords
+from orderwire.pipeline.sequences.scans import DataFile
 from orderwire.pipeline.spark.failures import FAILURES
 from orderwire.pipeline.spark.steps import Steps, run_together
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.trace.locations import Location
 
 
@@ -42,6 +50,15 @@ class Change(NamedTuple):
     """The topics whose dead letters they replace."""
     keeps_types: bool = False
     """See `StableLanding.keeps_types`."""
+
+
+class Lack(NamedTuple):
+    """The batches of the fleet that a table may lack: those after one, up to another."""
+
+    after: int
+    through: int
+    hole: Hole | None
+    """Set if the table has later batches."""
 
 
 class Prepared(NamedTuple):
@@ -73,25 +90,50 @@ class FleetTable:
         lake = landing.lake
         accept = recovery.accept_deleted_rows
         check_table_name(lake, landing.table)
-        with landing.locked():
+        with landing.locked(), lake.pinned():
             landing.open_for_appends(declared)
             self.journal = open_journal(lake, landing.table, recovery)
             self.journal.number_after(
                 lake.recorded(landing.dead_table, fleet_migration.APPLICATION)
             )
+            # An erasure or an earlier release may have left a record of its own.
+            self.journal.number_after(max(self.journal.records.batches(), default=None))
             added = dead_letters.resume(self.journal, accept_deleted_rows=accept)
+            totals.rows[landing.dead_table] += added
+            self.late.awaited(totals.rows[landing.dead_table])
+            self._held = held_batch(self.journal)
+            self._hole = find_hole(self.journal.records, self.journal.last, self.journal.removals)
             self._abandoned = self._discard_unfinished()
-        totals.rows[landing.dead_table] += added
 
     @property
     def held(self) -> int | None:
         """The last batch of the fleet that the table holds."""
-        return held_batch(self.journal)
+        return self._held
 
-    def lacks(self, fleet_batch: int) -> bool:
-        """Return whether the table has yet to commit its records of a batch."""
-        held = self.held
-        return held is None or held < fleet_batch
+    def lack(self, due: int | None) -> Lack | None:
+        """Return the batches to read again first, given the last one that had records for it."""
+        if hole := self._hole:
+            return Lack(hole.after, hole.through, hole)
+        held = -1 if self.held is None else self.held
+        return Lack(held, due, hole=None) if due is not None and held < due else None
+
+    def files_ahead(self, first_offset: int) -> list[DataFile]:
+        """Return the files that may have records of the batches that the table lacks."""
+        lake = self.journal.lake
+        table, dead_table = self._names
+        letters = lake.files_where(
+            dead_table, lambda file: (file.get("max.offset") or first_offset) >= first_offset
+        )
+        files = [DataFile(path, is_typed=False) for path in letters]
+        if self._hole:
+            earlier: Collection[str] = ()
+            with suppress(LakeError):  # that version has expired
+                earlier = lake.existing(table, self._hole.intact_version).files
+            partitions = lake.partitions(table).items()
+            files += [
+                DataFile(path, True, each) for path, each in partitions if path not in earlier
+            ]
+        return files
 
     @property
     def was_changed(self) -> bool:
@@ -123,6 +165,8 @@ class FleetTable:
         fields: dict[str, Any] = {"dead_letters": staged.dead_letters, "retried": change.retried}
         if change.fleet_batch is not None:
             fields["fleet_batch"] = change.fleet_batch
+        if self._hole and change.fleet_batch is not None:
+            journal.expect_again(sum(file["num_records"] for file in files.values()))
         # The fleet's position has the numbers. A table only counts its rows and dead letters.
         account = partial(Ledger(journal).account_after, (), ())
         record = journal.shared_record(number, files, account, **fields)
@@ -136,6 +180,8 @@ class FleetTable:
         landing.target.check_columns()
         append = partial(landing.lake.append_files, landing.table, schema, lambda _: staged.files)
         added = journal.commit_shared(append, record)
+        self._held = held_batch(journal)
+        self._hole = None
         self._totals.rows[landing.table] += added.rows
         add_to_totals(self._totals, landing.table, staged.notes)
         self._totals.rows[landing.dead_table] += dead_letters.publish_last(journal)
@@ -164,6 +210,7 @@ class FleetTable:
                 if str(file) in live:
                     continue
                 if journal.records.shared.revoke(number, journal.table):
+                    lake.unpin(journal.table)
                     journal.check_fence()  # or its record may have been superseded and deleted
                     file.unlink(missing_ok=True)
                 else:
@@ -171,25 +218,70 @@ class FleetTable:
         return recorded
 
 
+def is_table_trouble(error: Exception) -> bool:
+    """Return whether a failure concerns one table, and neither a restart nor waiting helps."""
+    if isinstance(error, FencedError | InterferenceError) or outage_of(error, has_connected=True):
+        return False
+    return isinstance(error, LakeError | OptionError | DeltaError) or decode_job.is_denied(error)
+
+
 def commit_together(
     spark: SparkSession, shared: SharedRecords, changes: Mapping[FleetTable, Change]
-) -> None:
-    """Make one commit in each of these tables. Raises PipelineError."""
+) -> dict[FleetTable, Exception]:
+    """Make one commit in each of these tables, and return the trouble of those where that fails.
+
+    Raises PipelineError for any other failure.
+    """
     journals = [table.journal for table in changes]
+    root = journals[0].lake.root
     number = max(shared.next_batch(), *(journal.begin() for journal in journals))
-    while any(journal.records.file(number).exists() for journal in journals):
-        number += 1  # an erasure or an earlier release has left a record of its own
-    works = [table.preparing(change, number) for table, change in changes.items()]
+    troubles: dict[FleetTable, Exception] = {}
+    prepared: dict[FleetTable, Prepared] = {}
+
+    @contextmanager
+    def isolated(table: FleetTable) -> Iterator[None]:
+        try:
+            yield
+        except FAILURES as error:
+            if not is_table_trouble(error):
+                raise
+            troubles[table] = error
+
+    def preparing(table: FleetTable) -> Steps[None]:
+        with isolated(table):
+            prepared[table] = yield from table.preparing(changes[table], number)
+
+    def append(table: FleetTable) -> None:
+        with isolated(table):
+            table.append(prepared[table])
+
     try:
-        prepared = dict(zip(changes, run_together(spark, works, bundles.by_type), strict=True))
-    except FAILURES:
-        for journal in journals:
-            journal.check_takeover()
-        if shared.next_batch() > number:  # another writer has revoked it, and deleted its files
-            raise journals[0].fenced() from None
+        works = list(map(preparing, changes))
+        run_together(spark, works, bundles.by_type, run_task=decode_job.run_task, place=root)
+    except FAILURES as error:
+        if not outage_of(error, has_connected=True):
+            _check_takeover(shared, number, changes)
         raise
-    records = {table.journal.table: each.record for table, each in prepared.items()}
-    if not shared.create(number, records):
+    if troubles:
+        _check_takeover(shared, number, troubles)
+    ready = [table for table in changes if table in prepared]
+    records = {table.journal.table: prepared[table].record for table in ready}
+    if records and not shared.create(number, records):
         raise journals[0].fenced()
-    for table, each in prepared.items():
-        table.append(each)
+    concurrently(root, append, ready)
+    return troubles
+
+
+def _check_takeover(shared: SharedRecords, number: int, tables: Collection[FleetTable]) -> None:
+    """After a failure, raise FencedError or InterferenceError if a writer may be its cause."""
+
+    def check(table: FleetTable) -> None:
+        try:
+            table.journal.check_takeover()
+        except FAILURES as error:
+            if not is_table_trouble(error):
+                raise
+
+    concurrently(shared.folder, check, tables)
+    if shared.next_batch() > number:  # another writer has revoked it, and deleted its files
+        raise next(iter(tables)).journal.fenced() from None

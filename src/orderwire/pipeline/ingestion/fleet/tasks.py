@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -51,6 +51,8 @@ class Staged:
     """Records of one table that are decoded together."""
 
     extents: tuple[Extent, ...]
+    loaded: Mapping[Extent, pa.Buffer] = field(default_factory=dict, compare=False)
+    """See `download_small`."""
 
     @property
     def size_bytes(self) -> int:
@@ -59,7 +61,7 @@ class Staged:
 
     def records(self) -> Iterator[pa.RecordBatch]:
         """See `Stored.records`."""
-        return _joined(read_extents(self.extents), BATCH_BYTES)
+        return _joined(read_extents(self.extents, self.loaded), BATCH_BYTES)
 
 
 class Divided(NamedTuple):
