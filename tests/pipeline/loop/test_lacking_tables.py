@@ -1,14 +1,18 @@
 """A fleet's table that lacks batches gets them from the log, and stops no other table."""
 
-import json
 import shutil
-import uuid
 from contextlib import closing
 from unittest.mock import patch
 
 import pytest
 from lake_harness.ingest_model import Killed
-from lake_harness.lost_commits import check_complete, commits_of, ingest_batches, replace_commit, write_both
+from lake_harness.lost_commits import (
+    check_complete,
+    commits_of,
+    ingest_batches,
+    replace_commit,
+    write_both,
+)
 from lake_harness.plant import Plant, Polls
 from lake_harness.recorders import totals
 
@@ -19,10 +23,8 @@ from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.ingestion.fleet import destination, members
 from orderwire.pipeline.ingestion.fleet.table import FleetTable
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
-from orderwire.pipeline.journal.records import batch_in
-from orderwire.pipeline.maintenance import compaction, upkeep
-from orderwire.pipeline.storage.delta_log import log_file, read_commit
-from orderwire.trace.locations import put, remove_folder
+from orderwire.pipeline.maintenance import upkeep
+from orderwire.pipeline.storage.delta_log import log_file
 
 ACCEPT = Recovery(accept_deleted_rows=True)
 

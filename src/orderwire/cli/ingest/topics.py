@@ -55,10 +55,12 @@ def ingest(spark: Any, given: Mapping[str, Any], service: IngestService) -> Summ
         raw = run_builtin(spark, lake, options)
         added = {"raw_messages": raw.raw_messages, "events": raw.events, "dests": raw.dests}
         skipped = raw.skipped
+    with lake.pinned():
+        versions = {name: lake.existing(name).version() for name in lake.tables()}
     return Summary(
         lake=str(lake.root),
         added=added,
-        versions={name: lake.existing(name).version() for name in lake.tables()},
+        versions=versions,
         skipped=skipped,
         strays=service.strays,
         untimed=service.untimed,

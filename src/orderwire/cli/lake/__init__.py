@@ -20,6 +20,7 @@ from orderwire.cli.shell.output import emit, emit_json, escape_controls, plain_c
 from orderwire.kernel import NS_PER_MS, OrderwireError
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.maintenance import operations
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
 
 _LAKE = click.option(
@@ -56,7 +57,9 @@ def status(location: str, tables: tuple[str, ...], as_json: bool) -> None:
 
     Example: orderwire lake status --lake lake
     """
-    _report(location, tables, as_json, operations.status)
+    with _opened(location, tables) as (lake, chosen):
+        results = operations.statuses(lake, chosen)
+    _show(lake, results, as_json)
 
 
 @command.command(cls=SectionedCommand)
@@ -293,8 +296,8 @@ def _report(
     title: str | None = None,
 ) -> None:
     with _opened(location, names) as (lake, chosen):
-        results = {name: action(lake, name) for name in chosen}
-    _show(lake, results, as_json, title)
+        results = concurrently(lake.root, lambda name: action(lake, name), chosen)
+    _show(lake, dict(zip(chosen, results, strict=True)), as_json, title)
 
 
 def _show(

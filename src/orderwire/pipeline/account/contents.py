@@ -1,6 +1,7 @@
 """Compares an ingest's account with its tables, and reads them only if the two may differ."""
 
 from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
 
 from orderwire.persistence.status.records import StreamStatus
 from orderwire.pipeline.account import horizon
@@ -20,6 +21,7 @@ from orderwire.pipeline.sequences.scans import (
 )
 from orderwire.pipeline.sequences.segments import Account, Segments, load_erased
 from orderwire.pipeline.sequences.spans import has_expired
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.delta_log import data_file_sizes
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
@@ -54,11 +56,21 @@ class Contents:
         self._data: list[DataFile] = []
         self._letters: list[str] = []
         self._beside_letters: list[RowFile] = []
-        account = holdings.after_expiry(holdings.account())
-        arrivals = self._recorded(holdings, account)
-        staged = holdings.staged_files()
+        with holdings.pinned():
+            account = holdings.after_expiry(holdings.account())
+            arrivals = self._recorded(holdings, account)
+            staged = holdings.staged_files()
+            listings = concurrently(holdings.root, _listing, holdings.members)
         accounts = [account if staged is not None else changed(account)]
-        accounts += [self._list_files(member) for member in holdings.members]
+        if staged is None:
+            self.warnings.append("some tables lack batches, which their ingest reads from the log")
+        for each in listings:
+            accounts.append(each.account)
+            self._data += each.data
+            self._letters += each.letters
+            self._beside_letters += each.beside_letters
+            if each.damaged:
+                self.warnings.append(f"data file {min(each.damaged)} is missing or truncated")
         expired_ms = horizon.before_ms(holdings.root, horizon.WHOLE_TABLE)
         self.changes = [
             each
@@ -90,30 +102,37 @@ class Contents:
         try:
             return Segments(holdings.root).load_evidence(account)
         except CorruptAccountError as error:
+            holdings.lake.unpin(holdings.table)
             holdings.journal.check_fence()
             self.warnings.append(f"{error}, so the account was rebuilt from the rows")
             return None
 
-    def _list_files(self, member: Holdings) -> Account:
-        """Add a table's intact files, and return its account as these show it."""
-        account = member.account()
-        lake = member.lake
-        # Dead letters come first, because a retry moves them into the table.
-        letters = member.dead_letter_files()
-        data = member.data_files()
-        damaged = _damaged(lake, member.table, [file.path for file in data])
-        if letters:
-            damaged |= _damaged(lake, member.table + DEAD_SUFFIX, letters)
-        intact = [file for file in data if file.path not in damaged]
-        self._data += intact
-        if letters:
-            self._beside_letters += _with_statistics(lake, member.table, intact)
-        self._letters += sorted(letters.keys() - damaged)
-        if damaged:
-            self.warnings.append(f"data file {min(damaged)} is missing or truncated")
-        if damaged or sum(letters.values()) + member.expired_letters() < account.dead_letters:
-            return changed(account)
-        return account
+
+class _Listing(NamedTuple):
+    """The intact files of a table and of its dead letters, and its account as these show it."""
+
+    account: Account
+    data: list[DataFile]
+    letters: list[str]
+    beside_letters: list[RowFile]
+    damaged: set[str]
+
+
+def _listing(member: Holdings) -> _Listing:
+    account = member.account()
+    lake = member.lake
+    # Dead letters come first, because a retry moves them into the table.
+    if letters := member.dead_letter_files():
+        lake.unpin(member.table)
+    data = member.data_files()
+    damaged = _damaged(lake, member.table, [file.path for file in data])
+    if letters:
+        damaged |= _damaged(lake, member.table + DEAD_SUFFIX, letters)
+    intact = [file for file in data if file.path not in damaged]
+    beside_letters = list(_with_statistics(lake, member.table, intact)) if letters else []
+    if damaged or sum(letters.values()) + member.expired_letters() < account.dead_letters:
+        account = changed(account)
+    return _Listing(account, intact, sorted(letters.keys() - damaged), beside_letters, damaged)
 
 
 def _with_statistics(lake: Lake, table: str, files: Collection[DataFile]) -> Iterator[RowFile]:
@@ -129,6 +148,8 @@ def _damaged(lake: Lake, table: str, paths: Collection[str]) -> set[str]:
     """Return the files that are missing, or have another size than the table's log says."""
     sizes = data_file_sizes(lake.path(table), paths)
     damaged = set()
+    if not sizes.keys() >= set(paths):
+        lake.unpin(table)
     snapshot = lake.snapshot(table)  # afterwards, so that it lacks what a vacuum has deleted
     logged = snapshot.files.column("size_bytes") if snapshot else {}
     for path in paths:

@@ -1,6 +1,7 @@
 """What the tables of one ingest hold now, and whether that is what the ingest left there."""
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from functools import cache, cached_property
 from time import time_ns
 
@@ -19,9 +20,12 @@ from orderwire.pipeline.journal.records import APPLICATION, RECORDS, Record, dec
 from orderwire.pipeline.journal.state import IngestCommit, Skipped
 from orderwire.pipeline.sequences.scans import DataFile
 from orderwire.pipeline.sequences.segments import Account
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.pipeline.storage.objects import read_file
 from orderwire.pipeline.storage.staged_files import Extent, find_extents
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
+from orderwire.trace.locations import Location
 
 
 class Holdings:
@@ -103,15 +107,9 @@ class Holdings:
         """Yield the gaps in all stored commit records that the positions have passed."""
         ledger = self._fleet_ledger()
         found = set(ledger.skipped if ledger else ())
-        for folder in (self.root / RECORDS).glob("*") if self.states else ():
-            decode = decode_record if folder.name == APPLICATION else decode_commit
-            for file in folder.glob("[0-9]*.json"):
-                try:
-                    content = file.read_bytes()
-                except FileNotFoundError:  # a vacuum keeps those with gaps
-                    continue
-                if b'"skipped":[{' in content:
-                    found.update(decode(content, str(file)).skipped)
+        folders = (self.root / RECORDS).glob("*") if self.states else ()
+        files = [file for folder in folders for file in folder.glob("[0-9]*.json")]
+        found.update(*concurrently(self.root, _skipped_in, files))
         for each in sorted(found, key=lambda gap: (gap.topic, gap.partition, gap.start)):
             state = self.states.get(each.topic)
             position = state.partitions.get(each.partition) if state else None
@@ -131,10 +129,20 @@ class Holdings:
         if not fleet_layout.is_position(self.journal):
             return [self]
         lake = Lake(self.lake.root.parent)
-        names = self.fleet_tables()
-        for name in names:
+
+        def member(name: str) -> Holdings:
             lake.declare(name)
-        return [Holdings(Journal(lake, name)) for name in names]
+            with lake.pinned():
+                holdings = Holdings(Journal(lake, name))
+                holdings.expired_letters()
+            return holdings
+
+        return concurrently(lake.root, member, self.fleet_tables())
+
+    def pinned(self) -> AbstractContextManager[None]:
+        """Read the `members` and their dead letters as they were opened; see `Catalog.pinned`."""
+        tables = [name for each in self.members for name in (each.table, each._dead_table)]
+        return (self.members or [self])[0].lake.pinned(known=tables)
 
     def fleet_tables(self) -> list[str]:
         """Return the names of the `members` of a fleet's position."""
@@ -219,6 +227,17 @@ class Holdings:
             return ""
         self.lake.declare(self.table + DEAD_SUFFIX)
         return self.table + DEAD_SUFFIX
+
+
+def _skipped_in(file: Location) -> tuple[Skipped, ...]:
+    try:
+        content = read_file(file)
+    except FileNotFoundError:  # a vacuum keeps those with gaps
+        return ()
+    if b'"skipped":[{' not in content:
+        return ()
+    decode = decode_record if file.parent.name == APPLICATION else decode_commit
+    return decode(content, str(file)).skipped
 
 
 def changed(account: Account, removed_rows: int = 0) -> Account:

@@ -29,6 +29,7 @@ from orderwire.pipeline.log.names import matcher
 from orderwire.pipeline.sequences import packing
 from orderwire.pipeline.sequences.scans import RunTasks
 from orderwire.pipeline.sequences.spans import Series
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
 
@@ -79,13 +80,18 @@ def find_gaps(
 
 def ingests_of(lake: Lake) -> Iterator[tuple[Lake, str]]:
     """Yield the tables that may hold the position of an ingest of topics, other than traces."""
-    for name in sorted(each.name for each in lake.root.glob("*")):
-        folder = lake.root / name
+
+    def has_records(name: str) -> bool:
+        folders = (lake.root / name / each for each in (RECORDS, packing.FOLDER))
+        return name not in TABLES and any(each.is_dir() for each in folders)
+
+    names = sorted(each.name for each in lake.root.glob("*"))
+    for name, is_ingested in zip(names, concurrently(lake.root, has_records, names), strict=True):
         if name == fleet_layout.FOLDER:
             yield fleet_layout.home_of(lake), fleet_layout.POSITION
         elif name == RAW:
             yield lake, name
-        elif name not in TABLES and any((folder / n).is_dir() for n in (RECORDS, packing.FOLDER)):
+        elif is_ingested:
             lake.declare(name)
             yield lake, name
 

@@ -30,7 +30,8 @@ def fleet_tables(lake: Lake) -> list[str]:
 def unchecked_reports(lake: Lake, checked: Iterable[str]) -> Iterator[GapReport]:
     """Yield a report for each table without an account, unless it was filled from files."""
     names = {each.name for each in lake.root.glob("*")}  # first, because a fleet may add tables
-    for name in sorted(names.difference(checked, TABLES, fleet_tables(lake))):
+    covered = {*checked, *fleet_tables(lake)}
+    for name in sorted(names.difference(covered, TABLES, (each + DEAD_SUFFIX for each in covered))):
         if name.startswith(("_", ".")):
             continue
         if not any((lake.root / name / mark).exists() for mark in _TABLE_MARKS):

@@ -1,8 +1,9 @@
 """Status, compaction, repair and vacuum of tables. All are safe during an ingest."""
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import cache, partial
 from itertools import chain
 from math import ceil, inf
 from typing import TYPE_CHECKING
@@ -21,6 +22,7 @@ from orderwire.pipeline.maintenance import compaction, jobs, settings
 from orderwire.pipeline.maintenance.map_evolution import outdated_files
 from orderwire.pipeline.maintenance.repair import correct_all
 from orderwire.pipeline.storage import retention
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import FILES_LOCK_SECONDS, Lake
 from orderwire.pipeline.storage.retention import CLOCK_SLACK_S, LogFiles, delete, time_before
 from orderwire.pipeline.storage.retention import Retention as Retention
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 _LOG = logging.getLogger(__name__)
+_Offsets = dict[str, dict[int, int]]
 ATTEMPTS_MAX = 5
 JOB_TABLES_MAX = 250
 """Each table of a job keeps two lock files open."""
@@ -77,19 +80,35 @@ class Vacuumed(msgspec.Struct, frozen=True):
 
 def status(lake: Lake, name: str) -> TableStatus:
     """Describe a table from its log."""
-    table = lake.existing(name)
-    files = table.files.values()
-    journal = Journal(lake, name)
-    if not journal.topics and fleet_layout.held_batch(journal) is not None:
-        journal = Journal(fleet_layout.home_of(lake), fleet_layout.POSITION)
-    holdings = Holdings(journal)
-    offsets = {
-        topic: {number: at.end for number, at in sorted(state.partitions.items())}
-        for topic, state in holdings.states.items()
-    }
-    rows = lake.rows(name, table.version())
-    size = sum(file["size_bytes"] for file in files)
-    return TableStatus(table.version(), rows, len(files), size, offsets, tuple(holdings.skipped()))
+    return statuses(lake, [name])[name]
+
+
+def statuses(lake: Lake, names: Sequence[str]) -> dict[str, TableStatus]:
+    """Like `status`. The position of a fleet is read once for all its tables."""
+
+    @cache
+    def position_of(journal: Journal | None) -> tuple[_Offsets, tuple[Skipped, ...]]:
+        holdings = Holdings(journal or Journal(fleet_layout.home_of(lake), fleet_layout.POSITION))
+        offsets = {
+            topic: {number: at.end for number, at in sorted(state.partitions.items())}
+            for topic, state in holdings.states.items()
+        }
+        return offsets, tuple(holdings.skipped())
+
+    def journal_of(name: str) -> Journal:
+        lake.existing(name)
+        return Journal(lake, name)
+
+    results = {}
+    with lake.pinned():
+        for journal in concurrently(lake.root, journal_of, names):
+            table = lake.existing(name := journal.table)
+            is_of_fleet = not journal.topics and fleet_layout.held_batch(journal) is not None
+            size = sum(file["size_bytes"] for file in table.files.values())
+            position = position_of(None if is_of_fleet else journal)
+            sizes = lake.rows(name), len(table.files), size
+            results[name] = TableStatus(table.version(), *sizes, *position)
+    return results
 
 
 def optimize(
@@ -107,20 +126,23 @@ def optimize_tables(
 ) -> dict[str, Optimized]:
     """Like `optimize`, with one job for many tables."""
     results: dict[str, Optimized] = {}
-    for together in _job_tables(lake, dict.fromkeys(names)):
+
+    def lock(held: ExitStack, name: str) -> None:
+        held.enter_context(_maintaining(lake, name))
+        held.enter_context(_between_upserts(lake, name))
+
+    for together in _job_tables(lake, list(dict.fromkeys(names))):
         with ExitStack() as held:
-            for name in together:
-                held.enter_context(_maintaining(lake, name))
-                held.enter_context(_between_upserts(lake, name))
+            concurrently(lake.root, partial(lock, held), together)
             results |= _optimize_together(lake, together, target_bytes, spark)
     return {name: results[name] for name in names}
 
 
-def _job_tables(lake: Lake, names: Iterable[str]) -> Iterator[list[str]]:
+def _job_tables(lake: Lake, names: Sequence[str]) -> Iterator[list[str]]:
     """Yield the tables of each job. An upserted table has its own, because its ingest waits."""
     appended = []
-    for name in names:
-        if UPSERT in lake.existing(name).metadata().configuration:
+    for name, table in zip(names, concurrently(lake.root, lake.existing, names), strict=True):
+        if UPSERT in table.metadata().configuration:
             yield [name]
         else:
             appended.append(name)
@@ -134,19 +156,27 @@ def _optimize_together(
     """Commit every table that can be merged, and then raise the first failure."""
     results: dict[str, Optimized] = {}
     failures: dict[str, Exception] = {}
+
+    def plan(name: str) -> jobs.Work[None]:
+        with lake.pinned():
+            return _plan_optimize(lake, name, target_bytes)
+
+    def finish(attempt: int, planned: tuple[str, jobs.Work[None]]) -> None:
+        name, work = planned
+        try:
+            work.finish()
+            results[name] = Optimized(len(work.files), len(work.tasks))
+        except CommitFailedError as error:  # a column was added or a file replaced meanwhile
+            if attempt == ATTEMPTS_MAX:
+                failures[name] = error
+        except jobs.TABLE_ERRORS as error:
+            failures[name] = error
+
     for attempt in range(1, ATTEMPTS_MAX + 1):
         left = [name for name in names if name not in results and name not in failures]
-        works = {name: _plan_optimize(lake, name, target_bytes) for name in left}
-        jobs.run(spark, list(works.values()))
-        for name, work in works.items():
-            try:
-                work.finish()
-                results[name] = Optimized(len(work.files), len(work.tasks))
-            except CommitFailedError as error:  # a column was added or a file replaced meanwhile
-                if attempt == ATTEMPTS_MAX:
-                    failures[name] = error
-            except jobs.TABLE_ERRORS as error:
-                failures[name] = error
+        works = concurrently(lake.root, plan, left)
+        jobs.run(spark, works)
+        concurrently(lake.root, partial(finish, attempt), list(zip(left, works, strict=True)))
     if failures:
         raise next(iter(failures.values()))
     return results

@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from itertools import compress
 from pathlib import Path
 
 from deltalake import DeltaTable
@@ -10,6 +12,7 @@ from pyarrow import ArrowException
 
 from orderwire.kernel import LocalProtocolError, OrderwireError
 from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
 from orderwire.pipeline.storage.tables import TABLES
@@ -62,7 +65,8 @@ def _table(locations: Sequence[str], view: View) -> Iterator[Table]:
     if view.lake not in locations:
         raise LocalProtocolError(f"the console has no lake {view.lake!r}; add it with --lake")
     lake = Lake(view.lake)
-    if view.table not in _table_names(lake):
+    folders = (folder.name for folder in lake.root.glob("*"))
+    if view.table not in folders or not _is_table(lake, view.table):
         raise LocalProtocolError(f"the lake {view.lake} has no table {view.table!r}")
     try:
         with _opened(lake.root / view.table) as delta:
@@ -80,9 +84,10 @@ def _opened(root: Location) -> AbstractContextManager[DeltaTable]:
 
 def _table_names(lake: Lake) -> list[str]:
     """List the tables of typed rows without opening them."""
-    return sorted(
-        folder.name
-        for folder in lake.root.glob("*")
-        if folder.name not in TABLES and not folder.name.endswith("_dead_letters")
-        if (folder / "_delta_log").is_dir()
-    )
+    names = sorted(folder.name for folder in lake.root.glob("*"))
+    return list(compress(names, concurrently(lake.root, partial(_is_table, lake), names)))
+
+
+def _is_table(lake: Lake, name: str) -> bool:
+    is_typed = name not in TABLES and not name.endswith("_dead_letters")
+    return is_typed and (lake.root / name / "_delta_log").is_dir()
