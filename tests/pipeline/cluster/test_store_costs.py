@@ -111,4 +111,5 @@ def test_a_vacuum_finds_the_recent_removals_without_reading_every_commit(
     proxy.clear()
     found = set(log.removals_since(6))
     assert len(proxy.requests()) == (11 - 6) + 1 + (table.version() - 25)
-    assert expected <= found and not found & set(table.files)
+    assert expected <= found
+    assert not found & set(table.files)

@@ -269,7 +269,7 @@ ADVICE_MAX = 4
 class PlatformModel(Model):
     """The ingest continues with the right rows, or stops before it commits with advice that works.
 
-    Only a deletion may stop it, or a restore of a fleet's table. `platform` is from `platforms`.
+    Only a deletion may stop it. `platform` is from `platforms`.
     """
 
     def __init__(self, plant, seed, platform):
@@ -315,6 +315,10 @@ class PlatformModel(Model):
             strike()
             self.write()
             yield
+            if self.plant.kind == "fleet":  # it notices a change when the table next gets rows
+                for where in self.plant.logs:
+                    self.plant.write(where)
+                yield
 
         with closing(polls()) as steps:
             self.settle(partial(self.ingest, Polls(steps)))
@@ -340,12 +344,8 @@ class PlatformModel(Model):
         for _ in range(ADVICE_MAX):
             try:
                 attempt()
-                if not self.blocked:
-                    return self.compare()
-                # A following fleet notices a change when the table next gets rows.
-                assert self.plant.kind == "fleet", f"it continued after {' '.join(self.steps)}"
-                self.check_uncommitted()
-                attempt = self.plant.ingest
+                assert not self.blocked, f"it continued after {' '.join(self.steps)}"
+                return self.compare()
             except LakeError as error:
                 attempt = self.take_advice(str(error))
         raise AssertionError(f"the advice did not work after {' '.join(self.steps)}")
@@ -407,17 +407,12 @@ class PlatformModel(Model):
         def act(table):
             if not (versions := self.restorable(table)):
                 return
-            before, version = self.numbers(table), self.rng.choice(versions)
+            version = self.rng.choice(versions)
             self.steps.append(f"(to {version} of {self.lake.version(table)})")
-            undone = (info for info in self.lake.history(table) if info["version"] > version)
-            undoes_batches = any(batch_in(info) is not None for info in undone)
             self.platform.restore(self.lake.path(table), version)
             self.deleted.clear()
             self.chosen.pop(table, None)
             self.comments.pop(table, None)
-            if self.plant.kind == "fleet" and undoes_batches:  # its position is in another table
-                self.ever_deleted |= before - self.numbers(table)
-                self.blocked = table, self.lake.version(table)
 
         return act
 

@@ -115,6 +115,9 @@ class _Object(io.RawIOBase):
             self._size: int = response.meta["size"]
             self._tail = bytes(response.bytes())
 
+    def readable(self) -> bool:
+        return True
+
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         self._position = offset + (0, self._position, self._size)[whence]
         return self._position
