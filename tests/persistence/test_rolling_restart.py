@@ -78,6 +78,8 @@ def run_commands(cluster, stop):
         assert "old: wide-0 at offset 0" in run("position list")
         run("position delete old")
         run("fleet retire --ingest old")
+        run(f"fleet enrol fleet/r1 {cluster.folder}/r1-{number}.properties")
+        run("fleet revoke fleet/r1")
         run("topic write wide", "text\n")
         assert run("topic read wide").count("text") > number
         assert len(json.loads(run("topic describe wide --json"))["partitions"]) == 3
@@ -156,6 +158,7 @@ def test_every_client_continues(cluster, tmp_path, monkeypatch):
             assert not commands.done(), commands.result()
             assert not ingest.done(), ingest.result()
             check_consoles()
+        until(lambda: lake.rows("plant") >= written)
         stop.set()
         assert commands.result() >= 3
         ingest.result()

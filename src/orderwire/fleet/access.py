@@ -3,6 +3,7 @@
 import importlib
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, Producer
@@ -16,6 +17,7 @@ from orderwire.persistence.requests import REQUESTS_CONFIG, requests_topic
 from orderwire.persistence.rights import hidden_topics
 from orderwire.persistence.schemas import schemas_topic
 from orderwire.persistence.status.topics import status_topic
+from orderwire.recorder.upload.brokers import repeated
 from orderwire.recorder.upload.kafka_topics import RETENTION_FROM, new_topic_config
 from orderwire.recorder.upload.log_clock import CLOCK_DURABILITY
 
@@ -59,10 +61,14 @@ def create_topic(admin: Any, name: str, config: Mapping[str, str], partitions: i
     _request(admin.create_topics, [topic], tolerated=KafkaError.TOPIC_ALREADY_EXISTS)
 
 
-def _request(call: Callable[..., Any], subjects: list[Any], tolerated: int = 0) -> list[Any]:
+def _request(call: Any, subjects: list[Any], tolerated: int = 0) -> list[Any]:
     """Make an admin request, and return its results, or none after the `tolerated` error code."""
-    try:
+
+    def attempt() -> list[Any]:
         return [each.result() for each in call(subjects, request_timeout=REQUEST_SECONDS).values()]
+
+    try:
+        return repeated(call.__self__, attempt, 2 * REQUEST_SECONDS)
     except KafkaException as error:
         if error.args[0].code() != tolerated:
             raise
@@ -271,7 +277,8 @@ class Access:
         return len(allowed)
 
     def _rules(self, selection: Any) -> list[Any]:
-        return list(self._client.describe_acls(selection, request_timeout=REQUEST_SECONDS).result())
+        request = partial(self._client.describe_acls, selection, request_timeout=REQUEST_SECONDS)
+        return list(repeated(self._client, lambda: request().result(), 2 * REQUEST_SECONDS))
 
     def _delete(self, selections: list[Any]) -> None:
         """Delete ACLs, and wait until a broker has applied that, and thus all earlier changes."""

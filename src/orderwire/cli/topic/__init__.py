@@ -40,9 +40,6 @@ REQUEST_SECONDS = 15.0
 """How long an administrative request may take."""
 _ATTEMPT_SECONDS = 4.0
 """How long a request that only reads waits for one broker."""
-_RETRY_SECONDS = 0.2
-_RETRIED = ("LEADER", "NOENT", "CONTROLLER", "TRANSPORT", "TIMED_OUT", "NOT_AVAILABLE", "DESTROY")
-"""Parts of the names of temporary errors."""
 DELIVERY_SECONDS = 60.0
 """How long a written message may wait for its acknowledgement."""
 READ_SECONDS = 30.0
@@ -117,22 +114,17 @@ def _results(
     """Send an admin request, and repeat it while a broker restarts. Raises click.ClickException."""
     from confluent_kafka import KafkaException
 
-    from orderwire.recorder.upload.brokers import answered
+    from orderwire.recorder.upload.brokers import answered, repeated
 
-    deadline = time.monotonic() + REQUEST_SECONDS
-    while True:
-        try:
-            results = {key: future.result(REQUEST_SECONDS) for key, future in request().items()}
-            return {key: answered(result) for key, result in results.items()}
-        except KafkaException as error:
-            is_temporary = any(word in error.args[0].name() for word in _RETRIED)
-            if not is_temporary or time.monotonic() >= deadline:
-                raise click.ClickException(f"{what}: {error.args[0].str()}") from None
-        except TimeoutError:
-            raise click.ClickException(f"{what}: no response within {REQUEST_SECONDS} s") from None
-        time.sleep(_RETRY_SECONDS)
-        with suppress(KafkaException):
-            admin.list_topics(timeout=_ATTEMPT_SECONDS)  # the client learns the new leaders
+    def attempt() -> dict[Any, T]:
+        return {key: answered(it.result(REQUEST_SECONDS)) for key, it in request().items()}
+
+    try:
+        return repeated(admin, attempt, REQUEST_SECONDS)
+    except KafkaException as error:
+        raise click.ClickException(f"{what}: {error.args[0].str()}") from None
+    except TimeoutError:
+        raise click.ClickException(f"{what}: no response within {REQUEST_SECONDS} s") from None
 
 
 def _topics(admin: Any, servers: Servers) -> Any:

@@ -114,7 +114,7 @@ def choose_master(master: str, *, is_default: bool) -> str:
 
 
 def _merged_settings(
-    settings: SessionSettings, scratch: Path, sockets: Mapping[str, str]
+    settings: SessionSettings, scratch: Path, sockets: dict[str, str]
 ) -> dict[str, str]:
     """Return `spark_settings` without the defaults that the user's own settings replace."""
     given = user_settings()

@@ -1,8 +1,10 @@
 """Settings shared by a participant's Kafka clients."""
 
 import logging
-from collections.abc import Mapping
-from typing import Any
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
 
 from orderwire.aio.net.addresses import is_loopback, split_address
 from orderwire.aio.net.client_files import ClientFiles
@@ -17,6 +19,10 @@ _LOG = logging.getLogger(__name__)
 REQUEST_S = 2.0
 """Timeout of a request that is retried."""
 RETRY_S = 0.2
+_TEMPORARY = ("LEADER", "NOENT", "CONTROLLER", "TRANSPORT", "TIMED_OUT", "NOT_AVAILABLE", "DESTROY")
+"""Parts of the names of the errors that a broker's restart causes."""
+
+T = TypeVar("T")
 
 _RESERVED = {
     "acks",
@@ -201,6 +207,21 @@ class Brokers:
 
 def _addresses(servers: str) -> set[str]:
     return {each.strip() for each in servers.split(",")}
+
+
+def repeated(admin: Any, request: Callable[[], T], patience_s: float) -> T:
+    """Repeat a blocking admin request while its broker restarts. Raises KafkaException."""
+    deadline = time.monotonic() + patience_s
+    while True:
+        try:
+            return request()
+        except kafka().KafkaException as error:
+            is_temporary = any(word in error.args[0].name() for word in _TEMPORARY)
+            if not is_temporary or time.monotonic() >= deadline:
+                raise
+        time.sleep(RETRY_S)
+        with suppress(kafka().KafkaException):
+            admin.list_topics(timeout=REQUEST_S)  # the client learns the new leaders
 
 
 def answered(result: Any) -> Any:
