@@ -111,10 +111,22 @@ class Access:
         topics = self._client.list_topics(timeout=REQUEST_SECONDS).topics
         return set(filter(None, map(owner_of, topics)))
 
+    def _enforces_acls(self) -> bool:
+        """Delete the ACLs of no topic, which raises unless this client has Alter on the cluster.
+
+        librdkafka hides a refusal to describe ACLs, and crashes after one to describe a user.
+        """
+        nothing = _admin.AclBindingFilter("TOPIC", " ", "LITERAL", "User: ", None, "ANY", "ANY")
+        return bool(_request(self._client.delete_acls, [nothing], KafkaError.SECURITY_DISABLED))
+
     def check_new(self) -> None:
         """Raise unless ACLs are enforced and the user's name is free."""
         name = self._name
-        self._rules(_matching(name, "ANY"))
+        if not self._enforces_acls():
+            raise FleetError(
+                "the brokers enforce no ACLs; start them with --authorize, or give Apache Kafka an "
+                "authorizer.class.name"
+            )
         if self._mechanisms():
             raise FleetError(
                 f"user {name!r} exists; to replace its login, run `orderwire fleet revoke` first"
@@ -216,9 +228,11 @@ class Access:
         topics = self._client.list_topics(timeout=REQUEST_SECONDS).topics
         if name in topics:
             return
-        if samples_topic(self._name) in topics and self._mechanisms():
+        if hidden_topics(self._client, [name], REQUEST_SECONDS):
+            raise FleetError(f"not authorized to use topic {name}; grant this user Write on it")
+        if samples_topic(self._name) in topics and self._enforces_acls() and self._mechanisms():
             rule = _allowing(self._name, name, "READ")
-            _request(self._client.create_acls, [rule], tolerated=KafkaError.SECURITY_DISABLED)
+            _request(self._client.create_acls, [rule])
         create_topic(self._client, name, REQUESTS_CONFIG)
 
     def create_login(self, mechanism: str, password: str) -> None:
@@ -230,6 +244,7 @@ class Access:
 
     def delete_login(self) -> bool:
         """Delete the user and return whether it existed. Apache Kafka keeps its connections."""
+        self._enforces_acls()
         had_login = False
         deadline = time.monotonic() + 3 * REQUEST_SECONDS
         while mechanisms := self._mechanisms():  # Kafka takes one change per user and request
@@ -248,12 +263,9 @@ class Access:
         Apache Kafka keeps a deleted user's connections, and may open a resource without any ACL to
         all users. A deny rule on the same resource stops the user, and changes nothing for others.
         """
-        try:
-            return self._deny(own_topics(self._name) if self._name in self.sources() else ())
-        except KafkaException as error:
-            if error.args[0].code() != KafkaError.SECURITY_DISABLED:
-                raise
+        if not self._enforces_acls():
             return None
+        return self._deny(own_topics(self._name) if self._name in self.sources() else ())
 
     def _deny(self, topics: Iterable[str]) -> int:
         """Deny these topics and all that the user is allowed. Return the number of allow rules."""

@@ -3,11 +3,12 @@
 from contextlib import closing
 
 import pytest
-from broker_harness.secured import KINDS, Site, secured_brokers
+from broker_harness.secured import KINDS, Site, orderwire, secured_brokers
 from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AclBinding, AclBindingFilter, AdminClient
 from polling import DEADLINE_S
 
+from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.fleet.access import own_topics
 from orderwire.persistence.names import ALIASES_TOPIC, CLOCK_TOPIC
 from orderwire.pipeline.errors import TopicAccessError
@@ -81,6 +82,16 @@ def test_a_revoked_robot_stops_where_the_default_is_to_allow(open_site):
     assert {ALIASES_TOPIC, CLOCK_TOPIC} <= visible(open_site)
 
 
+def test_an_operator_is_told_which_acl_it_lacks(site):
+    name, file = f"{site.site}/r1", site.folder / "r1.properties"
+    for arguments in ("enrol", name, file), ("revoke", name):
+        assert "Alter on the cluster" in site.fleet(*arguments, user=site.user).output
+    site.brokers.allow(site.user, "ALTER", "kafka-cluster", resource="BROKER")
+    done = site.fleet("enrol", name, file, user=site.user)
+    assert "Create, Write and AlterConfigs on the topics" in done.output
+    assert not file.exists()
+
+
 def test_revoke_closes_the_topics_that_an_earlier_release_left_without_acls(open_site):
     open_site.enrol()
     topics = own_topics(name := f"{open_site.site}/r1")
@@ -103,6 +114,22 @@ def test_an_ingest_that_needed_no_acl_refuses_until_it_has_those_that_enrol_name
             open_site.ingest()
         open_site.allow(topic)
     assert open_site.ingest().rows == 1
+
+
+def test_no_login_is_created_on_a_broker_without_acls(tmp_path):
+    (users := tmp_path / "users").touch(0o600)
+    users.write_text("admin=word\n")
+    (config := tmp_path / "admin.properties").touch(0o600)
+    config.write_text(
+        "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
+        "sasl.username=admin\nsasl.password=word\n"
+    )
+    with BrokerProcess.start(
+        tmp_path / "log", f"--users={users}", "--sasl=SCRAM-SHA-256"
+    ) as broker:
+        options = f"--bootstrap={broker.address}", f"--client-config={config}"
+        assert "--authorize" in orderwire("fleet", "enrol", "r1", tmp_path / "r1", *options).output
+        assert "has no user" in orderwire("fleet", "revoke", "r1", *options).output
 
 
 def test_a_robot_is_revoked_although_the_broker_takes_no_more_acls(tmp_path):

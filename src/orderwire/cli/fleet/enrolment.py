@@ -22,7 +22,9 @@ from orderwire.cli.shell.output import emit, emit_json, progress
 from orderwire.cli.topic import Servers
 from orderwire.fleet.access import Access, FleetError, own_topics
 from orderwire.kernel.names import is_name
+from orderwire.persistence.enrolled import SAMPLES_PREFIX
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
+from orderwire.persistence.rights import DENIED, INTERNAL_PREFIX
 
 _PREFIX_CHARACTERS_MAX = 64
 """A shared name holds the prefix twice, and needs space for a pattern."""
@@ -163,6 +165,13 @@ def _access(action: str, name: str, servers: Servers) -> Iterator[Access]:
         reason = error.args[0].str()
         if error.args[0].name() in ("_TIMED_OUT", "_TRANSPORT"):
             reason += "; check the address, and the login in --client-config"
+        elif error.args[0].name() == "CLUSTER_AUTHORIZATION_FAILED":
+            reason += "; grant this user Alter on the cluster"
+        elif error.args[0].name() == DENIED:
+            reason += (
+                "; grant this user Create, Write and AlterConfigs on the topics with the prefixes "
+                f"{INTERNAL_PREFIX!r} and {SAMPLES_PREFIX!r}"
+            )
         raise click.ClickException(
             f"cannot {action} {name!r} on {servers.bootstrap}: {reason}"
         ) from None
