@@ -55,6 +55,7 @@ nav:
       - guides/kafka.md
   - Operate:
       - operating/deployment.md
+      - guides/apache-kafka.md
       - operating/security.md
       - operating/monitoring.md
       - operating/recovery.md

@@ -123,12 +123,19 @@ async def _deployment(address: str, add: Add, timeout_s: float) -> bool:
     return findings[0].status == "ok"
 
 
+async def check_addresses(brokers: str, add: Add, timeout_s: float) -> bool:
+    """Connect to each broker, and return whether any accepts."""
+    addresses = filter(None, brokers.split(","))
+    findings = [await _tcp("a broker", each.strip(), timeout_s) for each in addresses]
+    for finding in findings:
+        add(finding)
+    return any(each.status == "ok" for each in findings)
+
+
 async def check_network(
     joining: Target, add: Add, *, join: bool, usable: bool, timeout_s: float
 ) -> None:
-    """Contact what the options name. `usable` is false if the certificates have a problem."""
-    for broker in filter(None, (joining.brokers or "").split(",")):
-        add(await _tcp("a broker", broker.strip(), timeout_s))
+    """Contact the domain of the options. `usable` is false if the certificates have a problem."""
     servers = joining.address, joining.bootstrap, joining.seeds, joining.zookeeper
     if not (any(servers) or joining.mdns or joining.members):
         try:

@@ -18,7 +18,6 @@ class Target(Protocol):
     seeds: tuple[str, ...]
     zookeeper: str | None
     mdns: bool
-    brokers: str | None
     tls_cert: Path | None
     tls_key: Path | None
     tls_ca: Path | None

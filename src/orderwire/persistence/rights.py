@@ -14,14 +14,14 @@ DENIED = "TOPIC_AUTHORIZATION_FAILED"
 """The name of Kafka's error."""
 RECHECK_S = 60
 """A topic can appear and be denied between two listings, so readers also ask at this interval."""
-_VALID_NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
+VALID_NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
 
 
 def hidden_topics(admin: Any, topics: Collection[str], timeout_s: float) -> set[str]:
     """Return the topics that a client has no right to, even if absent. Raises KafkaException."""
     from confluent_kafka import TopicCollection
 
-    if not (names := sorted(filter(_VALID_NAME.fullmatch, topics))):
+    if not (names := sorted(filter(VALID_NAME.fullmatch, topics))):
         return set()
     futures = admin.describe_topics(
         TopicCollection(names), include_authorized_operations=True, request_timeout=timeout_s

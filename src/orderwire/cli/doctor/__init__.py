@@ -17,11 +17,13 @@ from orderwire.doctor.clocks import check_clock
 from orderwire.doctor.dds import check_dds
 from orderwire.doctor.findings import Finding
 from orderwire.doctor.installation import check_installation
-from orderwire.doctor.network import check_network, check_ports
+from orderwire.doctor.network import check_addresses, check_network, check_ports
+from orderwire.kernel.extras import optional_imports
+from orderwire.persistence.rights import VALID_NAME
 
 _UNUSED = (
     *("order_name", "lifetime_ms", "domain", "group", "relay"),
-    *("trace_path", "run", "inputs_path", "http", "client_config"),
+    *("trace_path", "run", "inputs_path", "http"),
 )
 """Accepted, so that the options of `orderwire sub` can be passed unchanged."""
 
@@ -48,6 +50,18 @@ _UNUSED = (
     help="Check that --tls-cert is valid for a server of this name or address. Repeatable.",
 )
 @click.option(
+    "--role",
+    type=click.Choice(["bridge", "ingest"]),
+    help="With --brokers: whose rights the login needs. Default: a bridge's if it may write.",
+)
+@click.option("--prefix", help="The bridge's --prefix. Default: the login's name.")
+@click.option(
+    "--kafka-topic",
+    "kafka_topics",
+    multiple=True,
+    help="A Kafka topic that it writes or ingests. Default: those that the log shows. Repeatable.",
+)
+@click.option(
     "--timeout",
     "timeout_s",
     type=click.FloatRange(0.1, 600),
@@ -66,13 +80,22 @@ def command(
     timeout_s: float,
     strict: bool,
     as_json: bool,
+    role: str | None = None,
+    prefix: str | None = None,
+    kafka_topics: tuple[str, ...] = (),
 ) -> None:
     """Check this installation, and say how to fix each problem.
 
     Without arguments it contacts nothing. With --join or a discovery option, it joins the domain
     briefly, as a participant without topics, and checks the path to each peer, the peers' versions
-    and their QoS. Exit status is 1 if there is a problem.
+    and their QoS. With --brokers, it logs in and tests the ACLs, without writing anything. Exit
+    status is 1 if there is a problem.
     """
+    if (role or prefix or kafka_topics) and not joining.brokers:
+        raise click.UsageError("--role, --prefix and --kafka-topic require --brokers")
+    for topic in kafka_topics:
+        if not VALID_NAME.fullmatch(topic):
+            raise click.UsageError(f"--kafka-topic {topic!r}: expected a name such as fleet.r1")
     if hosts and joining.tls_cert is None:
         raise click.UsageError("--host requires --tls-cert")
     for member in joining.members:
@@ -80,6 +103,16 @@ def command(
             raise click.UsageError(f"--member {member!r}: expected NAME=HOST:PORT")
     logging.getLogger("orderwire").addHandler(logging.NullHandler())  # the findings repeat its log
     joining = msgspec.structs.replace(joining, trace_path=None, inputs_path=None, http=None)
+
+    def check_login(servers: str) -> list[Finding]:
+        try:
+            with optional_imports("persistent"):
+                from orderwire.doctor.brokers import check_brokers
+        except ImportError as error:
+            return [Finding("login", "warning", "the login was not tested", str(error))]
+        source = prefix and prefix.strip("/")
+        config = joining.client_config
+        return list(check_brokers(servers, config, role, source, kafka_topics, timeout_s))
 
     async def work(stop: asyncio.Event) -> int:
         findings: list[Finding] = []
@@ -96,6 +129,9 @@ def command(
             for finding in (*local, *at_ports, *certificates):
                 add(finding)
             usable = all(each.status != "problem" for each in certificates)
+            if joining.brokers and await check_addresses(joining.brokers, add, timeout_s):
+                for finding in await asyncio.to_thread(check_login, joining.brokers):
+                    add(finding)
             await check_network(joining, add, join=join, usable=usable, timeout_s=timeout_s)
 
         await first_of(check(), stop.wait())

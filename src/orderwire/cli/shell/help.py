@@ -66,7 +66,9 @@ BRIEFS: Mapping[str, Brief] = {
     ),
     "cluster status": Brief("--data --address --zookeeper --topic --check --json"),
     "cluster up": Brief("--replicas --mode --data --listen --zookeeper --config --json"),
-    "doctor": Brief("--join --address --port --tls-cert --tls-key --tls-ca --strict --json"),
+    "doctor": Brief(
+        "--join --address --brokers --port --tls-cert --tls-key --tls-ca --strict --json"
+    ),
     "ingest": Brief(
         "--bootstrap --lake --topic --table --table-per --format --file --follow --config",
         paragraphs=1,
