@@ -17,7 +17,7 @@ from broker_harness.persistent_topics import (
     produce,
 )
 from click.testing import CliRunner
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
     AclOperation,
@@ -246,3 +246,19 @@ async def test_pages_work_with_a_login_that_only_librdkafka_has(
     assert committed(orderwire_broker, name, name).metadata.startswith("orderwire3 ")
     produce(orderwire_broker, name, [logged(name, 3, 1)])
     assert await run_reader(orderwire_broker, name, 1) == [b"3.1"]
+
+
+@asynchronous
+async def test_a_login_that_fails_during_a_restart_is_retried(orderwire_broker, name, monkeypatch):
+    async def fail_once(store, keys):
+        monkeypatch.undo()
+        reader._tail._report(error := KafkaError(KafkaError._AUTHENTICATION))
+        raise KafkaException(error)
+
+    produce(orderwire_broker, name, [logged(name, 1, 1)])
+    async with Participant("ben", brokers=orderwire_broker) as ben:
+        reader = ben.reader(persistent(name), start=Position(name))
+        await data(reader, 1)
+        monkeypatch.setattr(positions.PositionStore, "_committed", fail_once)
+        await reader.commit(DEADLINE_S)
+    assert committed(orderwire_broker, name, name).offset == 1

@@ -50,7 +50,7 @@ def restore_leaders(cluster):
 
     def are_restored():
         with suppress(KafkaException):
-            cluster.admin.elect_leaders(ElectionType.PREFERRED).result(DEADLINE_S)
+            cluster.admin.elect_leaders(ElectionType.PREFERRED, request_timeout=3).result()
         topics = cluster.admin.list_topics(timeout=DEADLINE_S).topics.values()
         return all(p.leader == p.replicas[0] for each in topics for p in each.partitions.values())
 
@@ -150,6 +150,7 @@ def test_every_client_continues(cluster, tmp_path, monkeypatch):
             if node == 0:
                 consoles.append(held.enter_context(console(*options)))
             read_and_commit()
+            assert not commands.done(), commands.result()
             stop.wait(back_at - time.monotonic())
             cluster.start(node)
             restore_leaders(cluster)

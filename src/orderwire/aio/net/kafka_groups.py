@@ -15,6 +15,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from orderwire.aio.net.kafka_connection import (
     Address,
     Connection,
+    LoginRefusedError,
     RequestError,
     Settings,
     bootstrap_address,
@@ -209,9 +210,8 @@ class Groups:
                 with self._connected(address) as connection:
                     return list(connection.pipeline(key, version, requests))
             except RequestError as error:
-                if not _is_temporary(error):
-                    raise
-                failure = error
+                if _is_temporary(failure):
+                    failure = error
         raise failure
 
     @contextmanager
@@ -225,7 +225,9 @@ class Groups:
             self._failed = address
             if connection := self._open.pop(address, None):
                 connection.close()
-            if isinstance(error, RequestError):
+            # Once a broker has accepted the login, one that refuses it may be restarting.
+            is_restart = isinstance(error, LoginRefusedError) and self._brokers
+            if isinstance(error, RequestError) and not is_restart:
                 raise
             raise RequestError(f"broker {address[0]}:{address[1]}: {error}") from None
 

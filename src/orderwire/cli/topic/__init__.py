@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 REQUEST_SECONDS = 15.0
 """How long an administrative request may take."""
 _ATTEMPT_SECONDS = 4.0
-"""How long a request that only reads waits for one broker."""
+"""How long a request that can be repeated waits for one broker."""
 DELIVERY_SECONDS = 60.0
 """How long a written message may wait for its acknowledgement."""
 READ_SECONDS = 30.0
@@ -351,7 +351,11 @@ def alter(
         api.ConfigEntry(key, "", incremental_operation=operations.DELETE) for key in {*reset}
     ]
     resource = api.ConfigResource(api.ResourceType.TOPIC, topic, incremental_configs=entries)
-    _results(admin, lambda: admin.incremental_alter_configs([resource]), topic)
+    _results(
+        admin,
+        lambda: admin.incremental_alter_configs([resource], request_timeout=_ATTEMPT_SECONDS),
+        topic,
+    )
     if AGE_KEYS.intersection([*settings, *reset]):
         current = {}
         with suppress(click.ClickException):  # the change has succeeded
@@ -422,7 +426,12 @@ def delete_records(
         found = _offsets(admin, topic, indexes, spec.for_timestamp(before_ns // NS_PER_MS))
         limits = {index: ends[index] if found[index] < 0 else found[index] for index in indexes}
     asked = [TopicPartition(topic, index, limit) for index, limit in limits.items()]
-    request = functools.partial(admin.delete_records, asked, operation_timeout=REQUEST_SECONDS)
+    request = functools.partial(
+        admin.delete_records,
+        asked,
+        operation_timeout=_ATTEMPT_SECONDS,
+        request_timeout=_ATTEMPT_SECONDS + 1,
+    )
     deleted: dict[Any, Any] = _results(admin, request, topic)
     rows = []
     for place, result in sorted(deleted.items(), key=lambda item: item[0].partition):

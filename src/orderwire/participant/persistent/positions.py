@@ -33,8 +33,8 @@ CHECK_S = 1.0
 """Interval at which a reader that commits looks for the commits of another reader."""
 CHECKED_COMMITS = 8
 """A reader does so before each of its first commits, because it may not run for that long."""
-_RETRIED = ("COORD", "TIMED", "TRANSPORT", "UNKNOWN_TOPIC")
-"""Parts of the names of temporary commit errors."""
+_RETRIED = ("COORD", "TIMED", "TRANSPORT", "UNKNOWN_TOPIC", "_AUTHENTICATION")
+"""Parts of the names of temporary commit errors. A login can fail while a broker restarts."""
 
 
 class Commit(NamedTuple):

@@ -411,7 +411,9 @@ class Tail:
                 "offsets to corruption; set the offsets of that consumer group, or accept the "
                 "loss with `orderwire log repair`"
             )
-        if is_denied(error) or error.name() in ("_BAD_MSG", "_BAD_COMPRESSION", "_NOT_IMPLEMENTED"):
+        may_be_restart = bool(self._partitions) and error.name() == "_AUTHENTICATION"
+        is_refused = is_denied(error) and not may_be_restart
+        if is_refused or error.name() in ("_BAD_MSG", "_BAD_COMPRESSION", "_NOT_IMPLEMENTED"):
             raise PersistenceError(f"cannot read from {self.brokers}: {error.str()}")
         self.brokers.report(error)
 

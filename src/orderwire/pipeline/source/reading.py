@@ -166,10 +166,11 @@ class Reading:
     ) -> Sequence[Sequence[OffsetRange]]:
         options = self.options
         sizes = client.record_bytes if isinstance(client, KafkaClient) else {}
+        is_small = shares.fits_one_task(wanted, sizes)
         if options.partitions_min is not None or options.task_rows_max is not None:
             limited = plan.limit_size(wanted, options.task_rows_max)
-            return [[each] for each in plan.split(limited, options.partitions_min, sizes)]
-        is_small = shares.fits_one_task(wanted, sizes)
+            pieces = plan.split(limited, options.partitions_min, None if is_small else sizes)
+            return [[each] for each in pieces]
         # A source does not know the cluster, so it assumes as many cores as the records can use.
         # One unusually large record makes a partition's estimated size far too large.
         by_bytes = plan.estimated_bytes(wanted, sizes) / shares.ONE_TASK_BYTES_MAX

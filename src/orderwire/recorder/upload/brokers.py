@@ -19,7 +19,16 @@ _LOG = logging.getLogger(__name__)
 REQUEST_S = 2.0
 """Timeout of a request that is retried."""
 RETRY_S = 0.2
-_TEMPORARY = ("LEADER", "NOENT", "CONTROLLER", "TRANSPORT", "TIMED_OUT", "NOT_AVAILABLE", "DESTROY")
+_TEMPORARY = (
+    "LEADER",
+    "NOENT",
+    "CONTROLLER",
+    "TRANSPORT",
+    "TIMED_OUT",
+    "NOT_AVAILABLE",
+    "DESTROY",
+    "_AUTHENTICATION",
+)
 """Parts of the names of the errors that a broker's restart causes."""
 
 T = TypeVar("T")
