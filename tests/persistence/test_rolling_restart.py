@@ -12,6 +12,7 @@ from apache_kafka import ApacheCluster
 from broker_harness.persistent_topics import logged, persistent
 from click.testing import CliRunner
 from confluent_kafka import Consumer, ElectionType, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient
 from kafka_cluster import OrderwireCluster
 from lake_harness.inline_spark import inline_spark
 from polling import DEADLINE_S, Poller
@@ -49,8 +50,9 @@ def restore_leaders(cluster):
     """Move each partition back to its first replica, while the connections stay open."""
 
     def are_restored():
+        admin = AdminClient(cluster.config() | {"socket.timeout.ms": 3_000, "log_level": 0})
         with suppress(KafkaException):
-            cluster.admin.elect_leaders(ElectionType.PREFERRED, request_timeout=3).result()
+            admin.elect_leaders(ElectionType.PREFERRED).result(DEADLINE_S)
         topics = cluster.admin.list_topics(timeout=DEADLINE_S).topics.values()
         return all(p.leader == p.replicas[0] for each in topics for p in each.partitions.values())
 
