@@ -132,7 +132,19 @@ class Groups:
 
     def delete(self, names: Iterable[str]) -> Outcome[bool]:
         """Delete groups, and return whether each has existed."""
-        return self.ask(names, _delete)
+        sent: set[str] = set()
+
+        def send(connection: Connection, own: Sequence[str]) -> Iterator[Response[bool]]:
+            in_doubt = set(sent)  # an earlier attempt may have deleted these
+            sent.update(own)
+            response = connection.request(ApiKey.DELETE_GROUPS, 1, DeleteGroupsRequest(own))
+            for each in response.results:
+                if each.error_code == ErrorCode.GROUP_ID_NOT_FOUND:
+                    yield each.group_id, 0, each.group_id in in_doubt
+                else:
+                    yield each.group_id, each.error_code, True
+
+        return self.ask(names, send)
 
     def ask(
         self,
@@ -281,12 +293,6 @@ def _commit_request(name: str, commits: Mapping[Partition, tuple[int, str]]) -> 
         )
     listed = [offset_commit.OffsetCommitRequestTopic(*each) for each in topics.items()]
     return offset_commit.OffsetCommitRequest(name, topics=listed)
-
-
-def _delete(connection: Connection, names: Sequence[str]) -> Iterator[Response[bool]]:
-    for each in connection.request(ApiKey.DELETE_GROUPS, 1, DeleteGroupsRequest(names)).results:
-        has_existed = each.error_code != ErrorCode.GROUP_ID_NOT_FOUND
-        yield each.group_id, each.error_code if has_existed else 0, has_existed
 
 
 def _describe(connection: Connection, names: Sequence[str]) -> Iterator[Response[Description]]:
