@@ -1,8 +1,9 @@
 """A fleet's ingest with many tables, in an object store with a delay and on a local disk.
 
 SeaweedFS is behind a proxy that delays and counts requests. Each table gets 100 JSON records per
-batch. A batch is one poll with the maintenance that follows it, so some batches include merges. The
-restart is a new ingest in the same Spark session, up to the end of its first batch.
+batch. A batch is one poll with the maintenance that follows it, so some batches include merges. A
+restart is a new ingest in the same Spark session, up to the end of its first poll. One follows the
+first batch, and one the last.
 """
 
 import json
@@ -28,8 +29,10 @@ ROWS = 100
 
 def run(tables, root, batches):
     count = len(tables.names)
-    first, *costs = tables.follow([count] * (batches + 1))
-    (restart,) = tables.follow([count])
+    (first,) = tables.follow([count])
+    (early_restart,) = tables.follow([0])
+    _, *costs = tables.follow([count] * (batches + 1))
+    (restart,) = tables.follow([0])
     gaps = tables.cost_of(find_gaps)
     lake = Lake(root)
     assert sum(map(lake.rows, tables.names)) == tables.written
@@ -39,6 +42,7 @@ def run(tables, root, batches):
         "first_batch_s": round(first.seconds, 1),
         "median_batch_s": round(median(seconds), 1),
         "slowest_batch_s": round(max(seconds), 1),
+        "early_restart_s": round(early_restart.seconds, 1),
         "restart_s": round(restart.seconds, 1),
         "gaps_s": round(gaps.seconds, 1),
         "requests_per_table": {

@@ -97,6 +97,11 @@ groups:
         for: 5m
         annotations:
           summary: "Restart the ingest into {{ $labels.ingest }} before its records expire."
+      - alert: TablesSuspended
+        expr: orderwire_ingest_suspended_tables > 0
+        for: 5m
+        annotations:
+          summary: "Some tables get no rows. Remove the cause that the ingest's /readyz names before their records expire."
       - alert: DeadLetters
         expr: >
           increase(orderwire_ingest_dead_letters_total[1h]) > 0 or (orderwire_ingest_dead_letters_total > 0

@@ -45,6 +45,11 @@ def check(tmp_path):
     return check
 
 
+def test_a_suspended_table_raises_an_alert(check):
+    series = {"orderwire_ingest_suspended_tables": "0x10 1x10"}
+    check("1m", series, ("10m", "10m", []), ("5m", "20m", ["TablesSuspended"]))
+
+
 def counters(values):
     return dict.fromkeys(COUNTERS.values(), values)
 

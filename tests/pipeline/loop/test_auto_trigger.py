@@ -17,8 +17,10 @@ from orderwire.persistence.status.records import TRIGGER_STORM, Drop, StreamStat
 from orderwire.pipeline import Lake, OptionError, TopicSource, find_gaps, ingest_fleet
 from orderwire.pipeline.ingestion import status_watch
 from orderwire.pipeline.ingestion.auto import trigger
+from orderwire.pipeline.ingestion.fleet import destination
 from orderwire.pipeline.log import kafka_client
 from orderwire.pipeline.log.kafka_client import KafkaClient
+from orderwire.pipeline.maintenance.upkeep import Upkeep
 
 
 class Robot(Recorder):
@@ -171,6 +173,32 @@ def test_enough_records_or_bytes_are_committed_at_once(fleet, monkeypatch):
 
     fleet.follow(scenario())
     assert fleet.waiting == 11, "a stop does not work off a long backlog"
+
+
+def test_maintenance_waits_once_for_an_alarm_that_arrived_during_a_batch(fleet):
+    robot = fleet.robot()
+    land, ends_s, maintained = destination.Fleet.land, [], []
+
+    def land_and_alarm(*arguments):
+        land(*arguments)
+        if ends_s:
+            robot.report(windows=[window(ends_s.pop())])
+
+    def scenario():
+        yield from fleet.start()
+        ends_s.extend([9, 8, 7])
+        for _ in range(4):
+            robot.upload()
+            before = upkeep.call_count
+            yield 300
+            maintained.append(upkeep.call_count > before)
+
+    with (
+        patch.object(destination.Fleet, "land", land_and_alarm),
+        patch.object(Upkeep, "run") as upkeep,
+    ):
+        fleet.follow(scenario())
+    assert maintained == [False, True, False, True]
 
 
 def test_new_merged_and_refused_triggers_are_alarms(fleet):

@@ -1,4 +1,4 @@
-"""A fleet's table that lacks batches gets them from the log, and stops no other table."""
+"""A table that lacks batches gets them again, and in a fleet it stops no other table."""
 
 import shutil
 from contextlib import closing
@@ -47,6 +47,20 @@ def test_replaced_commits_are_read_again(plant, replaced, recovery):
     write_both(plant)
     plant.ingest(recovery=recovery)
     check_complete(plant)
+
+
+@pytest.mark.parametrize("kind", ["raw", "typed"])
+@pytest.mark.parametrize("replaced", [[3], [1], [0, 2], [1, 3]], ids=str)
+def test_a_single_table_gets_the_rows_of_replaced_commits_again(plant, kind, replaced):
+    plant.kind, table = kind, {"raw": "raw_messages", "typed": "plant"}[kind]
+    for _ in range(2):
+        ingest_batches(plant, 4)
+        versions = commits_of(Lake(plant.root), table)[-4:]
+        for each in replaced:
+            replace_commit(Lake(plant.root), table, versions[each])
+        plant.ingest()
+        assert plant.stored() == list(range(plant.count))
+    assert totals(find_gaps(Lake(plant.root)))[2:] == (0, 0)
 
 
 @pytest.mark.parametrize("lost", ["heat", "heat heat_dead_letters", "heat flow"])

@@ -88,6 +88,7 @@ class IngestService:
         return [
             gauge("ingest_lag_records", "Offsets not committed yet.", progress.lag_records),
             gauge("ingest_lag_seconds", "Time since the tables were last complete.", lag_s),
+            gauge("ingest_suspended_tables", "Tables that get no rows.", len(progress.suspended)),
             counter("ingest_rows", "Rows added.", by("table", rows)),
             counter("ingest_dead_letters", "Undecodable records.", by("table", dead)),
             counter("ingest_stray_values", "Values beside their column.", by("table", strays)),

@@ -135,6 +135,7 @@ class Loop:
         self._upkeep = Upkeep(self.options.maintenance, self.spark)
         self._pace = Pace()
         self._maintained_batches = 0
+        self._has_yielded = False
         interval_s = self.options.interval_s
         self._defers_commits = interval_s == "auto"
         self._poll_s = POLL_S if isinstance(interval_s, str) else interval_s
@@ -262,7 +263,9 @@ class Loop:
             if not self.options.stop.is_set():
                 feed.destination.retry_defined()
         self._note_completeness(feeds, polled_at)
-        self._after_step(feeds, is_behind=self._is_catching_up or (bool(due) and self._lag > 0))
+        is_behind = self._is_catching_up or (bool(due) and self._lag > 0)
+        triggers = [feed.trigger for feed in due if feed.trigger]
+        self._after_step(feeds, is_behind=is_behind, committed=triggers)
 
     def _catch_up(self, feeds: Sequence[_Feed]) -> None:
         until = time.monotonic() + (CATCH_UP_S if self.options.follows else math.inf)
@@ -344,7 +347,10 @@ class Loop:
         backlogs = [feed.planner.backlog() for feed in feeds]
         self._lag = sum(sum(ends.values()) - sum(starts.values()) for starts, ends in backlogs)
 
-    def _after_step(self, feeds: Sequence[_Feed], *, is_behind: bool) -> None:
+    def _after_step(
+        self, feeds: Sequence[_Feed], *, is_behind: bool, committed: Sequence[AutoTrigger] = ()
+    ) -> None:
+        """Save, maintain and report. `committed` has the triggers of a poll that ends here."""
         if self._outage:
             _LOG.warning("the ingest continues after the outage")
         self._outage = ""
@@ -352,7 +358,10 @@ class Loop:
         for feed in feeds:
             if feed.status:
                 feed.status.save()
-        self._maintain(feeds, is_behind=is_behind)
+        # An alarm that arrived during the batch goes first, but not twice in a row.
+        self._has_yielded = not self._has_yielded and any(t.has_new_alarm() for t in committed)
+        if not self._has_yielded:
+            self._maintain(feeds, is_behind=is_behind)
         self._report()
 
     def _maintain(self, feeds: Sequence[_Feed], *, is_behind: bool) -> None:

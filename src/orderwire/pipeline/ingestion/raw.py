@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 from orderwire.pipeline.errors import InterferenceError, OptionError, PipelineError
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination, admit_per_topic
 from orderwire.pipeline.ingestion.planner import Batch, Planner
+from orderwire.pipeline.ingestion.replaced_commits import commit_again
 from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.selection import Selection
 from orderwire.pipeline.ingestion.shares import copy_records
@@ -87,6 +88,10 @@ class RawMessages(Destination):
     def open(self, planner: Planner) -> None:
         """See `Destination.open`."""
         self.planner = planner
+        if self.table == RAW:
+            with self.lake.files_lock(RAW):
+                planner.refresh()
+                commit_again(planner.journal)
 
     def add_topics(self, plans: Mapping[str, Resume]) -> None:
         """Do nothing, because a topic needs only its position."""

@@ -243,7 +243,8 @@ class Journal:
             if operations:
                 raise _changed(table, operations[0])
             self._checked[table] = version
-        if self.last and self.last.is_shared and self.lake.rows_ever(self.table) < self._rows:
+        is_counted = self.last and self.last.rows and self.table != EVENTS  # upserts are not
+        if is_counted and self.lake.rows_ever(self.table) < self._rows:
             raise _changed(self.table, "a writer that replaced one of its commits")
 
     def expect_again(self, rows: int) -> None:

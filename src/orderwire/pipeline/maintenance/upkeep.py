@@ -313,6 +313,10 @@ class Upkeep:
         kept = retention.retention_of(table, chosen.retain_hours)
         interval = max(self._vacuum_interval_min_s, kept.seconds / VACUUMS_PER_RETENTION)
         interval = min(interval, VACUUM_INTERVAL_MAX_S)
+        age_s = time.time() - (table.metadata().created_time or 0) / 1_000
+        if isinstance(table.root, S3Path) and 0 <= age_s < min(kept.seconds, WEEK_S):
+            schedule.vacuum_at = time.monotonic() + interval  # nothing can have expired
+            return
         has_long_log = table.version() >= LONG_LOG_VERSIONS
         is_start = not schedule.is_stored
         if has_long_log and is_start and 0 <= (age_s := _vacuum_age_s(table)) < interval:

@@ -19,6 +19,17 @@ HEARTBEATS_AFTER_ALARM = 2
 """The first of them may have been sent before the alarm."""
 
 
+def _triggers(run: Run) -> set[tuple[int, int]]:
+    """Identify a run's windows, also requested ones, and its refused triggers.
+
+    They have lengths instead of times, because a clock step shifts all times.
+    """
+    triggers = {(each.id, each.end_ns - each.start_ns) for each in run.windows()}
+    if refused := [each for each in run.drops() if each.reason == TRIGGER_STORM]:
+        triggers.add((0, sum(each.end_ns - each.start_ns for each in refused)))
+    return triggers
+
+
 @dataclass
 class _Followed:
     """One run, as of the last update."""
@@ -35,15 +46,9 @@ class _Followed:
     """The number of the last sample that is awaited."""
 
     def has_new_trigger(self, run: Run) -> bool:
-        """Return whether the run has a new or longer window, or a refused trigger.
-
-        A request counts too. Lengths are compared, because a clock step shifts all times.
-        """
+        """Return whether the run has a new or longer window, or a refused trigger."""
         earlier = self.triggers
-        self.triggers = {(each.id, each.end_ns - each.start_ns) for each in run.windows()}
-        refused = [each for each in run.drops() if each.reason == TRIGGER_STORM]
-        if refused:
-            self.triggers.add((0, sum(each.end_ns - each.start_ns for each in refused)))
+        self.triggers = _triggers(run)
         return not self.triggers <= earlier
 
     def has_urgent_upload(self, run: Run, kafka_topics: Container[str]) -> bool:
@@ -86,6 +91,11 @@ class Incidents:
                 followed.heartbeats_left = HEARTBEATS_AFTER_ALARM
         uploads = [followed.has_urgent_upload(run, kafka_topics) for run, followed in changed]
         return has_alarm or any(uploads)
+
+    def has_new_trigger(self, runs: Iterable[Run]) -> bool:
+        """Return whether one of the last update's runs has had a trigger since."""
+        followed = (run for run in runs if run.id in self._runs)
+        return any(not _triggers(run) <= self._runs[run.id].triggers for run in followed)
 
     def _changed(self, runs: Iterable[Run]) -> list[tuple[Run, _Followed]]:
         earlier = self._runs

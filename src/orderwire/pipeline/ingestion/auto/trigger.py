@@ -6,7 +6,8 @@ long if the log might delete them, or if one of them is *urgent*: an alarm, a po
 a part of a window, or among the first records of a topic. When in doubt, they count as urgent.
 
 An urgent record waits for `URGENT_INTERVAL_S` or the batch in progress, and then for its own batch.
-"Enough" keeps a batch so short that the sum stays below 30 s.
+"Enough" keeps a batch so short that the sum stays below 30 s. Maintenance does not come in between
+if a bridge has reported its trigger by then.
 """
 
 import logging
@@ -86,6 +87,14 @@ class AutoTrigger:
             _LOG.debug("committing, because %s", reason)
             self._status.mark_committing()
         return bool(reason)
+
+    def has_new_alarm(self) -> bool:
+        """Read the status, and return whether a bridge has had a trigger since the last survey.
+
+        A survey must follow before the status is saved. Raises PipelineError.
+        """
+        self._status.read()
+        return self._incidents.has_new_trigger(self._status.runs())
 
     def is_due_at_stop(self) -> bool:
         """Return whether to commit after the last survey: yes, unless that would delay the stop."""

@@ -22,6 +22,7 @@ from orderwire.pipeline.ingestion.brokers import NativeBrokers
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination, admit_per_topic
 from orderwire.pipeline.ingestion.options import IngestOptions
 from orderwire.pipeline.ingestion.planner import Batch, Planner
+from orderwire.pipeline.ingestion.replaced_commits import commit_again
 from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.selection import Selection
 from orderwire.pipeline.ingestion.shares import make_folder
@@ -109,6 +110,7 @@ class TypedTable(Landing, Destination):
         accept = planner.recovery.accept_deleted_rows
         added = dead_letters.resume(journal, accept_deleted_rows=accept)
         planner.totals.rows[self.dead_table] += added
+        commit_again(journal)
         remove_folder(self.lake.path(self.table) / STAGING)
         self.use(self._initial_kind([journal.last.kind if journal.last else None]))
         self.apply_freezing(self.options.freeze_types)
