@@ -15,7 +15,7 @@ def require(available, reason):
         (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def seaweedfs(tmp_path_factory):
     """The endpoint of a SeaweedFS server, which may still be starting."""
     require(shutil.which("weed"), "needs SeaweedFS (conda-forge: seaweedfs)")

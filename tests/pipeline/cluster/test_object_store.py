@@ -87,7 +87,8 @@ def test_optimize_and_vacuum_keep_the_rows_and_a_pending_batch(url):
     append(lake, 3, 3, maintain)
     assert sorted(lake.read_arrow(RAW)["offset"].to_pylist()) == [0, 1, 2, 3]
     folders = (lake.path(RAW) / "data/ingest.raw.orders").glob("*")
-    assert {folder.name for folder in folders} <= {"2", "3"}
+    # SeaweedFS lists a prefix without objects for a while.
+    assert {folder.name for folder in folders if folder.exists()} <= {"2", "3"}
     status = lake_command("status")
     assert (status["rows"], status["files"], status["offsets"]) == (4, 2, {"orders": {"0": 4}})
 

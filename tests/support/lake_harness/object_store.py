@@ -41,7 +41,6 @@ def running_store(folder):
     }
     flags = [f"-{name}={value}" for name, value in (options | ports).items()]
     environment = {"PATH": os.environ["PATH"], "AWS_EC2_METADATA_DISABLED": "true"}
-    environment["WEED_MASTER_VOLUME_GROWTH_COPY_1"] = "1"  # a new server adds no second for 15 s
     server = spawn(["weed", "server", "-s3", *flags], folder / "log", cwd=folder, env=environment)
     try:
         yield f"http://127.0.0.1:{ports['s3.port']}"

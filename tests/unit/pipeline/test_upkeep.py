@@ -293,6 +293,7 @@ def test_partitions_are_merged_sooner_and_completely_once_quiet(tmp_path, monkey
     assert len(lake.files("t")) == 40
     later = time.time() + 25 * 3_600
     monkeypatch.setattr(time, "time", lambda: later)
+    monkeypatch.setattr(time, "monotonic", lambda now=time.monotonic: now() + 25 * 3_600)
     keeper.run([(lake, "t")])
     assert (len(lake.files("t")), lake.rows("t")) == (20, 100)
 

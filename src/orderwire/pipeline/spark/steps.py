@@ -7,19 +7,16 @@ number of jobs is therefore that of the table with the most steps, however many 
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import ExitStack, closing
 from itertools import chain, islice
 from math import ceil
-from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.spark.jobs import map_tasks, stage_of
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE
-from orderwire.pipeline.storage.concurrency import concurrently
-from orderwire.trace.locations import Location
 
 TASK_BYTES = 8 << 20
 """The input that justifies a Spark task of its own."""
@@ -70,12 +67,12 @@ def run_together(
     find_bundles: FindBundles = lambda _: [],
     *,
     run_task: RunTask | None = None,
-    place: Location | None = None,
+    map_steps: Callable[[Any, Any], Iterable[Any]] = map,
 ) -> list[T]:
     """Return each generator's result. If one of them or a job fails, all are closed.
 
-    A result that is an exception is raised in its generator. If the generators do their I/O in the
-    `place` of an object store, several run at once.
+    A result that is an exception is raised in its generator. `map_steps` may advance several
+    generators at once.
     """
     results: dict[int, T] = {}
 
@@ -97,7 +94,7 @@ def run_together(
             locks = 0
             while ready and locks < LOCKS_MAX:
                 steps = [ready.popleft() for _ in range(min(len(ready), LOCKS_MAX - locks))]
-                yielded = concurrently(place or Path(), advance, steps)
+                yielded = map_steps(advance, steps)
                 for (index, _), request in zip(steps, yielded, strict=True):
                     if request is not None:
                         requests[index] = request

@@ -257,7 +257,13 @@ def commit_together(
 
     try:
         works = list(map(preparing, changes))
-        run_together(spark, works, bundles.by_type, run_task=decode_job.run_task, place=root)
+        run_together(
+            spark,
+            works,
+            bundles.by_type,
+            run_task=decode_job.run_task,
+            map_steps=partial(concurrently, root),
+        )
     except FAILURES as error:
         if not outage_of(error, has_connected=True):
             _check_takeover(shared, number, changes)
