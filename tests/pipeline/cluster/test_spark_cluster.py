@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 from bag_harness import TEXT, text, write_mcap
 from broker_harness.persistent_topics import logged, produce
@@ -31,9 +32,12 @@ from registry_harness.server import RegistryServer
 from web_harness.lakes import tag_rows
 
 from orderwire.aio.child_process import kill_group
+from orderwire.persistence.enrolled import samples_topic
 from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.persistence.schemas import SCHEMAS_TOPIC, encode_schema, reference
 from orderwire.pipeline import TopicSource, ingest_fleet
+from orderwire.pipeline.journal.fleet_layout import POSITION, home_of
+from orderwire.pipeline.journal.journal import Journal
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.scans import LOOKUP_ROWS_MIN
 from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
@@ -344,6 +348,21 @@ def test_each_message_of_the_fleet_is_one_row_with_the_published_values(fleet, f
     assert len(motor["_robot"].unique()) == 20
     assert len(motor["_robot"].filter(motor["faults"].is_valid()).unique()) == 2
     assert checker.gap_kinds(fleet.lake) == checker.HEALTHY_GAPS
+
+
+def test_an_ingest_of_some_robots_reads_only_their_topics(fleet, fleet_tables, spark, tmp_path):
+    robots = ["fleet/r1", "fleet/r2"]
+    options = fleet.ingest_options() | {"topics": [f"{robot}/**" for robot in robots]}
+    source = TopicSource(bootstrap=fleet.address, client=fleet.login, rows_max=10**6)
+    ingest_fleet(spark, source, Lake(tmp_path), **options)
+    tables = dict(checker.read_tables(tmp_path))
+    assert tables.keys() == fleet_tables.keys()
+    for name, rows in fleet_tables.items():
+        own = rows.filter(pc.field("_robot").isin(robots))
+        assert checker.as_text(tables[name]) == checker.as_text(own), name
+    assert checker.gap_kinds(tmp_path, robots) == checker.HEALTHY_GAPS
+    position = Journal(home_of(Lake(tmp_path)), POSITION)
+    assert set(position.topics) == set(map(samples_topic, robots))
 
 
 @pytest.mark.needs("root")

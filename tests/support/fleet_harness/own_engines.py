@@ -1,6 +1,8 @@
 """The fleet on a team's own engines: three brokers, a standalone Spark cluster and S3."""
 
 from functools import partial
+from pathlib import Path
+from tempfile import mkdtemp
 
 from apache_kafka import SMALL_JVM, ApacheCluster
 from broker_harness.monitoring import get
@@ -20,6 +22,12 @@ BROKERS = {
     "orderwire": OrderwireCluster,
 }
 S3_DELAY_S = 0.02
+EVENT_LOG = """
+spark.eventLog.enabled true
+spark.eventLog.dir file://{}
+spark.eventLog.compress false
+spark.eventLog.rolling.enabled false
+"""
 RIGHTS = [
     ("ingest", "TOPIC", "READ", "_orderwire_*"),
     ("ingest", "TOPIC", "READ,DESCRIBE_CONFIGS", "orderwire_source.*"),
@@ -41,18 +49,15 @@ class OwnEngines(Fleet):
     each service's and bridge's /readyz.
     """
 
-    def __init__(
-        self, stack, folder, brokers, *, allows_without_acl, is_disrupted, delay_s=S3_DELAY_S
-    ):
+    def __init__(self, stack, folder, brokers, *, allows_without_acl, is_disrupted):
         super().__init__(stack, folder)
         self.has_clouds = is_disrupted
         self.probes = free_members("ingest", "console", *(ROBOTS[robot] for robot in BRIDGED))
         self.metrics = self.probes["ingest"]
-        self.data = folder / "brokers"
         endpoint = stack.enter_context(running_store(self._new_folder("s3")))
         self.spark = Cluster(self._new_folder("spark"), stack)
         self.brokers = BROKERS[brokers](
-            self.data,
+            folder / "brokers",
             3,
             allows_without_acl=allows_without_acl,
             keys=folder / "keys",
@@ -62,9 +67,9 @@ class OwnEngines(Fleet):
         self.uplink = stack.enter_context(Uplink(self.brokers.forwards))
         self._grant_rights()
         self.lake = stack.enter_context(using_bucket(endpoint)) / "lake"
-        self.proxy = stack.enter_context(counting_proxy(endpoint, delay_s))
+        self.proxy = stack.enter_context(counting_proxy(endpoint, S3_DELAY_S))
         self.start_ingest()
-        self._start_console(stack.enter_context(counting_proxy(endpoint, delay_s)))
+        self._start_console(stack.enter_context(counting_proxy(endpoint, S3_DELAY_S)))
         special = {robot: {"http": self.probes[ROBOTS[robot]]} for robot in BRIDGED}
         if is_disrupted:
             special[SCANNING] |= {"record-mib": RECORD_MIB, "upload-kbit": None}
@@ -93,8 +98,19 @@ class OwnEngines(Fleet):
             "http": self.metrics,
         }
         write_settings(file, file, changes)
-        command = "orderwire", "ingest", "--config", file
-        self.server = self.spark.start_driver(*command, AWS_ENDPOINT_URL=self.proxy.url)
+        self.spark_events = Path(mkdtemp(prefix="events-", dir=self.folder))
+        (self.spark_events / "spark-defaults.conf").write_text(EVENT_LOG.format(self.spark_events))
+        variables = {"AWS_ENDPOINT_URL": self.proxy.url, "SPARK_CONF_DIR": str(self.spark_events)}
+        self.server = self.spark.start_driver("orderwire", "ingest", "--config", file, **variables)
+
+    def programs(self):
+        """Return the processes that run now, by their purpose."""
+        return {
+            "ingest's driver": [self.server],
+            "Spark's workers": self.spark.workers,
+            "brokers": self.brokers.processes.values(),
+            "console": [self.console],
+        }
 
     def _start_console(self, proxy):
         options = {

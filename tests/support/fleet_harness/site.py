@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from threading import Lock
 
+import psutil
 from loopback import free_members
 from polling import DEADLINE_S
 from process_harness.fleet_guide import commands, run
@@ -152,6 +153,14 @@ class Site(Fleet):
         self.server = self.start("up", core, "orderwire", "up", "--config", folder / "up.toml")
         run(self._await_ready.replace("127.0.0.1:9100", self.metrics))
         self._enrol_all(folder / "admin.properties", {})
+
+    def programs(self):
+        """Return the processes that run now, by their purpose."""
+        programs = {"server": [self.server]}
+        for child in psutil.Process(self.server.pid).children():
+            if "orderwire" in (words := child.cmdline()):
+                programs[f"server: {words[words.index('orderwire') + 1]}"] = [child]
+        return programs
 
     def stop_server(self, seconds):
         """The ingest commits the waiting records before it ends."""

@@ -29,6 +29,12 @@ class Proxy:
         """Return lines such as `GET /bucket/key`. A listing has its prefix in the query."""
         return [unquote(line) for line in self._lines() if not line.isdecimal()]
 
+    def take(self):
+        """Return `requests`, and clear exactly those."""
+        lines = self._lines()
+        self._start += sum(len(line) + 1 for line in lines)
+        return [unquote(line) for line in lines if not line.isdecimal()]
+
     def sent_bytes(self):
         """Return the size of the server's responses."""
         return sum(int(line) for line in self._lines() if line.isdecimal())
