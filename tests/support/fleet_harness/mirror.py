@@ -7,14 +7,14 @@ The copy has the robot's own login, names, ids, times and readings, and the orig
 import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cache, lru_cache, partial
 from pathlib import Path
 from random import Random
 from threading import Event, main_thread
 
 import msgspec
-from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
 from msgspec.structs import replace
 from polling import DEADLINE_S
 
@@ -41,6 +41,7 @@ _PRODUCER = SMALL_RECORDS | {
     "enable.idempotence": True,
     "linger.ms": 1_000,
     "delivery.report.only.error": True,
+    "log_level": 0,
 }
 _RECORDS_MAX = 5_000
 _STAMP_NOISE_NS = 10_000
@@ -146,7 +147,11 @@ class Mirror:
         """Copy all records. Return the longest delay of a message, in seconds."""
         topics = self._model.schemas, self._model.samples, self._model.status
         positions = dict.fromkeys(topics, 0)
-        settings = self._reader | {"group.id": "mirror", "enable.auto.commit": False}
+        settings = self._reader | {
+            "group.id": "mirror",
+            "enable.auto.commit": False,
+            "log_level": 0,
+        }
         late_s = 0
         with closing(Consumer(settings)) as consumer:
             consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING) for topic in topics])
@@ -187,5 +192,7 @@ class Mirror:
 
 
 def _are_at_end(consumer, positions):
-    ends = [consumer.get_watermark_offsets(TopicPartition(topic, 0))[1] for topic in positions]
-    return ends == list(positions.values())
+    with suppress(KafkaException):  # a leader has changed
+        ends = [consumer.get_watermark_offsets(TopicPartition(topic, 0))[1] for topic in positions]
+        return ends == list(positions.values())
+    return False

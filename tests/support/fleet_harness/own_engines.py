@@ -1,6 +1,10 @@
 """The fleet on a team's own engines: three brokers, a standalone Spark cluster and S3."""
 
+import re
+import subprocess
+from collections import defaultdict
 from functools import partial
+from itertools import product
 from pathlib import Path
 from tempfile import mkdtemp
 
@@ -12,6 +16,7 @@ from lake_harness.object_store import running_store, using_bucket
 from lake_harness.spark_cluster import Cluster
 from loopback import free_members
 from polling import Poller
+from snippets import section, snippets
 
 from fleet_harness.site import Fleet, write_settings
 from fleet_harness.traffic import BRIDGED, RECORD_MIB, REMOTE, ROBOTS, SCANNING
@@ -28,22 +33,28 @@ spark.eventLog.dir file://{}
 spark.eventLog.compress false
 spark.eventLog.rolling.enabled false
 """
-RIGHTS = [
-    ("ingest", "TOPIC", "READ", "_orderwire_*"),
-    ("ingest", "TOPIC", "READ,DESCRIBE_CONFIGS", "orderwire_source.*"),
-    ("ingest", "GROUP", "READ", "orderwire-ingest:*"),
-    ("console", "TOPIC", "READ", "_orderwire_*"),
-    ("console", "TOPIC", "READ,DESCRIBE_CONFIGS", "orderwire_source.*"),
-    ("console", "GROUP", "DESCRIBE", "orderwire-ingest:*"),
-    ("console", "BROKER", "DESCRIBE", "kafka-cluster"),
-    ("operator", "BROKER", "ALTER,DESCRIBE", "kafka-cluster"),
-    ("operator", "TOPIC", "CREATE,READ,WRITE,ALTER_CONFIGS", "_orderwire_*"),
-    ("operator", "TOPIC", "CREATE,READ,WRITE,ALTER_CONFIGS", "orderwire_source.*"),
-]
+_LIST_ACLS = 'kafka-acls.sh() { echo "$@" >&3; }; exec 3>&1\n'
+
+
+def guide_rights():
+    """Yield the user, resource type, operations and names of the Apache Kafka guide's ACLs."""
+    block, *_ = snippets(section("docs/guides/apache-kafka.md", "Grant the rights"))
+    commands = subprocess.check_output(["bash", "-ec", _LIST_ACLS + block.code], text=True)
+    for command in commands.splitlines():
+        given = defaultdict(list)
+        for option, value in re.findall(r"--(\S+) ?((?!--)\S*)", command):
+            given[option].append(value)
+        suffix = "*" * (given["resource-pattern-type"] == ["prefixed"])
+        operations = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", ",".join(given["operation"])).upper()
+        names = {"TOPIC": given["topic"], "GROUP": given["group"]}
+        names["BROKER"] = ["kafka-cluster" for _ in given["cluster"]]
+        for principal, resource in product(given["allow-principal"], names):
+            if own := [name + suffix for name in names[resource]]:
+                yield principal.removeprefix("User:"), resource, operations, own
 
 
 class OwnEngines(Fleet):
-    """The ingest and the console are services, whose logins have only the documented rights.
+    """The ingest and the console are services, whose logins have only the guide's rights.
 
     Their requests to S3 are delayed, and `proxy` counts the ingest's. `probes` has the address of
     each service's and bridge's /readyz.
@@ -82,10 +93,10 @@ class OwnEngines(Fleet):
 
     def _grant_rights(self):
         self.brokers.login_file().replace(self.folder / "admin.properties")
-        for user in dict.fromkeys(user for user, *_ in RIGHTS):
+        for user in "operator", "ingest", "console":
             self.brokers.add_user(user)
-        for user, resource, operations, name in RIGHTS:
-            self.brokers.allow(user, operations, name, resource=resource)
+        for user, resource, operations, names in guide_rights():
+            self.brokers.allow(user, operations, *names, resource=resource)
 
     def start_ingest(self):
         file = self.folder / "ingest.toml"
