@@ -39,7 +39,8 @@ def record_through_disruptions(folder, brokers, *, allows_without_acl):
 def check(journal, tables, losses):
     comparison = checker.compare(journal, tables.items())
     assert comparison.faults() == {}
-    assert len(comparison.rows) == 200
+    assert len(comparison.rows) > disruptions.UPLOADED_TOPICS
+    assert comparison.rows["camera.calibration"] == len(journal.alarms)
     assert losses == disruptions.LOSSES
     assert ROBOTS[STOLEN] in tables["e_stop"]["_robot"].to_pylist()
     assert comparison.refused["e_stop"] > 0

@@ -66,7 +66,8 @@ _MOVED = frozenset(
         KafkaError.UNKNOWN_LEADER_EPOCH,
     }
 )
-_SILENT = frozenset({KafkaError._TIMED_OUT, KafkaError._TIMED_OUT_QUEUE, KafkaError._TRANSPORT})
+_SILENT = ("_TIMED_OUT", "_TIMED_OUT_QUEUE", "_TRANSPORT", "_DESTROY_BROKER")
+"""Names, because librdkafka has the last one only since 2.10."""
 LOOK_SECONDS = 1.0
 """Time without progress after which a read checks that its range still exists."""
 POLL_SECONDS_MAX = 0.2
@@ -590,7 +591,7 @@ class KafkaClient:
         It may if a leader has changed or is silent, or if the client does not know a new partition
         that is listed.
         """
-        if any(error.code() in _MOVED | _SILENT for error in failed.values()):
+        if any(error.code() in _MOVED or error.name() in _SILENT for error in failed.values()):
             return True
         unknown = {p for p, why in failed.items() if why.code() == KafkaError._UNKNOWN_PARTITION}
         return not unknown.isdisjoint(self.partitions(sorted({p.topic for p in unknown})))
@@ -604,6 +605,8 @@ class KafkaClient:
         )
 
     def _record_error(self, error: KafkaError) -> None:
+        if error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:  # it never uses its group
+            return
         self._last_error = str(error)
         self._is_login_refused = error.code() in _REFUSED_LOGIN
 
