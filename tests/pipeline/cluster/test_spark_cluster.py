@@ -351,6 +351,7 @@ def test_each_message_of_the_fleet_is_one_row_with_the_published_values(fleet, f
 
 
 def test_an_ingest_of_some_robots_reads_only_their_topics(fleet, fleet_tables, spark, tmp_path):
+    """The fleet guide divides a large fleet in this way."""
     robots = ["fleet/r1", "fleet/r2"]
     options = fleet.ingest_options() | {"topics": [f"{robot}/**" for robot in robots]}
     source = TopicSource(bootstrap=fleet.address, client=fleet.login, rows_max=10**6)

@@ -67,7 +67,6 @@ _MOVED = frozenset(
     }
 )
 _SILENT = ("_TIMED_OUT", "_TIMED_OUT_QUEUE", "_TRANSPORT", "_DESTROY_BROKER")
-"""Names, because librdkafka has the last one only since 2.10."""
 LOOK_SECONDS = 1.0
 """Time without progress after which a read checks that its range still exists."""
 POLL_SECONDS_MAX = 0.2
