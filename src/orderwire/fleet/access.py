@@ -1,6 +1,7 @@
 """Creates a source's topics, ACLs and login, and removes a user's. Each step can be repeated."""
 
 import importlib
+import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -25,6 +26,8 @@ REQUEST_SECONDS = 15.0
 _Client = TypeVar("_Client")
 _admin: Any = importlib.import_module("confluent_kafka.admin")
 _ITERATIONS = 4_096
+_LOCKED_ITERATIONS = _ITERATIONS + 1
+"""Marks a credential whose password nobody knows."""
 _POLL_S = 0.05
 _INTERNAL_BYTES_MAX = 64 << 20
 """Retention of a source's schemas, and of the clock topic. Its status topic has its own."""
@@ -242,8 +245,12 @@ class Access:
         change = _admin.UserScramCredentialUpsertion(self._name, info, password.encode())
         _request(self._client.alter_user_scram_credentials, [change])
 
-    def delete_login(self) -> bool:
-        """Delete the user and return whether it existed. Apache Kafka keeps its connections."""
+    def delete_login(self, *, keeps_user: bool = False) -> bool:
+        """Delete the user and return whether it existed. Apache Kafka keeps its connections.
+
+        With `keeps_user`, it gets an unknown password instead. A node of Apache Kafka 4 that
+        replays the deletion of a user at its start can drop every other user too (`ScramDelta`).
+        """
         self._enforces_acls()
         had_login = False
         deadline = time.monotonic() + 3 * REQUEST_SECONDS
@@ -252,8 +259,12 @@ class Access:
                 raise FleetError(f"{self._name!r} can still log in; run this again")
             had_login = True
             change = _admin.UserScramCredentialDeletion(self._name, mechanisms[0])
+            if keeps_user:
+                info = _admin.ScramCredentialInfo(mechanisms[0], _LOCKED_ITERATIONS)
+                password = secrets.token_hex(24).encode()
+                change = _admin.UserScramCredentialUpsertion(self._name, info, password)
             alter = self._client.alter_user_scram_credentials
-            if not _request(alter, [change], tolerated=KafkaError.RESOURCE_NOT_FOUND):
+            if not _request(alter, [change], tolerated=KafkaError.RESOURCE_NOT_FOUND) or keeps_user:
                 time.sleep(_POLL_S)
         return had_login
 
@@ -304,4 +315,5 @@ class Access:
     def _mechanisms(self) -> list[Any]:
         describe = self._client.describe_user_scram_credentials
         users = _request(describe, [self._name], tolerated=KafkaError.RESOURCE_NOT_FOUND)
-        return [each.mechanism for user in users for each in user.scram_credential_infos]
+        infos = (each for user in users for each in user.scram_credential_infos)
+        return [each.mechanism for each in infos if each.iterations != _LOCKED_ITERATIONS]

@@ -6,6 +6,7 @@ import pytest
 from broker_harness.secured import KINDS, Site, orderwire, secured_brokers
 from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AclBinding, AclBindingFilter, AdminClient
+from kafka_cluster import until
 from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -80,6 +81,20 @@ def test_a_revoked_robot_stops_where_the_default_is_to_allow(open_site):
     open_site.brokers.add_user("operator")  # which is no super user
     check_revocation(open_site, "operator")
     assert {ALIASES_TOPIC, CLOCK_TOPIC} <= visible(open_site)
+
+
+@pytest.mark.needs("maven")
+def test_the_other_users_can_log_in_after_a_revocation_and_a_restart_of_apache_kafka(tmp_path):
+    """Kafka drops all users if a deleted one comes first in its hash map, as this name does."""
+    with secured_brokers("apache", tmp_path) as brokers:
+        brokers.add_user("fleet/r8")
+        access = "--bootstrap", brokers.address, "--client-config", brokers.login_file()
+        assert orderwire("fleet", "revoke", "fleet/r8", *access).exit_code == 0
+        brokers.restart_in_turn()
+        refusals = []
+        robot = AdminClient(brokers.config("fleet/r8") | {"error_cb": refusals.append})
+        until(lambda: robot.poll(0.1) and any(it.name() == "_AUTHENTICATION" for it in refusals))
+        assert orderwire("fleet", "enrol", "fleet/r8", tmp_path / "r8", *access).exit_code == 0
 
 
 def test_an_operator_is_told_which_acl_it_lacks(site):

@@ -24,6 +24,7 @@ from orderwire.aio.net.kafka_connection import (
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated import offset_commit
+from orderwire.broker.wire.generated.api_versions import ApiVersionsRequest
 from orderwire.broker.wire.generated.consumer_group_describe import ConsumerGroupDescribeRequest
 from orderwire.broker.wire.generated.consumer_protocol import decode_consumer_protocol_assignment
 from orderwire.broker.wire.generated.delete_groups import DeleteGroupsRequest
@@ -37,6 +38,7 @@ from orderwire.kernel import OrderwireError
 REQUEST_S = 5.0
 RETRY_S = 0.2
 _TEMPORARY = {None, ErrorCode.REQUEST_TIMED_OUT, *RETRIED_AT_ONCE}
+_DESCRIBE_QUORUM = 55
 _OFFSETS_TOPIC = "__consumer_offsets"
 
 T = TypeVar("T")
@@ -145,6 +147,13 @@ class Groups:
                     yield each.group_id, each.error_code, True
 
         return self.ask(names, send)
+
+    def uses_kraft(self) -> bool:
+        """Return whether the brokers keep their metadata as Apache Kafka does, or do not say."""
+        with _collecting(Outcome[None]()):
+            (response,) = self._ask_any(ApiKey.API_VERSIONS, 0, [ApiVersionsRequest()])
+            return any(each.api_key == _DESCRIBE_QUORUM for each in response.api_keys)
+        return True
 
     def ask(
         self,

@@ -133,8 +133,9 @@ def revoke(name: str, bootstrap: str, client_config: dict[str, str], as_json: bo
     """
     if not name or name in ("*", client_config.get("sasl.username")):
         raise click.UsageError(f"cannot revoke {name!r}; name one user other than your own")
-    with _access("revoke", name, Servers(bootstrap, client_config)) as access:
-        had_login = access.delete_login()
+    servers = Servers(bootstrap, client_config)
+    with _access("revoke", name, servers) as access, servers.groups() as cluster:
+        had_login = access.delete_login(keeps_user=cluster.uses_kraft())
         rules = access.withdraw_rights()
         is_denied = rules is not None and access.is_denied()
         if not (had_login or rules or name in access.sources()):
