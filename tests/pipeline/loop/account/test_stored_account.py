@@ -72,7 +72,9 @@ def test_released_lakes_lack_only_their_dead_letters(release, name, tmp_path):
     assert roots
     for lake in map(Lake, roots):
         report = find_gaps(lake)
-        assert not report.has_losses, report.gaps
+        losses = {(it.source, it.reason) for it in report.gaps if it.state in ("lost", "unknown")}
+        # These releases have logged no status records.
+        assert losses == {(it.source, "status_missing") for it in report.coverage if it.source}
         assert len(report.unchecked) == sum("its next ingest" in each for each in report.warnings)
         assert totals(report)[0] > 0
         if name == "fleet":
