@@ -109,7 +109,7 @@ class Cluster:
         ended = [node for node, process in self.processes.items() if process.poll() is not None]
         assert not ended, f"the nodes {ended} have ended; read their logs in {self.folder}"
         with suppress(KafkaException):
-            metadata = self.admin.list_topics(timeout=1)
+            metadata = self.admin.list_topics(timeout=1)  # expires
             running = set(self.processes)
             return running <= set(metadata.brokers) and all(
                 running & set(partition.replicas) <= set(partition.isrs)
