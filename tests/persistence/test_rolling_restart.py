@@ -80,10 +80,8 @@ def run_commands(cluster, stop):
         assert "old: wide-0 at offset 0" in run("position list")
         run("position delete old")
         run("fleet retire --ingest old")
-        # After these, a restarted node of Apache Kafka 4.1 sometimes refuses valid SCRAM logins.
-        if isinstance(cluster, OrderwireCluster):
-            run(f"fleet enrol fleet/r1 {cluster.folder}/r1-{number}.properties")
-            run("fleet revoke fleet/r1")
+        run(f"fleet enrol fleet/r1 {cluster.folder}/r1-{number}.properties")
+        run("fleet revoke fleet/r1")
         run("topic write wide", "text\n")
         assert run("topic read wide").count("text") > number
         assert len(json.loads(run("topic describe wide --json"))["partitions"]) == 3
