@@ -150,10 +150,11 @@ class Groups:
 
     def uses_kraft(self) -> bool:
         """Return whether the brokers keep their metadata as Apache Kafka does, or do not say."""
-        with _collecting(Outcome[None]()):
+        try:
             (response,) = self._ask_any(ApiKey.API_VERSIONS, 0, [ApiVersionsRequest()])
-            return any(each.api_key == _DESCRIBE_QUORUM for each in response.api_keys)
-        return True
+        except RequestError:
+            return True
+        return any(each.api_key == _DESCRIBE_QUORUM for each in response.api_keys)
 
     def ask(
         self,
