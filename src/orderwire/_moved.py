@@ -116,7 +116,7 @@ RELEASED_NAMES = {
     "pipeline.journal.log": ("lake", ["changed_partitions"]),
     "pipeline.journal.rows": ("lake", ["tally_files"]),
     "pipeline.maintenance.map_evolution": ("lake", ["rewrite_outdated"]),
-    "pipeline.storage.lake": ("lake", ["removal"]),
+    "pipeline.storage.lake": ("lake", ["CREATE_SECONDS", "removal"]),
     "recorder.upload.appender": ("constants", ["RECORD_BYTES_MAX"]),
     "verify.external.log": ("constants", ["CELLS_MAX"]),
     "verify.external.reader": ("audit", ["read_log"]),

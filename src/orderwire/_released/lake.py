@@ -21,6 +21,7 @@ from orderwire.pipeline.maintenance.map_evolution import outdated_files
 from orderwire.pipeline.storage.delta_log import COMMIT_KEY
 from orderwire.pipeline.storage.lake import Lake
 
+CREATE_SECONDS = 60.0
 _KEEPS_ROWS = re.compile(
     "CREATE TABLE|OPTIMIZE|VACUUM.*|(ADD|CHANGE) .*|DROP CONSTRAINT|.* TBLPROPERTIES"
     "|UPDATE .* METADATA"

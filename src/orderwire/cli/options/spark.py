@@ -9,6 +9,7 @@ from typing import Any, NoReturn, TypeVar
 
 import click
 from click.core import ParameterSource
+from msgspec.structs import replace
 
 from orderwire.cli.shell.output import EXIT_FAILED, progress
 
@@ -87,14 +88,16 @@ def session(
     master = chosen_master(master)
     chosen = {**(more or {}), "spark.master": master}
     context = click.get_current_context(silent=True)
-    if context and (memory_mib := context.meta.get(_MEMORY_KEY)):
-        chosen |= {f"spark.{role}.memory": f"{memory_mib}m" for role in ("driver", "executor")}
     settings = SessionSettings(
         name=f"orderwire-{name}", master=master, more=chosen, optimizing=optimizing
     )
+    if context and (memory_mib := context.meta.get(_MEMORY_KEY)):
+        # Even the default size must replace that of Spark's own settings.
+        heaps = {f"spark.{role}.memory": f"{memory_mib}m" for role in ("driver", "executor")}
+        settings = replace(settings, memory_mib=memory_mib, more=chosen | heaps)
     try:
         with spark_session(settings) as spark:
-            if address := spark.sparkContext.uiWebUrl:
+            if not master.startswith("local") and (address := spark.sparkContext.uiWebUrl):
                 progress(f"Spark's UI is at {address}")
             yield spark
     except KeyboardInterrupt:
