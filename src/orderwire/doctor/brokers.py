@@ -104,6 +104,8 @@ class _Rights:
                 lacking.append(Operation.CREATE)
             if lacking:
                 names = " and ".join(each.name.title().replace("_", "") for each in lacking)
+                if topic.error_code == KafkaError.TOPIC_AUTHORIZATION_FAILED:  # nothing is revealed
+                    names = names.replace("DescribeConfigs", "perhaps DescribeConfigs")
                 found.append(f"{names} on the topic {topic.name.replace(_ANY, '*')}")
         return sorted(found, key=lambda each: each.rpartition(" ")[2])
 

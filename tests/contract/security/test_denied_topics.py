@@ -85,6 +85,7 @@ def test_an_acl_that_vanishes_stops_the_ingest_and_leaves_an_unknown_gap(
     with refusal(topic):
         site.ingest()
     done = orderwire("lake", "gaps", f"--lake={site.lake.root}")
+    assert "the ingest has stopped: not authorized" in done.output
     assert (done.exit_code, "status_missing" in done.output, topic in done.output) == (
         1,
         True,

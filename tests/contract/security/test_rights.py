@@ -74,7 +74,7 @@ def test_doctor_tests_each_right_of_an_enrolled_robot_and_of_its_ingest(site):
     own = samples, *_ = [site.own_topic(kind) for kind in kinds]
     site.allow("_orderwire_*")
     (problem,) = doctor(site)
-    assert f"Read and DescribeConfigs on the topic {samples}" in problem
+    assert f"Read and perhaps DescribeConfigs on the topic {samples}" in problem
     site.allow("orderwire_source.*", operations="READ,DESCRIBE_CONFIGS")
     shared = *INTERNAL[:2], "_orderwire_status", "_orderwire_retired"
     check_each(site, [("DescribeConfigs", samples), *(("Read", it) for it in (*own, *shared))])

@@ -1,5 +1,6 @@
 """A table that lacks batches gets them again, and in a fleet it stops no other table."""
 
+import re
 import shutil
 from contextlib import closing
 from unittest.mock import patch
@@ -68,7 +69,8 @@ def test_a_deleted_table_is_filled_again(plant, lost):
     ingest_batches(plant, 3)
     for name in lost.split():
         shutil.rmtree(plant.root / name)
-    assert "tables lack batches" in " ".join(find_gaps(Lake(plant.root)).warnings)
+    (warning,) = find_gaps(Lake(plant.root)).warnings
+    assert re.search(r"of them lack batches, such as (flow, )?heat\. Their rows count", warning)
     plant.ingest()
     check_complete(plant)
 

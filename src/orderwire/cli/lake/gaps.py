@@ -126,6 +126,8 @@ def _selected(
     """Find the gaps, and add an unknown one for each selection that the account lacks."""
     found = find_gaps(lake, sources=sources, topics=topics)
     if _is_empty(found) and not (found.unchecked or lake.tables()):
+        if (lake.root / "_locks").is_dir():
+            raise click.UsageError(f"{lake.root} has no tables yet; read the output of its ingest")
         raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
     report = select(found, start_ns=start_ns, end_ns=end_ns)
     whole = cache(lambda: find_gaps(lake))

@@ -27,6 +27,8 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
 from orderwire.trace.locations import locate
 
+_NAMES_MAX = 5
+
 
 class Contents:
     """The evidence that an ingest's tables, dead letters and stored account provide.
@@ -60,10 +62,14 @@ class Contents:
             account = holdings.after_expiry(holdings.account())
             arrivals = self._recorded(holdings, account)
             staged = holdings.staged_files()
+            lacking = holdings.lacking_tables() if staged is None else []
             listings = concurrently(holdings.root, _listing, holdings.members)
         accounts = [account if staged is not None else changed(account)]
-        if staged is None:
-            self.warnings.append("some tables lack batches, which their ingest reads from the log")
+        if lacking:
+            self.warnings.append(
+                f"{len(lacking)} of them lack batches, such as {', '.join(lacking[:_NAMES_MAX])}. "
+                "Their rows count as deleted until the ingest has read them from the log again"
+            )
         for each in listings:
             accounts.append(each.account)
             self._data += each.data

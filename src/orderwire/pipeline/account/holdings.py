@@ -179,24 +179,31 @@ class Holdings:
             return backfills_of(Lake(self.lake.root.parent), changed_ms)
         return [each for each in backfills_of(self.lake, changed_ms) if each.table == self.table]
 
+    def lacking_tables(self) -> list[str]:
+        """Return the tables of a fleet that lack batches which are no longer staged."""
+        if self.record is None or (fleet := self.record.fleet) is None:
+            return []
+        due = dict(fleet.tables)
+        held = {each.table: fleet_layout.held_batch(each.journal) for each in self.members}
+        if not (self.lake.root / fleet_layout.STAGED / str(self.record.batch)).exists():
+            due |= dict.fromkeys(fleet.staged, self.record.batch)
+        return [name for name, at in held.items() if (-1 if at is None else at) < due.get(name, -1)]
+
     def staged_files(self) -> list[Extent] | None:
         """Return the staged records that a fleet's tables have yet to commit.
 
-        Returns None if a table permanently lacks a batch.
+        Returns None if there are `lacking_tables`.
         """
         if self.record is None or (fleet := self.record.fleet) is None:
             return []
+        if self.lacking_tables():
+            return None
         folder = self.lake.root / fleet_layout.STAGED / str(self.record.batch)
         left = {}
         for member in self.members:
             held = fleet_layout.held_batch(member.journal)
-            held = -1 if held is None else held
-            if held < fleet.tables.get(member.table, -1):
-                return None
-            if held < self.record.batch and (files := fleet.staged.get(member.table)):
-                left[member.table] = files
-        if left and not folder.exists():
-            return None
+            if (held is None or held < self.record.batch) and member.table in fleet.staged:
+                left[member.table] = fleet.staged[member.table]
         return [each for own in find_extents(folder, left).values() for each in own]
 
     def data_files(self) -> list[DataFile]:

@@ -15,7 +15,7 @@ from orderwire.pipeline.account.evidence import Evidence, TopicLog
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.missing_status import unlisted_streams, unread_sources
-from orderwire.pipeline.account.readings import Reading, Readings, status_folder
+from orderwire.pipeline.account.readings import STOPPED, Reading, Readings, status_folder
 from orderwire.pipeline.account.report import ANY_SOURCE, Coverage, Gap, GapReport, unknown
 from orderwire.pipeline.account.subsets import restricted
 from orderwire.pipeline.account.topics import DELETED
@@ -209,7 +209,8 @@ def _derived(
     warnings = []
     if reading.problem:
         gaps += unread_sources(report.coverage)
-        warnings.append(f"the ingest cannot read status records ({reading.problem})")
+        unread = f"the ingest cannot read status records ({reading.problem})"
+        warnings.append(reading.problem if reading.problem.startswith(STOPPED) else unread)
     if silent := _without_status(report.coverage):
         gaps += [gap for gap in unlisted_streams(evidence) if gap.source in silent]
         others = f" and {len(silent) - 1} more" if len(silent) > 1 else ""

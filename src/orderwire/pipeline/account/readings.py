@@ -35,6 +35,8 @@ ARCHIVED_RUNS_MIN = 256
 """An archive file has this many runs, or up to twice as many."""
 OPEN_RUNS_MAX = 2_000
 """Per status topic. A killed program with a generated name never gets a successor."""
+STOPPED = "the ingest has stopped"
+"""Begins the `Reading.problem` of an ingest that was denied any topic."""
 _ARCHIVE = ".past.bin"
 
 

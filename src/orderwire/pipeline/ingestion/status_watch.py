@@ -32,6 +32,7 @@ from orderwire.persistence.status.topics import (
 from orderwire.pipeline.account.changes import ChangeFold, Changes
 from orderwire.pipeline.account.evidence import shown_topic
 from orderwire.pipeline.account.readings import (
+    STOPPED,
     Reading,
     Readings,
     Surveyed,
@@ -114,7 +115,7 @@ class StatusWatch:
         with closing(self), suppress(*FAILURES):
             kind, cause = cause_of(error) if isinstance(error, FAILURES) else ("", "")
             if kind == "TopicAccessError" and self._serial:
-                self._problem = f"it has stopped: {cause}"
+                self._problem = f"{STOPPED}: {cause}"
                 self._store({}, dict(self._logs), self._saved_read_ms, is_first=False)
 
     def close(self) -> None:
