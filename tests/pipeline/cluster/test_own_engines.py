@@ -1,6 +1,7 @@
 """The reference fleet on a team's brokers, Spark cluster and S3, through all its disruptions.
 
-Both kinds of broker must give the rows that the robots have published, and the same gaps.
+Both kinds of broker must give the rows that the robots have published, and the same gaps. One
+case needs both cores for minutes, so only a sweep has the others.
 """
 
 import time
@@ -11,6 +12,7 @@ from fleet_harness import checker, disruptions
 from fleet_harness.own_engines import OwnEngines
 from fleet_harness.traffic import ROBOTS, SCANNING, STOLEN
 from polling import DEADLINE_S
+from sweeps import swept
 
 pytestmark = pytest.mark.needs("maven", "root", "seaweedfs")
 RATE = 0.02
@@ -48,12 +50,10 @@ def check(journal, tables, losses):
     assert (largest["_robot"], len(largest["data"]) >> 20) == (ROBOTS[SCANNING], 63)
 
 
-def test_the_fleet_on_apache_kafka(tmp_path):
-    check(*record_through_disruptions(tmp_path, "apache", allows_without_acl=False))
-
-
+@pytest.mark.serial
 @pytest.mark.parametrize(
-    ("brokers", "allows_without_acl"), [("apache", True), ("orderwire", False), ("orderwire", True)]
+    ("brokers", "allows_without_acl"),
+    [("apache", False), *swept([("apache", True), ("orderwire", False), ("orderwire", True)])],
 )
-def test_other_brokers_and_defaults_give_the_same(tmp_path, brokers, allows_without_acl):
+def test_the_fleet_has_its_rows_and_gaps(tmp_path, brokers, allows_without_acl):
     check(*record_through_disruptions(tmp_path, brokers, allows_without_acl=allows_without_acl))
