@@ -208,16 +208,15 @@ def test_a_lost_position_is_refused(plant, monkeypatch):
 
 
 @only("fleet")
-def test_a_restored_table_of_a_fleet_is_refused_until_accepted(plant):
+@pytest.mark.parametrize(("is_accepted", "stored"), [(False, [0, 1, 2]), (True, [0, 2])])
+def test_a_restored_table_of_a_fleet_is_filled_unless_accepted(plant, is_accepted, stored):
     plant.write(where := plant.add_topic(), 2)
     plant.ingest(rows_max=1)
     Lake(plant.root).delta("heat").restore(1)
-    with pytest.raises(LakeError, match="--accept-deleted-rows"):
-        plant.ingest()
-    plant.ingest(recovery=Recovery(accept_deleted_rows=True))
+    plant.ingest(recovery=Recovery(accept_deleted_rows=is_accepted))
     plant.write(where)
     plant.ingest()
-    assert plant.stored() == [0, 2]
+    assert plant.stored() == stored
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from lake_filters import append
 from lake_harness.gap_commands import run
 from lake_harness.inline_spark import inline_spark
 from lake_harness.plant import Plant
-from lake_harness.recorders import Recorder, listed, totals
+from lake_harness.recorders import Recorder, listed, located, totals
 from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -69,7 +69,7 @@ def test_lost_and_deleted_messages_are_gaps(plant, partitions):
 
 def test_a_corrupt_account_is_rebuilt_from_the_rows(plant, monkeypatch):
     def gaps():
-        return sorted((gap.source, gap.topic, gap.count) for gap in report(plant).gaps)
+        return sorted((gap.source, gap.topic, gap.count) for gap in located(report(plant)))
 
     monkeypatch.setattr(segments, "RECENT_SPANS_MAX", 0)
     first, second = Recorder(plant, 'r"1', shared=True), Recorder(plant, "r2")
