@@ -1,0 +1,1 @@
+"""Reads a lake's tables with DuckDB, for people who wait for the answer. It never writes."""

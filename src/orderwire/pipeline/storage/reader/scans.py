@@ -1,0 +1,26 @@
+"""What a query needs of a table, so that the reader can leave out files."""
+
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+
+class Condition(NamedTuple):
+    """A comparison that every row which matters to the query satisfies."""
+
+    column: str
+    operator: Literal["=", ">=", "<="]
+    values: Sequence[str]
+    """Constant expressions in DuckDB's SQL, which may be null. `=` means one of them."""
+
+
+class Scan(NamedTuple):
+    """One use of a table. The query itself still applies its conditions."""
+
+    table: str
+    columns: Sequence[str]
+    conditions: Sequence[Condition] = ()
+    only_extremes: bool = False
+    """Only the first and the last `_time` of each topic and tag matter, among the matching rows.
+
+    The columns are then some of these three, and the query has no further condition on `_time`.
+    """

@@ -1,0 +1,46 @@
+"""What a translation needs from its connection and from the lake, and what it returns."""
+
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from typing import NamedTuple, Protocol
+
+import pyarrow as pa
+
+from orderwire.pipeline.queries.rows import Columns
+from orderwire.pipeline.storage.reader.scans import Scan
+
+
+class Tables(Protocol):
+    """The tables that a statement may read: the lake's, and those of `information_schema`."""
+
+    def find(self, name: str) -> tuple[str, pa.Schema]:
+        """Return the name for a `Scan`, and the columns. Raises OrderwireError.
+
+        `name` is the statement's, without quotes and with its parts joined by dots. Text ignores
+        case in a table whose resulting name begins with `information_schema.`.
+        """
+
+    def source(self, scan: Scan) -> str:
+        """Return the rows as a subquery in DuckDB's SQL, with instants as TIMESTAMP in UTC."""
+
+
+class Context(NamedTuple):
+    """The circumstances of one statement."""
+
+    tables: Tables
+    time_zone: str
+    """A result of `checked_time_zone`."""
+    now: datetime
+    """The statement's start, with a time zone."""
+    variable: Callable[[str], object]
+    """Returns the value of a reference such as `@@version`."""
+    functions: Mapping[str, object]
+    """The results of calls such as `DATABASE()`, by their names in lower case."""
+
+
+class Translation(NamedTuple):
+    """A query in DuckDB's SQL, whose values are spelled as in MySQL's text protocol."""
+
+    text: str
+    columns: Columns
+    """The types are Spark's, with `timestamp(N)` and `time(N)` for N digits of a second."""
