@@ -32,6 +32,7 @@ NEEDS = {
     "kcat": "kcat",
     "mariadb": "MariaDB's client and ODBC driver, and unixODBC",
     "mosquitto": "Mosquitto and its clients",
+    "mysqld": "MySQL's server",
     "node": "Node.js 22.15 with npm",
     "postgresql": "PostgreSQL",
     "prometheus": "Prometheus",
