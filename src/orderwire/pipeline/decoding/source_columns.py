@@ -49,6 +49,8 @@ class Sourced(NamedTuple):
     """Columns of timestamps or microseconds, the preferred one first."""
     numbers: tuple[pa.Array, pa.Array] | None = None
     """The publishers and their sequence numbers."""
+    is_replayed: np.ndarray | bool = False
+    """Which rows are older than their record, even if that has no mark."""
 
 
 def source_columns(
@@ -76,8 +78,10 @@ def source_columns(
     ]
     rows = slice(None) if record_of_row is None else record_of_row
     # A replayed value was published at an unknown time before its record.
-    is_replayed = has_replay_mark(records, [REPLAYED, SUPERSEDED])
-    received = [np.where(is_replayed, MISSING, each)[rows] for each in record]
+    is_replayed = has_replay_mark(records, [REPLAYED, SUPERSEDED])[rows]
+    if sourced:
+        is_replayed |= sourced.is_replayed
+    received = [np.where(is_replayed, MISSING, each[rows]) for each in record]
     times = row_times(payload, _publisher_times(records)[rows], received)
     if has_time_fields(kind) and not sourced:
         payloads = repeated(records["value"], record_of_row)

@@ -97,7 +97,9 @@ class Batch:
         topics = self.topics.take(records).dictionary_decode()
         values = pa.StructArray.from_arrays([topics, *fields], fields=kinds.arrow_fields(READING))
         stated = [times] if (pc.max(times).as_py() or 0) > 0 else []
-        return Expanded(values, records, [], self._reasons, Sourced(stated))
+        is_replayed = pc.equal(values.field("quality"), REPLAYED).fill_null(False).to_numpy(False)
+        sourced = Sourced(stated, is_replayed=is_replayed)
+        return Expanded(values, records, [], self._reasons, sourced)
 
     def _columns_of(self, leaves: Leaves) -> list[pa.Array]:
         qualities = pa.nulls(len(leaves.records), pa.string())

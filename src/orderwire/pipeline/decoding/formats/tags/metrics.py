@@ -6,7 +6,7 @@ from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
 from orderwire.pipeline.decoding.formats.tags import documents
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.decoding.formats.tags.paths import WHOLE, is_name
-from orderwire.pipeline.decoding.formats.tags.readings import NAMED_READINGS_MAX, Message
+from orderwire.pipeline.decoding.formats.tags.readings import NAMED_READINGS_MAX, REPLAYED, Message
 from orderwire.pipeline.decoding.formats.tags.typed import UNDECODED, as_document
 from orderwire.pipeline.decoding.formats.tags.values import quality_of
 
@@ -16,6 +16,8 @@ _VALUES = [
 ]
 _QUALITIES = {"0": "BAD", "500": "STALE"}
 """The specification's words for the property `Quality`, in which 192 is good."""
+_COMMAND = "command"
+"""The quality of a value that was sent to a device, and is therefore none of its readings."""
 
 
 def read_metrics(message: Message, decoder: MetricRows, record: dict[str, Any]) -> None:
@@ -45,18 +47,23 @@ def _add_metric(message: Message, row: dict[str, Any]) -> None:
         key: documents.parse(row[key]) for key in ("properties", "metadata") if key in row
     }
     code = quality_of(others.get("properties", {}).pop("Quality", None), ("192", "good"))
+    mark = REPLAYED if row.get("is_historical") else None
+    quality = _QUALITIES.get(code, code) if code else mark
+    if row["message_type"].endswith("CMD"):
+        quality = mark = _COMMAND
     time_us = None
     if not _is_will(row):
         stated = as_document(row.get("timestamp"))
         if (time_us := message.time_of("timestamp", stated)) is None:
             others["timestamp"] = stated
-            time_us = message.time_of("timestamp", as_document(row.get("payload_timestamp")))
+            if mark != REPLAYED:  # a historical value is older than its message
+                time_us = message.time_of("timestamp", as_document(row.get("payload_timestamp")))
     if "json_value" in row:
         value = documents.parse(row["json_value"])
     else:
         value = as_document(next((row[key] for key in _VALUES if row.get(key) is not None), None))
-    message.add_whole(tag, value, time_us, code and _QUALITIES.get(code, code))
-    message.add_members(tag, {key: each for key, each in others.items() if each}, time_us)
+    message.add_whole(tag, value, time_us, quality)
+    message.add_members(tag, {key: each for key, each in others.items() if each}, time_us, mark)
 
 
 def _is_will(row: dict[str, Any]) -> bool:

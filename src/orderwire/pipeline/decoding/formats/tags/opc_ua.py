@@ -3,6 +3,7 @@
 A network message holds data set messages, whose `Payload` has the fields. A publisher may leave
 out either header. A field is a plain value, a variant with its type, or a data value with a time
 and a status. Writers often share a topic and the names of their fields, so a tag names the writer.
+A writer's name and id are unique only within its publisher, which either header may state.
 
 Azure's OPC Publisher sends *samples* by default, each with one `Value` of one server's node.
 """
@@ -15,6 +16,9 @@ from orderwire.pipeline.decoding.formats.tags.readings import Message
 from orderwire.pipeline.decoding.formats.tags.values import quality_of
 
 _WRITERS = ("DataSetWriterName", "DataSetWriterId")
+_PUBLISHER = "PublisherId"
+_BEFORE_PUBLISHER = "/json/data/"
+"""In the specification's topic tree, the next level is the id of the topic's only publisher."""
 _STATUSES = ("Status", "StatusCode")
 _TIMES = ("SourceTimestamp", "ServerTimestamp")
 _DISTINCTIVE = (*_TIMES, "UaType")
@@ -26,7 +30,7 @@ _DATA_VALUE = {
 }
 _SEVERITIES = ("Good", "Uncertain", "Bad", "Bad")
 """By the two highest bits of a status code."""
-_NO_WRITER = ""
+_NO_PUBLISHER = ""
 _NO_TIME = None
 _NO_STATUS = None
 
@@ -51,14 +55,15 @@ def _objects(value: Any) -> list[dict[str, Any]]:
 def _is_network_message(members: dict[str, Any]) -> bool:
     if "Messages" not in members or not (listed := _objects(members["Messages"])):
         return False
-    return {"MessageId", "MessageType"} <= members.keys() or any(map(_is_data_set, listed))
+    has_header = _PUBLISHER in members or {"MessageId", "MessageType"} <= members.keys()
+    return has_header or any(map(_is_data_set, listed))
 
 
 def _is_data_set(members: dict[str, Any]) -> bool:
-    has_writer = not members.keys().isdisjoint(_WRITERS)
+    has_origin = not members.keys().isdisjoint((*_WRITERS, _PUBLISHER))
     if not has_members(members.get("Payload")):  # a keep-alive has none
-        return has_writer and {"MessageType", "SequenceNumber"} <= members.keys()
-    return has_writer or _is_bare_payload(members["Payload"])
+        return has_origin and {"MessageType", "SequenceNumber"} <= members.keys()
+    return has_origin or _is_bare_payload(members["Payload"])
 
 
 def _is_sample(members: dict[str, Any]) -> bool:
@@ -75,17 +80,25 @@ def _is_bare_payload(members: dict[str, Any]) -> bool:
     )
 
 
-def read(message: Message, document: Any) -> None:
-    """Add each field as `WRITER.FIELD`, and the other members of the headers by their names."""
+def read(topic: str, message: Message, document: Any) -> None:
+    """Add each field as `PUBLISHER.WRITER.FIELD`, and the headers' other members by their names."""
     for each in _objects(document):
+        publisher = _publisher_of(each, topic)
         if _is_network_message(each):
             for data_set in _objects(each.pop("Messages")):
-                _read_data_set(message, data_set)
-            message.add_members("", each)
+                _read_data_set(message, publisher or _publisher_of(data_set, topic), data_set)
+            message.add_members(publisher, each)
         elif _is_sample(each) and is_name(each["NodeId"]):
             _read_sample(message, each)
         else:
-            _read_data_set(message, each)
+            _read_data_set(message, publisher, each)
+
+
+def _publisher_of(header: dict[str, Any], topic: str) -> str:
+    """Return the id of a header's publisher, unless the topic belongs to that publisher."""
+    stated = header.get(_PUBLISHER)
+    owner = f"/{topic}".partition(_BEFORE_PUBLISHER)[2].partition("/")[0]
+    return str(stated) if is_name(stated) and stated != owner else _NO_PUBLISHER
 
 
 def _read_sample(message: Message, sample: dict[str, Any]) -> None:
@@ -100,12 +113,13 @@ def _read_sample(message: Message, sample: dict[str, Any]) -> None:
     message.add_members(_tag_of(server, node), sample, sent_us)
 
 
-def _read_data_set(message: Message, header: dict[str, Any]) -> None:
+def _read_data_set(message: Message, publisher: str, header: dict[str, Any]) -> None:
     has_payload = type(header.get("Payload")) is dict
     if not has_payload and header.keys().isdisjoint(_WRITERS):
-        _read_fields(message, _NO_WRITER, header, _NO_TIME, _NO_STATUS)
+        _read_fields(message, publisher, header, _NO_TIME, _NO_STATUS)
         return
-    writer = next((str(header.pop(key)) for key in _WRITERS if is_name(header.get(key))), "")
+    own = next((str(header.pop(key)) for key in _WRITERS if is_name(header.get(key))), "")
+    writer = _tag_of(publisher, own) if own else publisher
     sent_us = message.time_of("Timestamp", header.get("Timestamp"))
     if has_payload and header["Payload"]:
         start = len(message.readings)

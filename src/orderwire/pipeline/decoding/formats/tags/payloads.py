@@ -139,7 +139,7 @@ def named_reader(
     if shapes := [each for each in known if lists.matches(each, document)]:
         return partial(lists.read, shapes)
     if opc_ua.matches(document):
-        return opc_ua.read
+        return partial(opc_ua.read, topic)
     if senml.matches(document):
         return senml.read
     if thingsboard.matches_device(document, topic):

@@ -25,6 +25,7 @@ NAMED_READINGS_MAX = 200_000
 EXPANSION_MAX = 100
 """How many times longer than a payload its tags may be together. It bounds a batch's memory."""
 REPLAYED = "replayed"
+"""The quality of a value that is older than its record, and valid only at a time of its own."""
 
 
 class Reading(msgspec.Struct, gc=False):
