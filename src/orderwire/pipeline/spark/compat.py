@@ -3,6 +3,7 @@
 import gc
 import socket
 import subprocess
+import threading
 from typing import TYPE_CHECKING, Any
 
 import pyspark
@@ -58,6 +59,7 @@ SESSION_SETTINGS = {} if HAS_ADMISSION_CONTROL else {_AVAILABLE_NOW_WRAPPER: "tr
 """What Orderwire's own sessions need on this version."""
 
 _IN_UTC: dict[str, Any] = {"timezone": "UTC"} if VERSION >= (4, 2) else {"timestamp_utc": True}
+_starting_callbacks = threading.Lock()
 
 
 def has_jvm(spark: SparkSession) -> bool:
@@ -198,7 +200,8 @@ def start_callback_server(spark: SparkSession) -> None:
     """Let the JVM call Python objects."""
     from pyspark.java_gateway import ensure_callback_server_started  # needs Py4J
 
-    ensure_callback_server_started(spark.sparkContext._gateway)  # type: ignore[no-untyped-call]
+    with _starting_callbacks:  # PySpark would let another thread use a half-started server
+        ensure_callback_server_started(spark.sparkContext._gateway)  # type: ignore[no-untyped-call]
 
 
 def worker_python(context: "pyspark.SparkContext") -> str:

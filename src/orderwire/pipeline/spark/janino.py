@@ -2,16 +2,25 @@
 
 from functools import lru_cache
 from pathlib import Path
+from threading import RLock
 from typing import Any
 
+_compiling = RLock()
+"""Two copies of a class are different types to Java, so each must be compiled only once."""
 
-@lru_cache(maxsize=8)
+
 def compiled_class(jvm: Any, source: Path, uses: Path | None = None) -> Any:
     """Return the class that has the file's name. Executors cannot load it. Raises Py4JJavaError.
 
     The compiler is Spark's own Janino, which has neither generics nor lambdas. The source may
     refer to the public members of the file that it `uses`.
     """
+    with _compiling:
+        return _compiled(jvm, source, uses)
+
+
+@lru_cache(maxsize=8)
+def _compiled(jvm: Any, source: Path, uses: Path | None) -> Any:
     compiler = jvm.org.codehaus.janino.SimpleCompiler()
     if uses is not None:
         compiler.setParentClassLoader(compiled_class(jvm, uses).getClassLoader())
