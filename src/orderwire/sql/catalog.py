@@ -1,5 +1,6 @@
 """The lake as MySQL describes a database: `information_schema`, and the results of SHOW."""
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -9,9 +10,14 @@ from mysql_mimic.charset import Collation
 from mysql_mimic.constants import INFO_SCHEMA
 
 from orderwire.kernel import OrderwireError
-from orderwire.pipeline.queries.names import DATABASE, find_table, table_names, unknown_table
+from orderwire.pipeline.queries.names import (
+    DATABASE,
+    VirtualTables,
+    find_table,
+    table_names,
+    unknown_table,
+)
 from orderwire.pipeline.queries.rows import Columns
-from orderwire.pipeline.queries.statements import VirtualTables, table_columns
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.sql.dialect import quoted_name
 from orderwire.sql.errors import Code, SqlError
@@ -48,6 +54,16 @@ _EMPTY = {
     "STATUS": ("Variable_name", "Value"),
     "WARNINGS": ("Level", "Code", "Message"),
 }
+_SPARK_TYPES = {
+    "bool": "boolean",
+    "int8": "tinyint",
+    "int16": "smallint",
+    "int32": "int",
+    "int64": "bigint",
+    "date32": "date",
+    "list": "array",
+}
+"""By the first word of Arrow's names. The other types have the same name, or are text."""
 _Row = Mapping[str, object]
 
 
@@ -58,16 +74,33 @@ def check_database(name: str | None) -> None:
 
 
 def information_schema(lake: Lake) -> VirtualTables:
-    """Return the tables, for Spark to query. Those about keys, views and the like are empty."""
+    """Return the tables to query. Those about keys, views and the like are empty."""
     return {f"information_schema.{name}": partial(_information, lake, name) for name in _SCHEMAS}
+
+
+def table_named(lake: Lake, name: str) -> str:
+    """Return the table that a name means, with or without the database. Raises OrderwireError."""
+    database, _, unqualified = name.partition(".")
+    table = find_table(lake, name)
+    if table is None and database.lower() == DATABASE:
+        table = find_table(lake, unqualified)
+    if table is None:
+        raise SqlError(str(unknown_table(lake, name)), Code.UNKNOWN_TABLE)
+    lake.declare(table)
+    return table
 
 
 def columns_of(lake: Lake, name: str) -> Columns:
     """Return a table's columns. Raises OrderwireError."""
-    table = find_table(lake, name) or find_table(lake, name.removeprefix(f"{DATABASE}."))
-    if table is None:
-        raise SqlError(str(unknown_table(lake, name)), Code.UNKNOWN_TABLE)
-    return table_columns(lake, table)
+    return [(each.name, _spark_type(each.type)) for each in lake.schema(table_named(lake, name))]
+
+
+def _spark_type(kind: pa.DataType) -> str:
+    """Return as much of the name as `mysql_type` needs."""
+    if pa.types.is_decimal(kind):
+        return f"decimal({kind.precision},{kind.scale})"
+    word = re.split(r"\W", str(kind))[0].rpartition("_")[2]
+    return _SPARK_TYPES.get(word, word)
 
 
 def shown(lake: Lake, kind: str, table: str = "", *, full: bool = False) -> pa.Table:
@@ -124,7 +157,7 @@ def _rows(lake: Lake, name: str) -> Iterator[_Row]:
         for table in table_names(lake):
             # An unreadable table must not hide the others. A query of it reports the cause.
             with suppress(OrderwireError):
-                yield from _column_rows(table, table_columns(lake, table))
+                yield from _column_rows(table, columns_of(lake, table))
     elif name == "character_sets":
         yield {"character_set_name": "utf8mb4", "default_collate_name": _COLLATION, "maxlen": 4}
     elif name == "collations":

@@ -56,7 +56,7 @@ class Connection:
         self._access = access
         self._others = others
         self._session = SqlSession(engine, number, self._kill)
-        self._prepared = PreparedStatements()
+        self._prepared = PreparedStatements(is_mysql=engine.is_mysql)
         self._killed = asyncio.Event()
 
     async def serve(self) -> None:
@@ -138,7 +138,7 @@ class Connection:
 
     async def _reset(self) -> None:
         await self._session.reset()
-        self._prepared = PreparedStatements()
+        self._prepared = PreparedStatements(is_mysql=self._engine.is_mysql)
         await self._stream.write(_OK)
 
     async def _execute(self, text: str, encoded: Callable[[Rows], Iterator[list[bytes]]]) -> None:

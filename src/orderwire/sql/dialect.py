@@ -1,13 +1,15 @@
-"""Respells for Spark those parts of MySQL's dialect that tools generate. The rest stays as it is.
+"""Splits a statement into tokens, and respells for Spark the parts of MySQL that tools generate.
 
-A full translation would change the meaning of Spark's own SQL, which `lake sql` and the manual use.
+The rest stays as it is, because Spark's dialect keeps the meaning of Spark's own SQL.
 Nothing here is a safeguard: the plan of the resulting text is checked.
 """
 
+import math
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from decimal import Decimal
+from typing import NamedTuple
 
 from orderwire.sql.errors import SqlError
 from orderwire.sql.limits import NESTING_MAX
@@ -23,8 +25,12 @@ _TOKEN = re.compile(
     """,
     re.VERBOSE | re.DOTALL | re.IGNORECASE,
 )
+_COMMENT = re.compile(r"(?:--|#)[^\n]*|/\*(?:!(\d{5,6})?(.*?)|.*?)\*/", re.DOTALL)
+_VERSION = 80029
+"""The release of MySQL that the service claims to be, as comments spell it."""
 _ESCAPES = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a"}
 _ESCAPES |= {"%": r"\%", "_": r"\_"}
+_DECIMAL_DIGITS_MAX = 81
 _CASTS = {"signed": "BIGINT", "unsigned": "BIGINT", "char": "STRING", "datetime": "TIMESTAMP"}
 _COLLATION = re.compile(r"utf8(?:mb[34])?_\w*?(ci|cs|bin)")
 _ODBC_LITERALS = {"d": "DATE", "ts": "TIMESTAMP"}
@@ -73,6 +79,30 @@ class Token:
         return self.text.lower()
 
 
+class Statement(NamedTuple):
+    """A query, with what it may use of its connection."""
+
+    tokens: Sequence[Token]
+    variable: Callable[[str], object]
+    """Returns the value of a reference such as `@@version`."""
+    functions: Mapping[str, object]
+    """The results of calls such as `DATABASE()`, by their names in lower case."""
+
+
+def uncommented(statement: str) -> str:
+    """Return a statement with the contents of comments that MySQL executes, like `/*! FULL */`."""
+
+    def content(comment: re.Match[str]) -> str:
+        if int(comment[1] or 0) > _VERSION:
+            raise SqlError(f"the comment {comment[0][:40]} is for a newer MySQL than 8.0.29")
+        return comment[0] if comment[2] is None else f" {comment[2]} "
+
+    def replaced(token: re.Match[str]) -> str:
+        return _COMMENT.sub(content, token["space"]) + token[0][len(token["space"]) :]
+
+    return _TOKEN.sub(replaced, statement) if "/*!" in statement else statement
+
+
 def tokens(statement: str) -> list[Token]:
     """Split a statement by MySQL's rules, without its final semicolon. Raises SqlError."""
     found = []
@@ -108,7 +138,7 @@ def quoted_name(name: str) -> str:
 
 
 def literal(value: object) -> str:
-    """Return an expression with exactly this value, whatever characters it has."""
+    """Return Spark's expression with exactly this value, whatever characters it has."""
     match value:
         case None:
             return "NULL"
@@ -122,6 +152,8 @@ def literal(value: object) -> str:
             return f"TIMESTAMP '{value}'"
         case date():
             return f"DATE '{value}'"
+        case timedelta():
+            raise ValueError("Spark has no type TIME; send text")
     text = str(value)
     try:
         text.encode()
@@ -130,11 +162,29 @@ def literal(value: object) -> str:
     return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
 
-def bound(statement: Sequence[Token], parameters: Sequence[object]) -> str:
+def mysql_literal(value: object) -> str:
+    """Like `literal`, in MySQL's dialect. Raises ValueError for a number that MySQL lacks."""
+    match value:
+        case float() if math.isfinite(value):
+            text = repr(value) if "e" in repr(value) else f"{value!r}e0"
+        case Decimal() if abs(value.adjusted()) <= _DECIMAL_DIGITS_MAX:
+            text = format(value, "f")
+        case float() | Decimal():
+            raise ValueError(f"MySQL has no number {value}")
+        case timedelta():
+            seconds, micros = divmod(abs(value) // timedelta(microseconds=1), 1_000_000)
+            clock = f"{seconds // 3_600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
+            fraction = f".{micros:06}" if micros else ""
+            return f"TIME '{'-' if value < timedelta() else ''}{clock}{fraction}'"
+        case _:
+            return literal(value)
+    return f"({text})" if text.startswith("-") else text
+
+
+def bound(statement: Sequence[Token], literals: Iterator[str]) -> str:
     """Return a prepared statement with a literal in place of each question mark."""
-    values = iter(parameters)
     return "".join(
-        each.space + (f" {literal(next(values))} " if each.text == "?" else each.text)
+        each.space + (f" {next(literals)} " if each.text == "?" else each.text)
         for each in statement
     )
 

@@ -1,185 +1,163 @@
-"""Runs the service's queries on Spark: a few at a time, within limits, and cancellably.
+"""Runs the service's queries: a few at a time, within limits, and cancellably.
 
-Each worker is a thread with its own Spark session and its own pool of Spark's fair scheduler, so a
-short query does not wait for all tasks of a long one. Connections own nothing in the JVM.
+Each worker is a thread. A `Backend` does the work of one dialect.
 """
 
 import asyncio
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
-from typing import Any
+from typing import Protocol, TypeVar
 
 import msgspec
+from mysql_mimic.errors import MysqlError
 
 from orderwire.aio.monitoring.families import Family, by, counter, gauge
-from orderwire.pipeline.queries.names import UnknownTableError
-from orderwire.pipeline.queries.results import ResultTooLargeError, stored_rows
-from orderwire.pipeline.queries.rows import Rows
-from orderwire.pipeline.queries.statements import LakeSession, VirtualTables, worker_settings
-from orderwire.pipeline.spark.failures import FAILURES, MISUSED, cause_of
-from orderwire.pipeline.spark.pools import JVM_ERRORS, JobGroup, is_stopped
-from orderwire.pipeline.spark.user_settings import user_settings
+from orderwire.kernel import OrderwireError
+from orderwire.pipeline.queries.names import VirtualTables, table_names
+from orderwire.pipeline.queries.rows import ResultTooLargeError, Rows
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.sql import allowed
-from orderwire.sql.errors import Code, QueryError, SqlError
-from orderwire.sql.limits import CANCEL_S, WAITING_MAX, Limits
+from orderwire.sql.dialect import Statement
+from orderwire.sql.errors import Code, OutOfMemoryError, SqlError
+from orderwire.sql.limits import (
+    CANCEL_S,
+    PROBE_S,
+    PROBES_FAILED_MAX,
+    UNLIMITED,
+    WAITING_MAX,
+    Limits,
+)
 
-_SPARK_SETTINGS = {
-    "spark.scheduler.mode": "FAIR",
-    "spark.sql.runSQLOnFiles": "false",
-    # A task that exhausts the heap fails only its own query.
-    "spark.executor.killOnFatalError.depth": "0",
-    # Sessions then share the code that Spark generates.
-    "spark.sql.artifact.isolation.enabled": "false",
-    "spark.python.sql.dataFrameDebugging.enabled": "false",
-}
-_SPARK_DEFAULTS = {
-    "spark.ui.enabled": "false",  # it would show and cancel queries without a login
-    "spark.sql.ui.explainMode": "simple",
-    # Spark keeps these histories and caches even without its UI.
-    "spark.sql.ui.retainedExecutions": "10",
-    "spark.ui.retainedJobs": "20",
-    "spark.ui.retainedStages": "20",
-    "spark.ui.retainedTasks": "1000",
-    "spark.sql.parser.manageParserCaches": "true",
-    "spark.sql.parser.parserDfaCacheFlushRatio": "20",
-    "spark.cleaner.periodicGC.interval": "5min",
-}
-_FAILURES = (*FAILURES, *JVM_ERRORS)
+_LOG = logging.getLogger(__name__)
 _CHECK_S = 1.0
-_TASKS_POLL_S = 0.05
-_WARM_UP = "SELECT id DIV 2, avg(id) FROM range(4) WHERE id > 0 GROUP BY 1 ORDER BY 1"
-
-
-def spark_settings(master: str) -> dict[str, str]:
-    """Return the settings of the service's Spark."""
-    given = user_settings()
-    defaults = _SPARK_DEFAULTS | worker_settings(master)
-    return {name: given.get(name, value) for name, value in defaults.items()} | _SPARK_SETTINGS
+_CANCEL_POLL_S = 0.05
+_T = TypeVar("_T")
 
 
 class Query(msgspec.Struct, frozen=True):
-    """A statement in Spark's SQL."""
+    """A query with its circumstances."""
 
-    text: str
+    statement: Statement | str
+    """A client's statement, or a text that needs nothing of a connection."""
     time_zone: str = "UTC"
     virtual: VirtualTables = {}
-    limits: Limits | None = None
+    limits: Limits = UNLIMITED
     first_rows: int | None = None
     """The client wants only this many."""
 
 
-class _Worker:
-    def __init__(self, spark: Any, lake: Lake, name: str) -> None:
-        self.thread = ThreadPoolExecutor(1, name)
-        self._spark = spark
-        self._lake = lake
-        self.name = name
-        self._session: LakeSession | None = None
+class Job(Protocol):
+    """One execution of a query."""
 
-    def run(self, query: Query, group: JobGroup) -> Rows:
+    def run(self) -> Rows:
+        """Return the complete result. Raises OrderwireError; any other exception is a bug."""
+
+    def cancel(self) -> bool:
+        """Stop the work, and return whether some runs outside `run`. Another thread repeats it."""
+
+
+class Backend(Protocol):
+    """Executes the queries of one dialect."""
+
+    lake: Lake
+    is_mysql: bool
+    probe: str
+    """A query without a table, which succeeds if the backend works."""
+
+    def job(self, query: Query, worker: str) -> Job:
+        """Return a job that has not started. A worker runs one at a time."""
+
+    def problem(self) -> str | None:
+        """Return why only a restart can help, if that is so."""
+
+
+class _Worker:
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.thread = ThreadPoolExecutor(1, name)
+
+    def run(self, job: Job, limits: Limits) -> Rows:
         """A Java exception gets its text from the JVM, so it must not leave this thread."""
         try:
-            return self._run(query, group)
-        except SqlError:
+            return job.run()
+        except ResultTooLargeError as error:
+            limit = f"{limits.mib:,} MiB (--max-mib)"
+            if error.args[0] == "rows":
+                limit = f"{limits.rows:,} rows (--max-rows)"
+            raise SqlError(
+                f"the result exceeds the limit of {limit}; select less, aggregate, or add LIMIT",
+                Code.RESULT_TOO_LARGE,
+            ) from None
+        except (OrderwireError, MysqlError):
             raise
-        except _FAILURES as error:
-            raise _explained(error, query) from None
-
-    def _run(self, query: Query, group: JobGroup) -> Rows:
-        group.enter()
-        self._session = self._session or LakeSession(self._spark, self._lake, allowed.check)
-        result = self._session.run(query.text, query.time_zone, query.virtual)
-        if query.first_rows is not None:
-            result = result.limit(query.first_rows)
-        if query.limits is None:
-            return stored_rows(result, query.time_zone)
-        return stored_rows(result, query.time_zone, query.limits.rows, query.limits.mib << 20)
-
-
-def _explained(error: Exception, query: Query) -> SqlError:
-    if isinstance(error, ResultTooLargeError):
-        assert query.limits is not None
-        limit = f"{query.limits.mib:,} MiB (--max-mib)"
-        if error.args[0] == "rows":
-            limit = f"{query.limits.rows:,} rows (--max-rows)"
-        return SqlError(
-            f"the result exceeds the limit of {limit}; select less, aggregate, or add LIMIT",
-            Code.RESULT_TOO_LARGE,
-        )
-    stopped = SqlError("Spark has stopped; retry once the service has restarted", Code.FAILED)
-    if isinstance(error, ConnectionError) or not isinstance(error, FAILURES):
-        return stopped
-    try:
-        kind, sentence = cause_of(error)
-    except JVM_ERRORS:
-        return stopped
-    if kind == "SparkMemoryError":
-        return SqlError(
-            "the query ran out of memory; select less, or raise the service's --memory-mib",
-            Code.FAILED,
-        )
-    if isinstance(error, UnknownTableError):
-        return QueryError(kind, sentence, Code.UNKNOWN_TABLE)
-    return QueryError(kind, sentence, Code.INVALID if kind in MISUSED else Code.FAILED)
+        except Exception:
+            _LOG.exception("a query has failed with an unexpected error")
+            message = "the query has failed with an unexpected error; the log has the cause"
+            raise SqlError(message, Code.FAILED) from None
 
 
 class Engine:
     """The queries of all clients. Use it on one event loop, and close it."""
 
-    def __init__(self, spark: Any, lake: Lake, limits: Limits) -> None:
-        self.lake = lake
+    def __init__(self, backend: Backend, limits: Limits) -> None:
+        self.lake = backend.lake
+        self.is_mysql = backend.is_mysql
         self.limits = limits
         self.waiting = 0
-        self._spark = spark
+        self.unready: list[str] = []
+        """Why queries fail at present, as `failure` has found."""
+        self._backend = backend
         self._control = ThreadPoolExecutor(1, "sql-control")
-        self._workers = [_Worker(spark, lake, f"sql-{each}") for each in range(limits.queries)]
+        self._workers = [_Worker(f"sql-{each}") for each in range(limits.queries)]
         self._idle = list(self._workers)
         self._vacancies = asyncio.Semaphore(limits.queries)
         self._ending: dict[asyncio.Task[None], float] = {}
         """Queries that were cancelled or have failed, with the time by which they must stop."""
         self._outcomes = Counter({"ok": 0, "error": 0})
+        self._has_failed = asyncio.Event()
 
     @property
     def running(self) -> int:
-        """The number of queries that occupy Spark."""
+        """The number of queries that occupy a worker."""
         return len(self._workers) - len(self._idle)
 
-    async def warm_up(self) -> None:
-        """Load Spark's classes, which takes several seconds."""
-        (await self._run(Query(_WARM_UP))).close()
+    async def probe(self) -> None:
+        """Run a small query. The first one takes Spark several seconds. Raises OrderwireError."""
+        (await self._run(Query(self._backend.probe))).close()
 
     async def run(self, query: Query) -> Rows:
-        """Return a complete result. Cancelling this call cancels the job. Raises SqlError."""
+        """Return a complete result. Cancelling this call cancels the job. Raises OrderwireError."""
         outcome = "error"
         try:
-            async with asyncio.timeout(query.limits.seconds if query.limits else None):
+            async with asyncio.timeout(query.limits.seconds):
                 rows = await self._run(query)
             outcome = "ok"
             return rows
         except TimeoutError:
-            assert query.limits is not None
             raise SqlError(
                 f"the query exceeded the time limit of {query.limits.seconds:g} s (--max-seconds), "
                 "which includes waiting for other queries; select a shorter range",
                 Code.TIMEOUT,
             ) from None
+        except OrderwireError as error:
+            if getattr(error, "code", Code.FAILED) == Code.FAILED:
+                self._has_failed.set()
+            raise
         finally:
             self._outcomes[outcome] += 1
 
     async def _run(self, query: Query) -> Rows:
         worker = await self._acquire()
-        group = JobGroup(self._spark, worker.name)
-        result = asyncio.wrap_future(worker.thread.submit(worker.run, query, group))
+        job = self._backend.job(query, worker.name)
+        result = asyncio.wrap_future(worker.thread.submit(worker.run, job, query.limits))
         try:
             await asyncio.wait([result])
             rows = result.result()
         except BaseException:
-            ending = asyncio.create_task(self._end(worker, group, result))
+            ending = asyncio.create_task(self._end(worker, job, result))
             self._ending[ending] = time.monotonic() + CANCEL_S
             ending.add_done_callback(self._ending.pop)
             raise
@@ -204,28 +182,60 @@ class Engine:
         self._idle.append(worker)
         self._vacancies.release()
 
-    async def _end(self, worker: _Worker, group: JobGroup, result: asyncio.Future[Rows]) -> None:
+    async def _end(self, worker: _Worker, job: Job, result: asyncio.Future[Rows]) -> None:
         """Release the worker once nothing of its query runs any more."""
         result.add_done_callback(_discard)
-        with suppress(*JVM_ERRORS):  # `failure` reports a dead JVM
-            await self._call(group.cancel)
-            await asyncio.wait([result])
-            while await self._call(group.has_tasks):
-                await asyncio.sleep(_TASKS_POLL_S)
+        while not result.done():  # DuckDB forgets an interrupt that comes before its query
+            await self._call(job.cancel)
+            await asyncio.wait([result], timeout=_CANCEL_POLL_S)
+        while await self._call(job.cancel):
+            await asyncio.sleep(_CANCEL_POLL_S)
         self._release(worker)
 
-    async def _call(self, function: Callable[[], object]) -> object:
+    async def _call(self, function: Callable[[], _T]) -> _T:
         return await asyncio.wrap_future(self._control.submit(function))
 
     async def failure(self) -> str:
         """Wait until only a restart can help, and return the reason."""
-        has_stopped = partial(is_stopped, self._spark)
-        with suppress(*JVM_ERRORS):  # including the timeout
-            while not await asyncio.wait_for(self._call(has_stopped), CANCEL_S):
+        problem = self._backend.problem
+        probing = asyncio.create_task(self._keep_probing())
+        try:
+            while not (reason := await asyncio.wait_for(self._call(problem), CANCEL_S)):
                 if any(time.monotonic() > deadline for deadline in self._ending.values()):
-                    return f"a cancelled query has not stopped within {CANCEL_S:g} s"
-                await asyncio.sleep(_CHECK_S)
-        return "Spark's JVM has ended or does not respond, possibly for lack of memory"
+                    reason = f"a cancelled query has not stopped within {CANCEL_S:g} s"
+                    break
+                await asyncio.wait([probing], timeout=_CHECK_S)
+                if probing.done():
+                    reason = probing.result()
+                    break
+        except TimeoutError:
+            reason = f"the query engine has not responded for {CANCEL_S:g} s"
+        finally:
+            probing.cancel()
+        self.unready = [reason]
+        return reason
+
+    async def _keep_probing(self) -> str:
+        """Probe regularly, and after a query has failed. Return once the probe keeps failing."""
+        failures = 0
+        while failures < PROBES_FAILED_MAX:
+            await asyncio.sleep(_CHECK_S)
+            if not self.unready:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._has_failed.wait(), PROBE_S)
+            self._has_failed.clear()
+            try:
+                await self.probe()
+                failures = 0
+                await asyncio.to_thread(any, table_names(self.lake))
+                self.unready = []
+            except OSError as error:  # a restart would not help
+                self.unready = [f"cannot read the lake: {error}"]
+            except SqlError as error:
+                if error.code != Code.BUSY and not isinstance(error, OutOfMemoryError):
+                    failures += 1
+                    self.unready = [f"no query can run: {error}"]
+        return self.unready[0]
 
     def metrics(self) -> list[Family]:
         """Return the numbers of queries."""

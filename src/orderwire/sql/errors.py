@@ -45,3 +45,11 @@ class QueryError(SqlError):
         super().__init__(message, code)
         self.kind = kind
         """The class name of the cause."""
+
+
+class OutOfMemoryError(SqlError):
+    """A query needs more memory than the others have left."""
+
+    def __init__(self) -> None:
+        message = "the query ran out of memory; select less, or raise the service's --memory-mib"
+        super().__init__(message, Code.FAILED)

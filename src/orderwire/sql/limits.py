@@ -19,6 +19,10 @@ SEND_S = 600.0
 """A client that reads none of its result for this long is disconnected."""
 CANCEL_S = 60.0
 """If a cancelled query still runs after this time, only a restart frees its core."""
+PROBE_S = 60.0
+"""How often the service tries a query of its own, unless a client's query fails sooner."""
+PROBES_FAILED_MAX = 3
+"""The service exits after this many of them have failed in a row."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -28,6 +32,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """From a query's arrival until its result is complete."""
     rows: int = 2_000_000
     mib: int = 512
-    """The size of a result as JSON."""
+    """The size of a result as text."""
     queries: int = 4
     """Queries that run at the same time."""
+
+
+UNLIMITED = Limits(seconds=1e9, rows=1 << 62, mib=1 << 42)

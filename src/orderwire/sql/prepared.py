@@ -6,7 +6,7 @@ mysql-mimic's own would paste a parameter into the statement without escaping it
 import io
 import struct
 from collections import defaultdict
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from itertools import count
 
@@ -48,7 +48,8 @@ class _Statement:
 class PreparedStatements:
     """The prepared statements of one connection. Each method takes the payload of its command."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_mysql: bool = False) -> None:
+        self._is_mysql = is_mysql
         self._statements: dict[int, _Statement] = {}
         self._ids = count(1)
 
@@ -69,7 +70,8 @@ class PreparedStatements:
                 f"{PREPARED_BYTES_MAX >> 20} MiB in all; close some",
                 Code.TOO_MANY_PREPARED,
             )
-        statement = _Statement(decoded(data))
+        text = decoded(data)
+        statement = _Statement(dialect.uncommented(text) if self._is_mysql else text)
         number = next(self._ids)
         if statement.parameters > _PARAMETERS_MAX:
             raise SqlError(f"a statement may have {_PARAMETERS_MAX:,} parameters")
@@ -105,7 +107,9 @@ class PreparedStatements:
                     f"the parameters exceed the limit of {STATEMENT_BYTES_MAX:,} bytes",
                     Code.PACKET_TOO_LARGE,
                 )
-            return dialect.bound(dialect.tokens(statement.text), _parameters(statement, packet))
+            literal = dialect.mysql_literal if self._is_mysql else dialect.literal
+            literals = map(literal, _parameters(statement, packet))
+            return dialect.bound(dialect.tokens(statement.text), literals)
         except (ValueError, ArithmeticError, IndexError) as error:
             raise SqlError(f"a parameter is invalid: {error}", Code.MALFORMED_PACKET) from None
         finally:
@@ -151,5 +155,8 @@ def _value(packet: io.BytesIO, kind: ColumnType, *, is_signed: bool) -> object:
                 raise ValueError(f"{number} is no decimal")
             return number
         case ColumnType.TIME:
-            raise ValueError("Spark has no type TIME; send text")
+            fields = struct.unpack("<?IBBBI", read_str_len(packet).ljust(12, b"\0"))
+            is_negative, days, hours, minutes, seconds, micros = fields
+            span = timedelta(days, hours * 3_600 + minutes * 60 + seconds, micros)
+            return -span if is_negative else span
     return decoded(read_str_len(packet))

@@ -23,13 +23,13 @@ _NUMBER_MAX = 2**31 - 1
 
 
 class Server:
-    """Serves MySQL's clients on a listening socket, and `orderwire lake sql` on a local one."""
+    """Serves MySQL's clients on a listening socket, and lends a Spark to `orderwire lake sql`."""
 
     def __init__(self, engine: Engine, access: Access, listener: socket.socket) -> None:
         self._engine = engine
         self._access = access
         self._listener = listener
-        self._local = local.listener(engine.lake)
+        self._local = None if engine.is_mysql else local.listener(engine.lake)
         self._connections: dict[int, Connection] = {}
         self._number = 0
 

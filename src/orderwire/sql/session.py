@@ -1,4 +1,4 @@
-"""The statements of one connection. Those about the connection and the catalog need no Spark."""
+"""The statements of one connection. Those about the connection and the catalog need no worker."""
 
 import asyncio
 import fnmatch
@@ -18,11 +18,10 @@ from sqlglot import exp
 from sqlglot.errors import SqlglotError
 
 from orderwire.pipeline.decoding.spellings import zone_named
-from orderwire.pipeline.queries.names import DATABASE
+from orderwire.pipeline.queries.names import DATABASE, VirtualTables
 from orderwire.pipeline.queries.rows import Rows
-from orderwire.pipeline.queries.statements import VirtualTables
 from orderwire.sql import catalog, catalog_queries, dialect
-from orderwire.sql.dialect import Token
+from orderwire.sql.dialect import Statement, Token
 from orderwire.sql.engine import Engine, Query
 from orderwire.sql.errors import SqlError
 from orderwire.sql.limits import PARSED_CHARACTERS_MAX
@@ -32,7 +31,7 @@ _UTC_OFFSET = "selecttimediff(now(),utc_timestamp())"
 """Connector/NET, which Power BI and Excel use, sends this when it connects."""
 _TRANSACTION = re.compile(r"(begin|commit|rollback)( work)?|start transaction[ a-z,]*")
 _OTHER_QUOTING = re.compile("ansi|no_backslash_escapes", re.IGNORECASE)
-_SPARK_LIMIT_MAX = 2**31 - 1
+_LIMIT_MAX = 2**31 - 1
 _Statement = TypeVar("_Statement", exp.Set, exp.Show)
 
 
@@ -44,14 +43,14 @@ class SqlSession(Session):  # type: ignore[misc]
 
         `kill` takes a connection's number, and whether to end only its query.
         """
-        super().__init__(new_variables())
+        super().__init__(new_variables(is_mysql=engine.is_mysql))
         self._engine = engine
         self._number = number
         self._kill = kill
 
     async def reset(self) -> None:
         """Restore the variables, as a connection pool requests."""
-        self.variables = new_variables()
+        self.variables = new_variables(is_mysql=self._engine.is_mysql)
 
     async def use(self, database: str) -> None:
         """Handle USE. Raises SqlError for any database but the lake."""
@@ -59,7 +58,8 @@ class SqlSession(Session):  # type: ignore[misc]
 
     async def execute(self, text: str) -> Rows | None:
         """Return a statement's rows, if it has any. Raises OrderwireError, MysqlError."""
-        tokens = await asyncio.to_thread(dialect.tokens, text)
+        is_short = len(text) <= PARSED_CHARACTERS_MAX
+        tokens = self._tokens(text) if is_short else await asyncio.to_thread(self._tokens, text)
         words = [each.word for each in tokens]
         if not words or _TRANSACTION.fullmatch(" ".join(words)):
             return None
@@ -87,11 +87,16 @@ class SqlSession(Session):  # type: ignore[misc]
                 )
             case _:
                 virtual = catalog.information_schema(self._engine.lake)
-                return self._constants(tokens) or await self._on_spark(tokens, virtual)
+                return self._constants(tokens) or await self._run(tokens, virtual)
         return None
 
+    def _tokens(self, text: str) -> list[Token]:
+        return dialect.tokens(dialect.uncommented(text) if self._engine.is_mysql else text)
+
     def _variable(self, reference: str) -> object:
-        value = self.variables.get_variable(reference.removeprefix("@@").rpartition(".")[2])
+        scope, _, name = reference.removeprefix("@@").lower().rpartition(".")
+        variables = self.variables.global_variables if scope == "global" else self.variables
+        value = variables.get_variable(name)
         return int(value) if isinstance(value, bool) else value
 
     def _functions(self) -> dict[str, object]:
@@ -103,7 +108,7 @@ class SqlSession(Session):  # type: ignore[misc]
         }
 
     def _constants(self, tokens: Sequence[Token]) -> Rows | None:
-        """Answer `SELECT 1` or `SELECT @@version`, so that clients connect while Spark is busy."""
+        """Answer `SELECT 1` or `SELECT @@version`, so that clients connect to a busy service."""
         if tokens[0].word != "select":
             return None
         has_limit = [each.word for each in tokens[-2:]] == ["limit", "1"]
@@ -128,16 +133,17 @@ class SqlSession(Session):  # type: ignore[misc]
             row.append(value)
         return Rows.of(columns, [row]) if row else None
 
-    async def _on_spark(self, tokens: Sequence[Token], virtual: VirtualTables) -> Rows:
-        tokens = await asyncio.to_thread(catalog_queries.rewritten, tokens)
-        text = await asyncio.to_thread(dialect.for_spark, tokens, self._variable, self._functions())
+    async def _run(self, tokens: Sequence[Token], virtual: VirtualTables) -> Rows:
+        if any("information_schema" in each.word for each in tokens):
+            tokens = await asyncio.to_thread(catalog_queries.rewritten, tokens)
+        statement = Statement(tokens, self._variable, self._functions())
         limits = self._engine.limits
         if 0 < (milliseconds := self.variables["max_execution_time"]) < limits.seconds * 1_000:
             limits = replace(limits, seconds=milliseconds / 1_000)
         first_rows = self.variables["sql_select_limit"]
-        if first_rows is not None and (first_rows > _SPARK_LIMIT_MAX or _has_limit(tokens)):
+        if first_rows is not None and (first_rows > _LIMIT_MAX or _has_limit(tokens)):
             first_rows = None
-        query = Query(text, self.variables["time_zone"], virtual, limits, first_rows)
+        query = Query(statement, self.variables["time_zone"], virtual, limits, first_rows)
         return await self._engine.run(query)
 
     async def _set(self, tokens: Sequence[Token]) -> None:
@@ -151,14 +157,33 @@ class SqlSession(Session):  # type: ignore[misc]
             raise SqlError(f"SET cannot use this value: {error}") from None
 
     def _set_variable(self, setitem: exp.SetItem) -> None:
-        """Set a variable. `sql_mode` is only checked for unsupported quoting.
-
-        Drivers add modes for writing, with an expression. Those need not be evaluated.
-        """
+        """Set a variable. In Spark's dialect, `sql_mode` is only checked for other quoting."""
         if setitem.this.left.name.lower() != "sql_mode":
+            super()._set_variable(setitem)
+        elif self._engine.is_mysql:
+            value = setitem.this.right
+            if value.sql().upper() != "DEFAULT":
+                value.replace(exp.Literal.string(self._text(value)))
             super()._set_variable(setitem)
         elif mode := _OTHER_QUOTING.search(setitem.this.right.sql()):
             raise SqlError(f"the sql_mode {mode[0]} is not supported; use MySQL's default quoting")
+
+    def _text(self, value: exp.Expression) -> str:
+        """Evaluate an expression with which drivers add modes for writing."""
+        match value:
+            case exp.Concat():
+                return "".join(map(self._text, value.expressions))
+            case exp.SessionParameter():
+                return str(self._variable(value.sql("mysql")))
+            case exp.Literal() | exp.Column() | exp.Var():
+                return value.name
+        raise SqlError(f"SET cannot evaluate {value.sql('mysql')[:80]}; give a list of modes")
+
+    def _set_names(self, item: exp.SetItem) -> None:
+        """Drivers name a collation when they connect. MySQL's dialect keeps `utf8mb4_bin`."""
+        if self._engine.is_mysql:
+            item.set("collate", exp.var(self.variables["collation_connection"]))
+        super()._set_names(item)
 
     async def _show_statement(self, tokens: Sequence[Token]) -> Rows:
         where = next((at for at, each in enumerate(tokens) if each.word == "where"), len(tokens))
@@ -181,7 +206,7 @@ class SqlSession(Session):  # type: ignore[misc]
         if condition := tokens[where:]:
             select = dialect.tokens("SELECT * FROM information_schema.shown")
             virtual = {"information_schema.shown": lambda: listed}
-            return await self._on_spark([*select, *condition], virtual)
+            return await self._run([*select, *condition], virtual)
         return _rows(listed, show.text("like") or "%")
 
 

@@ -16,6 +16,7 @@ from mysql_mimic.types import ColumnDefinition, ColumnType, str_len
 
 from orderwire.pipeline.queries.rows import Json, Rows
 from orderwire.sql.errors import Code, SqlError
+from orderwire.sql.text_rows import TextRows
 
 _NULL = b"\xfb"
 _ANY_DECIMALS = 31
@@ -75,14 +76,22 @@ def _packed(layout: str, parse: Callable[[bytes], float]) -> Callable[[bytes], b
     return lambda text: struct.pack(layout, parse(text))
 
 
+def _fields(text: bytes) -> list[int]:
+    """Return the numbers in a date or time. A fraction becomes microseconds."""
+    whole, _, fraction = text.partition(b".")
+    numbers = [int(each) for each in re.findall(rb"\d+", whole)]
+    return [*numbers, int(fraction.ljust(6, b"0"))] if fraction else numbers
+
+
 def _packed_calendar(text: bytes) -> bytes:
-    fields = [int(each) for each in re.findall(rb"\d+", text)]
+    fields = _fields(text)
     return _with_length(struct.pack("<HBBBBBI"[: 1 + len(fields)], *fields))
 
 
 def _packed_time(text: bytes) -> bytes:
-    fields = map(int, re.findall(rb"\d+", text))
-    return _with_length(struct.pack("<?IBBB", text.startswith(b"-"), 0, *fields))
+    hours, *rest = _fields(text)
+    fields = (text.startswith(b"-"), *divmod(hours, 24), *rest)
+    return _with_length(struct.pack("<?IBBBI"[: 1 + len(fields)], *fields))
 
 
 class MysqlType(NamedTuple):
@@ -132,7 +141,7 @@ _TYPES = {
     "time": MysqlType("time", ColumnType.TIME, 10, _string, _packed_time),
     "timestamp": _DATETIME,
     "timestamp_ntz": _DATETIME,
-    **dict.fromkeys(("array", "map", "struct", "variant"), _JSON),
+    **dict.fromkeys(("array", "json", "map", "struct", "variant"), _JSON),
 }
 
 
@@ -145,6 +154,11 @@ def mysql_type(spark_type: str) -> MysqlType:
         return MysqlType(
             "decimal", ColumnType.NEWDECIMAL, length, _number, _with_length, scale, found[1]
         )
+    if found := re.fullmatch(r"(time|timestamp|timestamp_ntz)\((\d)\)", spark_type):
+        kind = _TYPES[found[1]]
+        digits = int(found[2])
+        length = (10 if found[1] == "time" else 19) + bool(digits) + digits
+        return kind._replace(length=length, decimals=digits, arguments=f"({digits})")
     return _TYPES.get(spark_type.partition("<")[0], _TEXT)
 
 
@@ -167,6 +181,9 @@ def column_packet(name: str, spark_type: str, listed_table: str | None = None) -
 
 def _texts(rows: Rows) -> Iterator[list[pa.Array]]:
     """Yield the columns of some rows at a time, with each value as the text protocol has it."""
+    if isinstance(rows, TextRows):
+        yield from rows.texts()
+        return
     kinds = [mysql_type(kind) for _, kind in rows.columns]
     for columns in rows.batches():
         yield [

@@ -1,4 +1,6 @@
-"""A connection's system variables. Of these, only the time zone ever reaches Spark."""
+"""A connection's system variables. Of these, only the time zone changes the values of a query."""
+
+from collections.abc import Callable
 
 from mysql_mimic.variables import SYSTEM_VARIABLES, GlobalVariables, SessionVariables
 
@@ -41,6 +43,56 @@ _SCHEMA = SYSTEM_VARIABLES | {
 }
 
 
-def new_variables() -> SessionVariables:
-    """Return the variables of a new connection."""
-    return SessionVariables(GlobalVariables(_SCHEMA))
+def _fixed(name: str, default: object) -> tuple[Callable[[object], object], object, bool]:
+    """Describe a variable whose other values would change MySQL's answers."""
+
+    def checked(value: object) -> object:
+        if str(value).lower() != str(default).lower():
+            raise SqlError(f"{name} is always {default} in the SQL service, and cannot be {value}")
+        return default
+
+    return checked, default, True
+
+
+def _sql_mode(value: object) -> str:
+    modes = [each for each in dict.fromkeys(str(value).upper().split(",")) if each]
+    if other := [each for each in modes if each not in _HARMLESS_MODES]:
+        raise SqlError(f"the sql_mode {other[0]} is not supported; use MySQL's default")
+    if "TRADITIONAL" not in modes and not set(_DATE_MODES) <= set(modes):
+        raise SqlError(f"the sql_mode must keep {' and '.join(_DATE_MODES)}, which {value!r} lacks")
+    return ",".join(modes)
+
+
+def _text_character_set(name: object) -> str:
+    if str(name).lower() == "binary":
+        raise SqlError("the character set binary is not supported; use utf8mb4")
+    return _character_set(name)
+
+
+_DATE_MODES = ("NO_ZERO_IN_DATE", "NO_ZERO_DATE")
+_DEFAULT_MODES = (
+    *("ONLY_FULL_GROUP_BY", "STRICT_TRANS_TABLES", *_DATE_MODES),
+    *("ERROR_FOR_DIVISION_BY_ZERO", "NO_ENGINE_SUBSTITUTION"),
+)
+_HARMLESS_MODES = (
+    *_DEFAULT_MODES,
+    *("NO_AUTO_VALUE_ON_ZERO", "NO_DIR_IN_CREATE", "STRICT_ALL_TABLES", "TRADITIONAL"),
+)
+_FIXED = {
+    **dict.fromkeys(("collation_connection", "collation_database"), "utf8mb4_bin"),
+    "collation_server": "utf8mb4_bin",
+    "default_week_format": 0,
+    "div_precision_increment": 4,
+    "group_concat_max_len": 1_024,
+    "lc_time_names": "en_US",
+}
+_MYSQL_SCHEMA = _SCHEMA | {
+    **{name: _fixed(name, default) for name, default in _FIXED.items()},
+    "character_set_connection": (_text_character_set, "utf8mb4", True),
+    "sql_mode": (_sql_mode, ",".join(_DEFAULT_MODES), True),
+}
+
+
+def new_variables(*, is_mysql: bool) -> SessionVariables:
+    """Return the variables of a new connection. Setting any other is an error."""
+    return SessionVariables(GlobalVariables(_MYSQL_SCHEMA if is_mysql else _SCHEMA))

@@ -5,11 +5,12 @@ import time
 from collections import Counter
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from orderwire.aio.net.kafka_connection import Connection, LoginRefusedError, bootstrap_address
 from orderwire.kernel import OrderwireError
-from orderwire.web.client import Brokers
+
+if TYPE_CHECKING:
+    from orderwire.web.client import Brokers
 
 RECHECK_S = 2.0
 FAILURES_MAX = 10
@@ -66,8 +67,10 @@ class Logins:
         )
         return user if forwards else None
 
-    def brokers(self, login: str | None) -> Brokers:
+    def brokers(self, login: str | None) -> "Brokers":
         """Return how to connect on behalf of a user."""
+        from orderwire.web.client import Brokers  # Kafka's codec is slow to import
+
         config = dict(self._config)
         if (user := self.principal(login)) is not None:
             config |= {"sasl.username": user, "sasl.password": self.users[user]}
@@ -90,7 +93,7 @@ class Logins:
 class BrokerLogin:
     """One user's login. The last result holds while no broker responds, so outages can be seen."""
 
-    def __init__(self, brokers: Brokers) -> None:
+    def __init__(self, brokers: "Brokers") -> None:
         self._brokers = brokers
         self._checking = asyncio.Lock()
         self._check_at = 0.0
@@ -120,6 +123,8 @@ class BrokerLogin:
 
 def _refuses(settings: Mapping[str, Any], server: str) -> bool | None:
     """Return whether a broker refuses the login, or None if it does not respond."""
+    from orderwire.aio.net.kafka_connection import Connection, LoginRefusedError, bootstrap_address
+
     try:
         Connection(settings, *bootstrap_address(server)).close()
     except LoginRefusedError:

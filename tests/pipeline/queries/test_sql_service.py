@@ -21,6 +21,7 @@ from orderwire.sql import allowed, engine, server
 from orderwire.sql.errors import SqlError
 from orderwire.sql.handshake import CAPABILITIES, Access
 from orderwire.sql.limits import STATEMENT_BYTES_MAX, Limits
+from orderwire.sql.spark_backend import SparkBackend
 from orderwire.web.logins import FAILURES_MAX, Logins
 
 pytestmark = pytest.mark.spark
@@ -231,7 +232,7 @@ def test_a_query_that_cannot_be_stopped_calls_for_a_restart(spark, tmp_path, mon
     monkeypatch.setattr(engine._Worker, "run", stuck)
 
     async def run():
-        running = engine.Engine(spark, Lake(tmp_path), Limits())
+        running = engine.Engine(SparkBackend(spark, Lake(tmp_path)), Limits())
         with monkeypatch.context() as patched:
             patched.setattr(engine, "CANCEL_S", 0)
             with pytest.raises(SqlError, match="time limit"):

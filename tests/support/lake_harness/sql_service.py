@@ -3,7 +3,7 @@
 import asyncio
 import socket
 import threading
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from typing import NamedTuple
 
 import pymysql
@@ -15,6 +15,7 @@ from orderwire.sql.engine import Engine
 from orderwire.sql.handshake import Access
 from orderwire.sql.limits import Limits
 from orderwire.sql.server import Server
+from orderwire.sql.spark_backend import SparkBackend
 from orderwire.web.logins import Logins
 
 
@@ -28,8 +29,23 @@ class Service(NamedTuple):
 
 @contextmanager
 def serving(spark, root, access=None, **limits):
-    """Yield a `Service`, whose time limit by default exceeds that of a test."""
-    engine = Engine(spark, Lake(root), Limits(**{"seconds": 3_600, **limits}))
+    """Yield a `Service`, whose time limit by default exceeds that of a test.
+
+    If `spark` is None, it has MySQL's dialect.
+    """
+    lake = Lake(root)
+    started = nullcontext(SparkBackend(spark, lake)) if spark else _duckdb(lake)
+    with started as backend:
+        yield from _serving(Engine(backend, Limits(**{"seconds": 3_600, **limits})), access)
+
+
+def _duckdb(lake):
+    from orderwire.sql.duckdb_backend import DuckdbBackend
+
+    return closing(DuckdbBackend(lake))
+
+
+def _serving(engine, access):
     listener, stop = socket.create_server(("127.0.0.1", 0)), threading.Event()
     server = Server(engine, access or Access(Logins({}, (), {})), listener)
 

@@ -38,7 +38,7 @@ _TABLES = click.option(
 
 @click.group()
 def command() -> None:
-    """Query, inspect or maintain a lake, or erase rows from it. Queries need Java."""
+    """Query, inspect or maintain a lake, or erase rows from it. Spark needs Java."""
 
 
 command.add_command(gaps.command)

@@ -2,7 +2,11 @@
 
 import asyncio
 import logging
+import os
 import socket
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -11,22 +15,23 @@ import click
 from orderwire.aio.monitoring.families import Source
 from orderwire.aio.net.addresses import is_loopback, join_address, looked_up, split_address
 from orderwire.aio.waiting import first_of
-from orderwire.cli.options.broker_security import read_users
+from orderwire.cli.lake.dialects import check_dialect, dialect_options
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.options.server import monitor, server_command
-from orderwire.cli.options.spark import MASTER, chosen_master, session
+from orderwire.cli.options.spark import chosen_master, given_memory_mib, session
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
-from orderwire.kernel import LocalProtocolError
+from orderwire.kernel import LocalProtocolError, OrderwireError
 from orderwire.kernel.extras import optional_imports
 from orderwire.pipeline.queries.names import DATABASE
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.sql.limits import Limits
 
 if TYPE_CHECKING:
+    from orderwire.sql.engine import Backend
     from orderwire.sql.handshake import Access
 
 _DEFAULTS = Limits()
@@ -34,8 +39,8 @@ _DEFAULTS = Limits()
 
 @server_command(
     "lake serve",
-    epilog="Example:  orderwire lake serve --lake lake --listen 127.0.0.1:3306",
-    sections={OWN: "--listen", "Limits": "--max-*", "Security": "--table-user --brokers"},
+    epilog="Example:  orderwire lake serve --lake lake --dialect mysql --listen 127.0.0.1:3306",
+    sections={OWN: "--listen --dialect", "Limits": "--max-*", "Security": "--table-user --brokers"},
 )
 @click.option(
     "--lake",
@@ -100,24 +105,26 @@ _DEFAULTS = Limits()
     show_default=True,
     help="Queries that run at the same time. Others wait.",
 )
-@MASTER
+@dialect_options
 @click.option("--json", "as_json", is_flag=True, help="Print the address as JSON once ready.")
 @END_WITH_INPUT
 def command(
     location: str, listen: str, master: str, as_json: bool, tied: bool, **given: Any
 ) -> None:
-    """Serve read-only SQL over MySQL's protocol, for Grafana, Excel or pandas. Needs Java.
+    """Serve read-only SQL over MySQL's protocol, for Grafana, Excel or pandas.
 
-    The database is named lake. Runs until SIGINT or SIGTERM, and exits with 1 if Spark fails.
+    The database is named lake. Spark's dialect needs Java. Runs until SIGINT or SIGTERM, and exits
+    with 1 if it can no longer run queries.
     """
-    with optional_imports("spark"):
-        from orderwire.pipeline.queries.statements import disable_error_logs
-        from orderwire.pipeline.spark.session import kill_jvm
-        from orderwire.sql.engine import Engine, spark_settings
-        from orderwire.sql.server import Server
-
     limits = Limits(**{name: given[f"max_{name}"] for name in Limits.__struct_fields__})
     check_options(listen=listen, **given)
+    is_mysql = given["dialect"] == "mysql"
+    if is_mysql:  # pyarrow imports pandas whenever it can, which costs time and memory
+        sys.modules.setdefault("pandas", None)  # type: ignore[arg-type]
+    with optional_imports("spark"):
+        from orderwire.sql.engine import Engine
+        from orderwire.sql.server import Server
+
     try:
         lake = Lake(location)
         access = _access(listen, **given)
@@ -134,9 +141,12 @@ def command(
         logging.getLogger(library).setLevel(logging.CRITICAL)
 
     async def serve(engine: Engine, stop: asyncio.Event) -> None:
-        await engine.warm_up()
+        try:
+            await engine.probe()
+        except OrderwireError as error:
+            raise click.ClickException(f"no query can run: {error}") from None
         server = Server(engine, access, listener)
-        http = monitor(Source(server.metrics), stop)
+        http = monitor(Source(server.metrics, lambda: engine.unready), stop)
         if as_json:
             emit_json({"listen": listen, "database": DATABASE} | http)
         else:
@@ -146,21 +156,54 @@ def command(
     async def work(stop: asyncio.Event) -> int:
         if tied:
             end_with_input(asyncio.get_running_loop(), stop)
-        engine = Engine(spark, lake, limits)
+        engine = Engine(backend, limits)
         failure = asyncio.create_task(engine.failure())
         await first_of(serve(engine, stop), asyncio.wait([failure]), stop.wait())
         has_failed = not failure.cancel()
+        status = EXIT_FAILED if has_failed else EXIT_GOOD
         await engine.close()
         if has_failed:
             progress(f"error: {failure.result()}; restart the service")
         if has_failed or engine.running:
-            kill_jvm()
-        return EXIT_FAILED if has_failed else EXIT_GOOD
+            abandon(status)
+        return status
+
+    with listener, _duckdb(lake) if is_mysql else _spark(lake, master) as (backend, abandon):
+        run_until_stopped(work)
+
+
+_Started = Iterator[tuple["Backend", Callable[[int], None]]]
+"""A backend, and a function that ends its stuck queries. It takes the process's exit status."""
+
+
+@contextmanager
+def _duckdb(lake: Lake) -> _Started:
+    with optional_imports("spark"):
+        from orderwire.sql.duckdb_backend import DuckdbBackend
+
+    with closing(DuckdbBackend(lake, given_memory_mib())) as backend:
+        yield backend, os._exit  # a normal exit would wait for their threads
+
+
+@contextmanager
+def _spark(lake: Lake, master: str) -> _Started:
+    with optional_imports("spark"):
+        from orderwire.pipeline.queries.statements import disable_error_logs
+        from orderwire.pipeline.spark.session import kill_jvm
+        from orderwire.sql.spark_backend import SparkBackend, spark_settings
 
     more = spark_settings(chosen_master(master))
-    with listener, session("sql", master, more=more, optimizing=True) as spark:
+    with session("sql", master, more=more, optimizing=True) as spark:
         disable_error_logs(spark)
-        run_until_stopped(work)
+        yield SparkBackend(spark, lake), lambda _status: kill_jvm()
+
+
+def _read_users(users: Path | None) -> dict[str, str]:
+    if users is None:
+        return {}
+    from orderwire.cli.options.broker_security import read_users  # slow to import
+
+    return read_users(users)
 
 
 def check_options(
@@ -169,16 +212,18 @@ def check_options(
     tls_key: Path | None,
     users: Path | None,
     table_users: tuple[str, ...],
+    dialect: str,
     **_: Any,
 ) -> None:
-    """Validate the address, TLS and user options before the start. Raises click.UsageError."""
+    """Validate the options before the start. Raises click.UsageError."""
+    check_dialect(dialect)
     try:
         host, _port = split_address(listen)
     except LocalProtocolError as error:
         raise click.UsageError(str(error)) from None
     if (tls_cert is None) != (tls_key is None):
         raise click.UsageError("--tls-cert and --tls-key must be given together")
-    accounts = read_users(users) if users else {}
+    accounts = _read_users(users)
     if users and not accounts:
         raise click.UsageError(f"--users {users} lists no user; add a NAME=PASSWORD line")
     if unknown := set(table_users) - {"*", *accounts}:
@@ -195,7 +240,7 @@ def _access(listen: str, **given: Any) -> "Access":
     from orderwire.sql.handshake import Access
     from orderwire.web.logins import Logins
 
-    accounts = read_users(given["users"]) if given["users"] else {}
+    accounts = _read_users(given["users"])
     logins = Logins(accounts, given["table_users"], given["client_config"], given["brokers"])
     tls = TlsFiles(given["tls_cert"], given["tls_key"]).server if given["tls_cert"] else None
     return Access(logins, tls, requires_tls=not is_loopback(split_address(listen)[0]))

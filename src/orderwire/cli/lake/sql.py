@@ -1,19 +1,22 @@
 """`orderwire lake sql`: query a lake's tables by name."""
 
+import asyncio
 import codecs
+import logging
 import sys
 from collections.abc import Iterable
 from contextlib import closing
 
 import click
 
+from orderwire.cli.lake.dialects import check_dialect, dialect_options
 from orderwire.cli.lake.formats import FORMATS
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import (
     JSON,
-    MASTER,
     chosen_master,
     fail,
+    given_memory_mib,
     has_session_options,
     session,
 )
@@ -24,7 +27,8 @@ from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.queries.names import SHOW_TABLES, checked_time_zone, table_names
 from orderwire.pipeline.queries.rows import Rows
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.sql.errors import QueryError
+from orderwire.sql.errors import Code, QueryError, SqlError
+from orderwire.sql.limits import UNLIMITED
 from orderwire.sql.local import from_service
 
 
@@ -52,7 +56,7 @@ from orderwire.sql.local import from_service
     help="Zone of the times and days in the query and its result, such as Europe/Berlin.",
 )
 @JSON
-@MASTER
+@dialect_options
 def command(
     query: str,
     location: str,
@@ -60,12 +64,13 @@ def command(
     as_json: bool,
     master: str,
     time_zone: str = "UTC",
+    dialect: str = "spark",
 ) -> None:
-    """Run a Spark SQL query over the lake's tables, and print all its rows. Needs Java.
+    """Run a query over the lake's tables, and print all its rows. Spark's dialect needs Java.
 
     QUERY is a SELECT, EXPLAIN SELECT, SHOW TABLES or DESCRIBE TABLE_NAME; or - to read it from
-    standard input. Put a table's name in backquotes if it has a hyphen. A running `lake serve`
-    saves the start of Spark, unless you give a Spark option.
+    standard input. Put a table's name in backquotes if it has a hyphen. EXPLAIN needs Spark's
+    dialect. A `lake serve` in that dialect saves Spark's start, unless you give a Spark option.
 
     Exit status: 0 on success, 1 if the query fails while it runs, 2 if it is invalid.
 
@@ -73,6 +78,7 @@ def command(
     """
     if as_json and output_format not in (None, "json"):
         raise click.UsageError(f"give --json or --format {output_format}, not both")
+    check_dialect(dialect)
     format_lines = FORMATS["json" if as_json else output_format or "table"]
     statement = _statement(query)
     try:
@@ -83,7 +89,10 @@ def command(
         lake = Lake(location)
         if not any(table_names(lake)):
             raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
-        rows = _without_spark(lake, statement, time_zone)
+        if dialect == "mysql":
+            rows: Rows | None = asyncio.run(_with_duckdb(lake, statement, time_zone))
+        else:
+            rows = _without_spark(lake, statement, time_zone)
         with closing(rows or _with_spark(lake, statement, time_zone, master)) as rows:
             _print(format_lines([name for name, _ in rows.columns], rows))
     except QueryError as error:
@@ -95,6 +104,30 @@ def command(
         raise  # click exits quietly
     except (OrderwireError, OSError) as error:
         raise click.ClickException(str(error)) from None
+
+
+async def _with_duckdb(lake: Lake, statement: str, time_zone: str) -> Rows:
+    from mysql_mimic.errors import MysqlError
+
+    from orderwire.sql.duckdb_backend import DuckdbBackend
+    from orderwire.sql.engine import Engine
+    from orderwire.sql.session import SqlSession
+
+    logging.getLogger("sqlglot").setLevel(logging.CRITICAL)
+    with closing(DuckdbBackend(lake, given_memory_mib())) as backend:
+        engine = Engine(backend, UNLIMITED)
+        connection = SqlSession(engine, 1, kill=lambda _number, _only_query: None)
+        connection.variables.set("time_zone", time_zone)
+        try:
+            rows = await connection.execute(statement)
+        except (SqlError, MysqlError, OptionError) as error:
+            failed = getattr(error, "code", None) == Code.FAILED
+            raise (click.ClickException if failed else click.UsageError)(str(error)) from None
+        finally:
+            await engine.close()
+    if rows is None:
+        raise click.UsageError("the statement returns no rows; give a SELECT, SHOW or DESCRIBE")
+    return rows
 
 
 def _without_spark(lake: Lake, statement: str, time_zone: str) -> Rows | None:

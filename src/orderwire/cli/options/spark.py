@@ -16,13 +16,7 @@ from orderwire.cli.shell.output import EXIT_FAILED, progress
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _TWO_TASKS = "local[2]"
 _MEMORY_KEY = "orderwire.spark.memory_mib"
-_MEMORY = click.option(
-    "--memory-mib",
-    type=click.IntRange(512),
-    expose_value=False,
-    callback=lambda context, _option, value: context.meta.update({_MEMORY_KEY: value}),
-    help="Heap of Spark's driver, and of each executor on a cluster. Default: 768.",
-)
+HEAP_MIB_MIN = 512
 _MASTER = click.option(
     "--master",
     default=_TWO_TASKS,
@@ -32,12 +26,27 @@ _MASTER = click.option(
 JSON = click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
 
 
-def _session_options(command: _Command) -> _Command:
-    return _MASTER(_MEMORY(command))
+def session_options(memory_mib_min: int, memory_help: str) -> Callable[[_Command], _Command]:
+    """Add --master, and --memory-mib, which `session` applies."""
+    memory = click.option(
+        "--memory-mib",
+        type=click.IntRange(memory_mib_min),
+        expose_value=False,
+        callback=lambda context, _option, value: context.meta.update({_MEMORY_KEY: value}),
+        help=memory_help,
+    )
+    return lambda command: _MASTER(memory(command))
 
 
-MASTER = _session_options
-"""Adds --master, and --memory-mib, which `session` applies."""
+MASTER = session_options(
+    HEAP_MIB_MIN, "Heap of Spark's driver, and of each executor on a cluster. Default: 768."
+)
+
+
+def given_memory_mib() -> int | None:
+    """Return the running command's --memory-mib."""
+    context = click.get_current_context(silent=True)
+    return context.meta.get(_MEMORY_KEY) if context else None
 
 
 def _has_one_core() -> bool:
@@ -87,11 +96,10 @@ def session(
     logging.getLogger().addFilter(_is_not_from_py4j)
     master = chosen_master(master)
     chosen = {**(more or {}), "spark.master": master}
-    context = click.get_current_context(silent=True)
     settings = SessionSettings(
         name=f"orderwire-{name}", master=master, more=chosen, optimizing=optimizing
     )
-    if context and (memory_mib := context.meta.get(_MEMORY_KEY)):
+    if memory_mib := given_memory_mib():
         # Even the default size must replace that of Spark's own settings.
         heaps = {f"spark.{role}.memory": f"{memory_mib}m" for role in ("driver", "executor")}
         settings = replace(settings, memory_mib=memory_mib, more=chosen | heaps)

@@ -73,7 +73,9 @@ BRIEFS: Mapping[str, Brief] = {
         "--bootstrap --lake --topic --table --table-per --format --file --follow --config",
         paragraphs=1,
     ),
-    "lake serve": Brief("--lake --listen --tls-cert --tls-key --users --table-user --config"),
+    "lake serve": Brief(
+        "--lake --dialect --listen --tls-cert --tls-key --users --table-user --config"
+    ),
     "metrics": Brief("--window-ms --waiting --lake --follow --address --json", paragraphs=3),
     "participant": Brief("--read --write --wait-readers --order --me --address --bootstrap --json"),
     "pub": Brief("--key --header --durability --type --order --address --json"),

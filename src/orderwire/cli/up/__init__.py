@@ -136,6 +136,12 @@ GAUGE_FILE = "gauges.json"
     help="Serve the lake of --ingest to MySQL clients here, with the console's logins.",
 )
 @click.option(
+    "--sql-dialect",
+    type=click.Choice(["spark", "mysql"]),
+    help="Dialect of --sql. mysql gives MySQL's answers, is faster and needs no Java. "
+    "Default: spark.",
+)
+@click.option(
     "--sql-option",
     "sql_options",
     multiple=True,
@@ -170,6 +176,7 @@ def command(
     sql: str | None = None,
     sql_options: tuple[str, ...] = (),
     gauge_lists: tuple[str, ...] = (),
+    sql_dialect: str | None = None,
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
 
@@ -189,9 +196,12 @@ def command(
         files = {"https-cert": tls_cert, "https-key": tls_key, "users": users}
         console = [f"--{name}={file}" for name, file in files.items() if file]
         console += [*_console_users(users, broker_options), *web_options]
+        if sql_dialect is not None:
+            sql_options = (f"--dialect={sql_dialect}", *sql_options)
         sql_service = checked_sql(sql, sql_options, console, [ingest.lake for ingest in ingests])
-    elif sql_options:
-        raise click.UsageError("--sql-option needs --sql HOST:PORT")
+    elif sql_options or sql_dialect:
+        flag = "--sql-option" if sql_options else "--sql-dialect"
+        raise click.UsageError(f"{flag} needs --sql HOST:PORT")
     if checked_gauges(gauges, gauge_lists).gauges:
         web_options = (
             *(f"--gauge={text}" for text in gauges),

@@ -69,13 +69,14 @@ def _inherited(console_options: Sequence[str]) -> list[str]:
 
 
 def _checked(listen: str, options: list[str], lakes: Sequence[str]) -> SupervisedSql:
-    for module in ("pyspark", "mysql_mimic"):
+    for module in ("duckdb", "mysql_mimic", "pyspark"):
         if find_spec(module) is None:
             raise click.UsageError(str(advice(ModuleNotFoundError(name=module), "spark")))
     from orderwire.cli.lake.serve import check_options, command
 
     with command.make_context("orderwire lake serve", [*options, f"--listen={listen}"]) as context:
         check_options(**context.params)
+        needs_java = context.params["dialect"] == "spark"
         has_lake, has_http = (
             context.get_parameter_source(name) is not ParameterSource.DEFAULT
             for name in ("location", "http")
@@ -86,5 +87,6 @@ def _checked(listen: str, options: list[str], lakes: Sequence[str]) -> Supervise
                 f"it serves one lake, but --ingest names {count}; add --sql-option=--lake=LAKE"
             )
         options.append(f"--lake={lakes[0]}")
-    find_java("Spark")
+    if needs_java:
+        find_java("Spark")
     return SupervisedSql(listen, options, has_http)

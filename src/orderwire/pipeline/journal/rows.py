@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.dataset as ds
+import pyarrow.compute as pc
 
 from orderwire._moved import keep_released_names
 from orderwire.pipeline.journal.log import Tally
@@ -73,7 +73,7 @@ def _may_hold(file: Mapping[str, Any], **values: Any) -> bool:
 def _scan(files: list[str], columns: list[str], **values: Any) -> Iterable[pa.RecordBatch]:
     rows = parquet_dataset(files, TABLES[_TABLE].schema)
     for column, value in values.items():
-        rows = rows.filter(ds.field(column) == value)
+        rows = rows.filter(pc.field(column) == value)
     return rows.to_batches(columns=columns) if files else ()
 
 

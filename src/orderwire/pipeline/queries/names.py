@@ -2,9 +2,11 @@
 
 import difflib
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from zoneinfo import available_timezones
+
+import pyarrow as pa
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.storage.lake import Lake
@@ -13,6 +15,13 @@ DATABASE = "lake"
 """`lake.plant` also names the table `plant`, because SQL tools expect a database."""
 SHOW_TABLES = re.compile(r"\s*show\s+tables[\s;]*", re.IGNORECASE)
 _OFFSET = re.compile(r"UTC|[+-](0[0-9]|1[0-4]):[0-5][0-9]")
+_FOLDER = re.compile(r"[A-Za-z0-9][\w.-]{0,199}", re.ASCII)
+
+VirtualTables = Mapping[str, Callable[[], pa.Table]]
+"""Small tables that are not in the lake, by their qualified names in lower case.
+
+They describe the lake, whose names ignore case, so comparisons of their text do too.
+"""
 
 
 def table_names(lake: Lake) -> Iterator[str]:
@@ -22,6 +31,8 @@ def table_names(lake: Lake) -> Iterator[str]:
 
 def find_table(lake: Lake, name: str) -> str | None:
     """Return the table with this name, or else the only one that differs from it in case."""
+    if _FOLDER.fullmatch(name) and _is_table(lake, name):
+        return name
     alike = (each for each in _folders(lake) if each.lower() == name.lower())
     found = [each for each in alike if _is_table(lake, each)]
     if name in found:

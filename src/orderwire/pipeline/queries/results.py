@@ -15,8 +15,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType
 
-from orderwire.pipeline.errors import PipelineError
-from orderwire.pipeline.queries.rows import Rows
+from orderwire.pipeline.queries.rows import ResultTooLargeError, Rows
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.janino import compiled_class
 
@@ -28,10 +27,6 @@ _JSON_OPTIONS = {
 }
 _POSITION_IN_TASK = f"monotonically_increasing_id() % {1 << 33}"
 _TOO_MANY_ROWS = "a task has exceeded the limit on rows"
-
-
-class ResultTooLargeError(PipelineError):
-    """A result exceeds a limit. The argument is "rows" or "bytes"."""
 
 
 def json_rows(result: DataFrame) -> Iterator[list[str]]:

@@ -8,6 +8,8 @@ from typing import IO, Self
 
 import msgspec
 
+from orderwire.pipeline.errors import PipelineError
+
 _BATCH_BYTES = 64 << 10
 _BATCH_BYTES_PER_COLUMN = 4 << 10
 """A wide result needs larger batches, because converting each column has a fixed cost."""
@@ -16,6 +18,10 @@ _rows_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode_lines
 Columns = Sequence[tuple[str, str]]
 """The name and Spark's type of each column, as in `DataFrame.dtypes`."""
 Json = msgspec.Raw | bytes
+
+
+class ResultTooLargeError(PipelineError):
+    """A result exceeds a limit. The argument is "rows" or "bytes"."""
 
 
 class Rows:
@@ -35,7 +41,8 @@ class Rows:
         for columns in self.batches():
             for row in zip(*columns, strict=True):
                 yield [str(value, "utf-8") for value in row]
-        yield from ([] for _ in self.file)  # a result without columns
+        if not self.columns:
+            yield from ([] for _ in self.file)
 
     def batches(self) -> Iterator[list[list[Json]]]:
         """Yield the columns of some rows at a time, which are faster to convert than rows."""

@@ -16,10 +16,15 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StringType
 
 from orderwire.pipeline.errors import OptionError
-from orderwire.pipeline.queries.names import DATABASE, SHOW_TABLES, find_table, unknown_table
+from orderwire.pipeline.queries.names import (
+    DATABASE,
+    SHOW_TABLES,
+    VirtualTables,
+    find_table,
+    unknown_table,
+)
 from orderwire.pipeline.queries.names import table_names as table_names
 from orderwire.pipeline.queries.plans import Outline, ParsedQuery, Reference
-from orderwire.pipeline.queries.rows import Columns
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.user_settings import user_settings
 from orderwire.pipeline.storage.lake import Lake
@@ -39,12 +44,6 @@ _TEXT_OR_COMMENT = (
 )
 _CASELESS_TEXT = StringType("UTF8_LCASE")
 _VERSION = re.compile(r"[0-9]{1,18}")
-
-VirtualTables = Mapping[str, Callable[[], pa.Table]]
-"""Small tables that are not in the lake, by their qualified names in lower case.
-
-They describe the lake, whose names ignore case, so comparisons of their text do too.
-"""
 
 
 class _Source(NamedTuple):
@@ -66,13 +65,6 @@ def disable_error_logs(spark: SparkSession) -> None:
     """Keep the JVM and PySpark from repeating a query's error with its Java stack trace."""
     spark.sparkContext.setLogLevel("OFF")
     PySparkLogger.getLogger("SQLQueryContextLogger").setLevel(logging.CRITICAL)
-
-
-def table_columns(lake: Lake, table: str) -> Columns:
-    """Return a table's columns as a query sees them, without a session. Raises OrderwireError."""
-    lake.declare(table)
-    fields = compat.spark_schema(lake.schema(table))
-    return [(field.name, field.dataType.simpleString()) for field in fields]
 
 
 def run_statement(
