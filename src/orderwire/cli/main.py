@@ -93,15 +93,15 @@ class _LazyGroup(click.Group):
     """Import a command's module only when it is called: `--help` stays quick."""
 
     loading = ""
-    _owns_process = False
-    """False if another program passes the arguments. Its garbage collection stays as it is."""
+    owns_process = False
+    """False if another program passes the arguments. Its garbage collection and TMPDIR stay."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        self._owns_process = not args and "args" not in kwargs
+        self.owns_process = not args and "args" not in kwargs
         try:
             return super().__call__(*args, **kwargs)
         finally:
-            self._owns_process = False
+            self.owns_process = False
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted(COMMANDS)
@@ -111,7 +111,7 @@ class _LazyGroup(click.Group):
             return None
         require_posix(click.ClickException)
         self.loading = cmd_name
-        load = _import_and_freeze if self._owns_process else importlib.import_module
+        load = _import_and_freeze if self.owns_process else importlib.import_module
         module = load(module_of(cmd_name))
         command = module.command
         assert isinstance(command, click.Command)

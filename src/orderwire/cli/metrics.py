@@ -12,6 +12,7 @@ from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, MASTER, session
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit_json, plain_console, progress
+from orderwire.cli.shell.running import become_permanent
 
 if TYPE_CHECKING:
     from orderwire.pipeline.analysis.metrics_model import Counts, RunMetrics, Spread
@@ -68,6 +69,8 @@ def command(
     """
     if follow and lake_path is None:
         raise click.UsageError("--follow needs --lake to store the windows in")
+    if follow:
+        become_permanent()
     with session("metrics", master) as spark:
         from orderwire.pipeline.analysis.event_source import open_events, stream_events
         from orderwire.pipeline.analysis.metrics import run_metrics

@@ -5,6 +5,7 @@ Decision 0023.
 
 import contextlib
 import os
+import shutil
 import stat
 import tempfile
 from hashlib import sha256
@@ -16,6 +17,7 @@ import msgspec
 from orderwire.aio.net.addresses import is_loopback, split_address
 from orderwire.kernel import LocalProtocolError, parsed
 from orderwire.kernel.files import write_atomically
+from orderwire.kernel.scratch import scratch_home
 
 _READABLE_CHARACTERS = 60
 """Characters of a domain's name that a file name shows; the digest covers the whole name."""
@@ -47,14 +49,11 @@ class State(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def runtime_path(domain: str, address: str) -> Path:
     """Return where a server of this domain and address keeps its state if no file is named.
 
-    It is in `$XDG_RUNTIME_DIR`, or in a private temporary folder. Raises OSError, and
+    It is in `$XDG_RUNTIME_DIR`, or else in `scratch_home`. Raises OSError, and
     LocalProtocolError if another user owns that folder.
     """
     base = os.environ.get("XDG_RUNTIME_DIR")
-    if base:
-        folder = Path(base) / "orderwire"
-    else:
-        folder = Path(tempfile.gettempdir()) / f"orderwire-{os.getuid()}"
+    folder = Path(base) / "orderwire" if base else scratch_home()
     folder.mkdir(mode=0o700, exist_ok=True)
     found = folder.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
@@ -63,7 +62,12 @@ def runtime_path(domain: str, address: str) -> Path:
         )
     digest = sha256(f"{domain}\n{address}".encode()).hexdigest()[:12]
     readable = quote(domain, safe="")[:_READABLE_CHARACTERS]
-    return folder / f"bootstrap-{readable}-{address.replace(':', '-')}-{digest}.json"
+    path = folder / f"bootstrap-{readable}-{address.replace(':', '-')}-{digest}.json"
+    with contextlib.suppress(OSError):  # release 0.7.0 kept it in the temporary folder
+        earlier = Path(tempfile.gettempdir(), f"orderwire-{os.getuid()}", path.name)
+        if not base and earlier.parent.lstat().st_uid == os.getuid():
+            shutil.move(earlier, path)
+    return path
 
 
 def must_recover(before: State | None, *, address: str, listen: str, first: bool) -> bool:

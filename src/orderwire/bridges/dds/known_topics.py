@@ -16,8 +16,8 @@ import msgspec
 
 from orderwire.bridges.dds.cyclone import Profile
 from orderwire.bridges.report import Report
-from orderwire.bridges.state import state_directories
 from orderwire.bridges.state_files import Checked, StateFile
+from orderwire.kernel.state import state_directories
 
 FILE = "dds-topics.json"
 TOPICS_MAX = 1_024

@@ -22,12 +22,12 @@ from typing import IO
 import msgspec
 
 from orderwire.bridges.mqtt.names import unshared
-from orderwire.bridges.state import state_directories
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.files import make_directories, write_atomically
 from orderwire.kernel.names import overlap
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.kernel.patterns import Pattern
+from orderwire.kernel.state import state_directories
 
 _LOG = logging.getLogger(__name__)
 

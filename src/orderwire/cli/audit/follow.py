@@ -21,7 +21,7 @@ from orderwire.cli.shell.output import (
     log_to_stderr,
     progress,
 )
-from orderwire.cli.shell.running import run_until_stopped
+from orderwire.cli.shell.running import become_permanent, run_until_stopped
 from orderwire.trace.errors import TraceError, TraceRecordError
 from orderwire.verify.report import TITLES, Report
 from orderwire.verify.verdict import Verdict
@@ -84,6 +84,7 @@ def follow_topic(
             relaying.cancel()
 
     log_to_stderr()
+    become_permanent()
     run_until_stopped(run)
 
 

@@ -13,7 +13,7 @@ import socket
 from collections.abc import Iterator
 
 from orderwire.bridges.host import hardware_addresses, network_namespace
-from orderwire.bridges.state import state_directories
+from orderwire.kernel.state import state_directories
 
 _NAME = re.compile(rb"bridge-[0-9a-f]{8}")
 

@@ -12,8 +12,8 @@ import click
 from msgspec.structs import replace
 
 from orderwire.aio.net.deployment import address_from_environment
-from orderwire.bridges.state import state_directories
 from orderwire.cli.options.joining import Joining
+from orderwire.kernel.state import state_directories
 from orderwire.recorder.spool.store import LOCK_WAIT_S, Store, waiting_samples
 
 _LOG = logging.getLogger(__name__)

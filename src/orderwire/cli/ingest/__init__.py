@@ -361,5 +361,8 @@ def command(**given: Any) -> None:
     ):
         from orderwire.cli.ingest import topics  # imports Spark
 
-        summary = topics.ingest(spark, given, service)
+        try:
+            summary = topics.ingest(spark, given, service)
+        finally:
+            service.has_ended = True
     topics.show(summary, as_json=given["as_json"])

@@ -14,7 +14,7 @@ import click
 from orderwire.aio.monitoring.families import Family, Source, by, counter, gauge
 from orderwire.cli.options.server import monitor
 from orderwire.cli.shell import output
-from orderwire.cli.shell.running import end_with_input
+from orderwire.cli.shell.running import become_permanent, end_with_input
 
 if TYPE_CHECKING:
     from orderwire.pipeline.ingestion.progress import Progress
@@ -25,6 +25,8 @@ class IngestService:
 
     def __init__(self) -> None:
         self.stop = threading.Event()
+        self.has_ended = False
+        """Spark may take long to stop afterwards."""
         self._progress: Progress | None = None
 
     def report(self, progress: "Progress") -> None:
@@ -55,6 +57,8 @@ class IngestService:
 
     def unready(self) -> list[str]:
         """Return why records do not reach their tables."""
+        if self.has_ended:
+            return ["stopping"]
         if (progress := self._progress) is None:
             return ["starting"]
         tables = (f"table {name} gets no rows: {why}" for name, why in progress.suspended.items())
@@ -105,6 +109,8 @@ def serving(*, follow: bool, tied: bool) -> Iterator[IngestService]:
 
     So does the end of standard input for a `tied` ingest, which first prints one line of JSON.
     """
+    if follow:
+        become_permanent()
     service = IngestService()
     context = click.get_current_context()
     loop = asyncio.new_event_loop()

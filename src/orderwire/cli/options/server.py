@@ -13,12 +13,15 @@ import msgspec
 from orderwire.aio.monitoring.families import Source
 from orderwire.cli.options.config_file import ConfiguredCommand
 from orderwire.cli.shell.output import log_to_stderr, progress
+from orderwire.cli.shell.running import become_permanent
 from orderwire.kernel import LocalProtocolError
 
 _LOG = logging.getLogger(__name__)
 
 LOG_LEVEL_VARIABLE = "ORDERWIRE_LOG_LEVEL"
 _LEVELS = ("debug", "info", "warning", "error")
+_WITH_TEMPORARY_FILES = ("cluster up", "lake serve", "up", "web", "zookeeper")
+"""An ingest has them too, but is permanent only with --follow."""
 _SETTINGS = "orderwire.server"
 """Key in `Context.meta` of the options that the command's function does not receive."""
 
@@ -30,6 +33,7 @@ def server_command(name: str, **settings: Any) -> Callable[[Callable[..., Any]],
     --config. Logging is set up before the function runs.
     """
     prefix = f"ORDERWIRE_{name.upper().replace(' ', '_')}_"
+    settings["has_temporary_files"] = name in _WITH_TEMPORARY_FILES
     return click.command(name.split()[-1], cls=_ServerCommand, prefix=prefix, **settings)
 
 
@@ -57,8 +61,11 @@ def _remember(context: click.Context, option: click.Parameter, value: Any) -> No
 
 
 class _ServerCommand(ConfiguredCommand):
-    def __init__(self, prefix: str, params: list[click.Parameter], **settings: Any) -> None:
+    def __init__(
+        self, prefix: str, params: list[click.Parameter], has_temporary_files: bool, **settings: Any
+    ) -> None:
         self._prefix = prefix
+        self._has_temporary_files = has_temporary_files
         shared: dict[str, Any] = {"expose_value": False, "callback": _remember}
         params.append(
             click.Option(
@@ -96,6 +103,8 @@ class _ServerCommand(ConfiguredCommand):
                 progress(f"warning: {name} is ignored, because it names no option; see --help-all")
         settings = ctx.meta[_SETTINGS]
         with _logging_at(settings["log_level"]):
+            if self._has_temporary_files:
+                become_permanent()
             if settings["http"] is not None:
                 from orderwire.aio.monitoring.monitor import Monitor  # needs prometheus-client
                 from orderwire.aio.net import renewal

@@ -1,6 +1,7 @@
 """Runs a command until its work is done, or until Ctrl-C or SIGTERM."""
 
 import asyncio
+import logging
 import signal
 import sys
 from collections.abc import Callable, Coroutine
@@ -21,6 +22,8 @@ from orderwire.kernel.errors import (
     SettingsProblem,
     ValidityPeriodError,
 )
+
+_LOG = logging.getLogger(__name__)
 
 _FAILURES = (
     OSError,
@@ -71,6 +74,17 @@ def run_until_stopped(work: Callable[[asyncio.Event], Coroutine[Any, Any, int]])
     except KeyboardInterrupt:
         status = 130
     raise SystemExit(status)
+
+
+def become_permanent() -> None:
+    """Keep the running command's temporary files where no cleaning of /tmp reaches them."""
+    from orderwire.kernel.scratch import leave_shared_temporary_folder
+
+    if getattr(click.get_current_context().find_root().command, "owns_process", False):
+        try:
+            leave_shared_temporary_folder()
+        except OSError as error:  # on a full disk, a server must still start
+            _LOG.warning("cannot create this service's own temporary folder: %s", error)
 
 
 def end_with_input(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:

@@ -96,8 +96,8 @@ class ChangeFold(StatusFold):
             self.spilled.flush()
         except OSError as error:
             raise PipelineError(
-                f"cannot keep status records in a temporary file: {error}; set TMPDIR to a folder "
-                "with enough space"
+                f"cannot keep status records in a temporary file: {error}; free some space in "
+                f"{tempfile.tempdir or 'TMPDIR'}"
             ) from None
         self.spilled_bytes = self.spilled.tell()
         self._forget_changes()

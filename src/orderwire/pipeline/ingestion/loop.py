@@ -37,6 +37,7 @@ from orderwire.pipeline.maintenance.expiry import Expiry
 from orderwire.pipeline.maintenance.upkeep import Pace, Upkeep
 from orderwire.pipeline.spark.failures import FAILURES
 from orderwire.pipeline.spark.jobs import described
+from orderwire.pipeline.spark.pools import check_usable
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake
 
@@ -197,6 +198,7 @@ class Loop:
             left_s = 0 if self._is_catching_up else began + self._poll_s - time.monotonic()
             if self.options.stop.wait(max(0, left_s)):
                 break
+            check_usable(self.spark)  # a poll that finds no records would not notice
         if self._defers_commits:
             self._commit_waiting(feeds)
 

@@ -186,6 +186,11 @@ def was_stopped_by_caller(spark: SparkSession) -> bool:
     return spark.sparkContext._jsc is None
 
 
+def should_be_running(spark: SparkSession) -> bool:
+    """Return whether the session has a JVM, and this process has not stopped it."""
+    return getattr(spark, "_jsc", None) is not None and not was_stopped_by_caller(spark)
+
+
 def connect_to_jvm() -> None:
     """Connect to the JVM of spark-submit, so that `SparkConf` has its settings."""
     pyspark.SparkContext._ensure_initialized()

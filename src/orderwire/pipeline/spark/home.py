@@ -5,14 +5,13 @@ no bytecode and Python cannot cache any for it, so every new worker compiles PyS
 home without that archive makes workers use the same installed package as the driver.
 """
 
-import atexit
 import os
-import shutil
 import site
-import tempfile
 from pathlib import Path
 
 import pyspark
+
+from orderwire.kernel.scratch import temporary_folder, until_exit
 
 
 def use_installed_pyspark() -> None:
@@ -21,8 +20,8 @@ def use_installed_pyspark() -> None:
     installed = str(package.parent) in site.getsitepackages() and (package / "jars").is_dir()
     if "SPARK_HOME" in os.environ or not installed or (package / "spark-distribution").exists():
         return
-    home = Path(tempfile.mkdtemp(prefix="orderwire-home-"))
-    atexit.register(shutil.rmtree, home, ignore_errors=True)  # The JVM outlives its sessions.
+    # The JVM outlives its sessions.
+    home = until_exit().enter_context(temporary_folder("orderwire-home-"))
     for entry in package.iterdir():
         if entry.name != "python":
             (home / entry.name).symlink_to(entry)

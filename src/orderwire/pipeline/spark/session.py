@@ -7,14 +7,12 @@ current interpreter, and log only errors.
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -22,6 +20,7 @@ from py4j.protocol import Py4JError  # type: ignore[import-untyped]
 from pyspark.sql import SparkSession
 
 from orderwire.kernel.java import find_java
+from orderwire.kernel.scratch import temporary_folder
 from orderwire.pipeline.errors import OUT_OF_MEMORY, PipelineError, SparkMemoryError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.home import use_installed_pyspark
@@ -144,15 +143,16 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
     """
     settings = settings or SessionSettings()
     check_java()
-    scratch = Path(settings.scratch or tempfile.mkdtemp(prefix="orderwire-spark-"))
-    (scratch / "tmp").mkdir(parents=True, exist_ok=True)
     is_default = settings.master == SessionSettings().master and "spark.master" not in settings.more
     master = choose_master(settings.master, is_default=is_default)
     settings = msgspec.structs.replace(settings, master=master)
     if not is_submitted():
         _set_environment(local=bool(_LOCAL.match(master)))
     builder = SparkSession.builder.master(master)
-    with _worker_sockets(master) as sockets:
+    with ExitStack() as held:
+        scratch = Path(settings.scratch or held.enter_context(temporary_folder("orderwire-spark-")))
+        (scratch / "tmp").mkdir(parents=True, exist_ok=True)
+        sockets = held.enter_context(_worker_sockets(master))
         for name, value in _merged_settings(settings, scratch, sockets).items():
             builder = builder.config(name, value)
         session = builder.getOrCreate()
@@ -160,15 +160,11 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
             with _explaining_jvm_failure(session):
                 yield session
         finally:
-            try:
-                if not _killed.is_set():
-                    with _explaining_jvm_failure(session):
-                        for query in session.streams.active:
-                            query.stop()
-                        session.stop()
-            finally:
-                if settings.scratch is None:
-                    shutil.rmtree(scratch, ignore_errors=True)
+            if not _killed.is_set():
+                with _explaining_jvm_failure(session):
+                    for query in session.streams.active:
+                        query.stop()
+                    session.stop()
 
 
 def kill_jvm() -> None:
@@ -213,12 +209,27 @@ def _worker_sockets(master: str) -> Iterator[dict[str, str]]:
     By default Spark listens on a new TCP port for each result and accepts only one connection. A
     client that still retries a former user of that port fails the job with "Authentication failed".
     """
-    with tempfile.TemporaryDirectory(prefix="orderwire-", ignore_cleanup_errors=True) as folder:
-        if _LOCAL.match(master) and len(os.fsencode(folder)) <= _SOCKET_FOLDER_BYTES_MAX:
+    with temporary_folder("orderwire-") as own, _short_name(own) as folder:
+        if _LOCAL.match(master) and folder:
             prefix = "spark.python.unix.domain.socket"
             yield {f"{prefix}.enabled": "true", f"{prefix}.dir": folder}
         else:
             yield {}
+
+
+@contextmanager
+def _short_name(folder: Path) -> Iterator[str | None]:
+    """Yield a name of the folder that suits sockets, if there is one. Linux has one in /proc."""
+    if len(os.fsencode(folder)) <= _SOCKET_FOLDER_BYTES_MAX:
+        yield str(folder)
+        return
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        link = Path("/proc/self/fd").resolve() / str(descriptor)
+        # The links of a process that has gained privileges belong to root.
+        yield str(link) if link.exists() and link.lstat().st_uid == os.geteuid() else None
+    finally:
+        os.close(descriptor)
 
 
 def _log_settings() -> Path:

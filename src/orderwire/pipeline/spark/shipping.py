@@ -6,14 +6,12 @@ of those, which works only on the same platform and Python version. Otherwise Pi
 the packages to install on the workers.
 """
 
-import atexit
 import importlib.metadata
 import importlib.util
 import os
 import shutil
 import sys
 import sysconfig
-import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 from threading import Lock
@@ -24,6 +22,7 @@ from zipfile import ZipFile
 from py4j.protocol import Py4JJavaError  # type: ignore[import-untyped]
 from pyspark.sql import SparkSession
 
+from orderwire.kernel.scratch import temporary_folder, until_exit
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.jobs import described
@@ -134,8 +133,8 @@ def _missing(context: Any, modules: list[str]) -> list[str]:
 
 
 def _ship(context: Any, name: str, root: Path, files: Iterable[Path]) -> None:
-    scratch = tempfile.mkdtemp(prefix="orderwire-shipped-")
-    atexit.register(shutil.rmtree, scratch, ignore_errors=True)  # the driver serves it from there
+    # The driver serves the archive from there.
+    scratch = until_exit().enter_context(temporary_folder("orderwire-shipped-"))
     with ZipFile(Path(scratch, name), "w", strict_timestamps=False) as archive:
         for file in files:
             if file.suffix != ".pyc" and "tests" not in file.parts:

@@ -1,4 +1,4 @@
-"""Where bridges keep files between runs."""
+"""Where bridges and services keep files between runs."""
 
 import os
 from pathlib import Path
