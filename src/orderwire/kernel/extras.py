@@ -16,7 +16,7 @@ EXTRAS: Mapping[str, str] = {
         "metrics": "prometheus_client",
         "mqtt": "paho",
         "persistent": "confluent_kafka",
-        "pipeline": "deltalake fastavro obstore pandas rich scipy",
+        "pipeline": "deltalake duckdb fastavro fsspec obstore pandas rich scipy",
         "registry": "authlib cachetools certifi grpc_tools",
         "schemas": "google rosbags ruamel",
         "spark": "matplotlib mysql_mimic py4j pyspark sqlglot",

@@ -75,6 +75,12 @@ def read_file(file: Location) -> bytes:
         return bytes(store.get(_key(file)).bytes())
 
 
+def read_range(file: S3Path, start: int, end: int) -> bytes:
+    """Download a part of an object."""
+    with _store(file, "read") as store:
+        return bytes(store.get_range(_key(file), start=start, end=end))
+
+
 def tags_under(folder: S3Path, after: str = "") -> dict[str, Tag]:
     """List the objects below a folder whose relative names sort after a text."""
     prefix = f"{_key(folder)}/"
@@ -128,5 +134,4 @@ class _Object(io.RawIOBase):
         tail_start = self._size - len(self._tail)
         if start >= min(tail_start, end):
             return self._tail[start - tail_start : end - tail_start]
-        with _store(self._file, "read") as store:
-            return bytes(store.get_range(_key(self._file), start=start, end=end))
+        return read_range(self._file, start, end)

@@ -199,8 +199,8 @@ class Snapshot:
 
     @contextmanager
     def reading(self) -> Iterator[DeltaTable]:
-        """Like `delta`, for queries of a local table. A corrupt checkpoint does not fail them."""
-        if not self.corrupt:
+        """Like `delta`, but a corrupt checkpoint of a local table does not fail it."""
+        if not self.corrupt or not isinstance(self.root, Path):
             yield self.delta()
             return
         with self.copied() as folder:

@@ -8,9 +8,12 @@ class Condition(NamedTuple):
     """A comparison that every row which matters to the query satisfies."""
 
     column: str
-    operator: Literal["=", ">=", "<="]
+    operator: Literal["=", ">=", "<=", "is null"]
     values: Sequence[str]
-    """Constant expressions in DuckDB's SQL, which may be null. `=` means one of them."""
+    """Constant expressions in DuckDB's SQL, which may be null. `=` means one of them.
+
+    Texts are equal whatever their trailing spaces.
+    """
 
 
 class Scan(NamedTuple):
@@ -24,3 +27,13 @@ class Scan(NamedTuple):
 
     The columns are then some of these three, and the query has no further condition on `_time`.
     """
+    keys: Sequence[str] = ()
+    """Instants among the columns that the source also has as TIMESTAMPTZ, named by `key_name`.
+
+    DuckDB skips row groups for a join, or for ORDER BY with a limit, only by such a bare column.
+    """
+
+
+def key_name(column: str) -> str:
+    """Return the name of a column in `Scan.keys`."""
+    return f"{column}\x01stored"
