@@ -110,7 +110,7 @@ def test_version_1_of_the_ledger(plant):
     vacuum(plant.lake, "plant", 0, override_retention=True)
     (error,) = plant.load(DATES, date_order="dmy").errors
     assert "--time-zone Europe/Berlin --date-order mdy" in error
-    stored.write_text(LEDGER.read_text().replace('"version":1', '"version":2'))
+    stored.write_text(LEDGER.read_text().replace('"version":1', '"version":3'))
     with pytest.raises(LakeError, match="later release"):
         plant.load(DATES)
 

@@ -34,7 +34,8 @@ def _required_without_files(
 @server_command(
     "ingest",
     sections={
-        "Files instead of topics": "--file --types --robot --date-order",
+        "Files instead of topics": "--file --types --robot --date-order --tag --quality-field "
+        "--good-quality",
         "Decoding": "--format --schema* --key-schema-file --message-type --unframed --decode-keys "
         "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-* "
         "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters --freeze-types "
@@ -74,6 +75,26 @@ def _required_without_files(
     "--date-order",
     type=click.Choice(["dmy", "mdy", "ymd"]),
     help="With --file and --table: the order of day, month and year in dates such as 03/04/2026.",
+)
+@click.option(
+    "--tag",
+    metavar="[FIELD=]TEMPLATE",
+    multiple=True,
+    help="With --file and --table: the tag of the readings, such as '{field}', or of some fields, "
+    "as in 'ENERGY_*=ENERGY.*'. Repeatable.",
+)
+@click.option(
+    "--quality-field",
+    metavar="NAME",
+    help="With --file and --table: the column or field with the quality of a line's readings. In "
+    "'*_Quality', the * stands for each reading's name.",
+)
+@click.option(
+    "--good-quality",
+    metavar="VALUE",
+    multiple=True,
+    help="With --file and --table: a quality that is good, such as 0. Repeatable. Default: good, "
+    "ok, true and 192.",
 )
 @address_option("--bootstrap", callback=_required_without_files)
 @click.option(
@@ -193,9 +214,10 @@ def _required_without_files(
 )
 @click.option(
     "--time-zone",
-    metavar="ZONE",
+    metavar="[PATTERN=]ZONE",
+    multiple=True,
     help="Zone of the times without an offset in --schema and --time-field, such as "
-    "Europe/Berlin. Default: UTC.",
+    "Europe/Berlin. Repeatable; a topic gets the zone of its first matching pattern. Default: UTC.",
 )
 @click.option(
     "--bad-fields",

@@ -24,8 +24,10 @@ _TYPED_OPTIONS = (
 """The options that need a typed table. --types has its own check, because --file takes it too."""
 _FILE_OPTIONS = ("files", "lake_path", "master", "memory_mib", "as_json", "config", "log_level")
 _BAG_OPTIONS = ("types", "robot", "retry_dead_letters")
+_ONLY_IMPORT_OPTIONS = ("date_order", "tag", "quality_field", "good_quality")
 IMPORT_OPTIONS = (
-    *("time_field", "time_zone", "date_order", "epoch_unit"),
+    *_ONLY_IMPORT_OPTIONS,
+    *("time_field", "time_zone", "epoch_unit"),
     *("csv_delimiter", "decimal_comma", "charset", "tag_list"),
 )
 """The options that `import_history` takes under the same names."""
@@ -99,7 +101,7 @@ def check_options(context: click.Context) -> None:
     if given["files"]:
         _check_file_options(context)
         return
-    _refuse(context, "needs --file", ("date_order",).__contains__)
+    _refuse(context, "needs --file", _ONLY_IMPORT_OPTIONS.__contains__)
     if given["robot"] is not None:
         raise click.UsageError("--robot needs --file; a topic's robot is its bridge's --prefix")
     table = table_name(given)

@@ -12,7 +12,7 @@ from pyspark.sql.types import StructType
 
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.kinds import BASE64, EPOCH_MICROSECONDS, Kind, Notation
-from orderwire.pipeline.decoding.spellings import zone_named
+from orderwire.pipeline.decoding.time_zones import checked_zones
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.spark import compat
 
@@ -26,7 +26,7 @@ def declared_kind(
     base64_decimals: bool = False,
     decimal_comma: bool = False,
     charset: str | None = None,
-    time_zone: str | None = None,
+    time_zone: Iterable[str] | str | None = None,
     bad_fields: str | None = None,
     time_field: Iterable[str] | str = (),
     is_schemaless: bool = False,
@@ -44,19 +44,18 @@ def declared_kind(
     time_fields = _time_fields(time_field)
     if decimal_comma and not is_schemaless:
         kind = _with_setting(kind, kinds.NUMBERS, only="", what="decimal commas", comma=True)
-    if time_zone is not None:
-        check_zone(time_zone)
+    zone, topic_zones = checked_zones(time_zone)
+    if zone or topic_zones:
         try:
-            kind = _with_setting(
-                kind, ("timestamp",), only="", what=f"times in {time_zone}", zone=time_zone
-            )
+            what = f"times in {zone or topic_zones[0]}"
+            kind = _with_setting(kind, ("timestamp",), only="", what=what, zone=zone)
         except OptionError as error:
             if not any(time_fields) and not is_schemaless:
                 raise OptionError(f"{error}, or name one with --time-field") from None
     if bad_fields not in (None, "reject", "null"):
         raise OptionError(f"bad_fields={bad_fields!r}; expected 'reject' or 'null'")
     notation = Notation("" if charset is None else charset_name(charset), bad_fields or "")
-    notation = replace(notation, time_fields=time_fields, time_zone=time_zone or "")
+    notation = replace(notation, time_fields=time_fields, time_zone=zone, topic_zones=topic_zones)
     if is_schemaless:
         epoch_units = tuple(sorted(units.items()))
         notation = replace(notation, epoch_units=epoch_units, decimal_comma=decimal_comma)
@@ -72,17 +71,6 @@ def _time_fields(given: Iterable[str] | str) -> tuple[str, ...]:
                 "an empty one to use the record's time again"
             )
     return names
-
-
-def check_zone(name: str) -> None:
-    """Raise OptionError unless a time zone exists."""
-    try:
-        zone_named(name)
-    except ValueError:
-        raise OptionError(
-            f"unknown time zone {name!r}; expected a name such as Europe/Berlin, or an offset such "
-            "as +01:00"
-        ) from None
 
 
 def charset_name(given: str) -> str:

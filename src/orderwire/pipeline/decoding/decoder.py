@@ -36,6 +36,7 @@ from orderwire.pipeline.decoding.kinds import (
 )
 from orderwire.pipeline.decoding.numbers import joined_lines, rounded_records
 from orderwire.pipeline.decoding.text_values import parse_text
+from orderwire.pipeline.decoding.time_zones import zone_of_key
 from orderwire.pipeline.decoding.values import (
     ARRAY_CELLS_MAX,
     Converter,
@@ -156,6 +157,8 @@ class Decoder:
         self._has_comma = any(each.comma for each in parts)
         self._is_provisional = any(each.since for each in parts)
         self._has_strays = any(kinds.strays_of(each) for each in parts if each.fields)
+        has_times = any(each.name == "timestamp" and each.declared for each in parts)
+        self._topic_zones = kind.notation.topic_zones if kind.notation and has_times else ()
         declared = [each for _, each in kind.fields.values() if each.declared]
         only = of_value(kind)
         self._takes_text = declared == [only] and not only.fields and not only.element
@@ -202,6 +205,8 @@ class Decoder:
         """
         if len(batch.values) < _BULK_ROWS_MIN or (not self._options and self.kind.fields):
             return self._singly(batch)
+        if self._topic_zones and any(map(self._zone_of, set(batch.places.topics()))):
+            return self._singly(batch)  # the bulk parser has one zone for each column
         if (rows := self._in_bulk(batch)) is not None:
             return rows
         before = self.kind
@@ -219,6 +224,9 @@ class Decoder:
             return rows
         order = np.concatenate([regular.indexes, odd.indexes])
         return rows.take(order[~np.isin(order, list(batch.reasons))].argsort())
+
+    def _zone_of(self, topic: bytes) -> str:
+        return zone_of_key(self._topic_zones, topic) if self._topic_zones else ""
 
     def _pieces(self, batch: _Batch) -> Iterator[pa.Table]:
         """Yield a batch's rows in pieces, isolating the records that the bulk parser refuses."""
@@ -294,6 +302,7 @@ class Decoder:
         records = batch.indexes.tolist(), batch.values.to_pylist(), batch.places.each()
         for index, value, place, topic in zip(*records, batch.places.topics(), strict=True):
             self.inference.place = place
+            self.inference.zone = self._zone_of(topic)
             try:
                 rows.append({} if value is None else self._row(index, value, topic, batch))
             except UndecodableError as error:

@@ -148,6 +148,8 @@ class Notation(msgspec.Struct, frozen=True, omit_defaults=True):
     decimal_comma: bool = False
     tag_lists: tuple[str, ...] = ()
     """These three are for a tag table, which has no declared fields."""
+    topic_zones: tuple[str, ...] = ()
+    """Each `PATTERN=ZONE`. The first that matches a topic replaces every other zone for it."""
 
     def after(self, earlier: "Notation") -> "Notation":
         """Add the settings that a table remembers from an earlier run."""
@@ -160,6 +162,7 @@ class Notation(msgspec.Struct, frozen=True, omit_defaults=True):
             epoch_units=self.epoch_units or earlier.epoch_units,
             decimal_comma=self.decimal_comma or earlier.decimal_comma,
             tag_lists=self.tag_lists or earlier.tag_lists,
+            topic_zones=self.topic_zones or (() if self.time_zone else earlier.topic_zones),
         )
 
 

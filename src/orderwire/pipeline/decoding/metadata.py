@@ -30,6 +30,7 @@ def with_metadata(decoding: Decoding, kind: Kind, decoded: Rows, notes: Counter[
         kind,
         notes,
         decoded.record_of_row,
+        shared=decoding.shared,
     )
     schema = decoding.schema(kind)
     if decoding.format.table_columns is not None:

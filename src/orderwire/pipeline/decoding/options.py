@@ -42,7 +42,7 @@ class PayloadOptions:
     decimal_comma: bool = False
     charset: str | None = None
     time_field: tuple[str, ...] = ()
-    time_zone: str | None = None
+    time_zone: tuple[str, ...] = ()
     bad_fields: str | None = None
     csv_delimiter: str | None = None
     tag_list: tuple[str, ...] = ()

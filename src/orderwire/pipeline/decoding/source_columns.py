@@ -24,7 +24,7 @@ from orderwire.persistence.bridged import (
     time_headers,
 )
 from orderwire.pipeline.decoding.kinds import DATE, TIME, Kind
-from orderwire.pipeline.decoding.name_columns import header_arrays
+from orderwire.pipeline.decoding.name_columns import header_arrays, topic_keys
 from orderwire.pipeline.decoding.time_fields import (
     MISSING,
     SECOND,
@@ -34,6 +34,7 @@ from orderwire.pipeline.decoding.time_fields import (
     has_time_fields,
     stated_times,
 )
+from orderwire.pipeline.decoding.time_zones import zones_of_keys
 from orderwire.pipeline.log.arrays import by_row, repeated
 
 _MILLISECOND = 1_000
@@ -62,11 +63,14 @@ def source_columns(
     kind: Kind,
     notes: Counter[str],
     record_of_row: np.ndarray | None = None,
+    *,
+    shared: bool = False,
 ) -> list[pa.Array]:
     """Return `SOURCE_COLUMNS`, given each row's record, fields, `_stamp_ns` and `_timestamp_ms`.
 
     `kind` is the type of the fields. Rows whose time fields are of no use are counted in `notes`.
     With `record_of_row`, the records and their two times are given once for all of their rows.
+    In a `shared` Kafka topic, the keys name the topics.
     """
     payload = [*map(_integers, sourced.times)] if sourced else _times_in_fields(fields)
     record = [_integers(stamps_ns) // 1_000]
@@ -85,7 +89,10 @@ def source_columns(
     times = row_times(payload, _publisher_times(records)[rows], received)
     if has_time_fields(kind) and not sourced:
         payloads = repeated(records["value"], record_of_row)
-        stated = stated_times(payloads, fields, kind, _first_usable(record)[rows], notes)
+        zones = None
+        if kind.notation and (patterns := kind.notation.topic_zones):
+            zones = zones_of_keys(patterns, topic_keys(records, shared=shared))[rows]
+        stated = stated_times(payloads, fields, kind, _first_usable(record)[rows], notes, zones)
         times = pc.coalesce(pa.array(stated, TIME.type, mask=stated < 0), times)
     return [times, *numbers]
 

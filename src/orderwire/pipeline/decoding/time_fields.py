@@ -46,6 +46,8 @@ _AHEAD_MAX = 24 * 60 * _MINUTE
 """How far a payload's time may be after its record's. It leaves room for a mistaken zone."""
 _SKEW_MAX = 15 * _MINUTE
 """How far a device's clock is assumed to be ahead at most, to decide a repeated local time."""
+Zones = str | np.ndarray
+"""The zone of all rows, or that of each. An empty one is UTC."""
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
 _NUMBER = r"^\+?0*(?P<whole>[1-9]\d*)(?:[.,](?P<fraction>\d*))?(?:[eE]\+?(?P<exponent>\d\d?))?$"
@@ -69,7 +71,12 @@ def has_time_fields(record: Kind) -> bool:
 
 
 def stated_times(
-    payloads: pa.Array, fields: pa.Table, record: Kind, recorded: np.ndarray, notes: Counter[str]
+    payloads: pa.Array,
+    fields: pa.Table,
+    record: Kind,
+    recorded: np.ndarray,
+    notes: Counter[str],
+    zones: np.ndarray | None,
 ) -> np.ndarray:
     """Return the first plausible time in each row's time fields, or `MISSING`.
 
@@ -81,6 +88,7 @@ def stated_times(
         record: Their type, whose notation names the time fields.
         recorded: The time of each record.
         notes: See `advice`.
+        zones: The zone that a pattern gives to each row's topic, or "".
     """
     notation = record.notation or Notation()
     chosen = np.full(len(payloads), MISSING, np.int64)
@@ -92,7 +100,8 @@ def stated_times(
         texts, zone = _texts(name, payloads, fields, record, left)
         has_value = _mask(pc.not_equal(texts, ""))
         rows = left[has_value]
-        times, is_unsure = _times(texts.filter(has_value), zone, recorded[rows])
+        own = zone if zones is None else np.where(zones[rows] == "", zone, zones[rows])
+        times, is_unsure = _times(texts.filter(has_value), own, recorded[rows])
         is_usable = are_plausible(times, recorded[rows])
         chosen[rows[is_usable]] = times[is_usable]
         wrong_in[rows[~is_usable]] = index
@@ -116,12 +125,13 @@ def is_plausible(time: int, recorded: int) -> bool:
     return YEAR_2001 <= time < YEAR_2262 and (recorded < YEAR_2020 or time < recorded + _AHEAD_MAX)
 
 
-def read_times(texts: pa.Array, zone: str, unit: str, recorded: np.ndarray) -> np.ndarray:
+def read_times(texts: pa.Array, zones: Zones, unit: str, recorded: np.ndarray) -> np.ndarray:
     """Return the time in each text, or `MISSING`. Without a `unit`, a number's size gives it."""
     if not unit:
-        return _times(texts, zone, recorded)[0]
-    pairs = zip(texts.to_pylist(), recorded.tolist(), strict=True)
-    return np.array([read_time(text, zone, unit, at) for text, at in pairs], np.int64)
+        return _times(texts, zones, recorded)[0]
+    own = np.broadcast_to(zones, len(texts)).tolist()
+    rows = zip(texts.to_pylist(), own, recorded.tolist(), strict=True)
+    return np.array([read_time(text, zone, unit, at) for text, zone, at in rows], np.int64)
 
 
 def read_time(text: str, zone: str, unit: str, recorded: int) -> int:
@@ -224,7 +234,7 @@ def _sent(payload: bytes, path: Sequence[str], notation: Notation) -> str | None
     return None if path or value is None else str(value).encode(errors="replace").decode()
 
 
-def _times(texts: pa.Array, zone: str, recorded: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def _times(texts: pa.Array, zones: Zones, recorded: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Read texts, and mark the local times that a change of the clocks has repeated or skipped."""
     times = np.full(len(texts), MISSING, np.int64)
     is_local = np.zeros(len(texts), bool)
@@ -245,8 +255,9 @@ def _times(texts: pa.Array, zone: str, recorded: np.ndarray) -> tuple[np.ndarray
         times[is_left], is_local[is_left] = read[others.indices.to_numpy()].T
     is_unsure = np.zeros(len(texts), bool)
     is_local &= (times > 0) & (times < YEAR_2262)
-    if zone and is_local.any():
-        times[is_local], is_unsure[is_local] = _in_zone(times[is_local], zone, recorded[is_local])
+    for zone in np.unique(zones).tolist():
+        if zone and (rows := is_local & (zones == zone)).any():
+            times[rows], is_unsure[rows] = _in_zone(times[rows], zone, recorded[rows])
     return times, is_unsure
 
 

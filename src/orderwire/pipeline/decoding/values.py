@@ -405,7 +405,8 @@ class Converter:
         return moment.date() if kind.name == "date" else moment
 
     def _timestamp(self, kind: Kind, path: str, text: str) -> datetime:
-        value, is_rounded, is_ambiguous = parse_moment(text, kind.zone)
+        own_zone = self._inference.zone if kind.name == "timestamp" and kind.declared else ""
+        value, is_rounded, is_ambiguous = parse_moment(text, own_zone or kind.zone)
         if value.tzinfo and kind.name != "timestamp":
             raise ValueError(text)
         if is_rounded:

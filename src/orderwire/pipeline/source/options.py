@@ -248,7 +248,7 @@ def _decode_options(given: Mapping[str, str], registry: dict[str, str]) -> Decod
         base64_decimals=_truth(given, "base64Decimals", default=False),
         decimal_comma=_truth(given, "decimalComma", default=False),
         charset=given.get("charset"),
-        time_zone=given.get("timezone"),
+        time_zone=_listed(given, "timeZone"),
         time_field=_listed(given, "timeField"),
         bad_fields=given.get("badfields"),
         csv_delimiter=given.get("csvdelimiter"),

@@ -155,6 +155,8 @@ class Inference:
     """That of the current record's topic."""
     is_oversized: bool = False
     """The current record has too many new fields, so only its top-level scalars are added."""
+    zone: str = ""
+    """The time zone that a pattern gives to the current record's topic."""
     _layouts: dict[tuple[int, int], Layout] = dataclasses.field(default_factory=dict)
 
     def field_of(self, name: str, record: dict[str, Any], layout: Layout) -> str | None:

@@ -43,7 +43,7 @@ def ingest_fleet(
     types: TypeFiles = (),
     charset: str | None = None,
     time_field: Iterable[str] | str = (),
-    time_zone: str | None = None,
+    time_zone: Iterable[str] | str | None = None,
     maintenance: Maintenance | None = None,
     on_progress: Callable[[Progress], None] | None = None,
     exclude: Iterable[str] | str = (),

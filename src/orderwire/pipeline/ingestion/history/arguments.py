@@ -6,13 +6,15 @@ from pathlib import Path
 from typing import Any
 
 from orderwire.bags.files import HEAD_BYTES, is_bag_content
-from orderwire.pipeline.decoding.declarations import charset_name, check_zone
+from orderwire.pipeline.decoding.declarations import charset_name
 from orderwire.pipeline.decoding.formats.csv import delimiter_of
 from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
 from orderwire.pipeline.decoding.kinds import EPOCH_MICROSECONDS
+from orderwire.pipeline.decoding.time_zones import checked_zones
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.history.blocks import TextFile
 from orderwire.pipeline.ingestion.history.options import DATE_ORDERS, ImportOptions
+from orderwire.pipeline.ingestion.history.templates import TagNames
 from orderwire.pipeline.ingestion.typed.landing import check_table_name
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.trace.locations import Location, files_under, locate, open_input
@@ -25,14 +27,17 @@ Paths = Iterable[str | PathLike[str]] | str | PathLike[str]
 def checked_options(given: Mapping[str, Any]) -> ImportOptions:
     """Validate the keyword arguments of `import_history`, and return them as options."""
     values = {name: given[name] for name in ImportOptions.__struct_fields__ if given.get(name)}
-    for name in values.keys() & {"time_field", "tag_list"}:
+    if (good := given.get("good_quality")) is not None:
+        listed = [good] if isinstance(good, str | int) else good
+        values["good_quality"] = tuple(str(each).strip() for each in listed)
+    for name in values.keys() & {"time_field", "tag_list", "tag"}:
         values[name] = (values[name],) if isinstance(values[name], str) else tuple(values[name])
     for name, choices in (("date_order", DATE_ORDERS), ("epoch_unit", EPOCH_MICROSECONDS)):
         if name in values and values[name] not in choices:
             words = name.replace("_", " ")
             raise OptionError(f"{words} {values[name]!r}; expected {', '.join(choices)}")
     if "time_zone" in values:
-        check_zone(values["time_zone"])
+        values["time_zone"], values["topic_zones"] = checked_zones(values["time_zone"])
     if "charset" in values:
         values["charset"] = charset_name(values["charset"])
     if "csv_delimiter" in values:
@@ -44,6 +49,7 @@ def checked_options(given: Mapping[str, Any]) -> ImportOptions:
             "plant/boiler, without wildcards"
         )
     options.tag_settings()  # it parses the tag lists
+    TagNames(options.tag)
     return options
 
 

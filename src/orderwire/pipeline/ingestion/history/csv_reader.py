@@ -7,12 +7,13 @@ from orderwire.kernel.text import csv_field
 from orderwire.pipeline.decoding.formats.tags.values import bare_value, number_and_text
 from orderwire.pipeline.ingestion.history.entries import Context
 from orderwire.pipeline.ingestion.history.findings import LineError
-from orderwire.pipeline.ingestion.history.headers import Columns, columns_of, time_columns
+from orderwire.pipeline.ingestion.history.headers import Columns, time_columns
 from orderwire.pipeline.ingestion.history.numbers import respelled
 from orderwire.pipeline.ingestion.history.quoting import cells_of
-from orderwire.pipeline.ingestion.history.reader import CACHE_SIZE, Row
+from orderwire.pipeline.ingestion.history.reader import Row
 from orderwire.pipeline.ingestion.history.row_reader import RowReader, Value
 from orderwire.pipeline.ingestion.history.split_times import check_time_is_whole
+from orderwire.pipeline.ingestion.history.templates import CACHE_SIZE
 from orderwire.pipeline.ingestion.history.times import has_date
 
 _is_short_number = re.compile(r"-?(?:0|[1-9][0-9]{0,7})(?:\.[0-9]{1,7})?").fullmatch
@@ -91,7 +92,7 @@ class CsvReader(RowReader):
         time = time or time_columns(names, [self.dialect.time_name])
         if not time:
             raise LineError("no header with the time's column precedes it; add one")
-        return columns_of(names, time, self.placeholders, context.grouped)
+        return self.assigned(names, time, context.grouped)
 
     def _fit(self, cells: list[str | None]) -> None:
         """Pad a line's cells to the header's columns. Raises LineError if they do not fit.

@@ -29,7 +29,8 @@ _IMPORTED_BEFORE = (
     "the table has this line as an import with other options read it ({}), and it was not added "
     "again. Keep those options, or first erase the earlier readings"
 )
-_time_tag_and_number = itemgetter(0, 2, 3)
+_compared = itemgetter(0, 2, 3, 6)
+"""Time, tag, number and quality."""
 
 
 @dataclass
@@ -47,14 +48,19 @@ class _EarlierImport:
     """Finds the lines that other options read differently."""
 
     reader: Reader
+    has_same_tags: bool
+    """Otherwise a reading may get another tag or become a quality, if it keeps its time."""
     former: list[Row] = field(default_factory=list)
     """One reading of each such line."""
     replacements: set[Row] = field(default_factory=set)
 
     def differs(self, context: Context, text: str, rows: Sequence[Row]) -> bool:
-        kept = set(map(_time_tag_and_number, rows))
+        kept = set(map(_compared, rows))
+        times = () if self.has_same_tags else {new[0] for new in rows}
         for old in _read(self.reader, context, text)[0]:
-            if _time_tag_and_number(old) not in kept:
+            if _compared(old) not in kept:
+                if old[0] in times and all(new[2] != old[2] for new in rows):
+                    continue
                 self.former.append(old)
                 self.replacements.add(next((new for new in rows if new[2] == old[2]), rows[0]))
                 return True
@@ -75,7 +81,7 @@ def decode(folder: Location, options: ImportOptions, now_us: int, block: Block) 
         READERS[block.dialect.syntax](each, block.dialect, stem, now_us)
         for each in (options, *block.earlier)
     )
-    earlier = [_EarlierImport(each) for each in others]
+    earlier = [_EarlierImport(each, each.options.naming() == options.naming()) for each in others]
     report = Decoded()
     collected: list[Row] = []
     for context, entries in block.sections():
@@ -99,6 +105,9 @@ def decode(folder: Location, options: ImportOptions, now_us: int, block: Block) 
                 collected = []
     if collected:
         report.waiting.append(_write(collected, folder, block.file))
+    report.tally.has_good = reader.qualities.has_good
+    report.tally.first_bad = reader.qualities.first_bad
+    report.tally.used_rules = reader.tags.used
     for each in earlier:
         if each.former:
             report.former[each.reader.options] = _write(each.evidence(), folder, block.file)

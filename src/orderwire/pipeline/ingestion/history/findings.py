@@ -94,6 +94,12 @@ class Tally:
     """Headers, comments, and other lines without a reading."""
     refused: Findings = field(default_factory=Findings)
     warnings: Findings = field(default_factory=Findings)
+    has_good: bool = False
+    """Whether the quality of any line is good."""
+    first_bad: str = ""
+    """The first quality that is not."""
+    used_rules: set[str] = field(default_factory=set)
+    """The values of the option `tag` that have named a reading."""
 
     def extend(self, later: "Tally") -> None:
         """Add the tally of later lines."""
@@ -101,3 +107,6 @@ class Tally:
         self.skipped += later.skipped
         self.refused.extend(later.refused)
         self.warnings.extend(later.warnings)
+        self.has_good |= later.has_good
+        self.first_bad = self.first_bad or later.first_bad
+        self.used_rules |= later.used_rules

@@ -29,6 +29,7 @@ from orderwire.pipeline.errors import (
 from orderwire.pipeline.ingestion.history import arguments, matching
 from orderwire.pipeline.ingestion.history.blocks import Block, Divided, TextFile, divide
 from orderwire.pipeline.ingestion.history.decoding import Decoded, decode
+from orderwire.pipeline.ingestion.history.findings import shown
 from orderwire.pipeline.ingestion.history.ledger import Ledger
 from orderwire.pipeline.ingestion.history.matching import Matched, Period, Waiting
 from orderwire.pipeline.ingestion.history.options import ImportOptions
@@ -77,13 +78,16 @@ def import_history(
     *,
     topic: str | None = None,
     time_field: Iterable[str] | str = (),
-    time_zone: str | None = None,
+    time_zone: Iterable[str] | str | None = None,
     date_order: str | None = None,
     epoch_unit: str | None = None,
     csv_delimiter: str | None = None,
     decimal_comma: bool = False,
     charset: str | None = None,
     tag_list: Iterable[str] | str = (),
+    tag: Iterable[str] | str = (),
+    quality_field: str | None = None,
+    good_quality: Iterable[str | int] | str | int | None = None,
 ) -> HistoryImported:
     """Add the readings in CSV, JSON Lines and InfluxDB's line protocol to a tag table.
 
@@ -100,8 +104,8 @@ def import_history(
             field, and `{file}` is the file's name without its extension.
         time_field: The column or field with the time, unless it has a usual name. `A+B` joins two
             columns with the date and the time of day.
-        time_zone: The zone of the times without an offset. Default: that of the table's ingest,
-            or else UTC.
+        time_zone: The zone of the times without an offset, also by topic as in `ingest_table`.
+            Default: that of the table's ingest, or else UTC.
         date_order: `dmy`, `mdy` or `ymd`, for dates such as `03/04/2026`.
         epoch_unit: `d`, `s`, `ms`, `us` or `ns`, for times since 1970. By default, their number of
             digits decides.
@@ -109,6 +113,12 @@ def import_history(
         decimal_comma: Whether `1,234` has a fraction and `1.234` has none.
         charset: The character set of files that are not UTF-8 and have no byte order mark.
         tag_list: As in `ingest_table`, for JSON payloads.
+        tag: Templates for the tags, in which `{field}` is a reading's name in the file. One such
+            as `ENERGY_*=ENERGY.*` is for the fields that match, and takes precedence.
+        quality_field: The column or field with the quality of a line's readings. In a name such as
+            `*_Quality`, the `*` stands for each reading's name.
+        good_quality: The qualities that are good, in any case, and with `*` for any text. Default:
+            `good`, `ok`, `true` and, with a warning, 192.
 
     Raises:
         PipelineError: An argument is invalid, or the lake cannot be used.
@@ -149,6 +159,8 @@ class _Run:
     files: dict[Location, Divided] = field(default_factory=dict)
     matched: list[Matched] = field(default_factory=list)
     readings: int = 0
+    renamed: list[Location] = field(default_factory=list)
+    """The files that were imported with other tags before."""
 
     def __post_init__(self) -> None:
         remembered = self._target().declared.notation
@@ -166,6 +178,8 @@ class _Run:
             for file, report in zip(group, reports, strict=True):
                 self.files[file.path] = report
                 earlier = self._ledger.other_options(report.head)
+                if any(each.tag != self.options.tag for each in earlier):
+                    self.renamed.append(file.path)
                 blocks += [each._replace(earlier=earlier) for each in report.blocks]
             rounds = groups_of(blocks, [each.size_bytes for each in blocks], round_bytes)
             preceding: list[Waiting] = []
@@ -309,8 +323,22 @@ class _Run:
                 f"{len(other_files):,} files were left out because of their extensions, such as "
                 f"{other_files[0]}; name such a file itself to import it"
             )
+        if self.renamed and self.matched:
+            yield (
+                f"{self.renamed[0]} was imported with other tags before; any readings that the "
+                "table has under those stay until you erase them"
+            )
+        used = {rule for each in self.files.values() for rule in each.tally.used_rules}
+        for rule in self.options.tag:
+            if rule not in used and self.readings:
+                yield f"--tag {rule!r} named no reading; check its spelling, and the rules' order"
         for path, report in self.files.items():
             yield from report.tally.warnings.messages(path, with_lines=False)
+            if report.tally.first_bad and not report.tally.has_good:
+                yield (
+                    f"{path} has no reading of good quality. If {shown(report.tally.first_bad)} is "
+                    "good, erase the imported readings, and import with --good-quality"
+                )
             if not (report.tally.imported or report.tally.refused.count or report.damage):
                 yield f"{path} has no readings"
 

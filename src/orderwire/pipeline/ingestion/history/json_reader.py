@@ -1,7 +1,8 @@
 """The readings of a line of JSON: a payload, a topic with its payload, or a single reading."""
 
+from collections.abc import Callable
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from orderwire.pipeline.decoding.formats.tags import documents
@@ -10,10 +11,11 @@ from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.values import number_and_text, storable
 from orderwire.pipeline.ingestion.history.entries import Context
 from orderwire.pipeline.ingestion.history.findings import LineError
-from orderwire.pipeline.ingestion.history.headers import Columns, columns_of, time_columns
-from orderwire.pipeline.ingestion.history.reader import Row, rows_of
+from orderwire.pipeline.ingestion.history.headers import Columns, time_columns
+from orderwire.pipeline.ingestion.history.reader import Row
 from orderwire.pipeline.ingestion.history.row_reader import RowReader, Value, text_of
 from orderwire.pipeline.ingestion.history.split_times import check_time_is_whole
+from orderwire.pipeline.ingestion.history.templates import Lookup
 
 _NO_TOPIC = ""
 _NO_RECEIPT_TIME = None
@@ -44,32 +46,36 @@ class JsonReader(RowReader):
             time = self._time_columns(tuple(names), ())
             check_time_is_whole(names, list(members.values()), time, range(len(names)))
         columns = self._columns_of(tuple(members))
+        named = partial(_field, members)
         if columns is None or named_reader(document, _NO_TOPIC, self.settings):
             own = text_of(members.get("topic")) if "topic" not in self.placeholders else ""
-            topic = self.topic_of(lambda name: _field(members, name), own)
-            return self._read_payload(topic, text, document, has_topic="topic" in members)
+            topic = self.topic_of(named, own)
+            return self._read_payload(topic, text, document, named, has_topic="topic" in members)
         cells = list(members.values())
         if columns.payload is None or columns.time:
             return self.read_row(columns, cells)
         own = "" if columns.topic is None else text_of(cells[columns.topic])
-        topic = self.topic_of(lambda name: _field(members, name), own)
+        topic = self.topic_of(named, own)
         payload = storable(text_of(cells[columns.payload]))
         document = _parsed(payload) if payload.lstrip().startswith("{") else None
-        return self._read_payload(topic, payload, document, has_topic=False)
+        return self._read_payload(topic, payload, document, named, has_topic=False)
 
     def value_of(self, cell: Any) -> Value:
         """See `RowReader.value_of`."""
         return number_and_text(cell, comma=self.settings.decimal_comma)
 
-    def _read_payload(self, topic: str, text: str, document: Any, *, has_topic: bool) -> list[Row]:
+    def _read_payload(
+        self, topic: str, text: str, document: Any, named: Lookup, *, has_topic: bool
+    ) -> list[Row]:
         """Read a payload without a time of receipt, so it must state its own."""
-        settings = self._settings_for(tuple(document) if isinstance(document, dict) else ())
+        keys = tuple(document) if isinstance(document, dict) else ()
+        settings = self._settings_for(keys, self.times_for(topic))
         if documents.is_objects(document) and not named_reader(document, topic, settings):
             raise LineError("it is an array; put each element on a line with: jq -c '.[]' FILE")
         message = read_payload(topic, text.strip().encode(), settings)
         if has_topic:
             message.readings = [each for each in message.readings if each.tag != "topic"]
-        return rows_of(message, topic, _NO_RECEIPT_TIME)
+        return self.payload_rows(message, topic, _NO_RECEIPT_TIME, named)
 
     def _find_columns(self, keys: tuple[str, ...]) -> Columns | None:
         lowered = {key.lower() for key in keys}
@@ -79,13 +85,13 @@ class JsonReader(RowReader):
         time = time_columns(names, self.options.time_field)
         if not time and "payload" in lowered:  # the option names a field of the payloads
             time = time_columns(names, ())
-        return columns_of(names, time, self.placeholders)
+        return self.assigned(names, time)
 
-    def _find_settings(self, keys: tuple[str, ...]) -> TagSettings:
+    def _find_settings(self, keys: tuple[str, ...], time_of: Callable[..., int]) -> TagSettings:
         fields = self.settings.time_fields
         if not self.options.time_field:
             fields += tuple(keys[at] for at in time_columns(keys, ())[-1:])
-        return replace(self.settings, time_fields=fields, time_reader=self.time_of)
+        return replace(self.settings, time_fields=fields, time_reader=time_of)
 
 
 def _parsed(text: str) -> Any:

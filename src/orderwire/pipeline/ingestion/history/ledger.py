@@ -24,7 +24,8 @@ FOLDER = "_imports"
 class Import(msgspec.Struct, frozen=True):
     """The content of one file of the ledger."""
 
-    version: Literal[1]
+    version: Literal[1, 2]
+    """Version 2 adds the options for tags, for qualities and for the zones of topics."""
     options: ImportOptions
     """Without the topic, so that an erased device leaves no name here."""
     heads: dict[str, int]
@@ -57,7 +58,7 @@ class Ledger:
         sizes = {self._digest(head): len(head) for head in heads}
         new = {key: size for key, size in sizes.items() if self._options not in self._known[key]}
         if new:
-            entry = Import(version=1, options=replace(self._options, topic=""), heads=new)
+            entry = Import(version=2, options=replace(self._options, topic=""), heads=new)
             content = msgspec.json.encode(entry) + b"\n"
             put(self._folder / f"{self._digest(content)}.json", content, sync=True)
             self._include(entry)

@@ -118,16 +118,20 @@ def write_new(folder: Location, horizon_us: int, period: Period) -> Matched:
 
 
 def is_mostly_stored(period: Period) -> bool:
-    """Return whether the table has most of a period's readings. A few may match by chance."""
-    wanted = _distinct(_identities(_waiting_rows(period)))
-    counts = sum(_counts(wanted, stored, _IDENTITY) for stored in _stored_rows(period, wanted))
+    """Return whether the table has most of a period's readings, with their qualities.
+
+    A few may match by chance.
+    """
+    keys = [*_IDENTITY, "quality"]
+    wanted = _distinct(_identities(_waiting_rows(period)), keys)
+    counts = sum(_counts(wanted, stored, keys) for stored in _stored_rows(period, wanted))
     return bool(2 * np.count_nonzero(counts) >= len(wanted))
 
 
 def _new_rows(period: Period) -> tuple[pa.Table, np.ndarray]:
     """Return the missing readings in order, and how many of the same time precede each."""
     readings = _without_repeats(_waiting_rows(period))
-    wanted = _distinct(_identities(readings))
+    wanted = _distinct(_identities(readings), _IDENTITY)
     starts_place = _changes(readings.select(_PLACE))
     places = readings.select(_PLACE).filter(starts_place)
     same_value = np.zeros(len(wanted), int)
@@ -149,8 +153,7 @@ def _new_rows(period: Period) -> tuple[pa.Table, np.ndarray]:
 def _without_repeats(readings: pa.Table) -> pa.Table:
     """Sort readings, and drop those that equal their tag's previous one in the same file."""
     readings = readings.sort_by([(name, "ascending") for name in _PLACE])  # a stable sort
-    others = pa.table({"origin": readings["origin"], "quality": readings["quality"].fill_null("")})
-    return readings.filter(_changes(_identities(readings)) | _changes(others))
+    return readings.filter(_changes(_identities(readings)) | _changes(readings.select(["origin"])))
 
 
 def _changes(rows: pa.Table) -> np.ndarray:
@@ -221,18 +224,18 @@ def _scan(files: Sequence[str], condition: pc.Expression) -> Iterator[pa.RecordB
             yield from filter(len, rows.to_batches())
 
 
-def _distinct(identities: pa.Table) -> pa.Table:
+def _distinct(identities: pa.Table, keys: Sequence[str]) -> pa.Table:
     """Return each identity once, with the ascending indexes of its rows in `row_list`."""
-    groups = _numbered(identities).group_by(_IDENTITY, use_threads=False)
+    groups = _numbered(identities).group_by(keys, use_threads=False)
     return groups.aggregate([("row", "list")]).combine_chunks()
 
 
 def _identities(rows: pa.Table) -> pa.Table:
-    """Return the columns by which readings are compared.
+    """Return the columns by which readings are compared, and their quality.
 
     The spelling of a number does not count, and no value is null, which a join would skip.
     """
     number = rows["number"].fill_null(float("inf"))
     text = pc.if_else(pc.less(pc.abs(number), _EXACT_MAX), "", rows["text"].fill_null(""))
-    values = [number, text, rows["bytes"].fill_null(b"")]
-    return pa.table([*rows.select(_PLACE).columns, *values], _IDENTITY)
+    values = [number, text, rows["bytes"].fill_null(b""), rows["quality"].fill_null("")]
+    return pa.table([*rows.select(_PLACE).columns, *values], [*_IDENTITY, "quality"])

@@ -23,23 +23,35 @@ class ImportOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     tag_list: tuple[str, ...] = ()
     remembered: Notation | None = None
     """How the table's ingest reads payloads."""
+    topic_zones: tuple[str, ...] = ()
+    """The values of `time_zone` that have a pattern."""
+    tag: tuple[str, ...] = ()
+    quality_field: str = ""
+    good_quality: tuple[str, ...] = ()
 
     def tag_settings(self) -> TagSettings:
         """Return the settings for payloads. Raises OptionError."""
+        remembered = self.remembered or Notation()
         given = Notation(
             time_fields=self.time_field,
             time_zone=self.time_zone,
+            topic_zones=self.topic_zones + (() if self.time_zone else remembered.topic_zones),
             epoch_units=(("", self.epoch_unit),) if self.epoch_unit else (),
             decimal_comma=self.decimal_comma,
             tag_lists=self.tag_list,
         )
-        return TagSettings.of(given.after(self.remembered or Notation()))
+        return TagSettings.of(given.after(remembered))
+
+    def naming(self) -> tuple[tuple[str, ...], str]:
+        """Return the options that decide which tags a line has."""
+        return self.tag, self.quality_field
 
     def as_flags(self) -> str:
         """Spell the given options as on the command line."""
         words = []
         for name, value in msgspec.structs.asdict(self).items():
             if value and name != "remembered":
+                flag = FLAGS.option("time_zone" if name == "topic_zones" else name)
                 for each in value if isinstance(value, tuple) else [value]:
-                    words += [FLAGS.option(name)] if each is True else [FLAGS.option(name), each]
+                    words += [flag] if each is True else [flag, each]
         return " ".join(words)

@@ -7,14 +7,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from orderwire.pipeline.decoding.formats.tags.documents import as_json
-from orderwire.pipeline.decoding.formats.tags.line_protocol import tag_of
-from orderwire.pipeline.decoding.formats.tags.lists import KEPWARE
 from orderwire.pipeline.decoding.formats.tags.paths import WHOLE, member
 from orderwire.pipeline.decoding.formats.tags.payloads import read_payload
 from orderwire.pipeline.decoding.formats.tags.values import quality_of, storable
 from orderwire.pipeline.ingestion.history.findings import LineError
-from orderwire.pipeline.ingestion.history.headers import Columns
-from orderwire.pipeline.ingestion.history.reader import Reader, Row, checked_name, rows_of
+from orderwire.pipeline.ingestion.history.headers import Columns, columns_of
+from orderwire.pipeline.ingestion.history.reader import Reader, Row, checked_name
 from orderwire.pipeline.ingestion.history.times import has_date
 
 Value = tuple[float | None, str | None]
@@ -39,37 +37,67 @@ class RowReader(Reader):
         def text(at: int | None) -> str:
             return "" if at is None else text_of(cells[at])
 
+        tag_set = [] if columns.tag_set is None else _tag_set(text(columns.tag_set))
+        of_series = dict([("measurement", text(columns.measurement)), *tag_set])
+
         def named(name: str) -> str:
-            return text(columns.names.index(name)) if name in columns.names else ""
+            own = text(columns.names.index(name)) if name in columns.names else ""
+            return own or of_series.get(name, "")
 
         topic = self.topic_of(named, text(columns.topic), text(columns.device))
-        time_us = self.time_of(_time_text([text(at) for at in columns.time]))
+        time_us = self.times_for(topic)(_time_text([text(at) for at in columns.time]))
         if columns.payload is not None:
             is_replayed = named("retain").lower() in ("1", "true")
             payload = text(columns.payload).encode(errors="surrogatepass")
             message = read_payload(topic, payload, self.settings, time_us, is_replayed=is_replayed)
-            return rows_of(message, topic, None if is_replayed else time_us)
+            return self.payload_rows(message, topic, None if is_replayed else time_us, named)
 
         tag = WHOLE if columns.tag is None else checked_name(text(columns.tag))
+        value_of = self.value_of
         others = [(columns.names[at], cells[at]) for at in columns.others if cells[at] is not None]
         if columns.measurement is not None:
-            series = [(columns.names[at], text(at)) for at in columns.series if text(at)]
-            series += _tag_set(text(columns.tag_set))
-            measurement = text(columns.measurement)
-            tag = checked_name(tag_of(measurement, series, tag))
-            others = [(checked_name(tag_of(measurement, series, name)), it) for name, it in others]
-        elif columns.tag is not None:
+            tags = (*((columns.names[at], text(at)) for at in columns.series if text(at)), *tag_set)
+            others += [] if columns.value is None else [(tag, cells[columns.value])]
+            fields = [(name, *value_of(cell)) for name, cell in others]
+            return self.point_rows((time_us, topic, text(columns.measurement), tags), fields, named)
+
+        names = [name for name, _ in others]
+        if columns.tag is not None:
             others = [(member(tag, name), cell) for name, cell in others]
-        value_of = self.value_of
         rows: list[Row] = [(time_us, topic, name, *value_of(it), None, None) for name, it in others]
         quality = None if columns.quality is None else cells[columns.quality]
         if columns.stored:
             stored = self._stored({name: cells[at] for name, at in columns.stored.items()})
-            rows.append((time_us, topic, tag, *stored, quality_of(quality, ())))
+            word = quality_of(quality, ())
+            is_judged = word and self.options.good_quality
+            rows.append((time_us, topic, tag, *stored, self._word(quality) if is_judged else word))
         elif columns.value is not None:
-            value = value_of(cells[columns.value])
-            rows.append((time_us, topic, tag, *value, None, quality_of(quality, KEPWARE.good)))
-        return rows
+            if columns.quality is None:
+                self.qualities.check_unused((WHOLE, *names))
+            rows.append(
+                (time_us, topic, tag, *value_of(cells[columns.value]), None, self._word(quality))
+            )
+        else:
+            return self.completed(rows, names, named)
+        return [self.renamed(row, row[2], named) for row in rows] if self.options.tag else rows
+
+    def _word(self, quality: Any) -> str | None:
+        word = self.qualities.word_of(text_of(quality))
+        return "bad" if word and isinstance(quality, bool) else word
+
+    def assigned(
+        self, names: Sequence[str], time: list[int], grouped: Sequence[str] = ()
+    ) -> Columns:
+        """Return the roles of the columns according to the header and the options."""
+        columns = columns_of(names, time, self.placeholders, grouped)
+        in_names = {*self.placeholders, *self.tags.placeholders}
+        columns.others = [at for at in columns.others if names[at] not in in_names]
+        has_one_value = columns.value is not None or columns.stored
+        if self.options.quality_field and has_one_value and columns.measurement is None:
+            free = [*columns.others, *([] if columns.quality is None else [columns.quality])]
+            columns.quality = next((at for at in free if self.qualities.is_field(names[at])), None)
+            columns.others = [at for at in free if at != columns.quality]
+        return columns
 
     def _stored(self, cells: dict[str, Any]) -> tuple[float | None, str | None, bytes | None]:
         """Read the columns `number`, `text` and `bytes` of an exported tag table."""

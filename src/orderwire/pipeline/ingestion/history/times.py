@@ -60,11 +60,14 @@ def has_date(text: str) -> bool:
 class TimeReader:
     """Reads times as microseconds since 1970. The methods raise LineError."""
 
-    def __init__(self, options: ImportOptions, now_us: int, warnings: list[LineError]) -> None:
+    def __init__(
+        self, options: ImportOptions, now_us: int, warnings: list[LineError], table_zone: str = ""
+    ) -> None:
+        """`table_zone` applies, with a warning, unless the options have a `time_zone`."""
         self._options = options
         self._latest_us = now_us + _DAY_US
         self._warnings = warnings
-        self._zone = options.tag_settings().time_zone or "Z"
+        self._zone = table_zone or "Z"
         assumed = "UTC" if self._zone == "Z" else f"the table's zone, {self._zone}"
         self._zone_warning = f"the time {{}} was read in {assumed}; --time-zone names another zone"
 

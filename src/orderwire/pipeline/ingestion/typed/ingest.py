@@ -67,7 +67,7 @@ def ingest_table(
     types: TypeFiles = (),
     decimal_comma: bool = False,
     charset: str | None = None,
-    time_zone: str | None = None,
+    time_zone: Iterable[str] | str | None = None,
     bad_fields: Literal["reject", "null"] | None = None,
     csv_delimiter: str | None = None,
     time_field: Iterable[str] | str = (),
@@ -130,7 +130,8 @@ def ingest_table(
         decimal_comma: Read text such as `23,5` and `1.234,5` in the numbers of `schema`.
         charset: The character set of JSON, CSV and text payloads, such as `cp1252`.
         time_zone: The zone of the times without an offset in `schema` and `time_field`, such as
-            `Europe/Berlin`.
+            `Europe/Berlin`. A list may add zones for some topics, such as `tele/#=UTC`, of which
+            the first that matches applies.
         bad_fields: With `null`, a value that does not fit its declared type becomes null, and the
             row has the record in `_raw`. With `reject`, the default, the record is a dead letter.
         csv_delimiter: By default a comma, or a semicolon with `decimal_comma`.

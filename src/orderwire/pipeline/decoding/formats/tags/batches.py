@@ -49,15 +49,16 @@ class Batch:
         self._record_of_reading: list[int] = []
         self._reasons: dict[int, str] = {}
 
-    def has_topic(self, is_wanted: Callable[[str], bool]) -> np.ndarray:
-        """Return a mask of the records, calling a function once for each topic."""
-        by_topic = np.fromiter(map(is_wanted, self.topics.dictionary.to_numpy(False)), bool)
-        mask: np.ndarray = by_topic[self.topics.indices.to_numpy()]
-        return mask
+    def by_topic(self, function: Callable[[str], bool | str]) -> np.ndarray:
+        """Return a function's result for each record's topic, calling it once per topic."""
+        distinct = np.array([*map(function, self.topics.dictionary.to_numpy(False))])
+        results: np.ndarray = distinct[self.topics.indices.to_numpy()]
+        return results
 
     def new_message(self, row: int) -> Message:
         """Return an empty message for a record."""
-        return Message(self._settings, int(self.recorded_us[row]), bool(self.is_replayed[row]))
+        settings = self._settings.for_topic(self.topics[row].as_py())
+        return Message(settings, int(self.recorded_us[row]), bool(self.is_replayed[row]))
 
     def add(self, row: int, message: Message) -> None:
         """Take a record's readings."""

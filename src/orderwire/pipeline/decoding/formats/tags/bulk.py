@@ -26,7 +26,13 @@ from orderwire.pipeline.decoding.formats.tags.values import (
     NUMERAL,
     number_and_text,
 )
-from orderwire.pipeline.decoding.time_fields import MISSING, are_plausible, read_time, read_times
+from orderwire.pipeline.decoding.time_fields import (
+    MISSING,
+    Zones,
+    are_plausible,
+    read_time,
+    read_times,
+)
 
 PAYLOAD_BYTES_MAX = 8_192
 _LAYOUTS_MAX = 1_024
@@ -65,9 +71,17 @@ class BulkReader:
         self._tags_of = lru_cache(_LAYOUTS_MAX)(self._parse_layout)
 
     def read(
-        self, payloads: pa.Array, wanted: np.ndarray, recorded_us: np.ndarray, notes: Counter[str]
+        self,
+        payloads: pa.Array,
+        wanted: np.ndarray,
+        recorded_us: np.ndarray,
+        notes: Counter[str],
+        zones: np.ndarray | None = None,
     ) -> Leaves | None:
-        """Return the readings of the ordinary payloads among those that a mask selects."""
+        """Return the readings of the ordinary payloads among those that a mask selects.
+
+        `zones` has the time zone of each payload, if that depends on its topic.
+        """
         is_small = pc.less_equal(pc.binary_length(payloads), PAYLOAD_BYTES_MAX)
         chosen = np.flatnonzero(wanted & _mask(is_small))
         chosen = chosen[_mask(pc.match_substring_regex(_some(payloads, chosen), _TOKENS))]
@@ -91,7 +105,8 @@ class BulkReader:
             for tag in filter(present.__contains__, self._settings.time_tags):
                 rows = np.flatnonzero(_mask(pc.equal(tags, tag)) & (times_us[records] == MISSING))
                 own = records[rows]
-                times_us[own] = self._times(tag, tokens.take(rows), recorded_us[own], notes)
+                zone = self._settings.time_zone if zones is None else zones[own]
+                times_us[own] = self._times(tag, tokens.take(rows), zone, recorded_us[own], notes)
                 is_kept[rows] = (times_us[own] == MISSING) | (np.bincount(records)[own] == 1)
             tags = tags.filter(is_kept)
             tokens = tokens.filter(is_kept)
@@ -112,16 +127,16 @@ class BulkReader:
         return tags if len(set(tags)) == len(message.readings) else None
 
     def _times(
-        self, tag: str, tokens: pa.Array, recorded_us: np.ndarray, notes: Counter[str]
+        self, tag: str, tokens: pa.Array, zones: Zones, recorded_us: np.ndarray, notes: Counter[str]
     ) -> np.ndarray:
         name = self._settings.time_tags[tag]
-        zone = self._settings.time_zone
         texts = pc.ascii_trim(tokens, '"')
         unit = self._settings.unit_of(name)
-        times_us = read_times(texts, zone, unit, recorded_us)
+        times_us = read_times(texts, zones, unit, recorded_us)
         is_stated = ~_mask(pc.is_in(tokens, pa.array(["null", '""'])))
         for row in np.flatnonzero(is_stated & (times_us == MISSING)).tolist():
             text = str(documents.parse(tokens[row].as_py()))
+            zone = zones if isinstance(zones, str) else str(zones[row])
             times_us[row] = read_time(text, zone, unit, int(recorded_us[row]))
         is_usable = are_plausible(times_us, recorded_us)
         if wrong := int((is_stated & ~is_usable).sum()):

@@ -86,7 +86,7 @@ class Tags(FixedColumns):
     def expand(self, records: pa.RecordBatch) -> Expanded | None:
         """See `FixedColumns.expand`. Each step takes some of the records that are left."""
         batch = Batch(records, self._settings, self.decoder.notes)
-        is_sparkplug = batch.has_topic(lambda topic: NAMESPACE in topic and bool(origin_of(topic)))
+        is_sparkplug = batch.by_topic(lambda topic: NAMESPACE in topic and bool(origin_of(topic)))
         if is_sparkplug.any() and not self.contexts:
             self.decoder.notes[NO_CONTEXT] += 1
             return None
@@ -95,7 +95,10 @@ class Tags(FixedColumns):
         if self.grouper.missing:
             return None
         wanted = batch.is_left & ~_needs_topic(batch)
-        if leaves := self._bulk.read(records["value"], wanted, batch.recorded_us, batch.notes):
+        zones = batch.by_topic(self._settings.zone_for) if self._settings.topic_zones else None
+        if leaves := self._bulk.read(
+            records["value"], wanted, batch.recorded_us, batch.notes, zones
+        ):
             batch.add_leaves(leaves)
         self._read_singly(batch, np.flatnonzero(batch.is_left))
         return batch.expanded()
@@ -149,8 +152,8 @@ class Tags(FixedColumns):
 
 def _needs_topic(batch: Batch) -> np.ndarray:
     """Return a mask of the payloads whose tags may depend on their topic, which `bulk` ignores."""
-    mask = batch.has_topic(is_device_topic)
+    mask = batch.by_topic(is_device_topic)
     if mask.any():
         mask &= ~pc.starts_with(batch.records["value"], "{").fill_null(False).to_numpy(False)
-    mask |= batch.has_topic(lambda topic: topic.endswith(GATEWAY_TOPIC))
+    mask |= batch.by_topic(lambda topic: topic.endswith(GATEWAY_TOPIC))
     return mask

@@ -45,6 +45,7 @@ def read_payload(
             time, and is the origin of SenML's relative times.
         is_replayed: Whether it is a retained value that a server has replayed.
     """
+    settings = settings.for_topic(topic)
     message = Message(settings, recorded_us, is_replayed)
     text = _text_of(payload or b"", settings.charset)
     if text is None:

@@ -1,13 +1,15 @@
 """The user's settings for reading payloads as tags."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple, Self
 
+from orderwire.kernel.names import topic_name
 from orderwire.pipeline.decoding.formats.tags.paths import member
 from orderwire.pipeline.decoding.formats.tags.values import GOOD
 from orderwire.pipeline.decoding.kinds import Notation
+from orderwire.pipeline.decoding.time_zones import zone_of
 from orderwire.pipeline.errors import OptionError
 
 Keys = tuple[str, ...]
@@ -57,6 +59,7 @@ class TagSettings:
 
     time_fields: tuple[str, ...] = ()
     time_zone: str = ""
+    topic_zones: tuple[str, ...] = ()
     epoch_units: Mapping[str, str] = field(default_factory=dict)
     decimal_comma: bool = False
     charset: str = ""
@@ -71,6 +74,7 @@ class TagSettings:
         return cls(
             time_fields=tuple(filter(None, notation.time_fields)),
             time_zone=notation.time_zone,
+            topic_zones=notation.topic_zones,
             epoch_units=dict(notation.epoch_units),
             decimal_comma=notation.decimal_comma,
             charset=notation.charset,
@@ -81,6 +85,16 @@ class TagSettings:
     def time_tags(self) -> dict[str, str]:
         """The time fields by their tags, the preferred one first. `a.b` may also be one key."""
         return {tag: name for name in self.time_fields for tag in (name, member("", name))}
+
+    def zone_for(self, topic: str) -> str:
+        """Return the time zone of a topic, as its publisher spelt it."""
+        own = zone_of(self.topic_zones, topic_name(topic)) if self.topic_zones else ""
+        return own or self.time_zone
+
+    def for_topic(self, topic: str) -> Self:
+        """Return the settings in which `time_zone` is that of this topic."""
+        zone = self.zone_for(topic)
+        return self if zone == self.time_zone else replace(self, time_zone=zone)
 
     def unit_of(self, name: str) -> str:
         """Return the unit of a time field's numbers, or "" if their size decides."""
