@@ -40,7 +40,7 @@ def json_lines(line):
 
 FORMATS = {
     "wide": f"time,T,q\n{FIRST},71.5,0\n{SECOND},0,4\n",
-    "long": f"time,tag,value,Q\n{FIRST},q,71.5,0.0\n{SECOND},q,0,4\n",
+    "long": f"time,tag,value,Q\n{FIRST},q,71.5,0.0\n{SECOND},q,0,4.0\n",
     "logger": f"time,topic,payload,q\n{FIRST},a,71.5,0\n{SECOND},a,0,4\n",
     "json row": json_lines(lambda at, value, q: {"time": at, "tag": "T", "value": value, "q": q}),
     "payload": json_lines(lambda at, value, q: {"time": at, "T": value, "q": q}),
@@ -162,7 +162,7 @@ def test_version_2_of_the_ledger(plant):
     plant.load(FORMATS["wide"], **options)
     (stored,) = (plant.lake.path("plant") / "_imports").iterdir()
     shutil.copy(ROOT / "tests/compat/imports-2.json", stored)
-    (error,) = plant.load(FORMATS["wide"]).errors
+    (error,) = plant.load(FORMATS["wide"], tag="T=U").errors
     assert "--topic t --time-zone t=+01:00 --tag T=U --quality-field q --good-quality 0" in error
 
 

@@ -219,8 +219,11 @@ def _stored_rows(period: Period, wanted: pa.Table) -> Iterator[pa.Table]:
 def _scan(files: Sequence[str], condition: pc.Expression) -> Iterator[pa.RecordBatch]:
     """Read one row group at a time, because a scanner reads ahead without a limit in bytes."""
     for file in dataset(files, READINGS).get_fragments() if files else ():
-        for group in file.split_by_row_group(condition, READINGS):
-            rows = group.to_table(READINGS, filter=condition, use_threads=False)
+        # Arrow cannot compare the statistics of the string views that delta-rs writes.
+        early = None if pa.string_view() in file.physical_schema.types else condition
+        for group in file.split_by_row_group(early, READINGS):
+            rows = group.to_table(READINGS, filter=early, use_threads=False)
+            rows = rows.filter(condition) if early is None else rows
             yield from filter(len, rows.to_batches())
 
 

@@ -1,7 +1,6 @@
 """The quality of imported readings. Programs disagree about it: 0 is good or bad."""
 
 import re
-from collections.abc import Iterable
 from functools import lru_cache
 
 from orderwire.pipeline.decoding.formats.tags.lists import KEPWARE
@@ -54,8 +53,8 @@ class Qualities:
             self.has_good = True
             return None
         if self._options.good_quality:
-            is_good = self._is_good(stated) or self._is_good(_ZERO_FRACTION.sub("", stated))
-            word = None if is_good else quality_of(stated, ())
+            plain = _ZERO_FRACTION.sub("", stated)
+            word = None if self._is_good(stated) or self._is_good(plain) else quality_of(plain, ())
         else:
             word = quality_of(stated, KEPWARE.good)
             if _NUMBER.fullmatch(stated):
@@ -64,7 +63,7 @@ class Qualities:
         self.first_bad = self.first_bad or word or ""
         return word
 
-    def _check_unused(self, fields: Iterable[str]) -> None:
+    def _check_unused(self, fields: tuple[str, ...]) -> None:
         """Warn if a field of a line without a quality seems to be one."""
         has_value = any(each.lower().startswith("value") for each in fields)
         for each in () if self._options.quality_field else fields:
