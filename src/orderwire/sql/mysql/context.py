@@ -23,6 +23,9 @@ class Tables(Protocol):
     def source(self, scan: Scan) -> str:
         """Return the rows as a subquery in DuckDB's SQL, with instants as TIMESTAMP in UTC."""
 
+    def evaluate(self, sql: str) -> object:
+        """Return the value of a constant expression in DuckDB's SQL."""
+
 
 class Context(NamedTuple):
     """The circumstances of one statement."""

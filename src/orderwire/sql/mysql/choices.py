@@ -1,0 +1,77 @@
+"""CASE, and the functions that choose one of their arguments."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from orderwire.sql.mysql.comparisons import compare, order_key
+from orderwire.sql.mysql.conversions import as_test, unified
+from orderwire.sql.mysql.values import (
+    CALENDAR,
+    NULL,
+    NUMBERS,
+    Kind,
+    Value,
+    condition,
+    fill,
+    unsupported,
+)
+
+
+def case(tests: Sequence[str], results: Sequence[Value], otherwise: Value) -> Value:
+    """Return the result of the first true test."""
+    *chosen, last = unified([*results, otherwise])
+    branches = (f"WHEN {test} THEN {each.stored}" for test, each in zip(tests, chosen, strict=True))
+    return last.typed(f"(CASE {' '.join(branches)} ELSE {last.stored} END)")
+
+
+def _if(test: Value, then: Value, otherwise: Value) -> Value:
+    return case([as_test(test)], [then], otherwise)
+
+
+def _coalesce(first: Value, *others: Value) -> Value:
+    values = unified([first, *others])
+    return values[0].typed(f"coalesce({', '.join(each.stored for each in values)})")
+
+
+def _ifnull(first: Value, second: Value) -> Value:
+    return _coalesce(first, second)
+
+
+def _nullif(first: Value, second: Value) -> Value:
+    test = compare("=", first, second).test
+    return first.typed(f"(CASE WHEN {test} THEN NULL ELSE {first.stored} END)")
+
+
+def _isnull(value: Value) -> Value:
+    return condition(f"{value.stored} IS NULL")
+
+
+def _extreme(function: str, first: Value, second: Value, *others: Value) -> Value:
+    """Unlike in DuckDB, one null makes the result null."""
+    given = [first, second, *others]
+    kinds = {each.kind for each in given}
+    if Kind.NULL in kinds:
+        return unified([*given, NULL])[-1]
+    if not (len(kinds) == 1 or kinds <= NUMBERS or kinds <= CALENDAR):
+        raise unsupported(f"{function.upper()} of different types", "CAST them to one type")
+    values = unified([each._replace(instant=None) for each in given])
+    places = [f"${at}" for at in range(len(values))]
+    chosen = f"{function}({', '.join(places)})"
+    if values[0].kind in (Kind.TEXT, Kind.JSON):
+        keys = [order_key(values[0].typed(each)) for each in places]
+        pairs = " ".join(f"WHEN {key} THEN {each}" for key, each in zip(keys, places, strict=True))
+        chosen = f"CASE {function}({', '.join(keys)}) {pairs} END"
+    are_known = " AND ".join(f"{each} IS NOT NULL" for each in places)
+    template = f"CASE WHEN {are_known} THEN {chosen} END"
+    return values[0].typed(fill(template, *(each.sql for each in values)))
+
+
+FUNCTIONS: dict[str, Callable[..., Value]] = {
+    "coalesce": _coalesce,
+    "greatest": partial(_extreme, "greatest"),
+    "if": _if,
+    "ifnull": _ifnull,
+    "isnull": _isnull,
+    "least": partial(_extreme, "least"),
+    "nullif": _nullif,
+}

@@ -1,0 +1,229 @@
+"""Translates the expressions of one clause. Only the kinds of node in `NODES` are admitted."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from sqlglot import exp
+
+from orderwire.sql.errors import SqlError
+from orderwire.sql.mysql import casts, choices, functions, literals, numbers, predicates, windows
+from orderwire.sql.mysql.aggregates import AGGREGATES, Aggregation
+from orderwire.sql.mysql.clocks import CLOCK_FUNCTIONS
+from orderwire.sql.mysql.comparisons import ordered
+from orderwire.sql.mysql.conversions import as_test
+from orderwire.sql.mysql.intervals import shifted
+from orderwire.sql.mysql.parsing import TYPED_LITERAL, only, spelling, unwrapped
+from orderwire.sql.mysql.scopes import Outside
+from orderwire.sql.mysql.sources import Relation
+from orderwire.sql.mysql.values import NULL, Kind, Value, integer, unsupported
+
+_SQL_CHARACTERS_MAX = 8 << 20
+_ARITHMETIC: Mapping[type[exp.Expr], str] = {
+    exp.Add: "+",
+    exp.Sub: "-",
+    exp.Mul: "*",
+    exp.Div: "/",
+    exp.IntDiv: "DIV",
+    exp.Mod: "%",
+    exp.BitwiseAnd: "&",
+    exp.BitwiseOr: "|",
+    exp.BitwiseXor: "^",
+    exp.BitwiseLeftShift: "<<",
+    exp.BitwiseRightShift: ">>",
+}
+_WITH_INTERVAL = ("adddate", "date_add", "date_sub", "subdate")
+
+
+class Clause:
+    """Translates expressions in which names mean what `column` says.
+
+    Aggregates are allowed if `rows` is there to translate their arguments, and windows if `named`
+    has the query's WINDOW clause. `grouped` returns the value of a whole key of GROUP BY.
+    """
+
+    def __init__(
+        self,
+        outside: Outside,
+        column: Callable[[exp.Column], Value],
+        rows: "Clause | None" = None,
+        named: Mapping[str, exp.Window] | None = None,
+        grouped: Callable[[exp.Expr], Value | None] = lambda _: None,
+    ) -> None:
+        self.statement = outside.statement
+        self._defined = outside.defined
+        self._column = column
+        self._rows = rows
+        self._named = named
+        self._grouped = grouped
+        self._variables = 0
+        """Counts what depends on a row. An expression that adds nothing to it is constant."""
+
+    def whole(self, node: exp.Expr) -> Value:
+        """Translate an expression that may be a key of GROUP BY. Raises SqlError."""
+        return self._grouped(unwrapped(node)) or self.value(node)
+
+    def value(self, node: exp.Expr) -> Value:
+        """Translate an expression. Raises SqlError."""
+        if (translate := NODES.get(type(node))) is None:
+            raise unsupported(f"this syntax: {spelling(node)}")
+        before = self._variables
+        value = translate(self, node)
+        if len(value.sql) > _SQL_CHARACTERS_MAX:
+            raise SqlError("an expression is too deeply nested; move a part into a subquery")
+        is_constant = self._variables == before
+        return (
+            value if value.is_constant == is_constant else value._replace(is_constant=is_constant)
+        )
+
+    def subquery(self, node: exp.Expr) -> Relation:
+        """Translate a query that may refer to this clause's columns. Raises SqlError."""
+        self._variables += 1
+        return self.statement.query(node, Outside(self.statement, self._defined, self._column))
+
+    def _values(self, nodes: Sequence[exp.Expr]) -> list[Value]:
+        return [self.value(each) for each in nodes]
+
+    def _reference(self, node: exp.Column) -> Value:
+        if not isinstance(node.this, exp.Identifier):
+            raise unsupported(f"this syntax: {spelling(node)}")
+        self._variables += 1
+        return self._column(node)
+
+    def _literal(self, node: exp.Literal) -> Value:
+        only(node, "this", "is_string")
+        if node.is_string:
+            return literals.string(node.this, self.statement.clock.zone)
+        return literals.number(node.this)
+
+    def _bytes(self, node: exp.HexString) -> Value:
+        if len(node.this) % 2:
+            raise unsupported("an odd number of hexadecimal digits")
+        return Value(f"unhex('{bytes.fromhex(node.this).hex()}')", Kind.BINARY)
+
+    def _introduced(self, node: exp.Introducer) -> Value:
+        value = self.value(node.expression)
+        if node.name.lower() != "_binary":
+            raise unsupported(f"the prefix {node.name}", "leave it out")
+        return casts.cast(value, Value("", Kind.WORD, literal="BINARY"))
+
+    def _variable(self, node: exp.SessionParameter) -> Value:
+        name = ".".join(filter(None, (node.text("kind"), node.name)))
+        return literals.of(self.statement.context.variable(f"@@{name}"), self.statement.clock.zone)
+
+    def _collated(self, node: exp.Collate) -> Value:
+        value = self.value(node.this)
+        name = node.expression.name.lower()
+        if value.kind is Kind.TEXT and name == "utf8mb4_bin":
+            return value._replace(ignores_case=False)
+        if value.ignores_case and name.endswith("_ci"):
+            return value
+        raise unsupported(f"the collation {name} here", "text is utf8mb4_bin; LOWER ignores case")
+
+    def _arithmetic(self, node: exp.Binary) -> Value:
+        operator = _ARITHMETIC[type(node)]
+        left, right = node.left, node.right
+        if isinstance(left, exp.Interval) and operator == "+":
+            left, right = right, left
+        if isinstance(right, exp.Interval) and operator in "+-":
+            return shifted(operator, *self._values([left, right.this, right.args["unit"]]))
+        return numbers.OPERATORS[operator](self.value(left), self.value(right))
+
+    def _case(self, node: exp.Case) -> Value:
+        branches = node.args["ifs"]
+        tests = self._values([each.this for each in branches])
+        if node.this is not None:
+            subject = self.value(node.this)
+            tests = predicates.each_equal(subject, tests)
+        results = self._values([each.args["true"] for each in branches])
+        default = node.args.get("default")
+        otherwise = NULL if default is None else self.value(default)
+        return choices.case([as_test(each) for each in tests], results, otherwise)
+
+    def _scalar(self, node: exp.Subquery) -> Value:
+        relation = self.subquery(node)
+        if len(relation.values) != 1:
+            raise SqlError("a subquery that stands for a value must select one column")
+        return relation.values[0].typed(f"({relation.sql})")
+
+    def _call(self, node: exp.Anonymous) -> Value:
+        name = node.name.lower()
+        if name in AGGREGATES:
+            if self._rows is None:
+                raise SqlError(f"{name.upper()} is not allowed here; use a subquery or HAVING")
+            self._variables += 1
+            return self._rows._aggregate(node, "")
+        only(node, "this", "expressions")
+        nodes = node.expressions
+        if name in _WITH_INTERVAL and len(nodes) == 2 and isinstance(nodes[1], exp.Interval):
+            nodes = [nodes[0], nodes[1].this, nodes[1].args["unit"]]
+        elif name in _WITH_INTERVAL and len(nodes) != 2:
+            raise SqlError(f"{name.upper()} needs a time and an INTERVAL")
+        clock = self.statement.clock
+        if name == TYPED_LITERAL:
+            return casts.typed_literal(*self._values(nodes))
+        if name in self.statement.context.functions and not nodes:
+            return literals.of(self.statement.context.functions[name], clock.zone)
+        if name in CLOCK_FUNCTIONS:
+            return functions.call(name, CLOCK_FUNCTIONS[name], clock, *self._values(nodes))
+        if name not in functions.FUNCTIONS:
+            raise functions.unknown(name)
+        return functions.call(name, functions.FUNCTIONS[name], *self._values(nodes))
+
+    def _aggregate(self, node: exp.Anonymous, over: str) -> Value:
+        name = node.name.lower()
+        nodes = node.expressions
+        rows = Aggregation(over=over)
+        if nodes and isinstance(nodes[0], exp.Distinct):
+            if over:
+                raise unsupported("DISTINCT over a window")
+            rows = rows._replace(is_distinct=True)
+            nodes = nodes[0].expressions
+        elif name == "count" and nodes == [exp.Star()]:
+            return Value(rows.of("count", "*"), Kind.INTEGER)
+        if separator := node.args.get("separator"):
+            rows = rows._replace(separator=separator.name)
+        if order := node.args.get("order"):
+            if any(unwrapped(each.this).is_int for each in order.expressions):
+                raise unsupported("a position in GROUP_CONCAT's order", "repeat the expression")
+            items = [(self.value(each.this), windows.descends(each)) for each in order.expressions]
+            rows = rows._replace(order=[ordered(key, descends=down) for key, down in items])
+        return functions.call(name, AGGREGATES[name], rows, *self._values(nodes))
+
+    def _window(self, node: exp.Window) -> Value:
+        if self._named is None:
+            raise SqlError("a window function is not allowed here; use a subquery")
+        if not isinstance(node.this, exp.Anonymous):
+            raise unsupported(f"this syntax: {spelling(node.this)}")
+        self._variables += 1
+        inner = Clause(
+            Outside(self.statement, self._defined), self._column, self._rows, None, self._grouped
+        )
+        over = windows.over(node, self._named, inner.whole)
+        name = node.this.name.lower()
+        if name in AGGREGATES:
+            return inner._aggregate(node.this, over)
+        if name not in windows.WINDOW_FUNCTIONS:
+            raise unsupported(f"{name.upper()} over a window")
+        arguments = inner._values(node.this.expressions)
+        return functions.call(name, windows.WINDOW_FUNCTIONS[name], over, *arguments)
+
+
+NODES: Mapping[type[exp.Expr], Callable[[Clause, Any], Value]] = {
+    **dict.fromkeys(_ARITHMETIC, Clause._arithmetic),
+    **predicates.NODES,
+    exp.Anonymous: Clause._call,
+    exp.Boolean: lambda _, node: integer(int(node.this)),
+    exp.Case: Clause._case,
+    exp.Collate: Clause._collated,
+    exp.Column: Clause._reference,
+    exp.HexString: Clause._bytes,
+    exp.Introducer: Clause._introduced,
+    exp.Literal: Clause._literal,
+    exp.Neg: lambda clause, node: numbers.OPERATORS["negative"](clause.value(node.this)),
+    exp.Null: lambda _, node: NULL,
+    exp.Paren: lambda clause, node: clause.value(node.this),
+    exp.SessionParameter: Clause._variable,
+    exp.Subquery: Clause._scalar,
+    exp.Var: lambda _, node: Value("", Kind.WORD, literal=node.name),
+    exp.Window: Clause._window,
+}

@@ -1,0 +1,105 @@
+"""What the names of a query refer to."""
+
+import difflib
+from collections.abc import Callable, Iterator, Mapping
+from itertools import count
+from typing import NamedTuple
+
+from sqlglot import exp
+
+from orderwire.sql.errors import SqlError
+from orderwire.sql.mysql.context import Context
+from orderwire.sql.mysql.sources import Relation, Source
+from orderwire.sql.mysql.values import Value
+from orderwire.sql.mysql.zones import Clock, Zone
+
+
+class Statement:
+    """What all parts of a statement share."""
+
+    def __init__(self, context: Context, query: Callable[[exp.Expr, "Outside"], Relation]) -> None:
+        self.context = context
+        self.clock = Clock(Zone(context.time_zone, context.tables.evaluate), context.now)
+        self.query = query
+        """Translates a subquery."""
+        self._numbers = count()
+
+    def alias(self) -> str:
+        """Return a new name for a table in DuckDB's SQL."""
+        return f"t{next(self._numbers)}"
+
+
+class Outside(NamedTuple):
+    """What a query can refer to, apart from the lake's tables."""
+
+    statement: Statement
+    defined: Mapping[str, Relation] = {}
+    """The WITH clauses, by their names."""
+    column: Callable[[exp.Column], Value | None] = lambda _: None
+    """Finds a column of the enclosing queries."""
+
+
+class Scope:
+    """The columns of a FROM clause."""
+
+    def __init__(self) -> None:
+        self.sources: list[Source] = []
+        self._visible: list[tuple[str, Source]] = []
+        """The columns of `*`. A join with USING hides one of each pair."""
+        self._by_name: dict[str, list[Source]] = {}
+
+    def add(self, source: Source, shared: Mapping[str, Source], *, is_first: bool = False) -> None:
+        """Add a table. `shared` has the table whose column stands for each name of USING."""
+        if any(each.name == source.name for each in self.sources):
+            raise SqlError(f"the query names the table {source.name!r} twice; give one an alias")
+        self.sources.append(source)
+        added = [(name, source) for name in source.names]
+        both = [*added, *self._visible] if is_first else [*self._visible, *added]
+        common = [each for each in both if shared.get(each[0].lower()) is each[1]]
+        self._visible = [*common, *(each for each in both if each[0].lower() not in shared)]
+        self._by_name = {}
+        for name, owner in self._visible:
+            self._by_name.setdefault(name.lower(), []).append(owner)
+
+    def owner(self, name: str) -> Source | None:
+        """Return the table of a column without a qualifier. Raises SqlError."""
+        owners = self._by_name.get(name.lower(), [])
+        if len(owners) > 1:
+            raise SqlError(f"the column {name!r} is ambiguous; put its table's name before it")
+        return owners[0] if owners else None
+
+    def _named(self, qualifier: str) -> Source | None:
+        names = (qualifier, qualifier.partition(".")[2])  # it may begin with the database
+        return next((each for name in names for each in self.sources if each.name == name), None)
+
+    def find(self, node: exp.Column) -> Value | None:
+        """Return a column of these tables. Raises SqlError."""
+        source = self._named(_qualifier(node)) if node.table else self.owner(node.name)
+        return source.column(node.name) if source else None
+
+    def expanded(self, star: exp.Expr) -> Iterator[tuple[str, Value]]:
+        """Yield the columns of `*` or `table.*`. Raises SqlError."""
+        columns = self._visible
+        if isinstance(star, exp.Column):
+            source = self._named(_qualifier(star))
+            columns = [(name, source) for name in source.names] if source else []
+        if not columns:
+            raise SqlError(f"FROM has no table for {star.sql('mysql')}")
+        for name, source in columns:
+            value = source.column(name)
+            assert value is not None
+            yield name, value
+
+    def unknown(self, node: exp.Column) -> SqlError:
+        """Return the error for a column that no table has."""
+        name = ".".join(each.name for each in node.parts)
+        similar = difflib.get_close_matches(node.name, [each for each, _ in self._visible])
+        hint = f"; similar names: {', '.join(similar)}" if similar else ""
+        if node.table and node.parts[0].name.lower() in self._by_name:
+            first, _, path = name.partition(".")
+            hint = f"; write a field as {first}->>'$.{path}'"
+        return SqlError(f"unknown column {name!r}{hint}")
+
+
+def _qualifier(node: exp.Column) -> str:
+    return ".".join(each.name for each in node.parts[:-1])

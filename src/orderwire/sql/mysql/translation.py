@@ -1,0 +1,47 @@
+"""The entry point: from a statement to DuckDB's SQL and the types of its result."""
+
+from collections.abc import Sequence
+
+from orderwire.sql.dialect import Token
+from orderwire.sql.errors import SqlError
+from orderwire.sql.mysql.context import Context, Translation
+from orderwire.sql.mysql.conversions import spelled
+from orderwire.sql.mysql.parsing import parsed
+from orderwire.sql.mysql.queries import query
+from orderwire.sql.mysql.scopes import Outside, Statement
+from orderwire.sql.mysql.values import Kind, Value
+
+_TYPES = {
+    Kind.NULL: "void",
+    Kind.INTEGER: "bigint",
+    Kind.DECIMAL: "decimal(38,{})",
+    Kind.FLOAT: "float",
+    Kind.DOUBLE: "double",
+    Kind.TEXT: "string",
+    Kind.BINARY: "binary",
+    Kind.DATE: "date",
+    Kind.DATETIME: "timestamp({})",
+    Kind.TIME: "time({})",
+    Kind.JSON: "json",
+}
+
+
+def translate(tokens: Sequence[Token], context: Context) -> Translation:
+    """Translate a query. Raises SqlError, and what the context's tables raise."""
+    statement = Statement(context, query)
+    try:
+        relation = query(parsed(tokens), Outside(statement))
+    except RecursionError:
+        raise SqlError("the query is too deeply nested; move a part into a WITH clause") from None
+    alias = statement.alias()
+    texts = ", ".join(
+        f"{spelled(each)} AS c{at}" for at, each in enumerate(relation.columns(alias))
+    )
+    columns = list(zip(relation.names, map(_type, relation.values), strict=True))
+    return Translation(f"SELECT {texts} FROM ({relation.sql}) AS {alias}", columns)
+
+
+def _type(value: Value) -> str:
+    if value.test and value.is_column:
+        return "boolean"
+    return _TYPES[value.kind].format(value.scale)

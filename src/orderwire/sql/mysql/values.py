@@ -1,0 +1,170 @@
+"""A translated expression with its MySQL type, and the means to compose its SQL."""
+
+import re
+from collections.abc import Sequence
+from enum import Enum
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from orderwire.pipeline.storage.reader.spelling import literal
+from orderwire.sql.errors import SqlError
+
+if TYPE_CHECKING:
+    from orderwire.sql.mysql.zones import Zone
+
+_PLACE = re.compile(r"\$(\d+)")
+_REPEATED_CHARACTERS_MAX = 300
+
+
+class Kind(Enum):
+    """MySQL's types, each with the type that holds it in DuckDB."""
+
+    NULL = '"NULL"'
+    INTEGER = "BIGINT"
+    DECIMAL = "HUGEINT"
+    """The number times 10 ** `Value.stored_scale`. It may also be a BIGINT."""
+    FLOAT = "FLOAT"
+    DOUBLE = "DOUBLE"
+    TEXT = "VARCHAR"
+    BINARY = "BLOB"
+    DATE = "DATE"
+    DATETIME = "TIMESTAMP"
+    TIME = "INT8"
+    """Microseconds, which may be negative or exceed a day."""
+    JSON = "JSON"
+    WORD = ""
+    """A keyword among a function's arguments, such as a unit or a type."""
+
+
+EXACT = frozenset({Kind.INTEGER, Kind.DECIMAL})
+NUMBERS = EXACT | {Kind.FLOAT, Kind.DOUBLE}
+CALENDAR = frozenset({Kind.DATE, Kind.DATETIME})
+TEMPORAL = CALENDAR | {Kind.TIME}
+
+
+class Bound(NamedTuple):
+    """A comparison of a column with constants, which holds wherever a condition is true."""
+
+    column: str
+    """The column's `Value.stored`."""
+    operator: Literal["=", ">=", "<="]
+    values: Sequence[str]
+    is_exact: bool = True
+    """The bounds of this comparison are all that it tests."""
+
+
+class Value(NamedTuple):
+    """An expression in DuckDB's SQL, which needs no parentheses as an operand."""
+
+    sql: str
+    kind: Kind
+    scale: int = 0
+    """The digits that MySQL shows after the point of a decimal or of a second."""
+    hidden: int = 0
+    """Further digits of a decimal. MySQL keeps them for AVG, and rounds only to show it."""
+    approximation: str | None = None
+    """The value as a DOUBLE, where MySQL does not derive that from the decimal."""
+    is_unsigned: bool = False
+    ignores_case: bool = False
+    has_mixed_scales: bool = False
+    """The value is one of several that MySQL may spell with their own digits."""
+    is_column: bool = False
+    is_constant: bool = False
+    literal: object = None
+    """The Python value, if the statement spells it out."""
+    test: str | None = None
+    """The same value as a BOOLEAN, if it is the result of a condition."""
+    bounds: Sequence[Bound] = ()
+    moment: "Value | None" = None
+    """The date or time that a text is known to spell."""
+    instant: "tuple[str, Zone] | None" = None
+    """For MySQL's TIMESTAMP, the time in UTC and the zone in which `sql` has it."""
+    in_file: str | None = None
+    """A table's instant as the TIMESTAMPTZ by which a join or a sort can skip row groups."""
+
+    @property
+    def stored_scale(self) -> int:
+        """The digits after the point that a decimal's SQL has."""
+        return self.scale + self.hidden
+
+    @property
+    def stored(self) -> str:
+        """The SQL to put into a column of a subquery."""
+        return self.instant[0] if self.instant else self.sql
+
+    def typed(self, stored: str) -> "Value":
+        """Return another expression of this type, from its `stored` form."""
+        zone = self.instant[1] if self.instant else None
+        return Value(
+            zone.local(stored) if zone else stored,
+            self.kind,
+            self.scale,
+            self.hidden,
+            is_unsigned=self.is_unsigned,
+            ignores_case=self.ignores_case,
+            has_mixed_scales=self.has_mixed_scales,
+            instant=(stored, zone) if zone else None,
+        )
+
+
+NULL = Value("NULL", Kind.NULL, is_constant=True)
+
+
+def null(kind: Kind) -> str:
+    """Return a null of a type."""
+    return f"CAST(NULL AS {kind.value})"
+
+
+def integer(number: int) -> Value:
+    """Return a literal that fits a BIGINT."""
+    return Value(f"CAST({number} AS BIGINT)", Kind.INTEGER, is_constant=True, literal=number)
+
+
+def text(content: str) -> Value:
+    """Return a literal string."""
+    return Value(literal(content), Kind.TEXT, is_constant=True, literal=content)
+
+
+def condition(test: str, bounds: Sequence[Bound] = ()) -> Value:
+    """Return a BOOLEAN expression as MySQL's 1, 0 or null."""
+    return Value(f"CAST({test} AS BIGINT)", Kind.INTEGER, test=f"({test})", bounds=bounds)
+
+
+def failure(message: str) -> str:
+    """Return an expression that ends the query if a row reaches it."""
+    return f"error({literal(message)})"
+
+
+def fill(template: str, *arguments: str) -> str:
+    """Return a template with the arguments in place of `$0`, `$1` and so on.
+
+    A template must contain no text of the statement. Nested calls that repeat their arguments
+    would grow exponentially, so a long argument is evaluated once, and bound to a variable.
+    """
+    places = _PLACE.findall(template)
+    if not any(
+        len(each) > _REPEATED_CHARACTERS_MAX and places.count(str(at)) > 1
+        for at, each in enumerate(arguments)
+    ):
+        return "(" + _PLACE.sub(lambda found: arguments[int(found[1])], template) + ")"
+    fields = ", ".join(f"a{at} := {each}" for at, each in enumerate(arguments))
+    body = _PLACE.sub(r"v.a\1", template)
+    return f"(list_transform([struct_pack({fields})], lambda v: {body})[1])"
+
+
+def unsupported(what: str, remedy: str = "") -> SqlError:
+    """Return the refusal of something that has no translation."""
+    return SqlError(f"the SQL service does not support {what}" + (f"; {remedy}" if remedy else ""))
+
+
+def literal_integer(value: Value, purpose: str) -> int:
+    """Return an argument that must be spelled out. Raises SqlError."""
+    if value.kind is not Kind.INTEGER or not isinstance(value.literal, int):
+        raise unsupported(f"an expression as {purpose}", "write a whole number")
+    return value.literal
+
+
+def literal_text(value: Value, purpose: str) -> str:
+    """Return an argument that must be spelled out. Raises SqlError."""
+    if value.kind is not Kind.TEXT or not isinstance(value.literal, str):
+        raise unsupported(f"an expression as {purpose}", "write a string in quotes")
+    return value.literal
