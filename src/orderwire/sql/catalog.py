@@ -176,6 +176,7 @@ def _column_rows(table: str, columns: Columns) -> Iterator[_Row]:
         kind = mysql_type(spark_type)
         row = _of_table(table) | dict.fromkeys(("column_key", "extra", "column_comment"), "")
         row |= {"column_name": name, "ordinal_position": position, "is_nullable": "YES"}
+        row["generation_expression"] = ""
         row |= {"data_type": kind.name, "column_type": kind.declaration, "privileges": "select"}
         if kind.is_text:
             row |= {"character_set_name": "utf8mb4", "collation_name": _COLLATION}

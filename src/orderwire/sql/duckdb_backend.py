@@ -3,33 +3,35 @@
 import logging
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 
 import duckdb
-import msgspec
 import pyarrow as pa
 
+from orderwire.pipeline.errors import InterferenceError, LakeError
 from orderwire.pipeline.queries.names import VirtualTables
 from orderwire.pipeline.queries.rows import Rows
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.reader.database import Reader, Reading
 from orderwire.pipeline.storage.reader.scans import Scan
+from orderwire.pipeline.storage.reader.spelling import quoted
 from orderwire.sql import catalog, dialect
 from orderwire.sql.engine import Query
-from orderwire.sql.errors import Code, OutOfMemoryError, QueryError, SqlError
+from orderwire.sql.errors import Code, OutOfMemoryError, SqlError
 from orderwire.sql.mysql.context import Context
 from orderwire.sql.mysql.translation import translate
 from orderwire.sql.text_rows import TextRows
 
 _LOG = logging.getLogger(__name__)
-_ERROR = re.compile(r"([A-Z][A-Za-z ]*) Error: (.*)")
-"""An error that ends a stream of Arrow batches has lost its class, but not this prefix."""
+_UNREADABLE = "the query cannot read a table or store its result; the log has the cause"
 _ONLY_WORDS = re.compile(r"[A-Za-z ,]+[.!]?")
 _MISTAKES = {
-    "Binder": "the query combines values or clauses in a way that the SQL service does not support",
-    "Conversion": "a value cannot be converted to the type that the query needs",
-    "Out of Range": "a value is out of range",
+    duckdb.BinderException: "this combination of values or clauses is not supported",
+    duckdb.ConversionException: "a value cannot be converted to the type that the query needs",
+    duckdb.OutOfRangeException: "a value is out of range",
 }
+"""DuckDB's own messages would quote the translated query."""
 
 
 class DuckdbBackend:
@@ -60,27 +62,23 @@ class _Tables:
         self._reading = reading
         self._virtual = virtual
         self._made: dict[str, pa.Table] = {}
-        self._found: dict[str, str] = {}
 
     def find(self, name: str) -> tuple[str, pa.Schema]:
         if (lower := name.lower()) in self._virtual:
             if lower not in self._made:
                 self._made[lower] = self._virtual[lower]()
             return lower, self._made[lower].schema
-        if name not in self._found:
-            self._found[name] = catalog.table_named(self._lake, name)
-        return self._found[name], self._reading.schema(self._found[name])
+        if self._lake.known_version(name) is not None:  # this saves a request to S3
+            with suppress(LakeError):
+                return name, self._reading.schema(name)
+        table = catalog.table_named(self._lake, name)
+        return table, self._reading.schema(table)
 
     def source(self, scan: Scan) -> str:
         if (rows := self._made.get(scan.table)) is None:
             return self._reading.source(scan)
-        # Registering an Arrow table would need pandas, and DuckDB parses VALUES slowly.
-        columns = []
-        for name in scan.columns or rows.column_names[:1]:
-            values = msgspec.json.encode(rows[name].to_pylist()).decode().replace("'", "''")
-            kind = "BIGINT" if rows[name].type == pa.int64() else "VARCHAR"
-            columns.append(f"""unnest(from_json('{values}', '["{kind}"]')) AS "{name}\"""")
-        return f"(SELECT {', '.join(columns)})"
+        columns = ", ".join(map(quoted, scan.columns)) or "NULL"
+        return f"(SELECT {columns} FROM {self._reading.register(rows)})"
 
     def evaluate(self, sql: str) -> object:
         return self._reading.execute(f"SELECT {sql}").read_all()[0][0].as_py()
@@ -96,7 +94,7 @@ class _Job:
     def run(self) -> Rows:
         try:
             return self._reader.run(self._run)
-        except (duckdb.Error, pa.ArrowException, OSError) as error:
+        except (duckdb.Error, LakeError, InterferenceError, OSError) as error:
             if explained := self._explained(error):
                 raise explained from None
             raise
@@ -116,26 +114,25 @@ class _Job:
 
     def _explained(self, error: Exception) -> SqlError | None:
         """Return a sentence without the translated query and without paths, if there is one."""
-        found = _ERROR.match(str(error))
-        kind, sentence = found.groups() if found else (type(error).__name__, str(error))
-        names_file = str(self._lake.root) in sentence or ".parquet" in sentence
-        if kind.upper() == "INTERRUPT":
+        sentence = str(error).partition("\n")[0]
+        if isinstance(error, duckdb.Error):
+            sentence = sentence.partition(" Error: ")[2]
+        if isinstance(error, duckdb.InterruptException):
             return SqlError("the query was cancelled", Code.INTERRUPTED)
-        if kind == "Out of Memory" or isinstance(error, MemoryError):
+        if isinstance(error, duckdb.OutOfMemoryException):
             return OutOfMemoryError()
-        if kind == "Invalid Input" and not names_file:  # also the refusals of the translation
-            return QueryError(kind, sentence, Code.INVALID)
-        if kind == "Binder" and "must appear in the GROUP BY clause" in sentence:
-            message = "a column is neither in GROUP BY nor aggregated; add it there, or use MAX"
-            return QueryError(kind, message, Code.INVALID)
-        if kind in _MISTAKES and not names_file:
+        names_file = isinstance(error, OSError) or ".parquet" in sentence
+        if names_file or not isinstance(error, duckdb.Error):
+            _LOG.error("a query has failed: %s", error)
+            sentence = sentence.replace(f"{self._lake.root}/", "")
+            return SqlError(_UNREADABLE if names_file else sentence, Code.FAILED)
+        if isinstance(error, duckdb.InvalidInputException):  # also the translation's refusals
+            return SqlError(sentence)
+        if "must appear in the GROUP BY clause" in sentence:
+            return SqlError("a column is neither in GROUP BY nor aggregated; add it, or use MAX")
+        if type(error) in _MISTAKES:
             _LOG.debug("a query has failed: %s", error)
-            message = sentence if _ONLY_WORDS.fullmatch(sentence) else _MISTAKES[kind]
-            return QueryError(kind, message, Code.INVALID)
-        if names_file or kind in ("IO", "HTTP") or (not found and isinstance(error, OSError)):
-            _LOG.error("a query has failed: %s", sentence)
-            message = "the query cannot read or write a file; the log has the cause"
-            return QueryError(kind, message, Code.FAILED)
+            return SqlError(sentence if _ONLY_WORDS.fullmatch(sentence) else _MISTAKES[type(error)])
         return None
 
     def cancel(self) -> bool:

@@ -16,7 +16,7 @@ import msgspec
 from mysql_mimic.errors import MysqlError
 
 from orderwire.aio.monitoring.families import Family, by, counter, gauge
-from orderwire.kernel import OrderwireError
+from orderwire.kernel import OrderwireError, scratch
 from orderwire.pipeline.queries.names import VirtualTables, table_names
 from orderwire.pipeline.queries.rows import ResultTooLargeError, Rows
 from orderwire.pipeline.storage.lake import Lake
@@ -197,10 +197,9 @@ class Engine:
 
     async def failure(self) -> str:
         """Wait until only a restart can help, and return the reason."""
-        problem = self._backend.problem
         probing = asyncio.create_task(self._keep_probing())
         try:
-            while not (reason := await asyncio.wait_for(self._call(problem), CANCEL_S)):
+            while not (reason := await asyncio.wait_for(self._call(self._problem), CANCEL_S)):
                 if any(time.monotonic() > deadline for deadline in self._ending.values()):
                     reason = f"a cancelled query has not stopped within {CANCEL_S:g} s"
                     break
@@ -214,6 +213,11 @@ class Engine:
             probing.cancel()
         self.unready = [reason]
         return reason
+
+    def _problem(self) -> str | None:
+        if scratch.is_lost():
+            return "the service's temporary folder has been removed"
+        return self._backend.problem()
 
     async def _keep_probing(self) -> str:
         """Probe regularly, and after a query has failed. Return once the probe keeps failing."""

@@ -18,7 +18,7 @@ from orderwire.pipeline.queries.results import stored_rows
 from orderwire.pipeline.queries.rows import ResultTooLargeError, Rows
 from orderwire.pipeline.queries.statements import LakeSession, worker_settings
 from orderwire.pipeline.spark.failures import FAILURES, MISUSED, cause_of
-from orderwire.pipeline.spark.pools import JVM_ERRORS, JobGroup, is_stopped
+from orderwire.pipeline.spark.pools import JVM_ERRORS, JobGroup, check_usable, is_stopped
 from orderwire.pipeline.spark.user_settings import user_settings
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.sql import allowed, dialect
@@ -75,6 +75,10 @@ class SparkBackend:
         """Return why only a restart can help, if that is so."""
         if _has_stopped(self._spark):
             return "Spark's JVM has ended, possibly for lack of memory"
+        try:
+            check_usable(self._spark)
+        except OrderwireError as error:
+            return str(error).partition(";")[0]
         return None
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from orderwire.aio.waiting import first_of
 from orderwire.pipeline import Lake
+from orderwire.sql.duckdb_backend import DuckdbBackend
 from orderwire.sql.engine import Engine
 from orderwire.sql.handshake import Access
 from orderwire.sql.limits import Limits
@@ -34,15 +35,9 @@ def serving(spark, root, access=None, **limits):
     If `spark` is None, it has MySQL's dialect.
     """
     lake = Lake(root)
-    started = nullcontext(SparkBackend(spark, lake)) if spark else _duckdb(lake)
+    started = nullcontext(SparkBackend(spark, lake)) if spark else closing(DuckdbBackend(lake))
     with started as backend:
         yield from _serving(Engine(backend, Limits(**{"seconds": 3_600, **limits})), access)
-
-
-def _duckdb(lake):
-    from orderwire.sql.duckdb_backend import DuckdbBackend
-
-    return closing(DuckdbBackend(lake))
 
 
 def _serving(engine, access):

@@ -19,7 +19,7 @@ _DIALECT = click.option(
 _SESSION = session_options(
     _DUCKDB_MIB_MIN,
     f"Heap of Spark's driver and executors: at least {HEAP_MIB_MIN}, by default 768. With "
-    "--dialect mysql, DuckDB's memory for queries.",
+    "--dialect mysql, DuckDB's memory for all queries, by default 1,024.",
 )
 
 

@@ -119,8 +119,8 @@ def command(
     limits = Limits(**{name: given[f"max_{name}"] for name in Limits.__struct_fields__})
     check_options(listen=listen, **given)
     is_mysql = given["dialect"] == "mysql"
-    if is_mysql:  # pyarrow imports pandas whenever it can, which costs time and memory
-        sys.modules.setdefault("pandas", None)  # type: ignore[arg-type]
+    if is_mysql:
+        sys.meta_path.insert(0, _WithoutPandas())
     with optional_imports("spark"):
         from orderwire.sql.engine import Engine
         from orderwire.sql.server import Server
@@ -170,6 +170,14 @@ def command(
 
     with listener, _duckdb(lake) if is_mysql else _spark(lake, master) as (backend, abandon):
         run_until_stopped(work)
+
+
+class _WithoutPandas:
+    """Hides pandas, which pyarrow imports whenever it can, at a cost in time and memory."""
+
+    def find_spec(self, name: str, *_: object) -> None:
+        if name == "pandas":
+            raise ModuleNotFoundError("the SQL service does not load pandas", name=name)
 
 
 _Started = Iterator[tuple["Backend", Callable[[int], None]]]
