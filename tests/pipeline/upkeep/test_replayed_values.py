@@ -3,11 +3,10 @@
 import time
 
 import pytest
-from deltalake import DeltaTable
 from lake_harness.gap_commands import run
 
 from orderwire.pipeline import find_gaps
-from orderwire.web.tables.queries import Table
+from orderwire.web.tables import lakes
 from orderwire.web.tables.view import View
 
 REPLAYED, SUPERSEDED = [("mqtt-replayed", b"1")], [("mqtt-replayed", b"superseded")]
@@ -23,8 +22,8 @@ def test_it_has_only_its_own_time_and_is_not_charted_at_that_of_its_record(devic
     assert rows[2]["_time"].year == 2025
     assert all(row["_date"] for row in rows.values())
 
-    table = Table(devices.lake, "t", DeltaTable(devices.lake.path("t")))
-    history = table.history(View(lake="", table="t", column=["n"]))
+    view = View(lake=str(devices.lake.root), table="t", column=["n"])
+    history = lakes.read([view.lake], "history", view)
     assert history["rows"] == 2
 
 

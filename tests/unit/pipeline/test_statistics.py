@@ -16,7 +16,7 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.maintenance.operations import optimize, repair
 from orderwire.pipeline.storage import statistics
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.web.tables.queries import Table
+from orderwire.web.tables import lakes
 from orderwire.web.tables.view import View
 
 
@@ -114,10 +114,10 @@ def test_the_tables_page_is_exact_with_any_rounding_of_bounds(tmp_path, upper):
     append(lake := Lake(tmp_path), "t", rows, 0)
     commit = lake.path("t") / "_delta_log" / f"{1:020}.json"
     commit.write_text(commit.read_text().replace(".002Z", upper))
-    page = Table(lake, "t", DeltaTable(lake.path("t")))
-    views = [View(lake="", table="t", start=ms, end=ms + 1) for ms in range(3)]
-    assert page.extent(views[0]) == {"start": 1, "end": 2}
-    assert [page.history(view)["rows"] for view in views] == [0, 1, 0]
+    root = str(tmp_path)
+    views = [View(lake=root, table="t", start=ms, end=ms + 1) for ms in range(3)]
+    assert lakes.read([root], "extent", views[0]) == {"start": 1, "end": 2}
+    assert [lakes.read([root], "history", view)["rows"] for view in views] == [0, 1, 0]
 
 
 def test_a_repair_gives_bounds_to_times_that_spark_wrote_as_int96(tmp_path):

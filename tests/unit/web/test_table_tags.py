@@ -3,16 +3,17 @@
 import time
 
 import pytest
-from deltalake import DeltaTable, WriterProperties
-from web_harness.lakes import delete_by_vector, write_tags
+from deltalake import DeltaTable, WriterProperties, write_deltalake
+from web_harness.lakes import delete_by_vector, tag_rows, write_tags
 
-from orderwire.web.tables import lakes, tag_index
+from orderwire.pipeline.storage.reader import extremes
+from orderwire.web.tables import lakes, tags
 from orderwire.web.tables.view import View
 
 
 @pytest.fixture
 def table(tmp_path, monkeypatch):
-    monkeypatch.setattr(tag_index, "UPDATE_S", 3_600)
+    monkeypatch.setattr(tags, "UPDATE_S", 3_600)
     return tmp_path / "the lake" / "t"
 
 
@@ -53,7 +54,8 @@ def test_each_tag_has_its_last_reading_and_age(table):
 
 
 def test_files_are_read_once_and_the_newest_first(table, monkeypatch):
-    monkeypatch.setattr(tag_index, "UPDATE_S", 0)
+    monkeypatch.setattr(tags, "UPDATE_S", 1e-9)
+    monkeypatch.setattr(extremes, "STEP_ROWS", 1)
     for day in (2, 3, 1):
         write_tags(table, [(day, "a", "n", day), (day, "a", f"day{day}", day)])
     assert numbers(table) == {"a.n": 3, "a.day3": 3}
@@ -86,9 +88,36 @@ def test_a_deletion_vector_removes_readings(table):
 
 
 def test_ever_new_tags_displace_no_other_topic_and_can_be_found(table, monkeypatch):
-    monkeypatch.setattr(tag_index, "TAGS_MAX", 4)
+    monkeypatch.setattr(tags, "TAGS_MAX", 4)
     write_tags(table, [(1, "boiler", "bar", 1), (1, "boiler", "celsius", 2)])
     write_tags(table, [(n, "sun", f"at{n}", n) for n in range(10, 100)])
     assert list(numbers(table)) == ["boiler.bar", "boiler.celsius", "sun.at98", "sun.at99"]
     assert listed(table)["more"]
     assert numbers(table, q="at17") == {"sun.at17": 17}
+
+
+def test_tags_without_room_in_memory_are_announced_and_can_be_found(table, monkeypatch):
+    monkeypatch.setattr(extremes, "STEP_ROWS", 1)
+    monkeypatch.setattr(extremes, "BYTES_MAX", 1_000)
+    write_tags(table, [(n, "sun", f"at{n}", n) for n in range(10, 100)])
+    write_tags(table, [(100, "boiler", "bar", 1)])
+    assert (numbers(table), listed(table)["more"]) == ({"boiler.bar": 1}, True)
+    assert numbers(table, q="at17") == {"sun.at17": 17}
+
+
+def test_another_writers_partitioned_table_with_an_odd_name_is_listed(table):
+    folder = table.with_name("Küche 1")
+    write_tags(folder, [(1, "a/b", "n", 1), (2, "a/b", "n", 2)], partition_by=["topic"])
+    view = View(lake=str(table.parent), table=folder.name)
+    (row,) = lakes.read([view.lake], "tags", view)["rows"]
+    assert (row["topic"], row["number"]) == ("a/b", 2)
+
+
+def test_of_equal_times_and_positions_the_last_written_reading_wins(table):
+    topics = [f"t{n}" for n in range(20)]
+    for number in range(3):
+        rows = tag_rows(
+            [(n, it, "n", 2 * number + k) for k in (0, 1) for n, it in enumerate(topics)]
+        )
+        write_deltalake(table, rows.drop_columns("_offset"), mode="append")
+    assert numbers(table) == {f"{topic}.n": 5 for topic in topics}

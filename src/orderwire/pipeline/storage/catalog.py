@@ -59,6 +59,10 @@ class Catalog:
             )
         self._names.add(name)
 
+    def adopt(self, name: str) -> None:
+        """Internal: accept an existing folder, whatever name another program has given it."""
+        self._names.add(name)
+
     def path(self, name: str) -> Location:
         """The table's folder. Raises LakeError unless it is built in, declared or exists."""
         if name not in self._names and name not in (known := self.discover()):

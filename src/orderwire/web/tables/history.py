@@ -1,6 +1,5 @@
 """The series of a view's charts. Their memory does not depend on the number of rows."""
 
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -115,7 +114,7 @@ def _add_earlier_readings(
     for number, sql in enumerate(selection.numbers):
         lacking = [key for key in series if key.number == number]
         names = ["micros", "position", f"v{number}", *(["state"] if selection.state else [])]
-        last = ", ".join(f"last_value({it} ORDER BY micros, position) AS {it}" for it in names)
+        last = ", ".join(f"arg_max_null({it}, (micros, position)) AS {it}" for it in names)
         for start, end in _earlier_ranges(table, view):
             if not (lacking := [key for key in lacking if series[key].carried_since < end]):
                 break
@@ -155,9 +154,9 @@ def _mixed(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list
     """
     numbers = selection_of(table, view).numbers
     selected = []
-    results = [f"micros / {interval_ms * 1_000} AS slot", "count(*) AS rows"]
+    results = [f"micros // {interval_ms * 1_000} AS slot", "count(*) AS rows"]
     for at, number in enumerate(numbers):
-        is_finite = f"abs({number}) <= {sys.float_info.max!r}"  # NaN sorts above all numbers
+        is_finite = f"isfinite({number})"
         selected.append(f"CASE WHEN {is_finite} THEN {number} END AS v{at}")
         results += (f"{each}(v{at}) AS {each}{at}" for each in ("min", "avg", "max", "count"))
     rows = table.rows(*view.range_us, selected)

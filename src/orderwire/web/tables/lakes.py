@@ -1,22 +1,20 @@
 """Finds and opens the table of a request. Everything here blocks."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
+from contextlib import contextmanager
+from functools import lru_cache, partial
 from itertools import compress
-from pathlib import Path
 
-from deltalake import DeltaTable
+import duckdb
 from deltalake.exceptions import DeltaError
 from pyarrow import ArrowException
 
 from orderwire.kernel import LocalProtocolError, OrderwireError
-from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.errors import InterferenceError, LakeError
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
+from orderwire.pipeline.storage.reader.database import Reader
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.trace.locations import Location
 from orderwire.web.polling import Row, UnavailableError
 from orderwire.web.tables.download import csv_pieces
 from orderwire.web.tables.gaps import read_gaps
@@ -24,7 +22,9 @@ from orderwire.web.tables.queries import Table
 from orderwire.web.tables.tags import read_tags
 from orderwire.web.tables.view import View
 
+OPEN_LAKES_MAX = 16
 _ERROR_CHARACTERS_MAX = 500
+_UNREADABLE = duckdb.Error, DeltaError, LakeError, InterferenceError, ArrowException, OSError
 _READERS: dict[str, Callable[[Table, View], Row]] = {
     "columns": Table.columns,
     "extent": Table.extent,
@@ -50,36 +50,36 @@ def read(locations: Sequence[str], reader: str, view: View) -> Row:
     """Run a reader on the newest version of a table. Raises OrderwireError, OSError."""
     if reader not in _READERS:
         raise LocalProtocolError(f"invalid request: expected one of {', '.join(_READERS)}")
-    with _table(locations, view) as table:
-        return _READERS[reader](table, view)
+    with _opened(locations, view) as (lake, rows):
+        return rows.run(lambda reading: _READERS[reader](Table(lake, view.table, reading), view))
 
 
 def download(locations: Sequence[str], view: View) -> Iterator[bytes]:
     """Yield a CSV file from the newest version of a table. Raises OrderwireError, OSError."""
-    with _table(locations, view) as table:
-        yield from csv_pieces(table, view)
+    with _opened(locations, view) as (lake, rows), rows.reading() as reading:
+        yield from csv_pieces(Table(lake, view.table, reading), view)
 
 
 @contextmanager
-def _table(locations: Sequence[str], view: View) -> Iterator[Table]:
+def _opened(locations: Sequence[str], view: View) -> Iterator[tuple[Lake, Reader]]:
     if view.lake not in locations:
         raise LocalProtocolError(f"the console has no lake {view.lake!r}; add it with --lake")
     lake = Lake(view.lake)
     folders = (folder.name for folder in lake.root.glob("*"))
     if view.table not in folders or not _is_table(lake, view.table):
         raise LocalProtocolError(f"the lake {view.lake} has no table {view.table!r}")
+    reader = _reader(view.lake)
+    reader.lake.adopt(view.table)
     try:
-        with _opened(lake.root / view.table) as delta:
-            yield Table(lake, view.table, delta)
-    except (DeltaError, LakeError, ArrowException, OSError) as error:
+        yield lake, reader
+    except _UNREADABLE as error:
         cause = str(error).partition("\n")[0][:_ERROR_CHARACTERS_MAX]
         raise UnavailableError(f"cannot read table {view.table}: {cause}") from None
 
 
-def _opened(root: Location) -> AbstractContextManager[DeltaTable]:
-    if isinstance(root, Path):
-        return Snapshot(root).reading()
-    return nullcontext(DeltaTable(**delta_arguments(root)))
+@lru_cache(OPEN_LAKES_MAX)
+def _reader(location: str) -> Reader:
+    return Reader(Lake(location))
 
 
 def _table_names(lake: Lake) -> list[str]:

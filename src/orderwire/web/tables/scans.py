@@ -1,30 +1,27 @@
-"""Scans of a table. deltalake's DataFusion engine runs them, and applies deletion vectors."""
+"""The rows of a table in a time range, as a subquery or in their order."""
 
-import os
 from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
 from functools import cached_property
 from typing import NamedTuple
 
 import pyarrow as pa
-from deltalake import DeltaTable, QueryBuilder
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
-from orderwire.pipeline.storage.delta_log import data_file
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.statistics import logged_files
+from orderwire.pipeline.storage.reader.database import Reading
+from orderwire.pipeline.storage.reader.scans import Condition, Scan
+from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.web.tables.schema import (
     chosen,
     device_columns,
     live_conditions,
     numeric_columns,
-    text_literal,
     time_columns,
 )
 from orderwire.web.tables.view import DEVICE_BYTES_MAX, TIME_US_MAX, View
 
-THREADS_MAX = 4
-"""Of one query."""
 SORTED_BYTES_MAX = 32 << 20
 """More rows than this are sorted in several time ranges."""
 POSITION = "_offset"
@@ -33,35 +30,25 @@ ORDER = [("micros", "ascending"), ("position", "ascending")]
 _HISTOGRAM_SLOTS = 1_000
 _ONE_STEP_ROWS = 1_000_000
 _STEP_GROWTH = 4
-_SESSION = {
-    "datafusion.execution.target_partitions": str(min(THREADS_MAX, os.cpu_count() or 1)),
-    # The check fails on a union of columns that differ only in their metadata.
-    "datafusion.execution.skip_physical_aggregate_schema_check": "true",
-}
-_WITHOUT_VIEWS = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
-"""Arrow can neither sort nor filter views."""
 
 
 class File(NamedTuple):
     """A data file, as the table's log describes it. Unknown times are the widest possible."""
 
-    path: str
-    written_ms: int
     rows: int
     first_us: int
     last_us: int
-    has_untimed_rows: bool
 
 
 class Scanner:
     """One version of a table. Times are microseconds since 1970, and ends are exclusive."""
 
-    def __init__(self, lake: Lake, name: str, delta: DeltaTable) -> None:
+    def __init__(self, lake: Lake, name: str, reading: Reading) -> None:
         """Read the table's schema. Raises LocalProtocolError if its rows have no time."""
         self.lake = lake
         self.name = name
-        self.delta = delta
-        schema = pa.schema(delta.schema().to_arrow())
+        self.reading = reading
+        schema = reading.schema(name)
         self.numbers = numeric_columns(schema)
         self.groupings = device_columns(schema)
         self.has_tags = is_tag_table(schema.names)
@@ -69,7 +56,7 @@ class Scanner:
         if self.has_tags:  # a reading without a time was replayed, and is older than its record
             del self.times[1:]
         self._live = live_conditions(schema)
-        self._position = f'coalesce(t."{POSITION}", -1)' if POSITION in schema.names else "0"
+        self.position = f'coalesce(t."{POSITION}", -1)' if POSITION in schema.names else "0"
         if not self.times:
             raise LocalProtocolError(
                 f"table {name} has no column of type timestamp, so it has no history to draw"
@@ -78,25 +65,13 @@ class Scanner:
     @cached_property
     def files(self) -> list[File]:
         """The data files, starting with the one that has the newest row."""
-        logged = logged_files(self.delta)
+        version = self.reading.version(self.name)
         time = self.times[0]
-        root = self.lake.root / self.name
-
-        def statistic(kind: str, default: int) -> list[int]:
-            name = f"{kind}.{time.name}"
-            if name not in logged.column_names or not pa.types.is_timestamp(time.kind):
-                return [default] * len(logged)
-            return list(logged[name].cast(pa.int64()).fill_null(default).to_pylist())
-
-        files = map(
-            File,
-            [data_file(root, path) for path in logged["path"].to_pylist()],
-            logged["modification_time"].to_pylist(),
-            logged["num_records"].fill_null(0).to_pylist(),
-            statistic("min", 0),
-            statistic("max", TIME_US_MAX),
-            map(bool, statistic("null_count", 1)),
-        )
+        bounds = version.bounds(time.name) if pa.types.is_timestamp(time.kind) else {}
+        files = []
+        for file in version.files:
+            known = [_micros(each) for each in bounds.get(file.path, ())]
+            files.append(File(file.rows, *known or (0, TIME_US_MAX)))
         return sorted(files, key=lambda file: -file.last_us)
 
     def grouping(self, view: View) -> str | None:
@@ -108,9 +83,9 @@ class Scanner:
     def distinct(self, groupings: Sequence[str], view: View, limit: int) -> list[tuple[str, ...]]:
         """Return combinations of these columns' values. The first contains the view's `q`."""
         columns = {f"c{at}": self.groupings[name] for at, name in enumerate(groupings)}
-        conditions = [f"octet_length({columns['c0']}) <= {DEVICE_BYTES_MAX}"]
+        conditions = [f"strlen({columns['c0']}) <= {DEVICE_BYTES_MAX}"]
         if view.q:
-            conditions.append(f"strpos(lower({columns['c0']}), lower({text_literal(view.q)})) > 0")
+            conditions.append(f"strpos(lower({columns['c0']}), lower({literal(view.q)})) > 0")
         selected = [f"{column} AS {alias}" for alias, column in columns.items()]
         rows = self.rows(*view.range_us, selected, conditions)
         found = self.run(f"SELECT DISTINCT {', '.join(columns)} FROM {rows} LIMIT {limit}")
@@ -125,25 +100,36 @@ class Scanner:
         """
         scans = []
         lacking: list[str] = []
-        for time in self.times:
-            columns = [f"{time.micros} AS micros", f"{self._position} AS position", *selected]
-            where = " AND ".join([*lacking, time.within(start, end), *conditions])
-            scans.append(f"SELECT {', '.join(columns)} FROM t WHERE {where}")
+        for at, time in enumerate(self.times):
+            columns = [f"{time.micros} AS micros", f"{self.position} AS position", *selected]
+            first, last = time.literal(start), time.literal(end, before=True)
+            known = [Condition(time.name, ">=", [first]), Condition(time.name, "<=", [last])]
+            known += (Condition(other.name, "is null", []) for other in self.times[:at])
+            where = " AND ".join([*lacking, f"{time.sql} BETWEEN {first} AND {last}", *conditions])
+            source = self.reading.source(self.scan([*columns, where], known))
+            scans.append(f"SELECT {', '.join(columns)} FROM {source} AS t WHERE {where}")
             lacking += [f"{time.sql} IS NULL", *self._live]
         return f"({' UNION ALL '.join(scans)})"
 
+    def scan(self, expressions: Sequence[str], conditions: Sequence[Condition]) -> Scan:
+        """Return a scan of the columns to which these expressions refer as `t."name"`."""
+        text = " ".join(expressions)
+        names = [
+            name for name in self.reading.schema(self.name).names if f"t.{quoted(name)}" in text
+        ]
+        return Scan(self.name, names, conditions)
+
     def run(self, query: str) -> pa.Table:
         """Return the whole result of a query."""
-        found = self._stream(query).read_all()
-        return found.cast(_plain(found.schema))
+        return self.reading.execute(query).read_all()
 
     def in_order(
         self, start: int, end: int, selected: Sequence[str], conditions: Sequence[str]
     ) -> Iterator[pa.Table]:
         """Yield the `rows` in their order, in parts of a limited size.
 
-        deltalake cannot limit the memory of DataFusion's sort. A long range is therefore read in
-        steps, and the size of each result decides the length of the next step.
+        DuckDB would sort all rows in memory. A long range is therefore read in steps, and the size
+        of each result decides the length of the next step.
         """
         stored = sum(f.rows for f in self.files if f.first_us < end and start <= f.last_us)
         step = (end - start) // (_STEP_GROWTH**2 if stored > _ONE_STEP_ROWS else 1)
@@ -166,11 +152,10 @@ class Scanner:
         """
         batches = []
         size = 0
-        with self._stream(f"SELECT * FROM {self.rows(start, end, selected, conditions)}") as stream:
-            schema = _plain(stream.schema)
+        with self.reading.execute(f"FROM {self.rows(start, end, selected, conditions)}") as stream:
             for batch in stream:
-                batches.append(batch.cast(schema))
-                size += batches[-1].nbytes
+                batches.append(batch)
+                size += batch.nbytes
                 if size > SORTED_BYTES_MAX:
                     if end - start > 1:
                         break
@@ -192,7 +177,7 @@ class Scanner:
         width = -(-(end - start) // _HISTOGRAM_SLOTS)
         histogram = self.run(
             "SELECT min(micros) AS a, max(micros) + 1 AS z, count(*) AS rows "
-            f"FROM {self.rows(start, end, [], conditions)} GROUP BY micros / {width} ORDER BY a"
+            f"FROM {self.rows(start, end, [], conditions)} GROUP BY micros // {width} ORDER BY a"
         )
         parts: list[tuple[int, int]] = []
         free = 0
@@ -205,19 +190,15 @@ class Scanner:
             free -= slot["rows"]
         return parts
 
-    def _stream(self, query: str) -> pa.RecordBatchReader:
-        result = QueryBuilder(_SESSION).register("t", self.delta).execute(query)
-        return pa.RecordBatchReader.from_stream(result)
 
-
-def _plain(schema: pa.Schema) -> pa.Schema:
-    return pa.schema((each.name, _WITHOUT_VIEWS.get(each.type, each.type)) for each in schema)
+def _micros(time: datetime) -> int:
+    return (time - datetime(1970, 1, 1)) // timedelta(microseconds=1)
 
 
 def _sorted(batches: Sequence[pa.RecordBatch]) -> pa.Table:
     """Join batches into a table that is sorted by `ORDER`.
 
-    Files are often in order already, but their batches arrive from several threads.
+    Files are often in order already, but they arrive with the newest one first.
     """
     by_start = sorted(batches, key=lambda batch: batch["micros"][:1].to_pylist())
     rows = pa.Table.from_batches(by_start).combine_chunks()

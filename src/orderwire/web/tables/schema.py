@@ -12,6 +12,7 @@ import pyarrow as pa
 from orderwire.kernel import LocalProtocolError
 from orderwire.persistence.bridged import REPLAYED, SUPERSEDED, replay_headers
 from orderwire.pipeline.log.arrow import HEADERS_TYPE
+from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.web.numbers import path_of
 
 _TOPIC_COLUMNS = ("_topic_name", "_topic")
@@ -31,7 +32,7 @@ _METADATA_NUMBERS = frozenset(
     ]
 )
 _METADATA_TEXTS = frozenset(("_stream_topic", "_type_name", "_schema_id", "_key_json"))
-_RECORD_TIMES = {"_timestamp_ms": "{} * 1000", "_log_time_ns": "{} / 1000"}
+_RECORD_TIMES = {"_timestamp_ms": "{}::BIGINT * 1000", "_log_time_ns": "{} // 1000"}
 """The integer columns with a record's time, and how to convert each into microseconds."""
 
 
@@ -50,20 +51,15 @@ class Time(NamedTuple):
     def micros(self) -> str:
         """The SQL for the column's value in microseconds since 1970."""
         if pa.types.is_timestamp(self.kind):
-            return f"arrow_cast({self.sql}, 'Int64')"
+            return f"epoch_us({self.sql})"
         return _RECORD_TIMES[self.name].format(self.sql)
 
-    def within(self, start_us: int, end_us: int) -> str:
-        """Return a condition on the bare column, by which the reader can skip files."""
-        return f"{self.sql} >= {self._literal(start_us)} AND {self.sql} < {self._literal(end_us)}"
-
-    def _literal(self, time_us: int) -> str:
+    def literal(self, time_us: int, *, before: bool = False) -> str:
+        """Return the column's first value from a time on, or its last one before that time."""
         if pa.types.is_timestamp(self.kind):
-            zone = 'Some("UTC")' if self.kind.tz else "None"
-            return f"arrow_cast({time_us:d}, 'Timestamp(Microsecond, {zone})')"
-        if self.name.endswith("_ms"):
-            return f"{-(-time_us // 1_000):d}"
-        return f"{min(time_us * 1_000, 2**63 - 1):d}"
+            return f"make_timestamp({time_us - before:d})"
+        first = -(-time_us // 1_000) if self.name.endswith("_ms") else time_us * 1_000
+        return f"{min(first - before, 2**63 - 1):d}"
 
 
 def time_columns(schema: pa.Schema) -> list[Time]:
@@ -81,12 +77,11 @@ def live_conditions(schema: pa.Schema) -> list[str]:
     if "_headers" not in schema.names or schema.field("_headers").type != HEADERS_TYPE:
         return []
     headers = [
-        f"named_struct('key', {text_literal(name)}, 'value', X'{mark.hex()}')"
+        f"{{key: {literal(name)}, value: {literal(mark)}}}"
         for name in replay_headers()
         for mark in (REPLAYED, SUPERSEDED)
     ]
-    column = "CAST(_headers AS ARRAY<STRUCT<key VARCHAR, value BYTEA>>)"  # the literals' types
-    return [f"array_has({column}, {header}) IS NOT TRUE" for header in headers]
+    return [f'list_contains(t."_headers", {header}) IS NOT TRUE' for header in headers]
 
 
 def numeric_columns(schema: pa.Schema) -> dict[str, str]:
@@ -122,11 +117,6 @@ def is_topic_column(name: str | None) -> bool:
     return name in _TOPIC_COLUMNS
 
 
-def text_literal(text: str) -> str:
-    """Return a constant that has only hexadecimal digits, whatever the text."""
-    return f"CAST(X'{text.encode(errors='replace').hex()}' AS VARCHAR)"
-
-
 def _is_text(kind: pa.DataType) -> bool:
     return kind in (pa.string(), pa.large_string(), pa.string_view())
 
@@ -142,6 +132,4 @@ def _leaves(
 
 
 def _sql(steps: tuple[str, ...]) -> str:
-    column = steps[0].replace('"', '""')
-    keys = (step.replace("'", "''") for step in steps[1:])
-    return f't."{column}"' + "".join(f"['{key}']" for key in keys)
+    return f"t.{quoted(steps[0])}" + "".join(f"[{literal(step)}]" for step in steps[1:])

@@ -8,11 +8,12 @@ from msgspec.structs import replace
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.pipeline.decoding.formats.tags.columns import READING
+from orderwire.pipeline.storage.reader.spelling import literal
 from orderwire.web.tables.scans import Scanner
-from orderwire.web.tables.schema import chosen, text_literal
+from orderwire.web.tables.schema import chosen
 from orderwire.web.tables.view import TEXT_CHARACTERS_MAX, View
 
-_IS_GOOD = "coalesce(t.quality, 'replayed') = 'replayed'"
+_IS_GOOD = "coalesce(t.\"quality\", 'replayed') = 'replayed'"
 """A replayed value has a time only if its payload has one, and was valid at that time."""
 _SPARKPLUG = re.compile(r"((?:.*/)?spBv1\.0/[^/]+)/([ND])(?:BIRTH|DATA)/([^/]+)(/[^/]+)?")
 
@@ -80,19 +81,18 @@ def _tags(table: Scanner, view: View) -> Selection:
     all_deaths = []
     for topic, tag in zip(view.topic, view.tag, strict=True):
         topics, deaths = related_topics(topic)
-        condition = f"{_has_topic(topics)} AND t.tag = {text_literal(tag)} OR {_has_topic(deaths)}"
+        condition = f'{_has_topic(topics)} AND t."tag" = {literal(tag)} OR {_has_topic(deaths)}'
         sources.append(Source(f"({condition})", replace(view, topic=(topic,), tag=(tag,))))
         all_deaths += deaths
     is_valid = f"{_IS_GOOD} AND NOT {_has_topic(all_deaths)}"
-    number = f"coalesce(CASE WHEN {is_valid} THEN t.number END, CAST('NaN' AS DOUBLE))"
-    state = (
-        f"CASE WHEN {is_valid} AND t.number IS NULL THEN left(t.text, {TEXT_CHARACTERS_MAX}) END"
-    )
+    number = f"coalesce(CASE WHEN {is_valid} THEN t.\"number\" END, CAST('NaN' AS DOUBLE))"
+    text = f'left(t."text", {TEXT_CHARACTERS_MAX})'
+    state = f'CASE WHEN {is_valid} AND t."number" IS NULL THEN {text} END'
     return Selection(sources, [number], state, [(name, f't."{name}"') for name in READING.fields])
 
 
 def _has_topic(topics: Iterable[str]) -> str:
-    return any_of(f"t.topic = {text_literal(topic)}" for topic in topics)
+    return any_of(f't."topic" = {literal(topic)}' for topic in topics)
 
 
 def _columns(table: Scanner, view: View) -> Selection:
@@ -101,7 +101,7 @@ def _columns(table: Scanner, view: View) -> Selection:
     if view.device:
         column = chosen(table.groupings, by, table.name, "column of text")
         sources = [
-            Source(f"{column} = {text_literal(name)}", replace(view, device=(name,)))
+            Source(f"{column} = {literal(name)}", replace(view, device=(name,)))
             for name in view.device
         ]
     stored = [

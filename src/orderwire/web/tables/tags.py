@@ -1,34 +1,28 @@
 """One page of a tag table's tags, each with its last reading."""
 
 import time
-from collections.abc import Iterator, Sequence
-from functools import lru_cache
-from threading import Lock
+from collections.abc import Sequence
 
-import pyarrow.parquet as pq
-
-from orderwire.trace.locations import locate, open_input
+from orderwire.pipeline.storage.reader.extremes import COLUMNS
+from orderwire.pipeline.storage.reader.scans import PLACE, Condition, Scan
+from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.web.polling import Row
 from orderwire.web.tables.scans import Scanner
 from orderwire.web.tables.selection import require_tags
-from orderwire.web.tables.tag_index import NO_TIME, TagIndex, matching
 from orderwire.web.tables.view import TEXT_CHARACTERS_MAX, View
 
-INDEXES_MAX = 6
-_VALUE_ROWS = 512
-"""Read at a time, because each may hold an image."""
+TAGS_MAX = 200_000
+"""Beyond this, the topics with the most tags lose their oldest ones."""
+UPDATE_S = 1.0
+"""A request starts to read no further files after this time."""
 _ORDERS = {
     "tag": [("topic", "ascending"), ("tag", "ascending")],
     "-tag": [("topic", "descending"), ("tag", "descending")],
     "age_s": [("micros", "descending"), ("topic", "ascending"), ("tag", "ascending")],
     "-age_s": [("micros", "ascending"), ("topic", "ascending"), ("tag", "ascending")],
 }
-_INDEXING = Lock()
-
-
-@lru_cache(INDEXES_MAX)
-def _index(lake: str, table: str, words: tuple[str, ...]) -> TagIndex:
-    return TagIndex(words)
+_NO_TIME = -(2**62)
+_MICROS = f'coalesce(epoch_us(t."_time"), {_NO_TIME})'
 
 
 def read_tags(table: Scanner, view: View) -> Row:
@@ -37,63 +31,78 @@ def read_tags(table: Scanner, view: View) -> Row:
     While there are `unread_files`, the result is preliminary, and the next request reads further.
     """
     require_tags(table)
-    words = tuple(dict.fromkeys(view.q.split()))
-    with _INDEXING:
-        index = _index(view.lake, table.name, ())
-        if index.is_cut:  # a search must also find the tags that it lacks
-            index = _index(view.lake, table.name, words)
-        entries = index.update(table)
-        paths = index.paths
-        progress = {"files": len(paths), "unread_files": len(index.unread), "more": index.is_cut}
-    entries = matching(entries, words).sort_by(_ORDERS[view.sort])
+    words = [f"lower({literal(word)})" for word in dict.fromkeys(view.q.split())]
+    scan = Scan(table.name, COLUMNS, only_extremes=True)
+    known = table.reading.extremes(scan, UPDATE_S)
+    searched = table.reading.select(scan, known.left_out if words else [])
+    conditions = ["topic IS NOT NULL", "tag IS NOT NULL"]
+    conditions += (f"(contains(lower(topic), {it}) OR contains(lower(tag), {it}))" for it in words)
+    entries = table.run(
+        f"SELECT topic, tag, max({_MICROS}) AS micros FROM ({known.query} UNION ALL {searched}) t "
+        f"WHERE {' AND '.join(conditions)} GROUP BY topic, tag "
+        "ORDER BY row_number() OVER (PARTITION BY topic ORDER BY micros DESC, tag), micros DESC, "
+        f"topic LIMIT {TAGS_MAX + 1}"
+    )
+    is_cut = len(entries) > TAGS_MAX or bool(known.left_out and not words)
+    entries = entries[:TAGS_MAX].sort_by(_ORDERS[view.sort])
     page = min(view.page, max(0, len(entries) - 1) // view.size)
     shown = entries.slice(page * view.size, view.size).to_pylist()
-    wanted: dict[tuple[int, int], list[int]] = {}
-    for entry in shown:
-        wanted.setdefault((entry["file"], entry["group"]), []).append(entry["row"])
-    values = {
-        (file, group, row): value
-        for (file, group), rows in wanted.items()
-        for row, value in _values(paths[file], group, rows)
-    }
-    listed = [_row(each, values[each["file"], each["group"], each["row"]]) for each in shown]
-    return {"rows": listed, "total": len(entries), "page": page, **progress}
-
-
-def _values(path: str, group: int, rows: Sequence[int]) -> Iterator[tuple[int, Row]]:
-    """Yield these rows of a row group, with short texts and with the size of their bytes."""
-    columns = ["number", "text", "bytes", "quality"]
-    first = 0
-    with open_input(locate(path)) as opened:
-        file = pq.ParquetFile(opened, buffer_size=1 << 20, pre_buffer=False)
-        for batch in file.iter_batches(_VALUE_ROWS, [group], columns, use_threads=False):
-            for row in rows:
-                if first <= row < first + len(batch):
-                    yield row, _brief(batch.slice(row - first, 1).to_pylist()[0])
-            if (first := first + len(batch)) > max(rows):
-                return
-
-
-def _brief(value: Row) -> Row:
-    data = value.get("bytes")
+    values = _values(table, [each for each in shown if each["micros"] != _NO_TIME])
+    values |= _values(table, [each for each in shown if each["micros"] == _NO_TIME])
     return {
-        "number": value.get("number"),
-        "text": _shortened(value.get("text")),
-        "size_bytes": None if data is None else len(data),
-        "quality": _shortened(value.get("quality")),
+        "rows": [_row(values[tuple(each.values())]) for each in shown],
+        "total": len(entries),
+        "page": page,
+        "files": len(table.files),
+        "unread_files": len(known.unread),
+        "more": is_cut,
     }
+
+
+def _values(table: Scanner, entries: Sequence[Row]) -> dict[tuple[object, ...], Row]:
+    """Return the readings of these entries, of which all or none have a time.
+
+    Among readings of the same time, the highest position wins, and then the last one written.
+    """
+    if not entries:
+        return {}
+    topics = [*{literal(each["topic"]) for each in entries}]
+    if entries[0]["micros"] == _NO_TIME:
+        of_time, where = Condition("_time", "is null", []), 't."_time" IS NULL'
+    else:
+        times = [*{f"make_timestamp({each['micros']})" for each in entries}]
+        of_time, where = Condition("_time", "=", times), f't."_time" IN ({", ".join(times)})'
+    key = f't."topic", t."tag", {_MICROS}'
+    length = TEXT_CHARACTERS_MAX + 1
+    selected = (
+        f'{key} AS micros, t."number", left(t."text", {length}) AS text, '
+        f'octet_length(t."bytes") AS size_bytes, left(t."quality", {length}) AS quality'
+    )
+    scan = table.scan([selected, table.position], [of_time, Condition("topic", "=", topics)])
+    files = sorted(table.reading.files(scan), key=lambda file: file.written_ms)
+    rows = table.reading.select(scan._replace(columns=[*scan.columns, PLACE]), files)
+    wanted = (f"({literal(it['topic'])}, {literal(it['tag'])}, {it['micros']})" for it in entries)
+    found = table.run(
+        f"SELECT DISTINCT ON ({key}) {selected} FROM ({rows}) t WHERE {where} "
+        f"AND t.topic IN ({', '.join(topics)}) AND ({key}) IN (VALUES {', '.join(wanted)}) "
+        f"ORDER BY ({table.position}, {quoted(PLACE)}) DESC"
+    )
+    return {(row["topic"], row["tag"], row["micros"]): row for row in found.to_pylist()}
 
 
 def _shortened(text: str | None) -> str | None:
     return f"{text[:TEXT_CHARACTERS_MAX]}…" if text and len(text) > TEXT_CHARACTERS_MAX else text
 
 
-def _row(entry: Row, value: Row) -> Row:
-    time_ms = None if entry["micros"] == NO_TIME else entry["micros"] // 1_000
+def _row(reading: Row) -> Row:
+    time_ms = None if reading["micros"] == _NO_TIME else reading["micros"] // 1_000
     return {
-        "topic": entry["topic"],
-        "tag": entry["tag"],
+        "topic": reading["topic"],
+        "tag": reading["tag"],
         "time_ms": time_ms,
         "age_s": None if time_ms is None else round(time.time() - time_ms / 1_000, 3),
-        **value,
+        "number": reading["number"],
+        "text": _shortened(reading["text"]),
+        "size_bytes": reading["size_bytes"],
+        "quality": _shortened(reading["quality"]),
     }

@@ -10,8 +10,7 @@ from lake_harness.recorders import Recorder, at, totals
 from orderwire.persistence.status.records import STARTUP, Drop
 from orderwire.pipeline import Lake, find_gaps
 from orderwire.web.fleet.lakes import source_rows
-from orderwire.web.tables.gaps import read_gaps
-from orderwire.web.tables.queries import Table
+from orderwire.web.tables import lakes
 from orderwire.web.tables.view import View
 
 
@@ -54,9 +53,8 @@ def test_a_loss_among_many_startups_keeps_its_topic_and_count(plant):
     lost = "heat", "lost", 3
     assert listed(gaps(plant, status=1)) == [lost, ("heat", "startup", 1_500)]
     assert listed(gaps(plant, *window(3, 4), status=1)) == [lost, ("heat", "startup", 1)]
-    view = View(lake="", table="heat", start=at(0) // 10**6, end=at(5_000) // 10**6)
-    lake = Lake(plant.root)
-    shown = read_gaps(Table(lake, "heat", lake.delta("heat")), view)
+    view = View(lake=str(plant.root), table="heat", start=at(0) // 10**6, end=at(5_000) // 10**6)
+    shown = lakes.read([view.lake], "gaps", view)
     assert listed(shown) == [lost, ("heat", "startup", 1_500)]
     ((start_ms, end_ms),) = shown["shades"]
     assert round((end_ms - start_ms) / 1_000) == 4

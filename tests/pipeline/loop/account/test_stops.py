@@ -3,15 +3,13 @@
 from contextlib import closing
 
 import pytest
-from deltalake import DeltaTable
 from lake_harness.gap_commands import gaps, run, window
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, at, listed
 
 from orderwire.persistence.status.records import Drop
 from orderwire.pipeline import Lake, find_gaps
-from orderwire.web.tables.gaps import read_gaps
-from orderwire.web.tables.queries import Table
+from orderwire.web.tables import lakes
 from orderwire.web.tables.view import View
 
 
@@ -97,9 +95,8 @@ def test_an_mqtt_stop_rests_on_the_operators_word_and_the_report_shows_it(plant)
     assert "No gaps." not in text
     assert "--mqtt-trust-session" in text
     assert "MQTT 3.1.1" in text
-    lake = Lake(plant.root)
-    table = Table(lake, "heat", DeltaTable(plant.root / "heat"))
-    shown = read_gaps(table, View(lake="", table="heat"))["assumptions"]
+    view = View(lake=str(plant.root), table="heat")
+    shown = lakes.read([view.lake], "gaps", view)["assumptions"]
     assert len(shown) == 3
     assert all(each in text for each in shown)
 

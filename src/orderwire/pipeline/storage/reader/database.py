@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -32,6 +33,8 @@ SUMMARY_S = 1.0
 """How long a statement extends the summaries, if it could do with less than they contain."""
 ATTEMPTS_MAX = 3
 _ERRORS = {name.lower(): kind for name, kind in vars(duckdb).items() if name.endswith("Exception")}
+_TRACEBACK = re.compile(r"(?s)\A[\w :]*Traceback .*\n\w+Error: ([^\n]*)")
+"""How an exception of `LakeObjects` arrives."""
 _T = TypeVar("_T")
 
 
@@ -172,6 +175,7 @@ class Reading:
         self._cursor = cursor
         self._versions: dict[str, Version] = {}
         self._registered = 0
+        self._result: pa.RecordBatchReader | None = None
         self._is_interrupted = False
 
     def version(self, table: str) -> Version:
@@ -187,13 +191,16 @@ class Reading:
     def source(self, scan: Scan) -> str:
         """Return a subquery with at least the rows that a scan needs. Instants are TIMESTAMP."""
         if not scan.only_extremes or not set(COLUMNS) <= set(self.schema(scan.table).names):
-            files = self.version(scan.table).matching(self._comparisons(scan))
-            return f"({self.select(scan, files)})"
+            return f"({self.select(scan, self.files(scan))})"
         seconds = math.inf if TIME in scan.columns else SUMMARY_S
         if any(each.column != TIME for each in scan.conditions):  # most row groups are skipped
             seconds = 0
         known = self.extremes(scan, seconds)
         return f"({known.query} UNION ALL {self.select(scan, known.unread + known.left_out)})"
+
+    def files(self, scan: Scan) -> list[File]:
+        """Return the files that may have a matching row."""
+        return self.version(scan.table).matching(self._comparisons(scan))
 
     def select(self, scan: Scan, files: Sequence[File]) -> str:
         """Return a query of all rows in some of a table's files."""
@@ -253,6 +260,7 @@ class Reading:
 
     def register(self, rows: pa.Table) -> str:
         """Return a name under which this statement can read these rows."""
+        self._end_result()
         self._registered += 1
         name = f"\x01{self._registered}"
         self._cursor.register(name, rows)
@@ -261,10 +269,10 @@ class Reading:
     def execute(self, sql: str) -> pa.RecordBatchReader:
         """Start a single query. Its result ends with the next use of this reading."""
         with self._explained():
-            stream = self._run(sql).to_arrow_reader(BATCH_ROWS)
+            stream = self._result = self._run(sql).to_arrow_reader(BATCH_ROWS)
 
         def batches() -> Iterator[pa.RecordBatch]:
-            with self._explained(), stream:
+            with self._explained():
                 yield from stream
 
         return pa.RecordBatchReader.from_batches(stream.schema, batches())
@@ -279,8 +287,14 @@ class Reading:
         if self._is_interrupted:
             raise duckdb.InterruptException("the statement was interrupted")
 
+    def _end_result(self) -> None:
+        if self._result is not None:
+            self._result.close()
+            self._result = None
+
     def _run(self, sql: str) -> duckdb.DuckDBPyRelation:
         self._check()
+        self._end_result()
         statements = self._cursor.extract_statements(sql)
         # DuckDB would let other statements write into the lake's folder.
         if [each.type for each in statements] != [duckdb.StatementType.SELECT]:
@@ -307,12 +321,13 @@ class Reading:
         if is_refused and isinstance(root, Path) and self._database.folders != _folders(root):
             self._database.is_spent = True
             return InterferenceError(f"a link in {root} has changed; run the query again")
-        # An exception of the file system for S3 arrives as text.
-        if isinstance(error, duckdb.IOException | DeltaError) or "FileNotFoundError" in text:
+        of_store = _TRACEBACK.search(text)
+        cause = of_store[1] if of_store else text.partition("\n")[0]  # without the query
+        if isinstance(error, duckdb.IOException | DeltaError) or of_store:
             for name, version in self._versions.items():
                 if version.snapshot and not version.snapshot.is_newest():
                     return InterferenceError(
-                        f"table {name} changed while it was read ({text}); run the query again"
+                        f"table {name} changed while it was read ({cause}); run the query again"
                     )
-            return LakeError(f"a file of the lake cannot be read: {text}")
+            return LakeError(f"a file of the lake cannot be read: {cause}")
         return error

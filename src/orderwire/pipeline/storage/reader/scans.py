@@ -3,6 +3,9 @@
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
+PLACE = "\x01place"
+"""A column that any scan may have, with ascending values for the files and for their rows."""
+
 
 class Condition(NamedTuple):
     """A comparison that every row which matters to the query satisfies."""

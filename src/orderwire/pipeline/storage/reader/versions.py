@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 
 from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.delta_log import data_file, logged_field
-from orderwire.pipeline.storage.reader.scans import Scan, key_name
+from orderwire.pipeline.storage.reader.scans import PLACE, Scan, key_name
 from orderwire.pipeline.storage.reader.spelling import (
     as_pattern,
     is_instant,
@@ -161,9 +161,11 @@ class Version:
         stored = {}
         results = []
         for at, name in enumerate(scan.columns):
-            field = self.schema.field(name)
+            field = pa.field(name, pa.null()) if name == PLACE else self.schema.field(name)
             if not files:
                 value = f"CAST(NULL AS {type_name(field.type)})"
+            elif name == PLACE:
+                value = "(file_index, file_row_number)"
             elif name in self._partitioned_by:  # other writers leave these values to the log
                 values = self._logged(f"partition.{name}")
                 listed = ", ".join(literal(values[file.path]) for file in files)
