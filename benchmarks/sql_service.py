@@ -2,7 +2,7 @@
 
 The tag table has 200 million rows: 2,000 tags of 200 topics, in two files per day that are sorted
 and encoded as by a merge. Each query selects another tag, and the client is PyMySQL. DuckDB reads
-the same files in this process, and must return the same rows.
+the same files in this process, and must return the same rows. `--dialect` is the service's.
 
 means      hourly means, as Grafana's macros request them
 committed  the same directly after a commit, as beside a running ingest
@@ -13,12 +13,14 @@ These queries name no tag, and cover the whole table:
 
 newest     the ten newest readings
 topics     the distinct topics, as for a dashboard's variable
-last       each tag's last value, as in the guide to everyday answers
+last       each tag's last value, by the guide's recipe, or with max(struct()) in Spark's dialect
 
 `first` is the first query of a new service. Five more warm it up, and the others are medians.
+The maxima show what a query takes before the service has summarised the files.
 """
 
 import json
+import re
 import statistics
 import subprocess
 import sys
@@ -57,6 +59,7 @@ LAST_VALUES = (
     "max(struct(_time, _offset, number, text, quality)) AS latest FROM plant GROUP BY topic, tag) "
     "ORDER BY topic, tag"
 )
+GUIDE = Path(__file__).parents[1] / "docs/guides/readings.md"
 AS_DUCKDB = {
     "max(struct(": "arg_max(struct_pack(",
     "quality))": "quality), _time)",
@@ -104,6 +107,13 @@ def commit(lake: Lake) -> None:
     lake.append_files("plant", STORED, lambda _: [], "commits", lake.version("plant"))
 
 
+def in_mysql(query: str) -> str:
+    if query == LAST_VALUES:
+        recipe = re.search(r"last value\s+```sql\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1]
+        query = f"SELECT unix_micros(_time), number FROM ({recipe}) AS t ORDER BY topic, tag"
+    return query.replace("unix_micros(_time)", "CAST(UNIX_TIMESTAMP(_time) * 1000000 AS SIGNED)")
+
+
 def timed(cursor: Any, query: str) -> tuple[float, Any]:
     began = time.perf_counter()
     cursor.execute(query)
@@ -111,7 +121,9 @@ def timed(cursor: Any, query: str) -> tuple[float, Any]:
     return time.perf_counter() - began, rows
 
 
-def measure(lake: Lake, ours: Any, repeats: int) -> tuple[dict[str, float], dict[str, float]]:
+def measure(
+    lake: Lake, ours: Any, dialect: str, repeats: int
+) -> tuple[dict[str, float], dict[str, float]]:
     random, peer = np.random.default_rng(0), duckdb.connect()
     peer.read_parquet(lake.files("plant")).create_view("plant")
 
@@ -122,7 +134,7 @@ def measure(lake: Lake, ours: Any, repeats: int) -> tuple[dict[str, float], dict
             f"topic = '{random.choice(TOPICS)}' AND tag = '{random.choice(TAGS)}' AND _time "
             f"BETWEEN FROM_UNIXTIME({START_S}) AND FROM_UNIXTIME({START_S + span_s})"
         )
-        our_s, found = timed(ours, query)
+        our_s, found = timed(ours, in_mysql(query) if dialect == "mysql" else query)
         for spelling, theirs in AS_DUCKDB.items():
             query = query.replace(spelling, theirs)
         their_s, expected = timed(peer, query)
@@ -143,19 +155,24 @@ def measure(lake: Lake, ours: Any, repeats: int) -> tuple[dict[str, float], dict
         "topics": partial(run, TOPIC_LIST),
         "last": partial(run, LAST_VALUES),
     }.items():
-        medians = map(statistics.median, zip(*(case() for _ in range(repeats)), strict=True))
+        times = [case() for _ in range(repeats)]
+        medians = map(statistics.median, zip(*times, strict=True))
+        results[f"{name}_max_s"] = max(own for own, _ in times)
         results[f"{name}_s"], peers[f"{name}_s"] = medians
     return results, peers
 
 
-def serve_and_measure(lake: Lake, repeats: int) -> tuple[dict[str, float], dict[str, float]]:
+def serve_and_measure(
+    lake: Lake, dialect: str, repeats: int
+) -> tuple[dict[str, float], dict[str, float]]:
     command = [sys.executable, "-m", "orderwire", "lake", "serve", "--listen=127.0.0.1:0", "--json"]
-    with subprocess.Popen([*command, f"--lake={lake.root}"], stdout=subprocess.PIPE) as service:
+    command += f"--lake={lake.root}", f"--dialect={dialect}"
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as service:
         try:
             host, port = json.loads(service.stdout.readline())["listen"].split(":")
             parent = psutil.Process(service.pid)
             with pymysql.connect(host=host, port=int(port)) as client:
-                results, peers = measure(lake, client.cursor(), repeats)
+                results, peers = measure(lake, client.cursor(), dialect, repeats)
             processes = [parent, *parent.children(recursive=True)]
             results["memory_mb"] = sum(each.memory_full_info().pss for each in processes) / 1e6
         finally:
@@ -166,13 +183,14 @@ def serve_and_measure(lake: Lake, repeats: int) -> tuple[dict[str, float], dict[
 def main() -> None:
     parser = arguments(__doc__, repeats=9)
     parser.add_argument("--lake", help="keep the generated table in this folder, and reuse it")
+    parser.add_argument("--dialect", choices=("mysql", "spark"), default="mysql")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         lake = Lake(given.lake or scratch)
         if "plant" in lake.tables() and lake.recorded("plant", "benchmark") is None:
             parser.error(f"{lake.root} has another table named plant; choose an empty folder")
         fill(lake, ROWS // 100 if given.quick else ROWS)
-        results, peers = serve_and_measure(lake, given.repeats)
+        results, peers = serve_and_measure(lake, given.dialect, given.repeats)
         rows = lake.rows("plant")
     report(
         "sql_service",
@@ -182,6 +200,7 @@ def main() -> None:
         repeats=given.repeats,
         as_json=given.json,
         rows=rows,
+        dialect=given.dialect,
     )
 
 

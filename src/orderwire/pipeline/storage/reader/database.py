@@ -3,6 +3,7 @@
 import math
 import os
 import re
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -37,6 +38,9 @@ _TRACEBACK = re.compile(r"(?s)\A[\w :]*Traceback .*\n\w+Error: ([^\n]*)")
 """How an exception of `LakeObjects` arrives."""
 _T = TypeVar("_T")
 
+# The alternative that it suggests binds each query twice, which adds a third to a small one.
+warnings.filterwarnings("ignore", "Arrow output on a DB-API result makes an extra copy")
+
 
 class _Database:
     """An in-memory database that can open only the lake's files, and cannot be reconfigured."""
@@ -64,6 +68,7 @@ class _Database:
 
             self.connection.register_filesystem(LakeObjects(root))
         settings = {
+            "async_threads": 8 if isinstance(root, S3Path) else 0,  # they cost CPU time per file
             "TimeZone": "'UTC'",
             "Calendar": "'gregorian'",
             "parquet_metadata_cache": "true",
@@ -292,14 +297,14 @@ class Reading:
             self._result.close()
             self._result = None
 
-    def _run(self, sql: str) -> duckdb.DuckDBPyRelation:
+    def _run(self, sql: str) -> duckdb.DuckDBPyConnection:
         self._check()
         self._end_result()
         statements = self._cursor.extract_statements(sql)
         # DuckDB would let other statements write into the lake's folder.
         if [each.type for each in statements] != [duckdb.StatementType.SELECT]:
             raise duckdb.PermissionException("the reader runs only a single SELECT")
-        return self._cursor.sql(statements[0])
+        return self._cursor.execute(statements[0])
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
