@@ -1,24 +1,29 @@
-"""The SQL of the guide to everyday answers agrees with a simulated heater, minute by minute."""
+"""The SQL of the guide to everyday answers agrees with a simulated heater, minute by minute.
+
+Each test runs on the SQL service and on a real MySQL server.
+"""
 
 import random
 import re
 import time
 from collections import Counter, defaultdict
-from datetime import date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
+import pyarrow as pa
 import pytest
 from lake_filters import append
 from lake_harness.sql_service import fetch, serving
+from mysql_harness.server import copy_table, running_mysql
+from orderwire.pipeline.storage.reader.database import Reading
 from snippets import section, snippets
 from web_harness.lakes import tag_rows
 
 from orderwire.pipeline import Lake
-from orderwire.pipeline.storage import scans
 
-pytestmark = pytest.mark.spark
 ZONE, MINUTE = ZoneInfo("Europe/Berlin"), 60_000
+HOUR = 60 * MINUTE
 METER, SWITCH = "tele/heater/SENSOR", "stat/heater/POWER"
 FIRST, LAST = date(2024, 10, 25), date(2025, 4, 1)
 """The clocks change on 27 October and on 30 March."""
@@ -90,84 +95,176 @@ def heater():
 
 
 @pytest.fixture(scope="module")
-def lake(tmp_path_factory, heater):
-    """The files of much earlier and later times are missing, so a query must skip them."""
-    lake = Lake(tmp_path_factory.mktemp("lake"))
-    for batch, day in enumerate((FIRST - timedelta(33), LAST + timedelta(2))):
-        rows = tag_rows([(midnight(day), *each[1:]) for each in heater.readings[:4]])
-        append(lake, "plant", rows, batch)
-    for file in lake.files("plant"):
-        Path(file).unlink()
-    append(lake, "plant", tag_rows(heater.readings)[::-1], 2)
-    return lake
+def mysql():
+    with running_mysql() as server:
+        yield server
 
 
-def run(spark, lake, query, last=LAST):
-    query = query.replace("2026-10-23", str(FIRST)).replace("2026-10-27", str(last))
-    with serving(spark, lake.root) as service, service.connect() as client:
-        fetch(client, f"SET time_zone = '{ZONE.key}'")
-        return fetch(client, query)
+@pytest.fixture(params=["service", pytest.param("mysql", marks=pytest.mark.needs("mysqld"))])
+def run(request, tmp_path):
+    """Run a query on these readings. A daily one must skip the files of other times."""
+
+    def run(query, readings, first=FIRST, last=LAST, arrivals_ms=None):
+        rows = tag_rows(readings)
+        if arrivals_ms:
+            column = pa.array(arrivals_ms, pa.int64())
+            rows = rows.drop_columns("_timestamp_ms").append_column("_timestamp_ms", column)
+        rows = rows[::-1]
+        dated = query.replace("2026-10-23", str(first)).replace("2026-10-27", str(last))
+        if request.param == "mysql":
+            with request.getfixturevalue("mysql").connect(ZONE.key) as client:
+                copy_table(client, "plant", rows)
+                return fetch(client, dated)
+        lake = Lake(tmp_path)
+        if dated != query:
+            for batch, day in enumerate((first - timedelta(33), last + timedelta(2))):
+                lost = tag_rows([(midnight(day), *each[1:]) for each in readings[:4]])
+                append(lake, "plant", lost, batch)
+            for file in lake.files("plant"):
+                Path(file).unlink()
+        append(lake, "plant", rows, 2)
+        with serving(None, lake.root) as service, service.connect() as client:
+            fetch(client, f"SET time_zone = '{ZONE.key}'")
+            return fetch(client, dated)
+
+    return run
 
 
-def test_the_energy_of_each_day(spark, lake, heater):
+def test_the_energy_of_each_day(run, heater):
     (query,) = sql("A day's energy from a counter")
-    found = run(spark, lake, query)
+    found = run(query, heater.readings)
     expected = [(day, sum(heater.used[at + MINUTE] for at in minutes_of(day))) for day in DAYS]
     assert [(day, energy) for day, energy, _ in found] == expected
     assert found[0] == (FIRST, 0, 0)
 
 
-def test_the_time_in_each_state(spark, lake, heater):
+COUNTERS = {  # the readings before and after midnight, and the energy of the two days
+    "a zero": ([15_500, 15_503, 0, 15_505], [15_508], (5, 3)),
+    "several zeros": ([100, 103, 0, 0, 0, 120], [], (20, 0)),
+    "zeros across midnight": ([15_500, 15_503, 0, 0], [0, 15_508], (3, 5)),
+    "two drops": ([15_500, 0, 15_501, 0, 15_502], [], (2, 0)),
+    "a drop that is not to zero": ([15_500, 12_000, 12_000, 15_501], [], (1, 0)),
+    "a drop in steps": ([15_500, 8_000, 5, 0, 15_501], [], (1, 0)),
+    "counting during the drop": ([15_500, 0, 0.5, 1, 15_501], [], (1, 0)),
+    "a return to the last saved value": ([15_500, 0, 15_499, 15_502], [], (2, 0)),
+    "a drop that lasts": ([15_500, 15_503, 0], [0], (3, 0)),
+    "a reset": ([15_500, 15_503, 0, 2], [7], (5, 5)),
+    "a reset that passes the old value": ([9, 10, 0, 4, 8], [12, 16], (9, 8)),
+    "a drop after a reset": ([100, 0, 40, 88, 0, 92], [105, 0, 106], (92, 14)),
+    "a reset after a drop": ([100, 0, 101, 1, 3], [], (4, 0)),
+}
+
+
+@pytest.mark.parametrize("days", [1, 2])
+@pytest.mark.parametrize("case", COUNTERS)
+def test_a_drop_that_recovers_is_no_reset(run, case, days):
+    before, after, expected = COUNTERS[case]
+    start = midnight(DAYS[1]) - len(before) * MINUTE + MINUTE // 2
+    readings = [
+        (start + n * MINUTE, METER, "ENERGY.Total", value) for n, value in enumerate(before + after)
+    ]
+    found = run(*sql("A day's energy from a counter"), readings, last=DAYS[days - 1])
+    assert tuple(energy for _, energy, _ in found) == expected[:days]
+
+
+def repeated_hour():
+    """Return a time every 20 minutes, from 01:30 in summer time to 03:30 in winter time."""
+    return range(midnight(DAYS[2]) + 90 * MINUTE, midnight(DAYS[2]) + 271 * MINUTE, 20 * MINUTE)
+
+
+def test_the_counter_rises_through_the_repeated_hour(run):
+    readings = [(at, METER, "ENERGY.Total", 2**n) for n, at in enumerate(repeated_hour())]
+    found = run(*sql("A day's energy from a counter"), readings[::-1], DAYS[2], DAYS[2])
+    assert found == [(DAYS[2], 511, 10)]
+
+
+def test_states_alternate_through_the_repeated_hour(run):
+    readings = [(at, SWITCH, "value", n % 2) for n, at in enumerate(repeated_hour())]
+    found = run(*sql("The time in a state"), readings, DAYS[2], DAYS[2])
+    assert [(state, round(hours * 60)) for _, state, hours in found] == [("0", 100), ("1", 1_310)]
+
+
+def test_the_time_in_each_state(run, heater):
     (query,) = sql("The time in a state")
-    found = {(day, state): hours * 60 for day, state, hours in run(spark, lake, query)}
+    found = {(day, state): hours * 60 for day, state, hours in run(query, heater.readings)}
     minutes = Counter((day, state_of(watts)) for day, watts in heater.each_minute())
     assert found == pytest.approx(dict(minutes))
 
 
 @pytest.mark.parametrize("held_minutes_max", [10**9, 15])
-def test_the_mean_of_each_day(spark, lake, heater, held_minutes_max):
+def test_the_mean_of_each_day(run, heater, held_minutes_max):
     (query,), (limited,) = sql("A time-weighted mean"), sql("Gaps")
     if held_minutes_max == 15:
-        query = re.sub(r".* AS till\n", limited, query)
+        query = re.sub(r"least\(till.*?\)\)", limited, query)
     days = defaultdict(list)
     for day, watts in heater.each_minute(held_minutes_max):
         if watts != "unavailable":
             days[day].append(watts)
-    assert [(day, (mean, hours)) for day, mean, hours in run(spark, lake, query)] == [
+    assert [(day, (mean, hours)) for day, mean, hours in run(query, heater.readings)] == [
         (day, pytest.approx((sum(each) / len(each), len(each) / 60))) for day, each in days.items()
     ]
 
 
-def test_a_value_holds_through_long_and_short_days_until_now(spark, tmp_path):
-    rows = tag_rows([(midnight(FIRST), METER, "ENERGY.Power", 5)])
-    append(lake := Lake(tmp_path), "plant", rows, 0)
+def test_a_value_holds_through_long_and_short_days_until_now(run):
     before = time.time()
-    found = run(spark, lake, *sql("A time-weighted mean"), last="2999-01-01")
-    hours = {str(day): hours for day, _, hours in found}
-    assert [hours[day] for day in ("2024-10-27", "2024-10-28", "2025-03-30")] == [25, 24, 23]
-    assert before - 1 < midnight(FIRST) / 1_000 + sum(hours.values()) * 3_600 < time.time() + 1
+    first = date(datetime.now(UTC).year - 2, 10, 24)  # MySQL counts at most 1,000 days
+    readings = [(midnight(first), METER, "ENERGY.Power", 5)]
+    readings.append((int(before) * 1_000 + 8 * HOUR, METER, "ENERGY.Power", 7))
+    found = run(*sql("A time-weighted mean"), readings, first, date(2999, 1, 1))
+    unusual = [(day.month, hours) for day, _, hours in found[:300] if hours != 24]
+    assert unusual == [(10, 25), (3, 23)]
+    assert {round(mean, 9) for _, mean, _ in found} == {5}
+    end = midnight(first) / 1_000 + round(sum(hours for *_, hours in found) * 3_600)
+    assert before - 1 < end < time.time() + 1
 
 
-@pytest.mark.parametrize("lookup_rows_min", [0, scans.LOOKUP_ROWS_MIN])
-def test_the_last_value_of_each_tag(spark, tmp_path, monkeypatch, lookup_rows_min):
-    monkeypatch.setattr(scans, "LOOKUP_ROWS_MIN", lookup_rows_min)
+def last_values(run, readings, **options):
+    return [row[:2] + row[3:] for row in run(*sql("Each tag's last value"), readings, **options)]
+
+
+def test_the_last_value_of_each_tag(run):
     now = time.time_ns() // 10**6
     readings = [
         (now, "Living room", "state", "ON"),
         (now, "Living room", "state", "OFF"),
         (now - 1, "Living room", "state", "late"),
         (None, "Living room", "state", "stale", "replayed"),
-        (1, "boiler", "bar", 1),
-        (2, "boiler", "bar", 2, "Bad"),
+        (HOUR + 1, "boiler", "bar", 1),
+        (HOUR + 2, "boiler", "bar", 2, "Bad"),
         (None, "boiler", "state", "idle", "replayed"),
+        *((at, "clock", "minutes", n) for n, at in enumerate(repeated_hour()[:6])),
     ]
-    append(lake := Lake(tmp_path), "plant", tag_rows(readings), 0)
-    expected = [
+    assert last_values(run, readings) == [
         ("Living room", "state", None, "OFF", None),
         ("boiler", "bar", 2, None, "Bad"),
         ("boiler", "state", None, "idle", "replayed"),
+        ("clock", "minutes", 5, None, None),
     ]
-    (query,) = sql("Each tag's last value")
-    assert [row[:2] + row[3:] for row in run(spark, lake, query)] == expected
-    is_search = '"extremes":[' in str(run(spark, lake, f"EXPLAIN EXTENDED {query}"))
-    assert is_search == (lookup_rows_min == 0)
+
+
+CLOCKS = {  # each reading's time and arrival in seconds from now, and which one is the last value
+    "eight hours ahead": ([(28_800, -20), (-10, -10)], 1),
+    "ahead after a correct one": ([(-20, -20), (28_800, -10)], 0),
+    "a future that has passed": ([(-60, -28_860), (-28_000, -28_000)], 1),
+    "a second ahead": ([(-20, -20), (1, 0)], 1),
+    "a record from the future": ([(-20, -20), (28_800, 28_800)], 0),
+    "imported": ([(-20, None), (-10, None), (28_800, None)], 1),
+    "backfilled": ([(-20, -20), (-3_600, -10)], 0),
+    "always ahead": ([(28_780, -20), (28_790, -10)], 1),
+}
+
+
+@pytest.mark.parametrize("case", CLOCKS)
+def test_a_reading_from_the_future_is_not_the_last_value(run, case):
+    now, (times, last) = int(time.time()), CLOCKS[case]
+    readings = [((now + at) * 1_000, "boiler", "bar", n) for n, (at, _) in enumerate(times)]
+    arrivals = [None if at is None else (now + at) * 1_000 for _, at in times]
+    assert last_values(run, readings, arrivals_ms=arrivals) == [("boiler", "bar", last, None, None)]
+
+
+@pytest.mark.parametrize("run", ["service"], indirect=True)
+def test_the_last_values_are_searched(run, monkeypatch):
+    scans, source = [], Reading.source
+    monkeypatch.setattr(Reading, "source", lambda *given: scans.append(given[1]) or source(*given))
+    assert last_values(run, [(HOUR, "boiler", "bar", 1)]) == [("boiler", "bar", 1, None, None)]
+    assert any(scan.only_extremes for scan in scans)
