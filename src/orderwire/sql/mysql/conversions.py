@@ -41,7 +41,10 @@ _TEXT_OF_DOUBLE = (
     r"THEN regexp_replace(printf('%.15e', $0), '\.?0*e\+', 'e') "
     "ELSE replace(CAST($0 AS VARCHAR), '+', '') END"
 )
+JSON_STRING = r'"(?:[^"\\]|\\.)*"'
+_SPACED_JSON = rf"""regexp_replace($0 || ',', '(?:{JSON_STRING}|[^",:])*[,:]', '\0 ', 'g')[:-3]"""
 _REMEDIES = {
+    Kind.JSON: "select a field with ->>",
     Kind.BINARY: "use HEX or LENGTH",
     Kind.DATE: "use DATEDIFF, an INTERVAL or UNIX_TIMESTAMP",
     Kind.DATETIME: "use TIMESTAMPDIFF, an INTERVAL or UNIX_TIMESTAMP",
@@ -86,6 +89,9 @@ def as_double(value: Value) -> str:
             return value.approximation or decimals.to_double(value)
         case Kind.TEXT if value.moment is None or value.literal is not None:
             return finite(f"CAST({leading_number(value.sql)} AS DOUBLE)")
+        case Kind.JSON:
+            template = "CASE $0 WHEN 'true' THEN '1' WHEN 'null' THEN '0' ELSE $0 ->> '$' END"
+            return as_double(Value(fill(template, value.sql), Kind.TEXT))
     raise refusal(value.moment or value, "a number")
 
 
@@ -156,7 +162,11 @@ def spelled(value: Value) -> str:
                 form += f".%0{value.scale}d"
                 fields += f", abs($0) % 1000000 // {10 ** (6 - value.scale)}"
             return fill(f"printf('{form}', if($0 < 0, '-', ''), {fields})", value.sql)
-        case Kind.NULL | Kind.DATE | Kind.JSON:
+        case Kind.JSON:
+            number = _TEXT_OF_DOUBLE.replace("$0", "CAST($0 AS DOUBLE)")
+            number = rf"regexp_replace({number}, '^-?[0-9]+$', '\0.0')"
+            return fill(f"if(json_type($0) = 'DOUBLE', {number}, {_SPACED_JSON})", value.sql)
+        case Kind.NULL | Kind.DATE:
             return f"CAST({value.sql} AS VARCHAR)"
     raise refusal(value, "text")
 

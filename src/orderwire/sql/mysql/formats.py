@@ -1,4 +1,4 @@
-"""DATE_FORMAT and STR_TO_DATE, for formats that the statement spells out."""
+"""DATE_FORMAT, TIME_FORMAT and STR_TO_DATE, for formats that the statement spells out."""
 
 import re
 from collections.abc import Callable
@@ -6,7 +6,7 @@ from itertools import groupby
 
 from orderwire.pipeline.storage.reader.spelling import literal
 from orderwire.sql.mysql.calendar import week_template, week_year_template
-from orderwire.sql.mysql.conversions import as_datetime, as_text
+from orderwire.sql.mysql.conversions import as_datetime, as_text, as_time
 from orderwire.sql.mysql.values import Kind, Value, failure, fill, literal_text, unsupported
 
 _PIECE = re.compile(r"%(.)|[^%]+|%", re.DOTALL)
@@ -62,6 +62,8 @@ _FIELDS = {
     "v": ("monday_week", _TWO_DIGITS),
     "W": ("weekday", "|".join(_WEEKDAYS)),
 }
+_OF_DURATION = {"H": "{0:02}", "k": "{0}", "i": "{1:02}", "s": "{2:02}", "S": "{2:02}"}
+_OF_DURATION |= {"f": "{3:06}", "T": "{0:02}:{1:02}:{2:02}"}
 _TIME_FIELDS = ("hour", "minute", "second", "fraction")
 
 
@@ -79,6 +81,20 @@ def date_format(value: Value, form: Value) -> Value:
     if not 0 < len(parts) <= _PARTS_MAX:
         raise unsupported("a format of a date that is empty, or has so many weeks")
     return Value(f"({' || '.join(parts)})", Kind.TEXT)
+
+
+def _time_format(value: Value, form: Value) -> Value:
+    given = literal_text(form, "the format of a time")
+    parts = []
+    for found in _PIECE.finditer(given):
+        if found[1] and found[1] not in _OF_DURATION:
+            raise unsupported(f"{found[0]} in TIME_FORMAT", "use %H, %k, %i, %s and %f")
+        parts.append(_OF_DURATION.get(found[1], found[0].replace("{", "{{").replace("}", "}}")))
+    if not parts:
+        raise unsupported("an empty format of a time")
+    fields = "abs($0) // 3600000000, abs($0) // 60000000 % 60, abs($0) // 1000000 % 60"
+    template = f"if($0 < 0, '-', '') || format($1, {fields}, abs($0) % 1000000)"
+    return Value(fill(template, as_time(value).sql, literal("".join(parts))), Kind.TEXT)
 
 
 def _escaped(text: str) -> str:
@@ -164,4 +180,5 @@ def _day_of_week(first: str, year: str, week: str, fields: dict[str, str]) -> st
 FUNCTIONS: dict[str, Callable[..., Value]] = {
     "date_format": date_format,
     "str_to_date": _str_to_date,
+    "time_format": _time_format,
 }

@@ -9,7 +9,7 @@ import pyarrow.types as types
 from orderwire.pipeline.storage.reader.scans import Condition, Scan, key_name
 from orderwire.pipeline.storage.reader.spelling import quoted
 from orderwire.sql.errors import SqlError
-from orderwire.sql.mysql import decimals
+from orderwire.sql.mysql import decimals, jsons
 from orderwire.sql.mysql.context import Tables
 from orderwire.sql.mysql.values import Bound, Kind, Value, condition, unsupported
 from orderwire.sql.mysql.zones import Zone
@@ -120,7 +120,7 @@ def _typed(sql: str, kind: pa.DataType, zone: Zone) -> Value:
     if types.is_timestamp(kind):
         return Value(sql, Kind.DATETIME, 6)
     if types.is_nested(kind):
-        return Value(f"to_json({sql})", Kind.JSON)
+        return jsons.of_column(sql, kind)
     if types.is_null(kind):
         return Value("NULL", Kind.NULL)
     raise unsupported(f"columns of the type {kind}")
