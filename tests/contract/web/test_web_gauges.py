@@ -121,7 +121,7 @@ def test_every_number_of_a_tag_table_can_be_a_gauge(broker, site):
             for row in message.rows:
                 gauges.append(f"{name}={row.tag}")
                 if row.number is not None and row.quality is None:
-                    expected[f"{name} {row.tag}"] = row.number
+                    expected[f"{name.replace('BIRTH/', 'DATA/')} {row.tag}"] = row.number
         ana.flush()
     with exporting(broker, *gauges, limit=1_000) as exporter:
         assert exporter.read() == expected
@@ -147,13 +147,98 @@ def test_a_sparkplug_alias_follows_rebirths_and_outlasts_its_births_record(broke
         assert exporter.read() == {f"{data} Heat": 70}
         births = publish("NBIRTH", "Flow", 1, 3, 0, ago_s=2 * HOUR_S)
         publish("NDATA", None, 1, None, 5, ago_s=HOUR_S)
-        assert exporter.read() == {f"{data} Heat": 70, f"{data} Flow": 5}
+        assert exporter.read() == {f"{data} Flow": 5}
     admin = AdminClient({"bootstrap.servers": broker})
     for done in admin.delete_records([TopicPartition(births, 0, 2)]).values():
         done.result(DEADLINE_S)
     publish("NDATA", None, 1, None, 6, ago_s=0)
     with exporting(broker, f"{data}=Heat,Flow", file=file) as exporter:
-        assert exporter.read() == {f"{data} Heat": 70, f"{data} Flow": 6}
+        assert exporter.read() == {f"{data} Flow": 6}
+        assert exporter.metric("age_seconds").keys() == {f"{data} Heat", f"{data} Flow"}
+
+
+def heat(value, name="heat", at_ms=None, is_historical=None, alias=1):
+    more = sparkplug.field(3, at_ms) + sparkplug.field(5, is_historical)
+    return sparkplug.metric(name, alias, 3 if name else None, value, more=more)
+
+
+def session(number):
+    return sparkplug.metric("bdSeq", None, 4, number, at=sparkplug.LONG)
+
+
+YEAR_2030_MS = 1_900_000_000_000
+STORY = [
+    ("NBIRTH/edge", [session(0), heat(20, alias=9)], {"edge": 20}),
+    ("DBIRTH/edge/pump", [heat(95)], {"edge": 20, "pump": 95}),
+    ("DBIRTH/edge/fan", [heat(30, alias=2)], {"edge": 20, "pump": 95, "fan": 30}),
+    ("DDATA/edge/pump", [heat(70, None)], {"edge": 20, "pump": 70, "fan": 30}),
+    ("DDEATH/edge/fan", [], {"edge": 20, "pump": 70}),
+    ("DDATA/edge/pump", [heat(40, None, is_historical=1)], {"edge": 20, "pump": 70}),
+    ("DCMD/edge/pump", [heat(500)], {"edge": 20, "pump": 70}),
+    ("NCMD/edge", [heat(500, alias=9)], {"edge": 20, "pump": 70}),
+    ("DDATA/edge/pump", [heat(41, is_historical=1), heat(71)], {"edge": 20, "pump": 71}),
+    ("DDATA/edge/pump", [heat(1, at_ms=YEAR_2030_MS), heat(72)], {"edge": 20, "pump": 72}),
+    ("DBIRTH/edge/pump", [heat(60, alias=3), heat(0, "flow")], {"edge": 20, "pump": 60}),
+    ("DDATA/edge/pump", [heat(5, None)], {"edge": 20, "pump": 60}),
+    ("NDEATH/edge", [session(0)], {}),
+    ("NBIRTH/edge", [session(1), heat(21, alias=9)], {"edge": 21}),
+    ("DBIRTH/edge/pump", [heat(61)], {"edge": 21, "pump": 61}),
+    ("NDEATH/edge", [session(0)], {"edge": 21, "pump": 61}),  # the will of the old connection
+    ("NDATA/edge", [heat(22, None, alias=9)], {"edge": 22, "pump": 61}),
+    ("NBIRTH/edge", [session(1)], {}),
+    ("DBIRTH/edge/pump", [heat(62)], {"pump": 62}),
+    ("NDEATH/edge", [session(1)], {}),
+    ("NDEATH/edge", [session(0)], {}),
+]
+"""Each message, with the values that a host application must show afterwards."""
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+@pytest.mark.parametrize("console", ["running", "restarted", "new"])
+def test_sparkplug_gauges_show_the_current_values(broker, site, tmp_path, is_shared, console):
+    def writer_of(name):
+        pattern = f"{group}/**" if is_shared else name
+        if pattern not in writers:
+            durability = Persistent(kafka_topic=site) if is_shared else Persistent()
+            writers[pattern] = ana.writer(Topic(pattern, Fifo(), durability=durability))
+        return writers[pattern]
+
+    group, writers = f"spBv1.0/{site}", {}
+    gauges = [f"{group}/#=heat"] if is_shared else [f"{group}/{n}DATA/#=heat" for n in "ND"]
+    labels = {"edge": "NDATA/edge", "pump": "DDATA/edge/pump", "fan": "DDATA/edge/fan"}
+    series = {name: f"{group}/{label} heat" for name, label in labels.items()}
+    file = None if console == "new" else tmp_path / "gauges.json"
+    with Participant("ana", brokers=broker, restarted=False) as ana, ExitStack() as running:
+        for step, (topic, metrics, values) in enumerate(STORY):
+            name = f"{group}/{topic}"
+            payload = sparkplug.payload(*metrics, sent_ms=time.time_ns() // 1_000_000)
+            writer_of(name).write(payload, key=name if is_shared else None)
+            ana.flush()
+            if console != "running" or not step:
+                running.close()
+                exporter = running.enter_context(exporting(broker, *gauges, file=file, limit=3))
+            assert exporter.read() == {series[name]: it for name, it in values.items()}, step
+        assert exporter.metric("age_seconds").keys() == set(series.values())
+        assert (exporter.metric("series"), exporter.metric("refused_values")) == (3, 0)
+
+
+def test_a_reading_from_the_future_hides_no_correct_one(broker, site):
+    now_ms, hour_ms = time.time_ns() // 1_000_000, HOUR_S * 1_000
+    listed = [{"k": "a", "x": 1, "at": now_ms + 8 * hour_ms}, {"k": "a", "x": 2, "at": now_ms}]
+    listed += [{"k": "b", "x": x, "at": now_ms + x * hour_ms} for x in (4, 3)]
+    admin = AdminClient({"bootstrap.servers": broker})
+    admin.create_topics([NewTopic(site, 2, 1)])[site].result(DEADLINE_S)
+    send(broker, site, '{"c": 5}', ago_s=-HOUR_S / 2)
+    send(broker, site, '{"c": 6}', json.dumps(listed), partition=1)
+    node = f"spBv1.0/{site}/NDATA/edge"
+    gauges = f"{site}=a,b,c", f"{node}=heat"
+    birth = kafka_name(node.replace("DATA", "BIRTH"))
+    send(broker, birth, sparkplug.payload(heat(7)), ago_s=-HOUR_S / 2)
+    with exporting(broker, *gauges, lists=["name=k,value=x,time=at"]) as exporter:
+        plain = {f"{site} a": 2, f"{site} b": 4, f"{site} c": 6}
+        assert exporter.read() == plain | {f"{node} heat": 7}
+        send(broker, kafka_name(node), sparkplug.payload(heat(8)))
+        assert exporter.read() == plain | {f"{node} heat": 8}
 
 
 def test_the_limit_keeps_the_known_series_and_a_tombstone_frees_one(broker, site, caplog):

@@ -10,7 +10,8 @@ from orderwire.aio.monitoring.families import Family, counter, gauge
 from orderwire.persistence.bridged import SUPERSEDED, replay_mark
 from orderwire.pipeline.decoding.formats.tags.paths import WHOLE
 from orderwire.web.gauges.selection import Field, Selection, is_sparkplug
-from orderwire.web.gauges.state import Pass, Reading
+from orderwire.web.gauges.sparkplug import EVENTS_MAX, Sessions, Topic, series_topic
+from orderwire.web.gauges.state import Pass, Place, Reading
 from orderwire.web.numbers import number_at
 from orderwire.web.rows import DECODED_BYTES_MAX, Content, headers_of
 
@@ -23,15 +24,24 @@ IDLE_MS_MAX = 30 * 86_400_000
 class Latest:
     """One thread updates it, and any may call `families`."""
 
-    def __init__(self, selection: Selection, series_max: int, saved: Iterable[Reading]) -> None:
+    def __init__(
+        self,
+        selection: Selection,
+        series_max: int,
+        saved: Iterable[Reading],
+        events: Mapping[str, list[Place]] | None = None,
+    ) -> None:
         self._selection = selection
         self._series_max = series_max
-        selected = [
-            each
+        self._series: set[tuple[str, str]] = set()
+        """The labels of the readings. Those of a Sparkplug birth and its changes are the same."""
+        self.readings = {
+            (each.topic, each.field): each
             for each in saved
             if any(field.path == each.field for field in selection.fields(each.topic))
-        ]
-        self.readings = {(each.topic, each.field): each for each in selected[:series_max]}
+            and self._admit(each.topic, each.field)
+        }
+        self.sessions = Sessions(dict(events or {}))
         self._restored = frozenset(self.readings)
         self._refused = 0
 
@@ -43,6 +53,7 @@ class Latest:
         current: Pass,
         known_before: int,
         tags_of: Callable[[Any], Mapping[str, float]] | None = None,
+        place_of: Callable[[Any], Place] | None = None,
     ) -> None:
         """Take a topic's next records from one partition.
 
@@ -58,7 +69,7 @@ class Latest:
                 return
             if (payload := record.value()) is None:  # a cleared retained message
                 for field in wanted:
-                    self.readings.pop((topic, field.path), None)
+                    self._remove(topic, field.path)
                 return
             if _may_have(payload, wanted) and _mark_of(record) != SUPERSEDED:
                 found = _by_path(content_of(record).parsed(), wanted)
@@ -66,22 +77,52 @@ class Latest:
                 if tags_of and any(_may_have_tag(topic, payload, each) for each in left):
                     tags = tags_of(record)
                     found |= {each: tags[each.tag] for each in left if each.tag in tags}
+                place = place_of(record) if found and place_of and Topic.parse(topic) else None
                 for field, value in found.items():
-                    self._set(topic, field.path, value, record, current)
+                    self._set(topic, field.path, value, record, current, place)
                     wanted.remove(field)
 
-    def _set(self, topic: str, field: str, value: float, record: Any, current: Pass) -> None:
+    def end_values(
+        self,
+        topic: str,
+        records: Sequence[Any],
+        known_before: int,
+        place_of: Callable[[Any], Place],
+    ) -> None:
+        """Take a topic's next Sparkplug births or deaths from one partition."""
+        if topic in self.sessions.events:  # a retained one that is replayed is not new
+            records = [it for it in records if it.offset() >= known_before and not _mark_of(it)]
+        if records := [each for each in records if each.value() is not None]:
+            self.sessions.add(topic, map(place_of, records[-EVENTS_MAX:]))
+
+    def _admit(self, topic: str, field: str) -> bool:
+        """Return whether the limit allows a reading's series, and then count it."""
+        series = series_topic(topic), field
+        if len(self._series) < self._series_max:
+            self._series.add(series)
+        return series in self._series
+
+    def _remove(self, topic: str, field: str) -> None:
+        self.readings.pop((topic, field), None)
+        label = series_topic(topic)
+        birth = parsed.sibling("BIRTH") if (parsed := Topic.parse(topic)) else label
+        if (label, field) not in self.readings and (birth, field) not in self.readings:
+            self._series.discard((label, field))
+
+    def _set(
+        self, topic: str, field: str, value: float, record: Any, current: Pass, place: Place | None
+    ) -> None:
         previous = self.readings.get((topic, field))
         partition = record.partition()
         timestamp_ms = record.timestamp()[1]
         if previous is None:
-            if len(self.readings) >= self._series_max:
+            if not self._admit(topic, field):
                 self._refuse(topic, field)
                 return
         elif (
             previous.partition != partition
             and previous.read_ms == current.now_ms
-            and previous.timestamp_ms > timestamp_ms
+            and current.rank(previous.timestamp_ms) > current.rank(timestamp_ms)
         ):
             return  # one pass reads the partitions in any order
         if previous is not None and _mark_of(record):  # it does not show that the device is alive
@@ -89,7 +130,7 @@ class Latest:
             return
         time_ms = current.time_of(timestamp_ms, previous)
         self.readings[topic, field] = Reading(
-            topic, field, value, partition, timestamp_ms, current.now_ms, time_ms
+            topic, field, value, partition, timestamp_ms, current.now_ms, time_ms, place
         )
 
     def _refuse(self, topic: str, field: str) -> None:
@@ -105,18 +146,22 @@ class Latest:
         """Forget the series that have been silent for too long."""
         for key, reading in list(self.readings.items()):
             if now_ms - reading.read_ms > IDLE_MS_MAX:
-                del self.readings[key]
+                self._remove(*key)
+        self.sessions.expire({topic for topic, _ in self.readings}, now_ms)
 
     def families(self, now_ms: int) -> list[Family]:
-        """Return the metrics."""
-        readings = list(self.readings.values())
-        series = [({"topic": each.topic, "field": each.field}, each) for each in readings]
-        values = [(labels, each.value) for labels, each in series]
-        ages = [(labels, (now_ms - each.time_ms) / 1_000) for labels, each in series]
+        """Return the metrics. A value that has ended keeps its age, so that an alert notices."""
+        values = []
+        ages = []
+        for reading, is_current in self.sessions.merged(list(self.readings.values())):
+            labels = {"topic": reading.topic, "field": reading.field}
+            ages.append((labels, (now_ms - reading.time_ms) / 1_000))
+            if is_current:
+                values.append((labels, reading.value))
         return [
             gauge("field_value", "The latest number in a field of a topic.", values),
             gauge("field_age_seconds", "Time since that number was written.", ages),
-            gauge("field_series", "Pairs of a topic and a field.", len(readings)),
+            gauge("field_series", "Pairs of a topic and a field.", len(ages)),
             gauge("field_series_max", "The limit on those pairs.", self._series_max),
             counter("field_refused_values", "Values left out at that limit.", self._refused),
         ]
@@ -136,7 +181,7 @@ def _may_have_tag(topic: str, payload: bytes, field: Field) -> bool:
 
     SenML may divide a name, and Sparkplug may replace it by an alias.
     """
-    if field.steps == () or len(payload) > DECODED_BYTES_MAX:
+    if field.steps == () or (len(payload) > DECODED_BYTES_MAX and not is_sparkplug(topic)):
         return False
     if field.tag.startswith(WHOLE) or is_sparkplug(topic):
         return True

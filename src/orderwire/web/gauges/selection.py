@@ -11,11 +11,14 @@ from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.names import encode, is_name, overlap
 from orderwire.pipeline.decoding.formats.tags.paths import WHOLE
 from orderwire.pipeline.errors import OptionError
+from orderwire.web.gauges.sparkplug import Topic
 from orderwire.web.numbers import parse_path
 
 SERIES_MAX = 10_000
 """The default limit on pairs of a topic and a field."""
 _CACHED_NAMES_MAX = 1 << 17
+_WITH_VALUES = ("BIRTH", "DATA")
+"""Selecting either of these Sparkplug topics selects both."""
 _WILDCARDS = {"+": "*", "#": "**", "*": "*", "**": "**"}
 _QUOTED = r'"(?:[^"\\]|\\.)*"'
 _LABELS = r"\{(?:[^}\\]|\\.)*\}"
@@ -47,15 +50,31 @@ class Selection:
         self._chosen = [_parsed(text) for text in self.gauges]
         self.fields = lru_cache(_CACHED_NAMES_MAX)(self._fields)
         """Return the selected fields of a topic."""
+        self.ends_values = lru_cache(_CACHED_NAMES_MAX)(self._ends_values)
 
     def overlaps(self, pattern: str) -> bool:
-        """Return whether a topic with this name or pattern may have selected fields."""
-        return any(overlap(own, pattern) for own, _ in self._chosen)
+        """Return whether a topic with this name or pattern may concern selected fields."""
+        return any(
+            overlap(own, pattern) or (is_sparkplug(own) and is_sparkplug(pattern))
+            for own, _ in self._chosen
+        )
+
+    def _ends_values(self, topic: str) -> bool:
+        """Return whether a topic has Sparkplug births or deaths that may end selected fields."""
+        if (parsed := Topic.parse(topic)) is None or parsed.kind not in ("BIRTH", "DEATH"):
+            return False
+        devices = [parsed._replace(level="D", name=f"{parsed.name}/*")] * (parsed.level == "N")
+        names = [each.sibling(kind) for each in (parsed, *devices) for kind in _WITH_VALUES]
+        return any(overlap(own, name) for own, _ in self._chosen for name in names)
 
     def _fields(self, topic: str) -> tuple[Field, ...]:
-        if not is_name(topic):
+        parsed = Topic.parse(topic)
+        if not is_name(topic) or (parsed and parsed.kind == "CMD"):
             return ()
-        matching = (fields for pattern, fields in self._chosen if overlap(pattern, topic))
+        names = [topic]
+        if parsed and parsed.kind in _WITH_VALUES:
+            names = list(map(parsed.sibling, _WITH_VALUES))
+        matching = (fields for own, fields in self._chosen for it in names if overlap(own, it))
         return tuple(dict.fromkeys(field for fields in matching for field in fields))
 
 

@@ -18,7 +18,22 @@ from orderwire.kernel.parsing import UNREADABLE
 
 _LOG = logging.getLogger(__name__)
 
+AHEAD_MS_MAX = 300_000
+"""A time that is further ahead of its reference does not count as later than a correct one."""
 _PACE_TOLERANCE = 0.25
+
+
+class Place(msgspec.Struct, array_like=True, gc=False):
+    """A Sparkplug message's place among those of its node. See `births.Event`."""
+
+    at: tuple[int, int, int]
+    session: int | None = None
+    seq: int | None = None
+    order: str | None = None
+    partition: str = ""
+    """As TOPIC/NUMBER."""
+    offset: int = 0
+    read_ms: int = 0
 
 
 class Reading(msgspec.Struct, array_like=True, gc=False):
@@ -34,6 +49,7 @@ class Reading(msgspec.Struct, array_like=True, gc=False):
     """When the record was read."""
     time_ms: int
     """When the value was written, as far as that can be known."""
+    place: Place | None = None
 
 
 class Position(msgspec.Struct, array_like=True):
@@ -55,6 +71,8 @@ class State(msgspec.Struct, kw_only=True, omit_defaults=True):
     positions: list[Position]
     readings: list[Reading]
     lists: list[str] = []
+    events: dict[str, list[Place]] = {}
+    """Sparkplug's latest births and deaths, by topic."""
 
 
 class Timeline:
@@ -80,6 +98,10 @@ class Pass(msgspec.Struct, frozen=True):
     """When the previous complete pass began, if there was one."""
     is_live: bool
     """Whether that was so recent that the records count as having arrived now."""
+
+    def rank(self, timestamp_ms: int) -> tuple[bool, int]:
+        """Return a key that sorts the timestamps of different partitions, the newest last."""
+        return timestamp_ms <= self.wall_ms + AHEAD_MS_MAX, timestamp_ms
 
     def time_of(self, timestamp_ms: int, previous: Reading | None) -> int:
         """Return when a value with this record timestamp was written."""

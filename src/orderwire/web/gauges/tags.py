@@ -5,11 +5,12 @@ That decoder loads Arrow, so this module is imported only once a plain path has 
 
 import logging
 from collections.abc import Iterable, Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
+from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.extras import optional_imports
 from orderwire.pipeline.decoding.formats.tags.payloads import read_payload
 from orderwire.pipeline.decoding.formats.tags.readings import Message
@@ -18,12 +19,20 @@ from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.log.kafka_client import FIXED_SETTINGS, KafkaClient
 from orderwire.web.gauges.selection import is_sparkplug
+from orderwire.web.gauges.state import AHEAD_MS_MAX, Pass, Place
 from orderwire.web.rows import headers_of
 
 if TYPE_CHECKING:
     from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
 
 _LOG = logging.getLogger(__name__)
+
+
+class _Metrics(Message):
+    """The readings of a Sparkplug message, whose current values are in chronological order."""
+
+    def finish(self, default_us: int | None = None) -> None:
+        """Keep the name of a metric that is repeated with the same time."""
 
 
 class TagNumbers:
@@ -60,7 +69,7 @@ class TagNumbers:
     def numbers(self, topic: str, record: Any, *, is_shared: bool) -> dict[str, float]:
         """Return each tag's latest number of good quality."""
         recorded_us = record.timestamp()[1] * 1_000
-        message = Message(self._settings, recorded_us)
+        message: Message = _Metrics(self._settings, recorded_us)
         if is_sparkplug(topic):
             try:
                 self._read_metrics(message, topic, record, is_shared)
@@ -70,11 +79,30 @@ class TagNumbers:
                 self._has_warned = True
         if not message.readings:
             message = read_payload(topic, record.value(), self._settings, recorded_us)
+            future_us = recorded_us + AHEAD_MS_MAX * 1_000
+            message.readings.sort(key=lambda it: ((at := it.time_us or 0) <= future_us, at))
         return {
             each.tag: each.number
-            for each in sorted(message.readings, key=lambda each: each.time_us or 0)
+            for each in message.readings
             if each.number is not None and each.quality is None
         }
+
+    def place(self, record: Any, current: Pass) -> Place:
+        """Return a Sparkplug record's place in the order by which an ingest finds its birth."""
+        timestamp_ms = record.timestamp()[1]
+        place = Place((timestamp_ms * NS_PER_MS, 0, 0))
+        with suppress(ImportError):  # `numbers` warns of it
+            from orderwire.pipeline.decoding.formats.sparkplug.births import History
+
+            event = History().event_of(record.value(), headers_of(record), timestamp_ms)
+            place = Place(event.at, event.session, event.seq, event.order)
+        stamp_ns, number, sent_ms = place.at
+        if stamp_ns > (now_ns := (current.wall_ms + 1) * NS_PER_MS):  # later records must follow it
+            place.at = now_ns, stamp_ns + number, sent_ms
+        place.partition = f"{record.topic()}/{record.partition()}"
+        place.offset = record.offset()
+        place.read_ms = current.now_ms
+        return place
 
     def _read_metrics(self, message: Message, topic: str, record: Any, is_shared: bool) -> None:
         with optional_imports():

@@ -65,7 +65,8 @@ class Gauges:
         self._path = path
         saved = state.load(path) if path else None
         self._timeline = state.Timeline(saved)
-        self._latest = Latest(selection, series_max, saved.readings if saved else ())
+        readings, events = (saved.readings, saved.events) if saved else ([], {})
+        self._latest = Latest(selection, series_max, readings, events)
         positions = saved.positions if saved else ()
         self._saved_offsets = {(at.kafka_topic, at.partition): at.offset for at in positions}
         """The previous process had read the records before these offsets."""
@@ -205,7 +206,7 @@ class Gauges:
                     names[topic] = None
             elif topic in aliased or not topic.startswith("_"):
                 name = aliased.get(topic) or topic_name(topic) or topic
-                if self._selection.fields(name):
+                if self._selection.fields(name) or self._selection.ends_values(name):
                     names[topic] = name
         return names
 
@@ -228,25 +229,37 @@ class Gauges:
             key = b"" if names[topic] else (record.key() or b"").partition(b" ")[0]
             groups[topic, record.partition(), key].append(record)
         content = partial(content_of, schema_of=schemas.of)
+
+        def place_of(record: Any) -> state.Place:
+            return self._decoder().place(record, current)
+
+        ending = []
         for (topic, partition, key), group in groups.items():
             name = names[topic] or split_key(key)[0]
             owner = owner_of(topic)
             if owner is None or is_own(owner, name):
                 known_before = self._saved_offsets.get((topic, partition), 0)
                 tags_of = partial(self._tags_of, name, is_shared=not names[topic])
-                self._latest.update(name, group, content, current, known_before, tags_of)
+                self._latest.update(name, group, content, current, known_before, tags_of, place_of)
+                if self._selection.ends_values(name):
+                    ending.append((name, group, known_before))
+        for each in ending:  # last, or a scrape could fall between a rebirth and its values
+            self._latest.end_values(*each, place_of)
         for (topic, partition, _), group in groups.items():  # a failed pass continues from here
             passed = self._offsets.get((topic, partition), 0)
             self._offsets[topic, partition] = max(passed, group[-1].offset() + 1)
 
     def _tags_of(self, topic: str, record: Any, *, is_shared: bool) -> dict[str, float]:
+        return self._decoder().numbers(topic, record, is_shared=is_shared)
+
+    def _decoder(self) -> "TagNumbers":
         if self._tags is None:
             from orderwire.web.gauges.tags import TagNumbers
 
             folder = self._path.with_name(f"{self._path.name}.births") if self._path else None
             tags = TagNumbers(self._selection.lists, self._settings, folder)
             self._tags = self._connection.enter_context(closing(tags))
-        return self._tags.numbers(topic, record, is_shared=is_shared)
+        return self._tags
 
     def _save(self) -> None:
         now_ms = self._timeline.now_ms()
@@ -260,6 +273,7 @@ class Gauges:
                 wall_ms=state.wall_ms(),
                 positions=[state.Position(*key, at) for key, at in self._offsets.items()],
                 readings=list(self._latest.readings.values()),
+                events=self._latest.sessions.events,
             )
             state.save(self._path, saved)
 
