@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.account.lakes import find_gaps
     from orderwire.pipeline.account.report import Assumption, Coverage, Gap, GapReport
     from orderwire.pipeline.analysis.audit.follow import FollowedAudit, RunUpdate, follow_audit
+    from orderwire.pipeline.erasure.erase import erase_readings
     from orderwire.pipeline.errors import (
         DataLossError,
         DeadLetterLimitError,
@@ -81,6 +82,7 @@ __all__ = [
     "causal_future",
     "causal_past",
     "causes",
+    "erase_readings",
     "find_gaps",
     "follow_audit",
     "follow_ingest",
@@ -116,6 +118,7 @@ _MODULES = (
     "queries.alignment",
     "queries.causality.query",
     "queries.completeness.query",
+    "erasure.erase",
 )
 """Where the names are defined. Those that need no Spark come first."""
 

@@ -11,7 +11,7 @@ from deltalake.exceptions import DeltaError
 from pyarrow import ArrowException
 from rich.table import Table
 
-from orderwire.cli.lake import causes, explain, gaps, serve, sql
+from orderwire.cli.lake import causes, explain, gaps, readings, serve, sql
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, session
 from orderwire.cli.options.times import TIME_HELP, time_ns
@@ -188,6 +188,7 @@ def _fields(
     callback=time_ns,
     help=f"Instead of a device, remove all rows whose _time is earlier. {TIME_HELP}",
 )
+@readings.options
 @click.option(
     "--forget-offsets",
     is_flag=True,
@@ -215,17 +216,21 @@ def erase(
     dry_run: bool,
     as_json: bool,
     before_ns: int | None = None,
+    **of_readings: Any,
 ) -> None:
-    """Erase a device's records for good with all old versions of the tables, or remove old rows.
+    """Erase a device or readings for good with all old versions of the tables, or remove old rows.
 
     A record is erased if any --key, --topic or --match selects it. Stop the lake's ingests first.
 
     With --before, the ingests may be running, and older versions keep the rows until a vacuum.
 
+    \b
     Example: orderwire lake erase --lake lake --key meter-17 --verify meter-17
+             orderwire lake erase --readings plant/meter kWh --at 2026-03-09T14:03:07Z --dry-run
     """
     from orderwire.pipeline.erasure.device import Device
     from orderwire.pipeline.erasure.erase import erase as erase_device  # imports Spark
+    from orderwire.pipeline.erasure.erase import erase_from_tag_tables
     from orderwire.pipeline.erasure.search import files_with
     from orderwire.pipeline.maintenance.expiry import erase_before
 
@@ -235,10 +240,17 @@ def erase(
         raise click.UsageError("--verify is empty; give the text to search for")
     if before_ns is not None and (keys or topics or fields):
         raise click.UsageError("--before applies to all devices; omit --key, --topic and --match")
+    if of_readings.get("series") and (keys or topics or fields or before_ns is not None):
+        raise click.UsageError(
+            "--readings cannot be joined with --key, --topic, --match or --before"
+        )
     spared: dict[str, str] = {}
     with _opened(location, tables) as (lake, names):
         try:
-            if before_ns is None:
+            if chosen := readings.selected(**of_readings):
+                rows = erase_from_tag_tables(lake, names, chosen, dry_run=dry_run)
+                readings.show_examples(chosen, sum(rows.values()))
+            elif before_ns is None:
                 device = Device(keys, topics, fields)
                 rows = erase_device(
                     lake, names, device, forget_offsets=forget_offsets, dry_run=dry_run

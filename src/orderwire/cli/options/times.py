@@ -1,38 +1,78 @@
 """The syntax of TIME: ISO 8601, in UTC unless it has an offset, or milliseconds since 1970."""
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
 from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US
 
 TIME_HELP = "TIME is ISO 8601, in UTC unless it has an offset, or milliseconds since 1970."
+ZONE = "orderwire.time_zone"
+"""Key in `Context.meta` of the zone that replaces UTC, for a command with such an option."""
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _LATEST_NS = 9 * 10**18
 """In the year 2255. Later times are reduced to it, so that they fit 64 bits."""
 _FRACTION = re.compile(r"[.,](\d+)")
 
 
-def time_ns(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
+def time_zone(context: click.Context, _option: click.Parameter, name: str | None) -> None:
+    """Apply an eager option to the command's other times."""
+    try:
+        context.meta[ZONE] = UTC if name is None else ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        raise click.BadParameter(
+            f"{name!r} is not the name of a zone, such as Europe/Berlin; an offset belongs in "
+            "the time, as in 2024-03-09T10:00:00+01:00"
+        ) from None
+
+
+def time_ns(context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
     """Read a time as nanoseconds since 1970."""
     if text is None:
         return None
+    zone = context.meta.get(ZONE, UTC) if context else UTC
     try:
-        return min(max(0, _parse(text.strip())), _LATEST_NS)
+        return min(max(0, _parse(text.strip(), zone)), _LATEST_NS)
     except ValueError:
         raise click.BadParameter(
             f"{text!r} is neither a time such as 2024-03-09T10:00:00Z nor milliseconds since 1970"
         ) from None
 
 
-def _parse(text: str) -> int:
+def instant_ns(
+    context: click.Context, option: click.Parameter, text: str | None
+) -> tuple[int, int] | None:
+    """Read a time as the range of its second, or of the last digit of its fraction."""
+    if text is None or (start_ns := time_ns(context, option, text)) is None:
+        return None
+    if text.strip().isdigit():
+        return start_ns, start_ns + NS_PER_MS
+    if not re.search(r"[T ]\d\d:?\d\d:?\d\d", text):
+        raise click.BadParameter(f"{text!r} has no seconds; add them, or give --start and --end")
+    fraction = _FRACTION.search(text)
+    return start_ns, start_ns + NS_PER_S // 10 ** (len(fraction[1][:6]) if fraction else 0)
+
+
+def moment(at_ns: int) -> datetime:
+    """Return the first microsecond that is not before a time."""
+    return _EPOCH + timedelta(microseconds=-(-at_ns // NS_PER_US))
+
+
+def _parse(text: str, zone: tzinfo) -> int:
     if re.fullmatch(r"\d{12,15}|0", text):
         return int(text) * NS_PER_MS
     if not re.fullmatch(r"\d{4}-\d\d-\d\d([T ].+)?", text):
         raise ValueError(text)
-    moment = datetime.fromisoformat(text)
-    seconds = (moment.replace(tzinfo=moment.tzinfo or UTC) - _EPOCH) // timedelta(seconds=1)
+    stated = datetime.fromisoformat(text)
+    first, second = (stated.replace(tzinfo=stated.tzinfo or zone, fold=fold) for fold in (0, 1))
+    if first.utcoffset() != second.utcoffset():
+        raise click.BadParameter(
+            f"the clocks of {zone} skip or repeat {text}; give {first.isoformat()} or "
+            f"{second.isoformat()}"
+        )
+    seconds = (first - _EPOCH) // timedelta(seconds=1)
     fraction = _FRACTION.search(text)  # a datetime keeps only six of its digits
     return seconds * NS_PER_S + (int(fraction[1][:9].ljust(9, "0")) if fraction else 0)
 

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -32,7 +33,9 @@ class Device:
     ) -> None:
         """`fields` pairs columns, such as `meta.serial`, with values. Raises OptionError."""
         if not (keys or topics or fields):
-            raise OptionError("name the device with --key, --topic or --match, or give --before")
+            raise OptionError(
+                "name the device with --key, --topic or --match, or give --readings or --before"
+            )
         if not all((*keys, *topics, *(text for pair in fields for text in pair))):
             raise OptionError("a key, topic, column or value is empty; fill it in or leave it out")
         self.matches = [Match(*each) for each in fields]
@@ -55,6 +58,10 @@ class Device:
         pattern = shared[0] if shared else name
         deep = "/".join("*" * bridged.LEVELS_MAX)
         return all(self.has_topic(pattern.replace("**", levels)) for levels in ("*", deep))
+
+    def may_be_in(self, file: Mapping[str, Any]) -> bool:
+        """Return False if the statistics in a file's entry show that it has none of the rows."""
+        return True
 
     def columns(self, schema: pa.Schema) -> pa.Schema:
         """Return the columns that `rows` needs."""

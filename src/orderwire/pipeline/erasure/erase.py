@@ -4,10 +4,12 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from orderwire.pipeline.account.amendments.bag_entries import BAGS
@@ -17,6 +19,7 @@ from orderwire.pipeline.erasure import copies, history
 from orderwire.pipeline.erasure.account import AccountErasure
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.messages import MatchingMessages
+from orderwire.pipeline.erasure.readings import Readings
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
@@ -26,12 +29,14 @@ from orderwire.pipeline.journal.journal import RAW, Journal
 from orderwire.pipeline.journal.records import FleetBatch, SharedRecords
 from orderwire.pipeline.journal.rows import tally_topics
 from orderwire.pipeline.maintenance import operations, sorting
-from orderwire.pipeline.sequences.arrivals import gathered
+from orderwire.pipeline.sequences.arrivals import Arrivals, Parcel, gathered
 from orderwire.pipeline.sequences.numbering import Collector
 from orderwire.pipeline.sequences.scans import as_records, needed_columns
+from orderwire.pipeline.sequences.spans import without
 from orderwire.pipeline.storage import commits
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reported_files
+from orderwire.pipeline.storage.masks import as_mask
 from orderwire.pipeline.storage.parts import PartWriter, file_batches
 from orderwire.pipeline.storage.tables import TABLES, UPSERT, is_undecoded
 from orderwire.trace.locations import Location, remove_folder
@@ -86,6 +91,68 @@ def erase(
     if forget_offsets and not dry_run:
         with lake.lock("fleet", "ingest of a fleet"):
             copies.forget_in_lake(lake, device)
+    return {name: erasure.rows for name, erasure in erasures.items()}
+
+
+def erase_readings(
+    lake: Lake,
+    table: str,
+    topic: str,
+    tag: str,
+    *,
+    start: datetime | None = None,
+    end: datetime | None = None,
+    value: str | float | None = None,
+    future: bool = False,
+    dry_run: bool = False,
+) -> int:
+    """Erase the readings of a tag table that meet all these conditions, and return their number.
+
+    They are no gap, and the other tags of their messages stay. If there are any, the table's old
+    versions are discarded too. Stop its ingest first, unless this is a dry run.
+
+    Args:
+        lake: The lake that holds the table.
+        table: A tag table.
+        topic: As in the column `topic`, or a pattern such as `plant/+/meter`.
+        tag: As in the column `tag`, or `*` for all.
+        start: The earliest `_time`, with a zone.
+        end: The `_time` before which they lie, with a zone.
+        value: Their number or text.
+        future: Only those dated over five minutes after they were recorded, or after now.
+        dry_run: Only count them.
+
+    Raises:
+        PipelineError: An argument is invalid, or the table cannot be changed.
+    """
+    text = None if value is None else str(value)
+    readings = Readings([(topic, tag)], start=start, end=end, value=text, future=future)
+    return erase_from_tag_tables(lake, [table], readings, dry_run=dry_run)[table]
+
+
+def erase_from_tag_tables(
+    lake: Lake, tables: Sequence[str], readings: Readings, *, dry_run: bool = False
+) -> dict[str, int]:
+    """Like `erase`, for those of the tables that are tag tables. No fleet has such a table.
+
+    A table without a match keeps its old versions.
+    """
+    names = [name for name in tables if is_tag_table(lake.existing(name).columns.names)]
+    if not names:
+        raise OptionError(
+            f"only a tag table has readings, and {', '.join(tables)} was not ingested with "
+            "--format tags; name such a table, or select records with --match"
+        )
+    erasures = {name: _Erasure(lake, name, readings, forget_offsets=False) for name in names}
+    with ExitStack() as held:
+        if not dry_run:
+            held.enter_context(_without_ingests(lake, names))
+            _check_finished(lake, names)
+        for erasure in erasures.values():
+            erasure.find()
+            if erasure.rows and not dry_run:
+                erasure.prepare_account(erasures)
+                erasure.run()
     return {name: erasure.rows for name, erasure in erasures.items()}
 
 
@@ -150,6 +217,8 @@ class _Erasure:
     """The keys of its upserted rows, by Kafka topic."""
     numbers: Collector = field(default_factory=Collector)
     """The records that its rows came from."""
+    remaining: Collector = field(default_factory=Collector)
+    """In a tag table, records of the same times that keep some readings."""
     messages: MatchingMessages | None = None
     account: AccountErasure = field(init=False)
 
@@ -167,7 +236,8 @@ class _Erasure:
             self.messages = MatchingMessages(self.device.matches, map(pa.table, batches))
         for file, partition in files:
             before = self.rows
-            for rows in map(pa.table, file_batches(file, columns, partition) if columns else ()):
+            is_read = columns and self.device.may_be_in(table.files[file])
+            for rows in map(pa.table, file_batches(file, columns, partition) if is_read else ()):
                 found = rows.filter(self._selected(rows))
                 self.rows += len(found)
                 if UPSERT in table.metadata().configuration:
@@ -194,10 +264,30 @@ class _Erasure:
             return  # a transform has replaced the metadata
         others = [each for each in self.device.columns(stored) if each.name not in record.names]
         partitions = self.lake.partitions(self.name)
-        for file in self.files:
-            for rows in file_batches(file, pa.schema([*record, *others]), partitions[file]):
-                found = rows.filter(self._selected(pa.table(rows)))
-                self.numbers.add(as_records(found.select(record.names)))
+
+        def batches() -> Iterator[tuple[pa.RecordBatch, np.ndarray]]:
+            for file in self.files:
+                for rows in file_batches(file, pa.schema([*record, *others]), partitions[file]):
+                    yield rows.select(record.names), self._selected(pa.table(rows))
+
+        times = []
+        for rows, is_selected in batches():
+            self.numbers.add(as_records(found := rows.filter(is_selected)))
+            if is_tag_table(stored.names):
+                times.append(found["_timestamp_ms"].unique())
+        if times:
+            wanted = pa.chunked_array(times).unique()
+            for rows, is_selected in batches():
+                is_kept = ~is_selected & as_mask(pc.is_in(rows["_timestamp_ms"], wanted))
+                self.remaining.add(as_records(rows.filter(is_kept)))
+
+    def _erased_records(self) -> list[Parcel]:
+        """Return the records of which no row remains in the files that are replaced."""
+        if not (kept := gathered(self.remaining.parcels()).numbers()):
+            return self.numbers.parcels()
+        found = gathered(self.numbers.parcels()).numbers()
+        left = {series: without(spans, kept.get(series, [])) for series, spans in found.items()}
+        return [Parcel.of(Arrivals.of({series: spans for series, spans in left.items() if spans}))]
 
     def prepare_account(self, erasures: Mapping[str, "_Erasure"]) -> None:
         """Keep the rows that these erasures have found from becoming gaps in this account."""
@@ -209,7 +299,7 @@ class _Erasure:
         if holdings.states or self.name == RAW:
             tables = {member.table for member in holdings.members}
             own = [each for name, each in erasures.items() if name.removesuffix(SUFFIX) in tables]
-            rows = gathered(parcel for each in own for parcel in each.numbers.parcels())
+            rows = gathered(parcel for each in own for parcel in each._erased_records())
             self.account.prepare(rows, is_whole=tables <= erasures.keys())
 
     def run(self) -> None:
