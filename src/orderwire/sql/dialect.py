@@ -111,7 +111,7 @@ def tokens(statement: str) -> list[Token]:
             start = match.start("unclosed")
             raise SqlError(f"a quote or a comment is not closed: {statement[start : start + 40]}")
         if text := match["text"]:
-            space = re.sub(r"[^\n]", " ", match["space"])  # Spark's errors keep their positions
+            space = re.sub(r"[^\n\t]", " ", match["space"])  # Spark's errors keep their positions
             found.append(Token(space, text, _unquoted(text) if text[0] in "'\"" else None))
     while found and found[-1].text == ";":
         found.pop()

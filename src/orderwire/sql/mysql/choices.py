@@ -4,11 +4,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from orderwire.sql.mysql.comparisons import compare, order_key
-from orderwire.sql.mysql.conversions import as_test, unified
+from orderwire.sql.mysql.conversions import as_test, spelled, unified
 from orderwire.sql.mysql.values import (
     CALENDAR,
     NULL,
     NUMBERS,
+    TEMPORAL,
     Kind,
     Value,
     condition,
@@ -39,7 +40,10 @@ def _ifnull(first: Value, second: Value) -> Value:
 
 def _nullif(first: Value, second: Value) -> Value:
     test = compare("=", first, second).test
-    return first.typed(f"(CASE WHEN {test} THEN NULL ELSE {first.stored} END)")
+    if second.kind is Kind.BINARY and first.kind is not Kind.BINARY:
+        raise unsupported("NULLIF of a text and bytes")
+    result = first.typed(f"(CASE WHEN {test} THEN NULL ELSE {first.stored} END)")
+    return Value(spelled(result), Kind.TEXT, moment=result) if first.kind in TEMPORAL else result
 
 
 def _isnull(value: Value) -> Value:

@@ -68,7 +68,7 @@ def _micros(seconds: Value) -> tuple[str, int]:
 def _unix_timestamp(clock: Clock, value: Value | None = None) -> Value:
     if value is None:
         return integer(int(clock.now.timestamp()))
-    if value.instant and value.is_column:
+    if value.in_file or (value.instant and clock.zone.is_fixed):
         return _seconds(f"epoch_us({value.stored})", value.scale)
     local = as_datetime(value)
     template = f"CASE WHEN $0 {_IS_CONVERTED} THEN $0 ELSE $0 * 0 END"

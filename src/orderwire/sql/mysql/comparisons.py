@@ -5,6 +5,7 @@ constant by its local time. Both would hide a column from DuckDB's statistics, s
 column with a constant is spelled as a range of the stored values.
 """
 
+import re
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
@@ -20,6 +21,7 @@ from orderwire.sql.mysql.values import (
     Kind,
     Value,
     condition,
+    integer,
     unsupported,
 )
 from orderwire.sql.mysql.zones import timestamp
@@ -35,15 +37,17 @@ def equality_key(value: Value) -> str:
     """Return what is the same for values that MySQL puts into one group. Raises SqlError."""
     if value.kind is Kind.JSON:
         raise unsupported("grouping, sorting or comparing JSON", "select a field with ->>")
+    if value.instant:
+        return value.stored if value.instant[1].is_fixed else value.sql
     if value.kind is not Kind.TEXT:
-        return decimals.shown(value).stored
+        return decimals.shown(value).sql
     trimmed = f"rtrim({value.sql}, ' ')"
     return f"lower({trimmed})" if value.ignores_case else trimmed
 
 
 def order_key(value: Value) -> str:
     """Return what sorts as a value does in MySQL. Raises SqlError."""
-    key = equality_key(value)
+    key = value.stored if value.instant else equality_key(value)
     return f"({key} || '{_PADDING}')" if value.kind is Kind.TEXT else key
 
 
@@ -65,6 +69,9 @@ def _comparable(values: Sequence[Value], in_order: bool) -> list[str]:
         ignores_case = any(each.ignores_case for each in values)
         key = order_key if in_order else equality_key
         return [key(each._replace(ignores_case=ignores_case)) for each in values]
+    if values[0].is_column and values[0].kind is Kind.INTEGER:
+        values = [_as_whole(each) for each in values]
+        kinds = {each.kind for each in values}
     if kinds <= EXACT:
         scale = max(each.stored_scale for each in values)
         return [decimals.units(each, scale) for each in values]
@@ -92,6 +99,18 @@ def _comparable(values: Sequence[Value], in_order: bool) -> list[str]:
         return [each.sql if each.kind is Kind.BINARY else f"encode({each.sql})" for each in values]
     names = " and ".join(sorted(kind.name for kind in kinds))
     raise unsupported(f"comparing values of the types {names}", "CAST them to one type")
+
+
+def _as_whole(value: Value) -> Value:
+    """MySQL converts a constant to its column's type, and so keeps all digits of a BIGINT."""
+    given = value.literal
+    if isinstance(given, str) and re.fullmatch(r"-?[0-9]{1,19}", given):
+        whole = int(given)
+    elif isinstance(given, float) and given.is_integer():
+        whole = round(given)
+    else:
+        return value
+    return integer(whole) if abs(whole) < 2**63 else value
 
 
 def _compared_moment(value: Value) -> str:

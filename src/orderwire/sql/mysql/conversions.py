@@ -249,9 +249,10 @@ def _unified(values: Sequence[Value]) -> list[Value]:
         return list(values)
     if len(kinds) == 1:
         return [each._replace(scale=scale, instant=None) for each in values]
-    if (kinds <= NUMBERS and Kind.FLOAT not in kinds) or (
-        Kind.DOUBLE in kinds and kinds <= NUMBERS
-    ):
+    if kinds == {Kind.FLOAT, Kind.INTEGER}:  # the type depends on the width of the integer
+        if all(each.kind is Kind.FLOAT or each.literal in range(-9, 10) for each in values):
+            return [Value(f"CAST({each.sql} AS FLOAT)", Kind.FLOAT) for each in values]
+    elif kinds <= NUMBERS:
         return [Value(as_double(each), Kind.DOUBLE) for each in values]
     if kinds <= CALENDAR:
         return [Value(as_datetime(each).sql, Kind.DATETIME, scale) for each in values]

@@ -11,6 +11,7 @@ from orderwire.sql.mysql.aggregates import AGGREGATES, Aggregation
 from orderwire.sql.mysql.clocks import CLOCK_FUNCTIONS
 from orderwire.sql.mysql.comparisons import ordered
 from orderwire.sql.mysql.conversions import as_test
+from orderwire.sql.mysql.groups import Groups
 from orderwire.sql.mysql.intervals import shifted
 from orderwire.sql.mysql.parsing import TYPED_LITERAL, only, spelling, unwrapped
 from orderwire.sql.mysql.scopes import Outside
@@ -38,7 +39,7 @@ class Clause:
     """Translates expressions in which names mean what `column` says.
 
     Aggregates are allowed if `rows` is there to translate their arguments, and windows if `named`
-    has the query's WINDOW clause. `grouped` returns the value of a whole key of GROUP BY.
+    has the query's WINDOW clause.
     """
 
     def __init__(
@@ -47,20 +48,20 @@ class Clause:
         column: Callable[[exp.Column], Value],
         rows: "Clause | None" = None,
         named: Mapping[str, exp.Window] | None = None,
-        grouped: Callable[[exp.Expr], Value | None] = lambda _: None,
+        groups: Groups | None = None,
     ) -> None:
         self.statement = outside.statement
         self._defined = outside.defined
         self._column = column
         self._rows = rows
         self._named = named
-        self._grouped = grouped
+        self._groups = groups
         self._variables = 0
         """Counts what depends on a row. An expression that adds nothing to it is constant."""
 
     def whole(self, node: exp.Expr) -> Value:
         """Translate an expression that may be a key of GROUP BY. Raises SqlError."""
-        return self._grouped(unwrapped(node)) or self.value(node)
+        return (self._groups and self._groups.whole(unwrapped(node))) or self.value(node)
 
     def value(self, node: exp.Expr) -> Value:
         """Translate an expression. Raises SqlError."""
@@ -127,6 +128,11 @@ class Clause:
         if isinstance(right, exp.Interval) and operator in "+-":
             return shifted(operator, *self._values([left, right.this, right.args["unit"]]))
         return numbers.OPERATORS[operator](self.value(left), self.value(right))
+
+    def _negative(self, node: exp.Neg) -> Value:
+        if node.this.is_int and isinstance(node.this, exp.Literal):
+            return literals.number(f"-{node.this.name}")
+        return numbers.negative(self.value(node.this))
 
     def _case(self, node: exp.Case) -> Value:
         branches = node.args["ifs"]
@@ -196,7 +202,7 @@ class Clause:
             raise unsupported(f"this syntax: {spelling(node.this)}")
         self._variables += 1
         inner = Clause(
-            Outside(self.statement, self._defined), self._column, self._rows, None, self._grouped
+            Outside(self.statement, self._defined), self._column, self._rows, None, self._groups
         )
         over = windows.over(node, self._named, inner.whole)
         name = node.this.name.lower()
@@ -219,7 +225,7 @@ NODES: Mapping[type[exp.Expr], Callable[[Clause, Any], Value]] = {
     exp.HexString: Clause._bytes,
     exp.Introducer: Clause._introduced,
     exp.Literal: Clause._literal,
-    exp.Neg: lambda clause, node: numbers.OPERATORS["negative"](clause.value(node.this)),
+    exp.Neg: Clause._negative,
     exp.Null: lambda _, node: NULL,
     exp.Paren: lambda clause, node: clause.value(node.this),
     exp.SessionParameter: Clause._variable,

@@ -8,7 +8,7 @@ from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql.comparisons import rows_equal
 from orderwire.sql.mysql.conversions import as_test
 from orderwire.sql.mysql.parsing import only, spelling
-from orderwire.sql.mysql.scopes import Outside, Scope
+from orderwire.sql.mysql.scopes import Outside, Scope, unqualified
 from orderwire.sql.mysql.sources import Derived, Relation, Source, Stored
 from orderwire.sql.mysql.values import Bound, Value, unsupported
 
@@ -107,8 +107,8 @@ class Joins:
         if relation := self._outside.defined.get(name):
             return Derived(node.alias_or_name, alias, relation)
         tables = statement.context.tables
-        return Stored(node.alias_or_name, alias, name, tables, statement.clock.zone)
+        return Stored(node.alias or unqualified(name), alias, name, tables, statement.clock.zone)
 
 
 def _is_dual(node: exp.Expr) -> bool:
-    return isinstance(node, exp.Table) and node.sql("mysql").lower() == "dual"
+    return isinstance(node, exp.Table) and node.name.lower() == "dual" and not node.db

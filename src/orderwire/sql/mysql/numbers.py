@@ -30,8 +30,8 @@ _PLACES_MAX = 22
 
 def unsigned(sql: str) -> Value:
     """Return a BIGINT UNSIGNED. Only its lower half is supported."""
-    negative = failure("a BIGINT UNSIGNED value is out of range; CAST the operands AS SIGNED")
-    checked = fill(f"CASE WHEN $0 < 0 THEN {negative} ELSE $0 END", sql)
+    below = failure("a BIGINT UNSIGNED value is out of range; CAST the operands AS SIGNED")
+    checked = fill(f"CASE WHEN $0 < 0 THEN {below} ELSE $0 END", sql)
     return Value(checked, Kind.INTEGER, is_unsigned=True)
 
 
@@ -105,12 +105,13 @@ def _remainder(left: Value, right: Value) -> Value:
     return _decimal(sql, max(left.scale, right.scale), stored, left, right)
 
 
-def _negative(value: Value) -> Value:
+def negative(value: Value) -> Value:
+    """Return the result of a minus sign."""
     if isinstance(value.literal, Decimal):
         spelled = f"{value.literal.copy_negate():f}"
         return literals.number(spelled if "." in spelled else f"{spelled}.")
-    if value.kind is Kind.INTEGER and isinstance(value.literal, int) and value.literal >= 0:
-        return literals.number(f"-{value.literal}")
+    if value.kind is Kind.INTEGER and isinstance(value.literal, int):
+        return literals.number(f"{-value.literal}{'.' if value.literal < 0 else ''}")
     if value.kind is Kind.INTEGER:
         return Value(f"(- {value.sql})", Kind.INTEGER)
     if value.kind is Kind.DECIMAL:
@@ -217,7 +218,6 @@ OPERATORS: dict[str, Callable[..., Value]] = {
     "^": partial(_bits, "xor($0, $1)"),
     "<<": partial(_bits, "$0 << $1"),
     ">>": partial(_bits, "$0 >> $1"),
-    "negative": _negative,
 }
 FUNCTIONS: dict[str, Callable[..., Value]] = {
     "abs": _abs,

@@ -5,6 +5,7 @@ every call becomes an `Anonymous` node, whose keywords are arguments of the type
 """
 
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import Any, ClassVar
 
 from sqlglot import exp
@@ -26,6 +27,9 @@ _WITHOUT_PARENTHESES = frozenset(
 ) | {"localtimestamp", "utc_date", "utc_time", "utc_timestamp"}
 _QUOTED = (TokenType.STRING, TokenType.IDENTIFIER)
 _ODBC_LITERALS = {"d": "DATE", "t": "TIME", "ts": "TIMESTAMP"}
+_CLAUSES = ("select", "from", "where", "group", "having", "window", "order", "limit")
+_FOREIGN = ("==", "nulls first", "nulls last", "(from", "( from")
+_OPERATORS = frozenset("+-*/%=<>^")
 _UTF8 = ("UTF8", "UTF8MB4")
 
 
@@ -207,8 +211,7 @@ class _Parser(MySQLParser):
 
 def parsed(tokens: Sequence[dialect.Token]) -> exp.Expr:
     """Return the tree of one statement. Raises SqlError, RecursionError."""
-    if any(each.text.startswith("/*+") for each in tokens):
-        raise unsupported("optimizer hints")
+    _check_words(tokens)
     text = dialect.joined(tokens)
     try:
         text.encode()
@@ -225,6 +228,30 @@ def parsed(tokens: Sequence[dialect.Token]) -> exp.Expr:
     if first is None or others:
         raise SqlError("send one statement at a time")
     return first
+
+
+def _check_words(tokens: Sequence[dialect.Token]) -> None:
+    """Refuse what sqlglot reads from other dialects, or ignores."""
+    levels = [0]
+    """How far the query at each level of parentheses has come."""
+    for before, token in pairwise([dialect.Token("", "("), *tokens]):
+        word = "" if before.text == "." else token.word
+        pair = f"{before.word}{' ' * bool(token.space)}{word}"
+        if word.startswith("/*+"):
+            raise unsupported("optimizer hints")
+        if word == "(":
+            levels.append(0)
+        elif word == ")" and len(levels) > 1:
+            levels.pop()
+        elif word in ("union", "intersect", "except"):
+            levels[-1] = 0
+        elif word in _CLAUSES:
+            if _CLAUSES.index(word) < levels[-1]:
+                raise SqlError(f"syntax error: {word.upper()} comes too late in its query")
+            levels[-1] = _CLAUSES.index(word)
+        is_operand = word == "not" and before.text in _OPERATORS
+        if pair in _FOREIGN or word == "notnull" or is_operand:
+            raise SqlError(f"syntax error near {pair!r}")
 
 
 def spelling(node: exp.Expr) -> str:

@@ -90,6 +90,8 @@ def _compared(clause: "Clause", node: exp.Binary) -> Value:
 
 
 def _quantified(clause: "Clause", value: Value, quantifier: str, query: exp.Expr) -> Value:
+    if query.unnest().args.get("limit"):
+        raise SqlError("as in MySQL, this subquery cannot have a LIMIT; select from it once more")
     relation = clause.subquery(query)
     alias = clause.statement.alias()
     if len(relation.values) != 1:

@@ -1,7 +1,5 @@
 """Translates a query: its WITH clauses, its set operations and its LIMIT."""
 
-from collections.abc import Sequence
-
 from sqlglot import exp
 
 from orderwire.sql.errors import SqlError
@@ -11,7 +9,7 @@ from orderwire.sql.mysql.expressions import Clause
 from orderwire.sql.mysql.joins import renamed
 from orderwire.sql.mysql.parsing import only, spelling, unwrapped
 from orderwire.sql.mysql.scopes import Outside
-from orderwire.sql.mysql.selects import Select, distinct_on
+from orderwire.sql.mysql.selects import Select, distinct_on, selected
 from orderwire.sql.mysql.sources import Relation
 from orderwire.sql.mysql.values import Kind, Value, failure, unsupported
 from orderwire.sql.mysql.windows import descends
@@ -27,6 +25,8 @@ def query(node: exp.Expr, outside: Outside) -> Relation:
     definitions = []
     if clause := node.args.get("with_"):
         only(clause, "expressions", "recursive")
+        if len({each.alias for each in clause.expressions}) < len(clause.expressions):
+            raise SqlError("WITH defines a name twice")
         for definition in clause.expressions:
             name = outside.statement.alias()
             relation = _defined(definition, name, outside, bool(clause.args.get("recursive")))
@@ -65,15 +65,11 @@ def _limit(node: exp.Expr) -> str:
     return clauses
 
 
-def _selected(values: Sequence[Value]) -> str:
-    return ", ".join(f"{each.stored} AS c{at}" for at, each in enumerate(values))
-
-
 def _sorted(relation: Relation, node: exp.Expr, outside: Outside) -> Relation:
     """Apply the ORDER BY that follows a set operation or parentheses."""
     alias = outside.statement.alias()
     columns = relation.columns(alias)
-    sql = f"SELECT {_selected(columns)} FROM ({relation.sql}) AS {alias}"
+    sql = f"SELECT {selected(columns)} FROM ({relation.sql}) AS {alias}"
 
     def column(name: exp.Column) -> Value:
         pairs = zip(relation.names, columns, strict=True)
@@ -111,7 +107,13 @@ def _members(node: exp.SetOperation) -> list[exp.Expr]:
 
 
 def _combined(node: exp.SetOperation, outside: Outside) -> Relation:
-    relations = [query(each, outside) for each in _members(node)]
+    members = _members(node)
+    for each in members:
+        if not isinstance(each, exp.Subquery) and any(map(each.args.get, _MODIFIERS)):
+            raise SqlError(
+                f"put a query with ORDER BY or LIMIT in parentheses for {node.key.upper()}"
+            )
+    relations = [query(each, outside) for each in members]
     if len({len(each.values) for each in relations}) > 1:
         raise SqlError(f"the queries of {node.key.upper()} select different numbers of columns")
     aliases = [outside.statement.alias() for _ in relations]
@@ -122,14 +124,14 @@ def _combined(node: exp.SetOperation, outside: Outside) -> Relation:
     first = relations[0]._replace(values=values)
     if isinstance(node, exp.Union):
         parts = (
-            f"SELECT {_selected(row)} FROM {table}" for row, table in zip(rows, tables, strict=True)
+            f"SELECT {selected(row)} FROM {table}" for row, table in zip(rows, tables, strict=True)
         )
         united = first._replace(sql=" UNION ALL ".join(parts))
         if not node.args.get("distinct"):
             return united
         alias = outside.statement.alias()
         merged = united.columns(alias)
-        sql = f"SELECT {distinct_on(merged)} {_selected(merged)} FROM ({united.sql}) AS {alias}"
+        sql = f"SELECT {distinct_on(merged)} {selected(merged)} FROM ({united.sql}) AS {alias}"
         return united._replace(sql=sql)
     if not node.args.get("distinct"):
         raise unsupported(f"{node.key.upper()} ALL")
@@ -138,10 +140,8 @@ def _combined(node: exp.SetOperation, outside: Outside) -> Relation:
         f"{equality_key(a)} IS NOT DISTINCT FROM {equality_key(b)}" for a, b in pairs
     )
     join = "SEMI" if isinstance(node, exp.Intersect) else "ANTI"
-    selected = f"{distinct_on(rows[0])} {_selected(rows[0])}"
-    return first._replace(
-        sql=f"SELECT {selected} FROM {tables[0]} {join} JOIN {tables[1]} ON {test}"
-    )
+    listed = f"{distinct_on(rows[0])} {selected(rows[0])}"
+    return first._replace(sql=f"SELECT {listed} FROM {tables[0]} {join} JOIN {tables[1]} ON {test}")
 
 
 def _defined(definition: exp.CTE, name: str, outside: Outside, may_recur: bool) -> Relation:

@@ -1,15 +1,17 @@
 """What the names of a query refer to."""
 
 import difflib
+import re
 from collections.abc import Callable, Iterator, Mapping
 from itertools import count
 from typing import NamedTuple
 
 from sqlglot import exp
 
+from orderwire.pipeline.queries.names import DATABASE
 from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql.context import Context
-from orderwire.sql.mysql.sources import Relation, Source
+from orderwire.sql.mysql.sources import Relation, Source, Stored
 from orderwire.sql.mysql.values import Value
 from orderwire.sql.mysql.zones import Clock, Zone
 
@@ -69,13 +71,29 @@ class Scope:
         return owners[0] if owners else None
 
     def _named(self, qualifier: str) -> Source | None:
-        names = (qualifier, qualifier.partition(".")[2])  # it may begin with the database
-        return next((each for name in names for each in self.sources if each.name == name), None)
+        names = (qualifier, unqualified(qualifier))
+        return next((each for each in self.sources if each.name in names), None)
+
+    def _source(self, node: exp.Column) -> Source | None:
+        return self._named(_qualifier(node)) if node.table else self.owner(node.name)
 
     def find(self, node: exp.Column) -> Value | None:
         """Return a column of these tables. Raises SqlError."""
-        source = self._named(_qualifier(node)) if node.table else self.owner(node.name)
+        source = self._source(node)
         return source.column(node.name) if source else None
+
+    def candidates(self, node: exp.Column) -> list[Value]:
+        """Return all columns that a name may mean."""
+        sources = [self._source(node)] if node.table else self._by_name.get(node.name.lower(), [])
+        columns = (each.column(node.name) for each in sources if each)
+        return [each for each in columns if each]
+
+    def label(self, node: exp.Column) -> str:
+        """Return the name of a selected column. Only that of a table is spelled as selected."""
+        source = self._source(node)
+        if source is None or (isinstance(source, Stored) and not source.is_catalog):
+            return node.name
+        return next((each for each in source.names if each.lower() == node.name.lower()), node.name)
 
     def expanded(self, star: exp.Expr) -> Iterator[tuple[str, Value]]:
         """Yield the columns of `*` or `table.*`. Raises SqlError."""
@@ -99,6 +117,11 @@ class Scope:
             first, _, path = name.partition(".")
             hint = f"; write a field as {first}->>'$.{path}'"
         return SqlError(f"unknown column {name!r}{hint}")
+
+
+def unqualified(table: str) -> str:
+    """Return a table's name without its database. The name itself may have dots."""
+    return re.sub(rf"(?i)^({DATABASE}|information_schema)\.", "", table)
 
 
 def _qualifier(node: exp.Column) -> str:

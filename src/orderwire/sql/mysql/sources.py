@@ -58,7 +58,10 @@ class Stored:
     def __init__(self, name: str, alias: str, table: str, tables: Tables, zone: Zone) -> None:
         self._table, schema = tables.find(table)
         self.name = name
-        self.names: Sequence[str] = schema.names
+        self.is_catalog = self._table.startswith("information_schema.")
+        self.names: Sequence[str] = [
+            each.upper() if self.is_catalog and each.islower() else each for each in schema.names
+        ]
         self.used: dict[str, Value] = {}
         self._alias = alias
         self._tables = tables
@@ -71,8 +74,7 @@ class Stored:
             return None
         if field.name not in self.used:
             value = _typed(f"{self._alias}.{quoted(field.name)}", field.type, self._zone)
-            is_catalog = self._table.startswith("information_schema.")
-            ignores_case = is_catalog and value.kind is Kind.TEXT
+            ignores_case = self.is_catalog and value.kind is Kind.TEXT
             in_file = f"{self._alias}.{quoted(key_name(field.name))}" if value.instant else None
             self.used[field.name] = value._replace(
                 is_column=True, ignores_case=ignores_case, in_file=in_file

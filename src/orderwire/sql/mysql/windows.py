@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 from sqlglot import exp
 
@@ -24,6 +25,7 @@ from orderwire.sql.mysql.values import (
 
 _PARTS = ("partition_by", "order", "spec")
 _UNLIMITED = ("UNBOUNDED", "CURRENT ROW")
+_SIDES = {"PRECEDING": -1, "": 0, "FOLLOWING": 1}
 Translate = Callable[[exp.Expr], Value]
 
 
@@ -68,46 +70,58 @@ def _nth_value(over: str, value: Value, position: Value) -> Value:
 def over(window: exp.Window, named: Mapping[str, exp.Window], translate: Translate) -> str:
     """Return the OVER clause of a call. Raises SqlError."""
     parts = _inherited(window, dict(named))
-    partition = [equality_key(translate(each)) for each in parts["partition_by"] or ()]
+    partition = parts["partition_by"] or []
     items = parts["order"].expressions if parts["order"] else []
+    if any(each.is_int for each in (*partition, *(item.this for item in items))):
+        raise SqlError("a window cannot refer to a column by its position; repeat the expression")
     keys = [translate(each.this) for each in items]
-    order = [ordered(key, descends=descends(item)) for key, item in zip(keys, items, strict=True)]
     frame = ""
-    if spec := parts["spec"]:
-        only(spec, "kind", "start", "start_side", "end", "end_side")
-        kind = spec.text("kind").upper()
-        edges = [spec.args["start"], spec.args.get("end") or "CURRENT ROW"]
-        distances = [each for each in edges if each not in _UNLIMITED]
-        if kind == "ROWS":
-            spelled = [str(_count(translate(each), "a frame's rows", 0)) for each in distances]
-        elif kind != "RANGE":
-            raise unsupported(f"frames of {kind}")
-        elif not distances:
-            spelled = []
-        elif len(keys) != 1:
-            raise SqlError("a frame with a RANGE needs exactly one key in ORDER BY")
-        else:
-            key, spelled = _range(keys[0], distances, translate)
-            order = [ordered(key, descends=descends(items[0]))]
-        start, end = (each if each in _UNLIMITED else spelled.pop(0) for each in edges)
-        frame = (
-            f"{kind} BETWEEN {start} {spec.text('start_side')} AND {end} {spec.text('end_side')}"
-        )
-    clauses = {"PARTITION BY": partition, "ORDER BY": order}
+    if parts["spec"]:
+        frame, keys = _frame(parts["spec"], keys, translate)
+    clauses = {
+        "PARTITION BY": [equality_key(translate(each)) for each in partition],
+        "ORDER BY": [
+            ordered(key, descends=descends(item)) for key, item in zip(keys, items, strict=True)
+        ],
+    }
     given = (f"{name} {', '.join(listed)}" for name, listed in clauses.items() if listed)
     return f" OVER ({' '.join([*given, frame])})"
+
+
+def _frame(spec: exp.Expr, keys: list[Value], translate: Translate) -> tuple[str, list[Value]]:
+    """Return a frame, and the keys of ORDER BY in the type that it needs."""
+    only(spec, "kind", "start", "start_side", "end", "end_side")
+    kind = spec.text("kind").upper()
+    edges = [spec.args["start"], spec.args.get("end") or "CURRENT ROW"]
+    sides = [spec.text("start_side").upper(), spec.text("end_side").upper()]
+    first, last = (
+        _SIDES[side] * (2 if edge == "UNBOUNDED" else 1)
+        for edge, side in zip(edges, sides, strict=True)
+    )
+    are_sided = all(
+        (edge == "CURRENT ROW") != bool(side) for edge, side in zip(edges, sides, strict=True)
+    )
+    if kind not in ("ROWS", "RANGE") or not are_sided or first > last or first == 2 or last == -2:
+        raise SqlError("a window's frame needs ROWS or RANGE, from an earlier to a later row")
+    distances = [each for each in edges if each not in _UNLIMITED]
+    if kind == "ROWS" or not distances:
+        spelled = [str(_count(translate(each), "a frame's rows", 0)) for each in distances]
+    elif len(keys) == 1:
+        key, spelled = _range(keys[0], distances, translate)
+        keys = [key]
+    else:
+        raise SqlError("a frame with a RANGE needs exactly one key in ORDER BY")
+    start, end = (each if each in _UNLIMITED else spelled.pop(0) for each in edges)
+    return f"{kind} BETWEEN {start} {sides[0]} AND {end} {sides[1]}", keys
 
 
 def descends(item: exp.Expr) -> bool:
     """Return the direction of an item of ORDER BY. Raises SqlError."""
     only(item, "this", "desc", "nulls_first")
-    is_descending = bool(item.args.get("desc"))
-    if bool(item.args.get("nulls_first")) == is_descending:
-        raise unsupported("NULLS FIRST or LAST", "sort by `x IS NULL` first")
-    return is_descending
+    return bool(item.args.get("desc"))
 
 
-def _inherited(window: exp.Window, named: dict[str, exp.Window]) -> dict[str, exp.Expr]:
+def _inherited(window: exp.Window, named: dict[str, exp.Window]) -> dict[str, Any]:
     only(window, "this", "alias", "over", *_PARTS)
     parts = {name: window.args.get(name) for name in _PARTS}
     if name := window.alias.lower():
