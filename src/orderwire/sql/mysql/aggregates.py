@@ -70,7 +70,7 @@ def _extreme(function: str, rows: Aggregation, value: Value) -> Value:
 def _spread(function: str, rows: Aggregation, value: Value) -> Value:
     if rows.is_distinct:
         raise SqlError("a variance or a standard deviation cannot be DISTINCT")
-    return Value(rows.of(function, as_double(value)), Kind.DOUBLE)
+    return Value(finite(rows.of(function, as_double(value))), Kind.DOUBLE)
 
 
 def _group_concat(rows: Aggregation, first: Value, *others: Value) -> Value:

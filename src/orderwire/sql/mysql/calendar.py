@@ -82,7 +82,7 @@ def _extract(unit: Value, value: Value) -> Value:
 
 
 def _name(function: str, value: Value) -> Value:
-    return Value(f"{function}({as_date(value)})", Kind.TEXT)
+    return Value(f"{function}({as_date(value)})", Kind.TEXT, hides_type=True)
 
 
 def _date(value: Value) -> Value:

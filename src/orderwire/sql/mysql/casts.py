@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from orderwire.sql.errors import SqlError
-from orderwire.sql.mysql import decimals, literals
+from orderwire.sql.mysql import decimals, literals, parsing
 from orderwire.sql.mysql.conversions import (
     as_date,
     as_datetime,
@@ -32,9 +32,9 @@ def cast(value: Value, target: Value, *sizes: Value) -> Value:
             return Value(as_double(value), Kind.DOUBLE)
         case "DECIMAL", [] | [_] | [_, _]:
             return _decimal(value, *numbers)
-        case "CHAR", []:
+        case "CHAR" | parsing.RECODED, []:
             return Value(as_text(value), Kind.TEXT, ignores_case=value.ignores_case)
-        case "CHAR", [length]:
+        case "CHAR" | parsing.RECODED, [length]:
             return Value(f"substring({as_text(value)}, 1, {length})", Kind.TEXT)
         case "BINARY", []:
             is_binary = value.kind is Kind.BINARY

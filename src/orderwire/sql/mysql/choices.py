@@ -40,8 +40,9 @@ def _ifnull(first: Value, second: Value) -> Value:
 
 def _nullif(first: Value, second: Value) -> Value:
     test = compare("=", first, second).test
-    if second.kind is Kind.BINARY and first.kind is not Kind.BINARY:
-        raise unsupported("NULLIF of a text and bytes")
+    is_fractional = first.kind in TEMPORAL and first.scale > 0
+    if is_fractional or (second.kind is Kind.BINARY and first.kind is not Kind.BINARY):
+        raise unsupported("NULLIF of these types", "use IF")
     result = first.typed(f"(CASE WHEN {test} THEN NULL ELSE {first.stored} END)")
     return Value(spelled(result), Kind.TEXT, moment=result) if first.kind in TEMPORAL else result
 

@@ -78,6 +78,11 @@ def nearest_even(sql: str) -> str:
     )
 
 
+def _is_plain_text(value: Value) -> bool:
+    is_time = value.moment is not None and value.literal is None
+    return value.kind is Kind.TEXT and not (is_time or value.hides_type)
+
+
 def as_double(value: Value) -> str:
     """Return a value as a DOUBLE."""
     match value.kind:
@@ -87,7 +92,7 @@ def as_double(value: Value) -> str:
             return f"CAST({value.sql} AS DOUBLE)"
         case Kind.INTEGER | Kind.DECIMAL:
             return value.approximation or decimals.to_double(value)
-        case Kind.TEXT if value.moment is None or value.literal is not None:
+        case Kind.TEXT if _is_plain_text(value):
             return finite(f"CAST({leading_number(value.sql)} AS DOUBLE)")
         case Kind.JSON:
             template = "CASE $0 WHEN 'true' THEN '1' WHEN 'null' THEN '0' ELSE $0 ->> '$' END"
@@ -104,7 +109,7 @@ def as_integer(value: Value) -> str:
             return f"CAST({value.sql} AS BIGINT)"
         case Kind.DECIMAL:
             return f"CAST({decimals.units(value, 0)} AS BIGINT)"
-        case Kind.TEXT if value.moment is None or value.literal is not None:
+        case Kind.TEXT if _is_plain_text(value):
             digits = f"regexp_extract($0, {_INTEGER}, 1)"
             return fill(f"CAST(if({digits} = '', '0', {digits}) AS BIGINT)", value.sql)
     raise refusal(value.moment or value, "a number")
@@ -114,7 +119,7 @@ def as_decimal(value: Value, scale: int) -> Value:
     """Return a value as a decimal with exactly this scale."""
     if value.kind in EXACT:
         sql = decimals.units(value, scale)
-    elif value.kind is Kind.TEXT and value.moment is None:
+    elif _is_plain_text(value):
         sql = decimals.from_text(leading_number(value.sql), scale)
     else:  # MySQL also starts from a double's shortest spelling
         sql = decimals.from_text(f"CAST({as_double(value)} AS VARCHAR)", scale)
@@ -136,6 +141,9 @@ def as_text(value: Value) -> str:
         )
     if value.kind is Kind.FLOAT:
         return fill(_TEXT_OF_DOUBLE, f"CAST(printf('%.6g', {value.sql}) AS DOUBLE)")
+    if value.kind is Kind.DOUBLE:  # MySQL may shorten a longer one, depending on its plan
+        too_long = failure("a DOUBLE has too many digits to become a text; ROUND it")
+        return fill(f"CASE WHEN length($0) > 22 THEN {too_long} ELSE $0 END", spelled(value))
     if value.kind is Kind.BINARY:
         raise refusal(value, "text")
     return spelled(value)
@@ -212,7 +220,8 @@ def as_time(value: Value) -> Value:
     known = value.moment or value
     if known.kind is Kind.TIME:
         return known
-    if value.kind is Kind.TEXT and known.kind is not Kind.DATETIME:
+    # MySQL misreads a T in a text when it looks for a time of day.
+    if value.kind is Kind.TEXT and (known.kind is not Kind.DATETIME or "T" in str(value.literal)):
         raise unsupported("this text as a time of day", "write it like '08:00:00'")
     found = as_datetime(known)
     sql = fill("epoch_us($0) - epoch_us(date_trunc('day', $0))", found.sql)
@@ -229,6 +238,7 @@ def unified(values: Sequence[Value]) -> list[Value]:
         is_unsigned=all(each.is_unsigned for each in typed),
         ignores_case=any(each.ignores_case for each in typed),
         has_mixed_scales=_has_mixed_scales(typed, converted[0]),
+        hides_type=converted[0].kind is Kind.TEXT and not all(map(_is_plain_text, typed)),
     )
     stored = (each.stored for each in converted)
     return [

@@ -13,7 +13,7 @@ from orderwire.sql.mysql.comparisons import ordered
 from orderwire.sql.mysql.conversions import as_test
 from orderwire.sql.mysql.groups import Groups
 from orderwire.sql.mysql.intervals import shifted
-from orderwire.sql.mysql.parsing import TYPED_LITERAL, only, spelling, unwrapped
+from orderwire.sql.mysql.parsing import RECODED, TYPED_LITERAL, only, spelling, unwrapped
 from orderwire.sql.mysql.scopes import Outside
 from orderwire.sql.mysql.sources import Relation
 from orderwire.sql.mysql.values import NULL, Kind, Value, integer, unsupported
@@ -173,7 +173,11 @@ class Clause:
             return functions.call(name, CLOCK_FUNCTIONS[name], clock, *self._values(nodes))
         if name not in functions.FUNCTIONS:
             raise functions.unknown(name)
-        return functions.call(name, functions.FUNCTIONS[name], *self._values(nodes))
+        result = functions.call(name, functions.FUNCTIONS[name], *self._values(nodes))
+        is_recoded = name == "cast" and nodes[1].name == RECODED
+        if is_recoded and not (result.ignores_case or _is_never_compared(node)):
+            raise unsupported("a cast to a character set here", "add COLLATE utf8mb4_bin")
+        return result
 
     def _aggregate(self, node: exp.Anonymous, over: str) -> Value:
         name = node.name.lower()
@@ -212,6 +216,14 @@ class Clause:
             raise unsupported(f"{name.upper()} over a window")
         arguments = inner._values(node.this.expressions)
         return functions.call(name, windows.WINDOW_FUNCTIONS[name], over, *arguments)
+
+
+def _is_never_compared(node: exp.Expr) -> bool:
+    """Whether a text's collation does not matter."""
+    parent = node.parent.parent if isinstance(node.parent, exp.Alias) else node.parent
+    if not isinstance(parent, exp.Select) or parent.parent is not None:
+        return isinstance(parent, exp.Collate)
+    return not any(map(parent.args.get, ("distinct", "group", "having", "order")))
 
 
 NODES: Mapping[type[exp.Expr], Callable[[Clause, Any], Value]] = {

@@ -48,10 +48,6 @@ class Groups:
         listed = ", ".join(self._grouped)
         return f"ROLLUP ({listed})" if self._rolls_up else listed or "()"
 
-    def tests(self) -> list[str]:
-        """Return conditions for HAVING. MySQL's ROLLUP has no total if there are no rows."""
-        return ["count(*) > 0"] if self._rolls_up else []
-
     def order(self) -> list[str]:
         """Return the order without ORDER BY, in which ROLLUP puts each total after its groups."""
         items = []

@@ -21,6 +21,8 @@ from orderwire.sql.mysql.values import unsupported
 SPELLING = "spelling"
 """The key in a selected expression's `meta` that has its text, after which MySQL names it."""
 TYPED_LITERAL = "typed literal"
+RECODED = "CHAR CHARACTER SET"
+"""The type of a cast that names a character set, and so selects its default collation."""
 _MYSQL = MySQL()
 _WITHOUT_PARENTHESES = frozenset(
     ("current_date", "current_time", "current_timestamp", "current_user", "localtime")
@@ -137,12 +139,13 @@ class _Parser(MySQLParser):
         if name == "CHAR" and (
             self._match(TokenType.CHARACTER_SET) or self._match_text_seq("CHARACTER", "SET")
         ):
-            self._character_set()
+            name = self._character_set()
         return [exp.var(name), *sizes]
 
-    def _character_set(self) -> None:
+    def _character_set(self) -> str:
         if (name := self._word().name) not in _UTF8:
             raise unsupported(f"the character set {name.lower()}", "use utf8mb4")
+        return RECODED
 
     def _cast(self) -> exp.Expr:
         value = self._argument()
@@ -152,8 +155,7 @@ class _Parser(MySQLParser):
     def _convert(self) -> exp.Expr:
         value = self._argument()
         if self._match(TokenType.USING):
-            self._character_set()
-            return self._closed("cast", value, exp.var("CHAR"))
+            return self._closed("cast", value, exp.var(self._character_set()))
         self._expect(TokenType.COMMA, ",")
         return self._closed("cast", value, *self._type())
 

@@ -62,7 +62,7 @@ class Select:
         clauses = {
             "WHERE": " AND ".join(where if groups else where + having),
             "GROUP BY": groups and groups.sql(),
-            "HAVING": groups and " AND ".join(having + groups.tests()),
+            "HAVING": groups and " AND ".join(having),
             "ORDER BY": ", ".join(self._order()),
         }
         distinct = ""

@@ -67,6 +67,8 @@ class Value(NamedTuple):
     ignores_case: bool = False
     has_mixed_scales: bool = False
     """The value is one of several that MySQL may spell with their own digits."""
+    hides_type: bool = False
+    """The text stands for another value, which MySQL would use where it needs a number."""
     is_column: bool = False
     is_constant: bool = False
     literal: object = None
@@ -102,6 +104,7 @@ class Value(NamedTuple):
             is_unsigned=self.is_unsigned,
             ignores_case=self.ignores_case,
             has_mixed_scales=self.has_mixed_scales,
+            hides_type=self.hides_type or (self.moment is not None and self.literal is None),
             instant=(stored, zone) if zone else None,
         )
 

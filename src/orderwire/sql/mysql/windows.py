@@ -8,7 +8,7 @@ from sqlglot import exp
 
 from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql import decimals
-from orderwire.sql.mysql.comparisons import equality_key, ordered
+from orderwire.sql.mysql.comparisons import order_key, ordered
 from orderwire.sql.mysql.conversions import as_datetime, as_double, unified
 from orderwire.sql.mysql.intervals import span
 from orderwire.sql.mysql.parsing import only
@@ -79,7 +79,7 @@ def over(window: exp.Window, named: Mapping[str, exp.Window], translate: Transla
     if parts["spec"]:
         frame, keys = _frame(parts["spec"], keys, translate)
     clauses = {
-        "PARTITION BY": [equality_key(translate(each)) for each in partition],
+        "PARTITION BY": [order_key(translate(each)) for each in partition],
         "ORDER BY": [
             ordered(key, descends=descends(item)) for key, item in zip(keys, items, strict=True)
         ],
