@@ -150,6 +150,14 @@ def test_a_wrong_quality_is_corrected_once_its_readings_are_gone(plant, content,
         assert readings(plant) == [(71.5, None), (0, bad)]
 
 
+def test_the_erase_command_makes_room_for_a_corrected_import(plant):
+    plant.load(AVEVA)
+    done = plant.command("lake", "erase", "--readings", "t", "*", "--end", "2025-01-01")
+    assert done.exit_code == 0, done.output
+    assert plant.load(AVEVA, good_quality="0").errors == []
+    assert readings(plant) == [(71.5, None), (0, "1")]
+
+
 def test_naming_the_assumed_quality_changes_nothing(plant):
     content = f"time,Value,Quality\n{FIRST},1,192\n{SECOND},2,0\n"
     plant.load(content)
