@@ -7,6 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+SCRATCH = ".scratch"
+"""The temporary files in a state directory, which may also be a server's data directory."""
+
 
 def sync_data(descriptor: int) -> None:
     """Flush an open file's data to stable storage."""
@@ -46,7 +49,7 @@ def make_directories(directory: Path) -> None:
 def make_private_directory(directory: Path) -> None:
     """Create a directory with mode 0700. An existing one gets that mode only if it is empty."""
     make_directories(directory)
-    if all(entry.name == "lost+found" for entry in directory.iterdir()):
+    if all(entry.name in ("lost+found", SCRATCH) for entry in directory.iterdir()):
         with suppress(OSError):  # a volume may have another owner, or no modes
             directory.chmod(0o700)
 

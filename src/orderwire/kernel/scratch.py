@@ -19,6 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+from orderwire.kernel.files import SCRATCH
 from orderwire.kernel.state import state_directories
 
 _LOG = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ def scratch_home() -> Path:
     It is in the state directory if that can be written. Raises OSError.
     """
     shared = f"orderwire-scratch-{os.geteuid()}"
-    homes = [each / ".scratch" for each in state_directories() if each.is_absolute()]
+    homes = [each / SCRATCH for each in state_directories() if each.is_absolute()]
     for home in (*homes, Path("/var/tmp", shared)):
         with suppress(OSError):
             # Spark unpacks native libraries there.

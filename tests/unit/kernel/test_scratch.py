@@ -12,6 +12,7 @@ import pytest
 from polling import DEADLINE_S
 
 from orderwire.aio.discovery.bootstrap_state import State, runtime_path
+from orderwire.kernel.files import make_private_directory
 from orderwire.kernel.scratch import temporary_folder
 
 SERVICE = """
@@ -71,6 +72,9 @@ def test_only_the_files_of_running_services_remain(start, shared, tmp_path):
 def test_a_unit_uses_its_state_directory(start, tmp_path, monkeypatch):
     monkeypatch.setenv("STATE_DIRECTORY", f"{tmp_path}/unit:{tmp_path}/other")
     assert start()[1].is_relative_to(tmp_path / "unit")
+    (tmp_path / "unit").chmod(0o755)
+    make_private_directory(tmp_path / "unit")  # as a new data directory
+    assert (tmp_path / "unit").stat().st_mode & 0o777 == 0o700
 
 
 @pytest.mark.parametrize("problem", ["file", "link"])
