@@ -360,6 +360,23 @@ def test_times_skip_row_groups(lake, reader):
         {"_time": datetime(1970, 1, 1)}
     ]
     with reader.reading() as reading:
-        query = f"FROM {reading.source(Scan('t', ['_time']))} WHERE _time < epoch_ms(5000)"
+        early = Condition("_time", "<=", ["epoch_ms(5000)"])
+        query = f"FROM {reading.source(Scan('t', ['_time'], [early]))}"
         ((_, plan),) = reading._cursor.execute(f"EXPLAIN ANALYZE {query}").fetchall()
     assert "Row Groups Scanned: 1 / 10" in plan
+
+
+def test_columns_after_a_struct_skip_files(lake, reader):
+    for n in range(3):
+        day = date(2026, 1, 1 + n)
+        columns = {"s": [{"a": 1}], "n": [n], "text": [f"{n}"], "day": [day]}
+        append(lake, "t", pa.table(columns | {"_time": [datetime(2026, 1, 1 + n, tzinfo=UTC)]}), n)
+    chosen = {
+        "n": "1",
+        "text": "'1'",
+        "day": "DATE '2026-01-02'",
+        "_time": "TIMESTAMP '2026-01-02'",
+    }
+    for column, value in chosen.items():
+        assert values(reader, "t", "n", conditions=[Condition(column, "=", [value])]) == [1]
+    assert values(reader, "t", "n", conditions=[Condition("n", "is null", [])]) == []

@@ -1,7 +1,6 @@
 """The rows of a table in a time range, as a subquery or in their order."""
 
 from collections.abc import Iterator, Sequence
-from datetime import datetime, timedelta
 from functools import cached_property
 from typing import NamedTuple
 
@@ -13,6 +12,7 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.reader.database import Reading
 from orderwire.pipeline.storage.reader.scans import Condition, Scan
 from orderwire.pipeline.storage.reader.spelling import literal, quoted
+from orderwire.pipeline.storage.reader.versions import microseconds
 from orderwire.web.tables.schema import (
     chosen,
     device_columns,
@@ -70,7 +70,7 @@ class Scanner:
         bounds = version.bounds(time.name) if pa.types.is_timestamp(time.kind) else {}
         files = []
         for file in version.files:
-            known = [_micros(each) for each in bounds.get(file.path, ())]
+            known = [microseconds(each) for each in bounds.get(file.path, ())]
             files.append(File(file.rows, *known or (0, TIME_US_MAX)))
         return sorted(files, key=lambda file: -file.last_us)
 
@@ -189,10 +189,6 @@ class Scanner:
                 parts[-1] = parts[-1][0], slot["z"]
             free -= slot["rows"]
         return parts
-
-
-def _micros(time: datetime) -> int:
-    return (time - datetime(1970, 1, 1)) // timedelta(microseconds=1)
 
 
 def _sorted(batches: Sequence[pa.RecordBatch]) -> pa.Table:

@@ -3,8 +3,7 @@
 import math
 import os
 import re
-import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Lock
@@ -33,13 +32,12 @@ FOOTER_CHUNKS_MAX = 50_000
 SUMMARY_S = 1.0
 """How long a statement extends the summaries, if it could do with less than they contain."""
 ATTEMPTS_MAX = 3
+CONSTANTS_MAX = 1_000
+_CONSTANT_SIZE = 500
 _ERRORS = {name.lower(): kind for name, kind in vars(duckdb).items() if name.endswith("Exception")}
 _TRACEBACK = re.compile(r"(?s)\A[\w :]*Traceback .*\n\w+Error: ([^\n]*)")
 """How an exception of `LakeObjects` arrives."""
 _T = TypeVar("_T")
-
-# The alternative that it suggests binds each query twice, which adds a third to a small one.
-warnings.filterwarnings("ignore", "Arrow output on a DB-API result makes an extra copy")
 
 
 class _Database:
@@ -107,6 +105,7 @@ class Reader:
     def __init__(self, lake: Catalog, memory_mib: int | None = None) -> None:
         self.lake = lake
         self.summaries = Summaries()
+        self.constants: Mapping[str, object] = {}
         self._memory_mib = memory_mib or MEMORY_MIB
         self._database: _Database | None = None
         self._versions: dict[str, Version] = {}
@@ -149,7 +148,7 @@ class Reader:
                 snapshot = self.lake.existing(table)
                 schema = snapshot.columns
             if known is None or known.snapshot is not snapshot:
-                known = Version(snapshot, schema)
+                known = Version(snapshot, schema, known)
             self._versions[table] = known
             return known
 
@@ -212,7 +211,7 @@ class Reading:
         version = self.version(scan.table)
         self._database.count_footers(files, len(version.schema))
         with self._explained():
-            return version.select(scan, files, self.register)
+            return version.select(scan, files, self._comparisons(scan), self.register)
 
     def extremes(self, scan: Scan, seconds: float) -> Extremes:
         """Summarise further files for about this time, starting with the newest."""
@@ -251,17 +250,26 @@ class Reading:
     def _comparisons(self, scan: Scan) -> list[Comparison]:
         """Evaluate the conditions, and leave out those by which no file can be skipped."""
         version = self.version(scan.table)
-        constants = [value for each in scan.conditions for value in each.values]
-        row: Iterator[object] = iter(())
-        if constants:
-            with self._explained():
-                row = iter(self._run(f"SELECT {', '.join(constants)}").fetchall()[0])
+        known = self._evaluated({text for each in scan.conditions for text in each.values})
         comparisons = []
-        for column, operator, given in scan.conditions:
-            values = [value for value in [next(row) for _ in given] if value is not None]
+        for column, operator, texts in scan.conditions:
+            values = [known[text] for text in texts if known[text] is not None]
             if all(version.is_comparable(column, value) for value in values):
                 comparisons.append(Comparison(column, operator, values))
         return comparisons
+
+    def _evaluated(self, constants: Collection[str]) -> dict[str, object]:
+        """Return the values of expressions. A dashboard's panels share most of them."""
+        shared = self._reader.constants
+        known = {text: shared[text] for text in constants if text in shared}
+        if missing := [text for text in constants if text not in known]:
+            with self._explained():
+                (row,) = self._run(f"SELECT {', '.join(missing)}").fetchall()
+            known.update(zip(missing, row, strict=True))
+            kept = shared if len(shared) < CONSTANTS_MAX else {}
+            small = {text: it for text, it in known.items() if len(f"{text}{it}") <= _CONSTANT_SIZE}
+            self._reader.constants = kept | small
+        return known
 
     def register(self, rows: pa.Table) -> str:
         """Return a name under which this statement can read these rows."""
@@ -297,14 +305,15 @@ class Reading:
             self._result.close()
             self._result = None
 
-    def _run(self, sql: str) -> duckdb.DuckDBPyConnection:
+    def _run(self, sql: str) -> duckdb.DuckDBPyRelation:
         self._check()
         self._end_result()
         statements = self._cursor.extract_statements(sql)
         # DuckDB would let other statements write into the lake's folder.
         if [each.type for each in statements] != [duckdb.StatementType.SELECT]:
             raise duckdb.PermissionException("the reader runs only a single SELECT")
-        return self._cursor.execute(statements[0])
+        # `execute` would hold a whole result for Arrow, outside the limit on memory.
+        return self._cursor.sql(statements[0])
 
     @contextmanager
     def _explained(self) -> Iterator[None]:

@@ -52,10 +52,8 @@ class Summaries:
 
         `query` returns the rows of a summary, and `check` raises an error to end a wait.
         """
-        if version.snapshot is None:
-            return []
         fields = (version.stored_field(version.schema.field(name)) for name in COLUMNS)
-        key = version.snapshot.metadata().id, *((field.name, field.type) for field in fields)
+        key = version.identity, *((field.name, field.type) for field in fields)
         deadline = time.monotonic() + seconds
         current = set(version.files)
         while not self._lock.acquire(timeout=_WAIT_S):

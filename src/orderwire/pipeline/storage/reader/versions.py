@@ -1,7 +1,9 @@
 """One version of a table: the files that a scan needs, and the SQL that reads them."""
 
+import json
 from collections.abc import Callable, Sequence
-from datetime import UTC, date, datetime
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -49,11 +51,18 @@ class Comparison(NamedTuple):
 class Version:
     """An immutable version. `snapshot` is None for a built-in table that does not exist yet."""
 
-    def __init__(self, snapshot: Snapshot | None, schema: pa.Schema) -> None:
+    def __init__(
+        self, snapshot: Snapshot | None, schema: pa.Schema, before: "Version | None"
+    ) -> None:
         self.snapshot = snapshot
         self.schema = schema
         self._partitioned_by = snapshot.metadata().partition_columns if snapshot else []
         self._is_mapped = snapshot is not None and features.maps_columns(snapshot)
+        self._is_nested = any(map(pa.types.is_nested, schema.types))
+        self._parsed: dict[str, dict[str, dict[str, Any]]] = {}
+        self.identity = snapshot.metadata().id if snapshot else None
+        if before and before.identity == self.identity and before.schema.equals(schema, True):
+            self._parsed.update(before._parsed)
         self._bounds: dict[str, dict[str, tuple[Any, Any]]] = {}
 
     def _logged(self, key: str) -> dict[str, Any]:
@@ -61,7 +70,19 @@ class Version:
 
     def statistic(self, kind: str, column: str) -> dict[str, Any]:
         """Return `min`, `max` or `null_count` by path, or None where the log lacks it."""
-        return self._logged(f"{kind}.{self.stored_field(self.schema.field(column)).name}")
+        field = self.stored_field(self.schema.field(column))
+        logged = self._logged(f"{kind}.{field.name}")
+        if self.snapshot is None or not self._is_nested or set(logged.values()) != {None}:
+            return logged
+        # deltalake omits the statistics of every column that follows a struct.
+        spelled = self._logged("path")
+        known = self._parsed.get(column, {})
+        new = [spelled[path] for path in logged if path not in known]
+        found = logged_field(self.snapshot.root, self.snapshot.version(), new, "stats")
+        parsed = self._parsed[column] = {
+            path: known.get(path) or _parsed(found[spelled[path]], field) for path in logged
+        }
+        return {path: values[kind] for path, values in parsed.items()}
 
     @cached_property
     def files(self) -> list[File]:
@@ -156,9 +177,16 @@ class Version:
         name = (field.metadata or {}).get(_PHYSICAL_NAME, field.name.encode())
         return field.with_name(name.decode()).with_type(kind)
 
-    def select(self, scan: Scan, files: Sequence[File], register: Callable[[pa.Table], str]) -> str:
+    def select(
+        self,
+        scan: Scan,
+        files: Sequence[File],
+        comparisons: Sequence[Comparison],
+        register: Callable[[pa.Table], str],
+    ) -> str:
         """Return a query of the rows in these files. `register` names a table for it."""
         stored = {}
+        filters = []
         results = []
         for at, name in enumerate(scan.columns):
             field = pa.field(name, pa.null()) if name == PLACE else self.schema.field(name)
@@ -173,6 +201,8 @@ class Version:
             else:
                 stored[f"c{at}"] = self.stored_field(field)
                 value = _renamed(f"c{at}", stored[f"c{at}"].type, field.type)
+                if is_instant(field.type):  # DuckDB skips row groups best by the bare column
+                    filters += (_filter(value, it) for it in comparisons if it.column == name)
             results += outputs(scan, field, value)
         query = f"SELECT {', '.join(results) or 'NULL'}"
         if not files:
@@ -187,7 +217,7 @@ class Version:
             query += (
                 f" ANTI JOIN {register(deleted)} ON file = file_index AND row = file_row_number"
             )
-        return query
+        return f"{query} WHERE {' AND '.join(filters)}" if filters else query
 
     @cached_property
     def _deleted(self) -> dict[str, pa.Array]:
@@ -207,9 +237,23 @@ def outputs(scan: Scan, field: pa.Field, value: str) -> list[str]:
     """Return the columns that a source has for a field, given its value in the stored type."""
     if not is_instant(field.type):
         return [f"{value} AS {quoted(field.name)}"]
-    # A cast would take 0.1 µs per row in ICU. DuckDB can skip row groups through these functions.
+    # A cast would take 0.1 µs per row in ICU.
     plain = f"make_timestamp(epoch_us({value})) AS {quoted(field.name)}"
     return [plain, f"{value} AS {quoted(key_name(field.name))}"][: 1 + (field.name in scan.keys)]
+
+
+def _filter(instant: str, comparison: Comparison) -> str:
+    if comparison.operator == "is null":
+        return f"{instant} IS NULL"
+    times = [f"make_timestamptz({microseconds(each)})" for each in comparison.values] or ["NULL"]
+    if comparison.operator == "=":
+        return f"{instant} IN ({', '.join(times)})"
+    return f"({' OR '.join(f'{instant} {comparison.operator} {time}' for time in times)})"
+
+
+def microseconds(time: datetime) -> int:
+    """Count from 1970 to a time without a time zone."""
+    return (time - datetime(1970, 1, 1)) // timedelta(microseconds=1)
 
 
 def _admits(operator: str, value: Any, low: Any, high: Any) -> bool:
@@ -218,6 +262,27 @@ def _admits(operator: str, value: Any, low: Any, high: Any) -> bool:
         return bool((operator == ">=" or low <= value) and (operator == "<=" or value <= high))
     text = value.rstrip(" ")  # MySQL ignores trailing spaces, which also changes the order
     return operator != "=" or is_within(text, low, high) or text <= low < f"{text}!"
+
+
+def _parsed(logged: str | None, field: pa.Field) -> dict[str, Any]:
+    statistics = json.loads(logged or "{}")
+    low, high, nulls = (
+        (statistics.get(key) or {}).get(field.name)
+        for key in ("minValues", "maxValues", "nullCount")
+    )
+    return {"min": _bound(low, field.type), "max": _bound(high, field.type), "null_count": nulls}
+
+
+def _bound(value: Any, kind: pa.DataType) -> Any:
+    """Convert a bound from JSON; return None unless it is exact."""
+    with suppress(TypeError, ValueError, OverflowError):
+        if pa.types.is_timestamp(kind):
+            time = datetime.fromisoformat(value)
+            return time.astimezone(UTC) if time.tzinfo else time
+        if kind == pa.date32():
+            return date.fromisoformat(value)
+    is_exact = type(value) is int if pa.types.is_integer(kind) else kind == pa.string()
+    return value if is_exact else None
 
 
 def _widened(low: Any, high: Any) -> tuple[Any, Any]:
