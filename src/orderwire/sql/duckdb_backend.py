@@ -21,6 +21,7 @@ from orderwire.sql.engine import Query
 from orderwire.sql.errors import Code, OutOfMemoryError, SqlError
 from orderwire.sql.mysql.context import Context
 from orderwire.sql.mysql.translation import translate
+from orderwire.sql.mysql.values import failure_message
 from orderwire.sql.text_rows import TextRows
 
 _LOG = logging.getLogger(__name__)
@@ -126,7 +127,9 @@ class _Job:
             _LOG.error("a query has failed: %s", error)
             sentence = sentence.replace(f"{self._lake.root}/", "")
             return SqlError(_UNREADABLE if names_file else sentence, Code.FAILED)
-        if isinstance(error, duckdb.InvalidInputException):  # also the translation's refusals
+        if refusal := failure_message(sentence):
+            return SqlError(refusal)
+        if isinstance(error, duckdb.InvalidInputException):
             return SqlError(sentence)
         if "must appear in the GROUP BY clause" in sentence:
             return SqlError("a column is neither in GROUP BY nor aggregated; add it, or use MAX")

@@ -5,12 +5,11 @@ does not wait for all tasks of a long one. Connections own nothing in the JVM.
 """
 
 import logging
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any
-
-from pyspark.errors import PySparkException, UnknownException
 
 from orderwire.kernel import OrderwireError
 from orderwire.pipeline.queries.names import UnknownTableError
@@ -26,6 +25,8 @@ from orderwire.sql.engine import Query
 from orderwire.sql.errors import Code, OutOfMemoryError, QueryError, SqlError
 
 _LOG = logging.getLogger(__name__)
+_OF_THE_QUERY = re.compile(r"\[(?!FAILED_READ_FILE|INTERNAL_ERROR)")
+"""Spark's errors that a query causes, like [DIVIDE_BY_ZERO]. They may quote erasable rows."""
 _SPARK_SETTINGS = {
     "spark.scheduler.mode": "FAIR",
     "spark.sql.runSQLOnFiles": "false",
@@ -128,8 +129,7 @@ class _Job:
             return OutOfMemoryError()
         if isinstance(error, UnknownTableError):
             return QueryError(kind, sentence, Code.UNKNOWN_TABLE)
-        is_known = isinstance(error, OrderwireError | PySparkException)
-        if (not is_known or isinstance(error, UnknownException)) and not self._is_cancelled:
+        if not (kind in MISUSED or _OF_THE_QUERY.match(sentence) or self._is_cancelled):
             _LOG.error("a query has failed: %s (%s)", sentence, kind)
         return QueryError(kind, sentence, Code.INVALID if kind in MISUSED else Code.FAILED)
 

@@ -16,11 +16,11 @@ import pytest
 from lake_filters import append
 from lake_harness.sql_service import fetch, serving
 from mysql_harness.server import copy_table, running_mysql
-from orderwire.pipeline.storage.reader.database import Reading
 from snippets import section, snippets
 from web_harness.lakes import tag_rows
 
 from orderwire.pipeline import Lake
+from orderwire.pipeline.storage.reader.database import Reading
 
 ZONE, MINUTE = ZoneInfo("Europe/Berlin"), 60_000
 HOUR = 60 * MINUTE

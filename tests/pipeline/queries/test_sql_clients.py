@@ -1,6 +1,5 @@
 """The SQL service with PyMySQL, pandas, the mariadb client, Grafana's driver, JDBC and ODBC."""
 
-import json
 import math
 import os
 import shutil
@@ -13,7 +12,7 @@ import pyarrow as pa
 import pytest
 from certificates import Authority
 from deltalake import write_deltalake
-from isolation import host_network
+from lake_harness.go_mysql import go_client
 from lake_harness.sql_service import fetch, refusal, serving
 from maven import jdbc_jars
 from snippets import ROOT, section, snippets
@@ -22,7 +21,8 @@ from orderwire.aio.net.renewal import TlsFiles
 from orderwire.sql.handshake import Access
 from orderwire.web.logins import Logins
 
-pytestmark = pytest.mark.spark
+SPARK = pytest.param("spark", marks=pytest.mark.spark)
+only_spark = pytest.mark.parametrize("service", [SPARK], indirect=True)
 START = datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
 """Berlin's clocks show 02:30 at this time, and again an hour later."""
 START_S = int(START.timestamp())
@@ -59,8 +59,9 @@ def authority(tmp_path_factory):
     return Authority(tmp_path_factory.mktemp("certificates"), "plant")
 
 
-@pytest.fixture(scope="module")
-def service(spark, authority, tmp_path_factory):
+@pytest.fixture(scope="module", params=[SPARK, "mysql"])
+def service(request, authority, tmp_path_factory):
+    spark = request.getfixturevalue("spark") if request.param == "spark" else None
     root = tmp_path_factory.mktemp("lake")
     times = [START + timedelta(minutes=minutes) for minutes in (0, 4, 60)]
     rows = {"_time": times, "topic": ["plant/boiler"] * 3, "tag": ["celsius"] * 3}
@@ -79,23 +80,18 @@ def client(service, authority):
 
 
 @pytest.fixture(scope="module")
-def go(service, tmp_path_factory):
-    assert shutil.which("go"), "go is missing: install Go 1.26 or newer"
-    program = tmp_path_factory.mktemp("go") / "client"
-    quickly = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-buildvcs=false"]
-    with host_network():
-        source = ROOT / "tests/interop/clients/go_mysql"
-        subprocess.run(["go", "build", *quickly, "-o", program], cwd=source, check=True)
+def go_program(tmp_path_factory):
+    return go_client(tmp_path_factory.mktemp("go"))
+
+
+@pytest.fixture
+def go(service, go_program):
     grafana = "collation=utf8mb4_unicode_ci&parseTime=true&loc=UTC&allowNativePasswords=true"
     address = f"ana:secret@tcp(127.0.0.1:{service.port})/lake?{grafana}&tls=skip-verify"
-
-    def run(*statements, options=""):
-        given = json.dumps(statements).encode()
-        return json.loads(subprocess.check_output([program, address + options], input=given))
-
-    return run
+    return lambda *statements, options="": go_program(address + options, statements)
 
 
+@only_spark
 def test_values_and_types_are_exact(client):
     with client.cursor() as cursor:
         cursor.execute(SELECT_VALUES)
@@ -108,6 +104,7 @@ def test_values_and_types_are_exact(client):
     assert "no year" in refusal(fetch, client, "SELECT make_date(10000, 1, 1)")
 
 
+@only_spark
 def test_a_long_result_keeps_each_value_in_its_row(client):
     """Escapes, long texts and nulls each occur in only some parts of the result."""
     text = "decode(id, 3000, chr(34), 6000, space(251), 9000, NULL, 'null')"
@@ -119,6 +116,7 @@ def test_a_long_result_keeps_each_value_in_its_row(client):
     ]
 
 
+@only_spark
 def test_a_row_may_fill_a_packet(client):
     size = 0xFFFFFF - 4
     rows = fetch(client, f"SELECT repeat('x', {size} + int(id)) FROM range(2)")
@@ -126,6 +124,7 @@ def test_a_row_may_fill_a_packet(client):
 
 
 @pytest.mark.needs("go")
+@only_spark
 def test_go_gets_the_same_values_in_both_protocols(go):
     long = "é" * 1_000  # the driver sends it ahead, in parts
     text, prepared, echoed = go(

@@ -211,9 +211,32 @@ def _devices():
     return pa.table({"id": [1, 2, 3, 4, 5], "topic": topics, "room": rooms, "high": limits})
 
 
+def _texts():
+    plain = ["", "a", "ab", "aab", "abab", "b a", "A1_", "a-b", "a.b", "[a]", "a^b", "a$b", "{a}"]
+    plain += [
+        "a:b",
+        "a&b",
+        "a\\b",
+        "a\\",
+        "a%b",
+        "a|b",
+        "a\nb",
+        "a\rb",
+        "a\vb",
+        "\ta",
+        "12",
+        "+",
+        "#",
+    ]
+    foreign = ["ü", "Üb", "٣", "²", "a\u00a0b", "a\u2028b", "温", "🤖", "ß", "«", "ǅ", "a‿b"]
+    rare = ["a\n", "a\r\n", "e\u0301", "Ⅳ", "Ⓐ", "ª", "\u093e", "ʰ"]
+    groups = enumerate([plain, foreign, rare])
+    return pa.Table.from_pylist([{"t": each, "rarity": at} for at, some in groups for each in some])
+
+
 def tables():
-    """Return `typed` with each type of column, the tag table `plant`, and `devices` for joins."""
-    return {"typed": _typed(), "plant": _plant(), "devices": _devices()}
+    """Return each type of column, a tag table, a table to join, and texts for patterns."""
+    return {"typed": _typed(), "plant": _plant(), "devices": _devices(), "texts": _texts()}
 
 
 def load_tables(root, connection):

@@ -168,7 +168,7 @@ def _metabase_expressions():
         "CAST(big AS double) / NULLIF(CAST(small AS double), 0.0)",
         *("big / NULLIF(small, 0)", "CAST(wide AS double) / 2.0", "CAST(numeral AS double)"),
         *("CAST(ROUND(wide) AS signed)", "CAST(numeral AS signed)", "CAST(stamp AS date)"),
-        *("CAST(stamp AS datetime)", "CONVERT('20261025023000', DATETIME)"),
+        *("CAST(stamp AS datetime)", "CONVERT(DATE_FORMAT(wall, '%Y%m%d%H%i%s'), DATETIME)"),
         *("CHAR_LENGTH(word)", "SUBSTRING(word, 2)", "SUBSTRING(word, 2, 3)"),
         *("REPLACE(word, 'a', 'ü')", "CONCAT(word, ' ', big)", "COALESCE(word, numeral, '-')"),
         *("REGEXP_SUBSTR(word, '[a-c]+')", "REGEXP_SUBSTR(word, '\\\\d+')"),

@@ -64,8 +64,10 @@ def _extreme(function: str, first: Value, second: Value, *others: Value) -> Valu
     chosen = f"{function}({', '.join(places)})"
     if values[0].kind in (Kind.TEXT, Kind.JSON):
         keys = [order_key(values[0].typed(each)) for each in places]
-        pairs = " ".join(f"WHEN {key} THEN {each}" for key, each in zip(keys, places, strict=True))
-        chosen = f"CASE {function}({', '.join(keys)}) {pairs} END"
+        pairs = [f"WHEN {key} THEN {each}" for key, each in zip(keys, places, strict=True)]
+        if function == "greatest":  # it takes the last of equal texts
+            pairs.reverse()
+        chosen = f"CASE {function}({', '.join(keys)}) {' '.join(pairs)} END"
     are_known = " AND ".join(f"{each} IS NOT NULL" for each in places)
     template = f"CASE WHEN {are_known} THEN {chosen} END"
     return values[0].typed(fill(template, *(each.sql for each in values)))

@@ -72,7 +72,10 @@ def _unix_timestamp(clock: Clock, value: Value | None = None) -> Value:
         return _seconds(f"epoch_us({value.stored})", value.scale)
     local = as_datetime(value)
     template = f"CASE WHEN $0 {_IS_CONVERTED} THEN $0 ELSE $0 * 0 END"
-    return _seconds(fill(template, f"epoch_us({clock.zone.utc(local.sql)})"), local.scale)
+    micros = fill(template, f"epoch_us({clock.zone.utc(local.sql)})")
+    if value.kind is Kind.TEXT and value.literal is None:  # one that is no time gives 0
+        micros = f"if({value.sql} IS NULL, NULL, coalesce({micros}, 0))"
+    return _seconds(micros, local.scale)
 
 
 def _from_unixtime(clock: Clock, seconds: Value, form: Value | None = None) -> Value:

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from orderwire.pipeline.storage.reader.spelling import literal
 from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql import decimals
-from orderwire.sql.mysql.conversions import as_date, as_datetime, as_double, as_time
+from orderwire.sql.mysql.conversions import as_date, as_datetime, as_double, as_text
 from orderwire.sql.mysql.values import (
     CALENDAR,
     EXACT,
@@ -89,12 +89,16 @@ def _comparable(values: Sequence[Value], in_order: bool) -> list[str]:
         or all(each.kind in CALENDAR for each in values[1:])
     ):
         return [_compared_moment(each) for each in values]
-    if (
-        kinds <= {Kind.TIME, Kind.TEXT}
-        and values[0].kind is Kind.TIME
-        and all((each.moment or each).kind is Kind.TIME for each in values)
-    ):
-        return [as_time(each).sql for each in values]
+    if kinds == {Kind.TIME}:
+        return [each.sql for each in values]
+    if kinds == {Kind.TIME, Kind.TEXT}:  # as texts, unless MySQL's plan stores the time
+        if any(each.is_column and each.kind is Kind.TIME for each in values):
+            raise unsupported("comparing a column of times with a text", "write TIME '08:00:00'")
+        return _comparable([Value(as_text(each), Kind.TEXT) for each in values], in_order)
+    has_hexadecimal = any(isinstance(each.literal, bytes) for each in values)
+    if has_hexadecimal and any(it.kind is Kind.TEXT and not it.is_constant for it in values):
+        # MySQL would read the bytes as text.
+        raise unsupported("comparing a text with a hexadecimal literal", "CAST the text AS BINARY")
     if kinds <= {Kind.BINARY, Kind.TEXT}:
         return [each.sql if each.kind is Kind.BINARY else f"encode({each.sql})" for each in values]
     names = " and ".join(sorted(kind.name for kind in kinds))
@@ -137,11 +141,18 @@ def compare(operator: str, left: Value, right: Value) -> Value:
     return condition(test)
 
 
+def listed(values: Sequence[Value]) -> list[str]:
+    """Return the operands of IN or CASE. Raises SqlError."""
+    if any(each.kind is Kind.TIME for each in values):  # MySQL compares some as texts
+        raise unsupported("a time of day in IN or after CASE", "compare it with =")
+    return comparable(values, in_order=False)
+
+
 def among(left: Value, options: Sequence[Value]) -> Value:
     """Return the result of IN with a list. Raises SqlError."""
     if len(options) == 1:
         return compare("=", left, options[0])
-    first, *others = comparable([left, *options], in_order=False)
+    first, *others = listed([left, *options])
     test = f"{first} IN ({', '.join(others)})"
     if left.is_column and all(each.is_constant for each in options):
         return _among(left, options, first, others, test)

@@ -22,9 +22,11 @@ _NUMBER = r"'^[ \t]*([-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?)'"
 _INTEGER = r"'^[ \t]*([-+]?[0-9]+)'"
 _ISO_DATE = "[0-9]{4}-[0-9]{2}-[0-9]{2}"
 _ISO_TIME = r"[ T]([01][0-9]|2[0-3]):[0-5][0-9](:[0-5][0-9](\.[0-9]{1,6})?)?"
+_COMPACT_TIME = "[1-9][0-9]{7}([01][0-9]|2[0-3])([0-5][0-9]){2}"
 _DATETIME_OF_TEXT = (
     f"CASE WHEN regexp_full_match($0, '{_ISO_DATE}({_ISO_TIME})?') AND $0 >= '0001' "
-    "THEN CAST($0 AS TIMESTAMP) WHEN regexp_matches($0, '[0-9]') THEN "
+    f"THEN CAST($0 AS TIMESTAMP) WHEN regexp_full_match($0, '{_COMPACT_TIME}') "
+    "THEN strptime($0, '%Y%m%d%H%M%S') WHEN regexp_matches($0, '[0-9]') THEN "
     f"""{failure("a text is no time like '2026-01-31 08:00:00'; use STR_TO_DATE")} END"""
 )
 _DIGITS = (
@@ -67,7 +69,9 @@ def leading_number(sql: str) -> str:
 
 def finite(sql: str) -> str:
     """Return a double, or fail where MySQL reports an overflow."""
-    overflow = failure("a DOUBLE value is out of range")
+    overflow = failure(
+        "a DOUBLE is out of range, or a stored one is not finite; select ABS(x) < 1e308"
+    )
     return fill(f"CASE WHEN NOT isfinite($0) THEN {overflow} ELSE $0 END", sql)
 
 
@@ -130,6 +134,8 @@ def as_test(value: Value) -> str:
     """Return a value as a BOOLEAN."""
     if value.test:
         return value.test
+    if value.kind is Kind.JSON:  # MySQL compares it with JSON's 0
+        raise refusal(value, "a condition")
     return f"({value.sql if value.kind in EXACT else as_double(value)} <> 0)"
 
 
@@ -261,7 +267,8 @@ def _unified(values: Sequence[Value]) -> list[Value]:
         return [each._replace(scale=scale, instant=None) for each in values]
     if kinds == {Kind.FLOAT, Kind.INTEGER}:  # the type depends on the width of the integer
         if all(each.kind is Kind.FLOAT or each.literal in range(-9, 10) for each in values):
-            return [Value(f"CAST({each.sql} AS FLOAT)", Kind.FLOAT) for each in values]
+            kind = Kind.FLOAT if values[0].kind is Kind.FLOAT else Kind.DOUBLE
+            return [Value(f"CAST({each.sql} AS {kind.value})", kind) for each in values]
     elif kinds <= NUMBERS:
         return [Value(as_double(each), Kind.DOUBLE) for each in values]
     if kinds <= CALENDAR:
@@ -273,6 +280,8 @@ def _unified(values: Sequence[Value]) -> list[Value]:
 
 
 def _has_mixed_scales(values: Sequence[Value], common: Value) -> bool:
+    if common.kind in NUMBERS and any(each.kind is Kind.FLOAT for each in values):
+        return True
     if common.kind is Kind.DOUBLE:  # a whole number has the same spelling in both types
         return any(each.has_mixed_scales or each.scale for each in values)
     return common.kind is Kind.DECIMAL and any(

@@ -99,7 +99,8 @@ class Clause:
     def _bytes(self, node: exp.HexString) -> Value:
         if len(node.this) % 2:
             raise unsupported("an odd number of hexadecimal digits")
-        return Value(f"unhex('{bytes.fromhex(node.this).hex()}')", Kind.BINARY)
+        content = bytes.fromhex(node.this)
+        return Value(f"unhex('{content.hex()}')", Kind.BINARY, literal=content)
 
     def _introduced(self, node: exp.Introducer) -> Value:
         value = self.value(node.expression)
@@ -169,6 +170,8 @@ class Clause:
             return casts.typed_literal(*self._values(nodes))
         if name in self.statement.context.functions and not nodes:
             return literals.of(self.statement.context.functions[name], clock.zone)
+        if name == "unix_timestamp":
+            return functions.call(name, CLOCK_FUNCTIONS[name], clock, *map(self._folded, nodes))
         if name in CLOCK_FUNCTIONS:
             return functions.call(name, CLOCK_FUNCTIONS[name], clock, *self._values(nodes))
         if name not in functions.FUNCTIONS:
@@ -178,6 +181,15 @@ class Clause:
         if is_recoded and not (result.ignores_case or _is_never_compared(node)):
             raise unsupported("a cast to a character set here", "add COLLATE utf8mb4_bin")
         return result
+
+    def _folded(self, node: exp.Expr) -> Value:
+        """Compute a text of literals, as MySQL does to count its digits of a second."""
+        value = self.value(node)
+        has_clock = any(it.name.lower() in CLOCK_FUNCTIONS for it in node.find_all(exp.Anonymous))
+        if value.kind is not Kind.TEXT or not value.is_constant or value.moment or has_clock:
+            return value
+        zone = self.statement.clock.zone
+        return literals.of(zone.evaluate(value.sql), zone)
 
     def _aggregate(self, node: exp.Anonymous, over: str) -> Value:
         name = node.name.lower()

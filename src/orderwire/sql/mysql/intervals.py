@@ -110,7 +110,7 @@ def shifted(operator: str, start: Value, amount: Value, unit: Value = _DAYS) -> 
         return Value(spelled(day), Kind.TEXT, moment=day)
     result = result._replace(scale=6)
     text = f"replace({spelled(result)}, '.000000', '')"
-    if has_days and start.moment is None:  # it has a time of day only if the argument has one
+    if has_days and start.literal is None:  # it has a time of day only if the argument has one
         text = f"left({text}, if(length({start.sql}) > 10, 26, 10))"
     return Value(text, Kind.TEXT, moment=result)
 

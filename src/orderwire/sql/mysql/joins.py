@@ -104,8 +104,8 @@ class Joins:
         if node.alias_column_names:
             raise SqlError("only a subquery's alias can name columns")
         name = ".".join(each.name for each in node.parts)
-        if relation := self._outside.defined.get(name):
-            return Derived(node.alias_or_name, alias, relation)
+        if defined := self._outside.defined.get(name):
+            return Derived(node.alias_or_name, alias, defined)
         tables = statement.context.tables
         return Stored(node.alias or unqualified(name), alias, name, tables, statement.clock.zone)
 

@@ -19,6 +19,7 @@ _MOMENT = re.compile(
     r"(?:[ T](\d\d?):(\d\d?)(?::(\d\d?)(?:\.(\d{1,6}))?(?:Z|([+-](?:0\d|1[0-3]):[0-5]\d))?)?)?",
     re.ASCII,
 )
+_COMPACT_MOMENT = re.compile(r"\A([1-9]\d{3})(\d\d)(\d\d)(\d\d)(\d\d)(\d\d)\Z", re.ASCII)
 _TIME = re.compile(r"(-?)(\d{1,3}):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,6}))?)?", re.ASCII)
 
 
@@ -73,7 +74,8 @@ def day(value: datetime) -> Value:
 
 def _calendar(content: str, zone: Zone) -> Value | None:
     """Read the spellings of ISO 8601. MySQL ignores a Z, and guesses at other spellings."""
-    if not (found := _MOMENT.fullmatch(content)) or found[8] == "-00:00":
+    extended = _COMPACT_MOMENT.sub(r"\1-\2-\3 \4:\5:\6", content)
+    if not (found := _MOMENT.fullmatch(extended)) or found[8] == "-00:00":
         return None
     fraction = found[7] or ""
     year, month, date, hour, minute, second = (int(each or 0) for each in found.groups()[:6])

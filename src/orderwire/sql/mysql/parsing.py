@@ -8,11 +8,10 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any, ClassVar
 
-from sqlglot import exp
+from sqlglot import TokenType, exp
 from sqlglot.dialects.mysql import MySQL
 from sqlglot.errors import ParseError, SqlglotError
 from sqlglot.parsers.mysql import MySQLParser
-from sqlglot.tokens import TokenType
 
 from orderwire.sql import dialect
 from orderwire.sql.errors import SqlError

@@ -165,7 +165,7 @@ def _exists(clause: "Clause", node: exp.Exists) -> Value:
 
 def each_equal(subject: Value, options: Sequence[Value]) -> list[Value]:
     """Return the tests of `CASE subject WHEN`, for which all values get one type."""
-    first, *others = comparisons.comparable([subject, *options], in_order=False)
+    first, *others = comparisons.listed([subject, *options])
     return [condition(f"{first} = {each}") for each in others]
 
 

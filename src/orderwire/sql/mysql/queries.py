@@ -1,5 +1,7 @@
 """Translates a query: its WITH clauses, its set operations and its LIMIT."""
 
+from collections.abc import Sequence
+
 from sqlglot import exp
 
 from orderwire.sql.errors import SqlError
@@ -11,7 +13,7 @@ from orderwire.sql.mysql.parsing import only, spelling, unwrapped
 from orderwire.sql.mysql.scopes import Outside
 from orderwire.sql.mysql.selects import Select, distinct_on, selected
 from orderwire.sql.mysql.sources import Relation
-from orderwire.sql.mysql.values import Kind, Value, failure, unsupported
+from orderwire.sql.mysql.values import Kind, Value, unsupported
 from orderwire.sql.mysql.windows import descends
 
 _MODIFIERS = ("with_", "order", "limit", "offset")
@@ -118,7 +120,7 @@ def _combined(node: exp.SetOperation, outside: Outside) -> Relation:
         raise SqlError(f"the queries of {node.key.upper()} select different numbers of columns")
     aliases = [outside.statement.alias() for _ in relations]
     columns = (each.columns(alias) for each, alias in zip(relations, aliases, strict=True))
-    rows = list(zip(*(unified(each) for each in zip(*columns, strict=True)), strict=True))
+    rows = list(zip(*map(_united, zip(*columns, strict=True)), strict=True))
     tables = [f"({each.sql}) AS {alias}" for each, alias in zip(relations, aliases, strict=True)]
     values = [each._replace(has_mixed_scales=False) for each in rows[0]]
     first = relations[0]._replace(values=values)
@@ -184,7 +186,8 @@ def _recursion(
     columns = ", ".join(
         f"CAST({alias}.c{at} AS {each.kind.value}) AS c{at}" for at, each in enumerate(start.values)
     )
-    endless = failure(f"a recursion has more than {_RECURSION_MAX:,} steps")
+    # Unlike a `failure`, this is volatile, so DuckDB computes the column although it is not used.
+    endless = f"error('a recursion has more than {_RECURSION_MAX:,} steps')"
     depth = f"(SELECT max(depth) + 1 FROM {name})"
     counted = f"CASE WHEN {depth} >= {_RECURSION_MAX} THEN {endless} ELSE {depth} END"
     sql = (
@@ -192,3 +195,9 @@ def _recursion(
         f"SELECT {columns}, {counted} FROM ({following.sql}) AS {alias}"
     )
     return start._replace(sql=sql)
+
+
+def _united(alternatives: Sequence[Value]) -> list[Value]:
+    if {Kind.DECIMAL, Kind.TEXT} <= {each.kind for each in alternatives}:
+        raise unsupported("a column of both decimals and texts", "CAST them to one type")
+    return unified(alternatives)

@@ -156,6 +156,8 @@ class Select:
             value = clause.whole(node) if at is None else self._values[at]
             if is_distinct:
                 self._check_selected(node, value)
+            if value.instant and (is_distinct or self._groups):  # by local time, as it is grouped
+                value = Value(equality_key(value), value.kind)
             elif value.in_file:
                 value = Value(value.in_file, value.kind)
             if not value.is_constant:

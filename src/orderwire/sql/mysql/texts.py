@@ -82,13 +82,13 @@ def _cased(function: str, value: Value) -> Value:
 
 def _trim(side: Value, what: Value, value: Value) -> Value:
     """Unlike in DuckDB, `what` is removed as a whole."""
-    sql = as_text(value)
-    run = f"'(?:' || regexp_escape({as_text(what)}) || ')+'"
+    template = "$0"
+    run = "'(?:' || regexp_escape($1) || ')+'"
     if side.literal != "TRAILING":
-        sql = f"regexp_replace({sql}, '^' || {run}, '')"
+        template = f"regexp_replace({template}, '^' || {run}, '')"
     if side.literal != "LEADING":
-        sql = f"regexp_replace({sql}, {run} || '$', '')"
-    return _text(sql, value)
+        template = f"regexp_replace({template}, {run} || '$', '')"
+    return _text(_strict(template, as_text(value), as_text(what)), value)
 
 
 def _without_spaces(function: str, value: Value) -> Value:

@@ -133,8 +133,17 @@ def condition(test: str, bounds: Sequence[Bound] = ()) -> Value:
 
 
 def failure(message: str) -> str:
-    """Return an expression that ends the query if a row reaches it."""
-    return f"error({literal(message)})"
+    """Return an expression of any type that ends the query if a row reaches it.
+
+    DuckDB's `error` is volatile, so a window could not be ordered by an expression that has it.
+    """
+    return f"(CASE WHEN CAST({literal(message)} AS BOOLEAN) THEN NULL END)"
+
+
+def failure_message(error: str) -> str | None:
+    """Return the message of a `failure`, if that has caused DuckDB's error."""
+    found = re.search("Could not convert string '(.*)' to BOOL", error)
+    return found[1] if found else None
 
 
 def fill(template: str, *arguments: str) -> str:
@@ -150,7 +159,7 @@ def fill(template: str, *arguments: str) -> str:
     ):
         return "(" + _PLACE.sub(lambda found: arguments[int(found[1])], template) + ")"
     fields = ", ".join(f"a{at} := {each}" for at, each in enumerate(arguments))
-    body = _PLACE.sub(r"v.a\1", template)
+    body = _PLACE.sub(r"v['a\1']", template)  # in HAVING, DuckDB takes `v.a0` for a column
     return f"(list_transform([struct_pack({fields})], lambda v: {body})[1])"
 
 

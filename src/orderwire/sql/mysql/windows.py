@@ -75,11 +75,14 @@ def over(window: exp.Window, named: Mapping[str, exp.Window], translate: Transla
     if any(each.is_int for each in (*partition, *(item.this for item in items))):
         raise SqlError("a window cannot refer to a column by its position; repeat the expression")
     keys = [translate(each.this) for each in items]
+    groups = [translate(each) for each in partition]
+    if any(each.kind is Kind.TIME for each in (*groups, *keys)):  # MySQL keeps their nulls apart
+        raise unsupported("a time of day as a window's key", "use TIME_TO_SEC")
     frame = ""
     if parts["spec"]:
         frame, keys = _frame(parts["spec"], keys, translate)
     clauses = {
-        "PARTITION BY": [order_key(translate(each)) for each in partition],
+        "PARTITION BY": [order_key(each) for each in groups],
         "ORDER BY": [
             ordered(key, descends=descends(item)) for key, item in zip(keys, items, strict=True)
         ],
