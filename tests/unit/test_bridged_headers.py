@@ -26,6 +26,7 @@ TELLTALE = re.compile(
 ALLOWED = {
     "bags/layout.py": {"ros2"},  # an MCAP profile
     "bags/recorder.py": {"ros2"},
+    "doctor/dds.py": {"dds"},  # the name of a check
     "kernel/extras.py": {"dds", "mqtt", "ros2"},  # the package's extras
     "persistence/node_graph.py": {"dds-graph"},  # formats that any adapter may write
     "persistence/records.py": {"dds-type"},

@@ -50,6 +50,8 @@ def test_tasks_need_no_other_library():
     graph = grimp.build_graph("orderwire", include_external_packages=True, cache_dir=None)
     graph.remove_import(importer="orderwire", imported="orderwire.participant")  # lazy
     graph.remove_module("orderwire.pipeline.log.java_settings")  # key stores: on the driver
+    storage = "orderwire.pipeline.storage"  # only the driver checks the files that tasks report
+    graph.remove_import(importer=f"{storage}.lake_files", imported=f"{storage}.objects")
     # Their libraries are sent when a schema needs them.
     for encoding in ("avro", "cdr_bulk", "protobuf"):
         graph.remove_module(f"orderwire.pipeline.decoding.encodings.{encoding}")
