@@ -2,7 +2,7 @@
 
 import logging
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 
@@ -22,7 +22,7 @@ from orderwire.sql.errors import Code, OutOfMemoryError, SqlError
 from orderwire.sql.mysql.context import Context
 from orderwire.sql.mysql.translation import translate
 from orderwire.sql.mysql.values import failure_message
-from orderwire.sql.text_rows import TextRows
+from orderwire.sql.text_rows import Batch, TextRows
 
 _LOG = logging.getLogger(__name__)
 _UNREADABLE = "the query cannot read a table or store its result; the log has the cause"
@@ -82,7 +82,7 @@ class _Tables:
         return f"(SELECT {columns} FROM {self._reading.register(rows)})"
 
     def evaluate(self, sql: str) -> object:
-        return self._reading.execute(f"SELECT {sql}").read_all()[0][0].as_py()
+        return self._reading.values([sql])[0]
 
 
 class _Job:
@@ -110,7 +110,7 @@ class _Job:
         now = datetime.now(UTC)
         context = Context(tables, query.time_zone, now, given.variable, given.functions)
         text, columns = translate(given.tokens, context)
-        batches = _first(reading.execute(text), query.first_rows)
+        batches = _first(reading.rows(text), query.first_rows)
         return TextRows.stored(columns, batches, query.limits.rows, query.limits.mib << 20)
 
     def _explained(self, error: Exception) -> SqlError | None:
@@ -144,9 +144,9 @@ class _Job:
         return False
 
 
-def _first(batches: pa.RecordBatchReader, count: int | None) -> Iterator[pa.RecordBatch]:
+def _first(batches: Iterable[Batch], count: int | None) -> Iterator[Batch]:
     for batch in batches:
         if count is not None and (count := count - len(batch)) <= 0:
-            yield batch.slice(0, len(batch) + count)
+            yield batch[: len(batch) + count]
             return
         yield batch

@@ -1,10 +1,12 @@
 """A complete result whose values are already spelled as in MySQL's text protocol."""
 
+import math
 import re
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
-from typing import Self
+from decimal import Decimal
+from typing import Any, Self
 
 import msgspec
 import pyarrow as pa
@@ -13,10 +15,11 @@ from orderwire.pipeline.queries.rows import Columns, Json, ResultTooLargeError, 
 
 _IN_MEMORY_BYTES = 256 << 10
 """A larger result waits for its client in a temporary file."""
-_BATCH_ROWS = 4_096
 _NUMERIC = re.compile(r"boolean|\w*int|float|double|decimal.*")
 _JSON_NUMBER = re.compile(rb"-?(0|[1-9]\d*)(\.\d+)?(e[-+]?\d+)?")
 _NESTED = ("array", "json", "map", "struct", "variant")
+Batch = Sequence[tuple[Any, ...]]
+"""Rows with floats in the floating-point columns, and texts or bytes in the others."""
 
 
 class TextRows(Rows):
@@ -24,7 +27,7 @@ class TextRows(Rows):
 
     @classmethod
     def stored(
-        cls, columns: Columns, batches: Iterable[pa.RecordBatch], rows_max: int, bytes_max: int
+        cls, columns: Columns, batches: Iterable[Batch], rows_max: int, bytes_max: int
     ) -> Self:
         """Read all batches. Raises ResultTooLargeError."""
         schema = _schema(columns)
@@ -34,11 +37,14 @@ class TextRows(Rows):
             for batch in batches:
                 if (rows := rows + len(batch)) > rows_max:
                     raise ResultTooLargeError("rows")
-                texts = pa.record_batch([each.cast(pa.binary()) for each in batch.columns], schema)
+                arrays = [
+                    _as_texts([row[at] for row in batch], kind)
+                    for at, (_, kind) in enumerate(columns)
+                ]
+                texts = pa.record_batch(arrays, schema)
                 if file.tell() + texts.nbytes > bytes_max:
                     raise ResultTooLargeError("bytes")
-                for start in range(0, len(texts), _BATCH_ROWS):
-                    file.write(texts.slice(start, _BATCH_ROWS).serialize())
+                file.write(texts.serialize())
             file.seek(0)
             stack.pop_all()
         return cls(columns, file)
@@ -60,6 +66,22 @@ class TextRows(Rows):
 
 def _schema(columns: Columns) -> pa.Schema:
     return pa.schema([(name, pa.binary()) for name, _ in columns])
+
+
+def _as_texts(values: list[Any], kind: str) -> pa.Array:
+    if kind in ("float", "double"):
+        values = [None if each is None else _spelled(each) for each in values]
+    return pa.array(values, pa.binary())
+
+
+def _spelled(number: float) -> str:
+    """Spell a double as MySQL does. In SQL, that would take a fifth of a small query's time."""
+    size = abs(number)
+    if 1e-4 <= size < 1e15 or not size:
+        return repr(number).removesuffix(".0")
+    digits = Decimal(repr(number)).normalize()
+    is_plain = not math.isfinite(size) or (size >= 1e-15 and not size.is_integer())
+    return f"{digits:f}" if is_plain else f"{digits:e}".replace("+", "")
 
 
 def _as_json(text: bytes | None, kind: str) -> bytes:

@@ -285,6 +285,14 @@ def test_errors_keep_their_class_within_a_result_and_a_statement_can_be_ended(re
     reading.interrupt()
 
 
+def test_large_values_arrive_in_small_batches(reader):
+    growing = "SELECT repeat('a', if(range < 10000, 1, 300000)) FROM range(10100)"
+    with reader.reading() as reading:
+        sizes = [sum(len(text) for (text,) in batch) for batch in reading.rows(growing)]
+    assert sum(sizes) == 10_000 + 100 * 300_000
+    assert max(sizes) < 3 * database.BATCH_BYTES
+
+
 def test_footers_do_not_accumulate(lake, reader, monkeypatch):
     monkeypatch.setattr(database, "FOOTER_CHUNKS_MAX", 5)
     used = []

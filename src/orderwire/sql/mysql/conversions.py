@@ -156,7 +156,7 @@ def as_text(value: Value) -> str:
 
 
 def spelled(value: Value) -> str:
-    """Return a value as MySQL's text protocol has it, except that a FLOAT keeps all digits."""
+    """Return any value but a FLOAT as MySQL's text protocol has it."""
     match value.kind:
         case Kind.TEXT | Kind.BINARY:
             return value.sql
@@ -164,8 +164,6 @@ def spelled(value: Value) -> str:
             return decimals.spelled(value)
         case Kind.DOUBLE:
             return fill(_TEXT_OF_DOUBLE, value.sql)
-        case Kind.FLOAT:
-            return fill(_TEXT_OF_DOUBLE, f"CAST(CAST({value.sql} AS VARCHAR) AS DOUBLE)")
         case Kind.DATETIME:
             whole = f"strftime({value.sql}, '%Y-%m-%d %H:%M:%S{'.%f' if value.scale else ''}')"
             return f"left({whole}, {20 + value.scale})" if 0 < value.scale < 6 else whole

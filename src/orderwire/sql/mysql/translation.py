@@ -34,11 +34,16 @@ def translate(tokens: Sequence[Token], context: Context) -> Translation:
     except RecursionError:
         raise SqlError("the query is too deeply nested; move a part into a WITH clause") from None
     alias = statement.alias()
-    texts = ", ".join(
-        f"{spelled(each)} AS c{at}" for at, each in enumerate(relation.columns(alias))
-    )
+    texts = ", ".join(f"{_shown(each)} AS c{at}" for at, each in enumerate(relation.columns(alias)))
     columns = list(zip(relation.names, map(_type, relation.values), strict=True))
     return Translation(f"SELECT {texts} FROM ({relation.sql}) AS {alias}", columns)
+
+
+def _shown(value: Value) -> str:
+    """Return a column of `text_rows.Batch`. A FLOAT keeps the digits that identify it."""
+    if value.kind is Kind.FLOAT:
+        return f"CAST(CAST({value.sql} AS VARCHAR) AS DOUBLE)"
+    return f"CAST({value.sql} AS DOUBLE)" if value.kind is Kind.DOUBLE else spelled(value)
 
 
 def _type(value: Value) -> str:

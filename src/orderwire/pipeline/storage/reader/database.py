@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Lock
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import duckdb
 import pyarrow as pa
@@ -27,6 +27,9 @@ MEMORY_MIB = 1_024
 """For all running statements. One that needs more fails, because nothing is spilled to disk."""
 THREADS_MAX = 4
 BATCH_ROWS = 8_192
+BATCH_BYTES = 4 << 20
+_FETCHED_ROWS = 16
+"""Each row may have a camera's frame."""
 FOOTER_CHUNKS_MAX = 50_000
 """DuckDB keeps the footers that it has read, with under 1 kB per column of a row group."""
 SUMMARY_S = 1.0
@@ -263,9 +266,7 @@ class Reading:
         shared = self._reader.constants
         known = {text: shared[text] for text in constants if text in shared}
         if missing := [text for text in constants if text not in known]:
-            with self._explained():
-                (row,) = self._run(f"SELECT {', '.join(missing)}").fetchall()
-            known.update(zip(missing, row, strict=True))
+            known.update(zip(missing, self.values(missing), strict=True))
             kept = shared if len(shared) < CONSTANTS_MAX else {}
             small = {text: it for text, it in known.items() if len(f"{text}{it}") <= _CONSTANT_SIZE}
             self._reader.constants = kept | small
@@ -282,13 +283,36 @@ class Reading:
     def execute(self, sql: str) -> pa.RecordBatchReader:
         """Start a single query. Its result ends with the next use of this reading."""
         with self._explained():
-            stream = self._result = self._run(sql).to_arrow_reader(BATCH_ROWS)
+            # After `execute`, DuckDB would hold all rows for Arrow, outside the limit on memory.
+            relation = self._cursor.sql(self._checked(sql))
+            stream = self._result = relation.to_arrow_reader(BATCH_ROWS)
 
         def batches() -> Iterator[pa.RecordBatch]:
             with self._explained():
                 yield from stream
 
         return pa.RecordBatchReader.from_batches(stream.schema, batches())
+
+    def rows(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+        """Like `execute`, with Python's values. It plans only once, which suits a small query."""
+        batch: list[tuple[Any, ...]] = []
+        size = 0
+        with self._explained():
+            result = self._cursor.execute(self._checked(sql))
+            while rows := result.fetchmany(_FETCHED_ROWS):
+                batch += rows
+                size += sum(len(it) for row in rows for it in row if isinstance(it, (str, bytes)))
+                if len(batch) >= BATCH_ROWS or size >= BATCH_BYTES:
+                    yield batch
+                    batch = []
+                    size = 0
+        if batch:
+            yield batch
+
+    def values(self, constants: Sequence[str]) -> tuple[object, ...]:
+        """Return the values of expressions."""
+        ((row,),) = self.rows(f"SELECT {', '.join(constants)}")
+        return row
 
     def interrupt(self) -> None:
         """End the statement. Repeat the call, because DuckDB misses it just before a query."""
@@ -305,15 +329,14 @@ class Reading:
             self._result.close()
             self._result = None
 
-    def _run(self, sql: str) -> duckdb.DuckDBPyRelation:
+    def _checked(self, sql: str) -> duckdb.Statement:
         self._check()
         self._end_result()
         statements = self._cursor.extract_statements(sql)
         # DuckDB would let other statements write into the lake's folder.
         if [each.type for each in statements] != [duckdb.StatementType.SELECT]:
             raise duckdb.PermissionException("the reader runs only a single SELECT")
-        # `execute` would hold a whole result for Arrow, outside the limit on memory.
-        return self._cursor.sql(statements[0])
+        return statements[0]
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
