@@ -118,22 +118,28 @@ def point(time_ns, topic, payload):
     return f"plant,topic={topic} {fields} {time_ns // 1_000}"
 
 
-def influx_bytes(stack, folder, periods):
-    def is_compacted():
-        is_flushed = not any(each.stat().st_size for each in folder.glob("wal/**/*.wal"))
-        shards = [each.parent for each in folder.glob("data/**/*.tsm*")]
-        return is_flushed and len(shards) == len(set(shards))
-
+def start_influx(stack, folder):
     settings = folder / "influxdb.conf"
     settings.write_text(INFLUX_SETTINGS.format(folder=folder, address=INFLUX))
     server = subprocess.Popen(["influxd", "-config", settings], stderr=subprocess.DEVNULL)
     stack.callback(footprint.stop, server)
     until(lambda: not subprocess.call(["curl", "-sf", f"{INFLUX}/ping"]), "InfluxDB is not ready")
     influx("query", q="CREATE DATABASE plant")
+    return server
+
+
+def is_compacted(folder):
+    is_flushed = not any(each.stat().st_size for each in folder.glob("wal/**/*.wal"))
+    shards = [each.parent for each in folder.glob("data/**/*.tsm*")]
+    return is_flushed and len(shards) == len(set(shards))
+
+
+def influx_bytes(stack, folder, periods):
+    start_influx(stack, folder)
     for at in range(0, len(periods), 25):
         lines = (point(*each) for messages in periods[at : at + 25] for each in messages)
         influx("write", "\n".join(lines).encode(), precision="u")
-    until(is_compacted, "InfluxDB has not compacted its files")
+    until(lambda: is_compacted(folder), "InfluxDB has not compacted its files")
     counted = json.loads(influx("query", q="SELECT count(*) FROM plant"))
     check_count("InfluxDB", sum(counted["results"][0]["series"][0]["values"][0][1:]), periods)
     return sum(each.stat().st_size for each in folder.glob("data/**/*.tsm"))

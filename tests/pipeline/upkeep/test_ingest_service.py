@@ -14,11 +14,8 @@ from datetime import UTC, datetime, timedelta
 from threading import Event
 from urllib.parse import parse_qsl
 
-import paho.mqtt.publish as paho
 import psutil
-import pymysql
 import pytest
-from bridge_harness.processes import Mosquitto
 from broker_harness.monitoring import Scrape, get
 from click.testing import CliRunner
 from confluent_kafka import Producer
@@ -26,10 +23,12 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness import device_payloads, gap_commands, reference_plant
 from lake_harness.inline_spark import inline_spark
 from loopback import free_members
+from plant_harness.checker import served_readings
+from plant_harness.site import GUIDE, Site, local_blocks, wait
 from polling import DEADLINE_S, NEVER_S
-from process_harness.systemd_unit import TEMPLATE, Unit, relocated
+from process_harness.systemd_unit import TEMPLATE, Unit
 from process_state import is_running
-from snippets import ROOT, section, snippets
+from snippets import ROOT, section
 from view_cluster import until
 from web_harness.console import Api
 from web_harness.prometheus import Prometheus
@@ -41,7 +40,6 @@ from orderwire.cli.main import main
 from orderwire.pipeline import Lake, Maintenance
 from orderwire.pipeline.maintenance import upkeep
 
-GUIDE = (ROOT / "docs/guides/plant.md").read_text()
 AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
 DUCKDB_QUERY = """
 import sys
@@ -57,8 +55,6 @@ query = '''
 for topic, watts in duckdb.sql(query).fetchall():
     print(topic, watts)
 """
-LAST_MESSAGE = "zigbee2mqtt/bridge/state", "online", 1, False
-"""Its acknowledgement shows that the MQTT server has the QoS 0 messages before it."""
 WATTS = "shellies/shelly1pm-0A1B2C/relay/0/power 118.25\nzigbee2mqtt/plug 26.0\n"
 
 
@@ -171,14 +167,6 @@ def test_up_refuses_a_wrong_file_before_it_starts_anything(tmp_path, text, messa
     assert not (tmp_path / "data").exists()
 
 
-def local_blocks(text, folder, addresses):
-    """Return the blocks of a text, with this folder and these addresses in place of its own."""
-    text = re.sub("/etc/prometheus|/var/backups/orderwire", "/etc/orderwire", text)
-    text = relocated(text, folder)
-    text = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: addresses.get(found[1], found[0]), text)
-    return snippets(text.replace(": 15s", ": 5s").replace('"10s"', '"200ms"'))
-
-
 def run_section(heading, folder, addresses):
     """Run the one block under a heading of the plant guide. The caller does systemd's part."""
     [block] = local_blocks(section("docs/guides/plant.md", heading), folder, addresses)
@@ -188,35 +176,8 @@ def run_section(heading, folder, addresses):
     subprocess.run(["bash", "-ec", code], check=True, timeout=DEADLINE_S)
 
 
-def wait(unit, condition):
-    until(lambda: unit.process.poll() is not None or condition())
-    assert unit.process.poll() is None
-
-
 def has_added(http, rows):
     return get(http, "/readyz")[0] == 200 and Scrape(http)("ingest_rows_total") == rows
-
-
-def publish(server, messages):
-    """Each message has a topic, a payload, a QoS and the retain flag."""
-    host, port = server.address.split(":")
-    paho.multiple(messages, host, int(port))
-
-
-def served_readings(address):
-    """Return each row's topic and `reference_plant.Row`, as a MySQL client receives them."""
-    host, port = address.split(":")
-    query = "SELECT topic, _timestamp_ms, tag, number, text, _time, quality, bytes FROM plant"
-    with pymysql.connect(host=host, port=int(port)) as client, client.cursor() as cursor:
-        cursor.execute(query)
-        stored = cursor.fetchall()
-    readings = []
-    for topic, recorded_ms, *values in stored:
-        row = reference_plant.Row(*values)
-        at = row.time.replace(tzinfo=UTC)
-        is_own = abs(at.timestamp() - recorded_ms / 1_000) > 0.002
-        readings.append((topic, row._replace(time=at if is_own else None)))
-    return readings
 
 
 def has_topics(lake, topics):
@@ -258,28 +219,21 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
     reference = list(reference_plant.messages(start=began))
     published = Counter((each.topic, row) for each in reference for row in each.rows)
     assert str(TEMPLATE.relative_to(ROOT)) in GUIDE
-    [queue] = [each.code for each in snippets(GUIDE) if each.file.startswith("/etc/mosquitto")]
     with ExitStack() as stack:
-        settings = "allow_anonymous true", f"persistence_location {tmp_path}/", queue
-        plant = Mosquitto(stack, tmp_path, *settings)
-        ports = free_members("3307", "8092", "9092", "9100", "9101") | {"1883": plant.address}
-        for each in local_blocks(GUIDE, tmp_path, ports):
-            if each.file.startswith(str(tmp_path)):
-                (tmp_path / each.file).write_text(each.code)
-        bridge, up = Unit(stack, tmp_path, "bridge"), Unit(stack, tmp_path, "up")
-        stack.callback(lambda: print(*(log.read_text() for log in up.state.glob("*/*.log"))))
-        lake, prometheus = up.state / "lake", Prometheus(stack, tmp_path / "prometheus.yml")
+        site = Site(stack, tmp_path)
+        bridge, up, ports, lake = site.bridge, site.up, site.addresses, site.lake
+        prometheus = Prometheus(stack, tmp_path / "prometheus.yml")
         wait(bridge, lambda: "connected to" in bridge.journal.read_text())
-        publish(plant, [(*each, 1, False) for each in messages])
-        publish(plant, [each[:4] for each in reference[: len(reference) // 3]])
+        site.publish([(*each, 1, False) for each in messages])
+        site.publish(reference[: len(reference) // 3])
         wait(up, lambda: "web console" in up.journal.read_text())
         log_an_old_record(ports["9092"])
         wait(up, lambda: get(ports["9100"], "/readyz")[0] == 200)
-        publish(plant, [each[:4] for each in reference[len(reference) // 3 :]] + [LAST_MESSAGE])
+        site.publish(reference[len(reference) // 3 :])
         run_section("See the history", tmp_path, ports)
         wait(up, lambda: has_topics(lake, kept | {each.topic for each in reference}))
         wait(up, lambda: has_added(ports["9100"], Lake(lake).rows("plant") + 1))  # one has expired
-        rows = served_readings(ports["3307"])
+        rows = served_readings(site)
         assert Counter(each for each in rows if each[0] not in kept) == published
         first = min(row.time for topic, row in rows if topic in kept and topic.startswith("v3/"))
         assert first.replace(microsecond=0) == began
@@ -304,7 +258,7 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         if killed:
             os.kill(int(pid), signal.SIGKILL)
             wait(up, lambda: get(ports["9100"], "/readyz")[1].startswith("ingest: "))
-            plant.publish("zigbee2mqtt/pump", lines=['{"temperature": 30}'])
+            site.mosquitto.publish("zigbee2mqtt/pump", lines=['{"temperature": 30}'])
             wait(up, lambda: has_added(ports["9100"], 1))
         assert (bridge.stop(), up.stop()) == (0, 0)
         until(lambda: not any(is_running(child.pid) for child in children))

@@ -55,12 +55,18 @@ class _Turn(NamedTuple):
 
 
 def messages(topics=2_000, rounds=3, seed=0, start=None) -> Iterator[Message]:
-    """Yield the messages of exactly this many topics, in the order of publication.
+    """Yield the messages of `in_rounds`, in the order of publication."""
+    for published in in_rounds(topics, rounds, seed, start):
+        yield from published
 
-    The devices' clocks advance by one second per round, from `start` or until now. Every seventh
+
+def in_rounds(topics=2_000, rounds=3, seed=0, start=None, period_s=1) -> list[list[Message]]:
+    """Return the messages of exactly this many topics, for each round.
+
+    The devices' clocks advance by `period_s` per round, from `start` or until now. Every seventh
     device appears in the second half. From 100 topics on, there is every kind of device.
     """
-    start = start or datetime.fromtimestamp(int(time.time()) - rounds, UTC)
+    start = start or datetime.fromtimestamp(int(time.time()) - rounds * period_s, UTC)
     random, seen = Random(seed), set()
     by_round = [[] for _ in range(rounds)]
     for device, kind in zip(count(), cycle(KINDS)):
@@ -68,15 +74,15 @@ def messages(topics=2_000, rounds=3, seed=0, start=None) -> Iterator[Message]:
         qos = 0 if kind is _sparkplug else random.randrange(2)
         retain = kind is not _sparkplug and random.random() < 0.2
         for number in range(first, rounds):
-            turn = _Turn(device, number - first, start + timedelta(seconds=number), random)
+            at = start + timedelta(seconds=number * period_s)
+            turn = _Turn(device, number - first, at, random)
             for topic, payload, rows in kind(turn):
                 if topic in seen or len(seen) < topics:
                     seen.add(topic)
                     by_round[number].append(Message(topic, _encoded(payload), qos, retain, rows))
         if len(seen) == topics:
             break
-    for published in by_round:
-        yield from published
+    return by_round
 
 
 def _encoded(payload):

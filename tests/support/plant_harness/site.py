@@ -1,0 +1,97 @@
+"""Mosquitto and the two services of the plant guide, with the guide's own files. Needs root."""
+
+import re
+import shutil
+from pathlib import Path
+
+import psutil
+import pymysql
+from bridge_harness.processes import Mosquitto
+from broker_harness.monitoring import get
+from loopback import free_members
+from paho.mqtt.client import CallbackAPIVersion, Client
+from polling import DEADLINE_S, Poller
+from process_harness.systemd_unit import Unit, relocated
+from snippets import ROOT, snippets
+
+GUIDE = (ROOT / "docs/guides/plant.md").read_text()
+_LAST_MESSAGE = "zigbee2mqtt/bridge/state", "online", 1, False
+"""Its acknowledgement shows that the MQTT server has the QoS 0 messages before it."""
+until = Poller(interval_s=0.1).blocking
+
+
+def local_blocks(text, folder, addresses, hurried=True):
+    """Return the blocks of a text, with this folder and these addresses in place of its own."""
+    text = re.sub("/etc/prometheus|/var/backups/orderwire", "/etc/orderwire", text)
+    text = relocated(text, folder)
+    text = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: addresses.get(found[1], found[0]), text)
+    return snippets(text.replace(": 15s", ": 5s").replace('"10s"', '"200ms"') if hurried else text)
+
+
+def wait(unit, condition):
+    until(lambda: unit.process.poll() is not None or condition())
+    assert unit.process.poll() is None
+
+
+def connect(address):
+    """Connect to a SQL port with the settings of Grafana's driver."""
+    host, port = address.split(":")
+    options = {"user": "grafana", "database": "lake", "collation": "utf8mb4_unicode_ci"}
+    return pymysql.connect(host=host, port=int(port), ssl_disabled=True, autocommit=None, **options)
+
+
+class Site:
+    """`addresses` replaces each port of the guide. `hurried` shortens the ingest's trigger."""
+
+    def __init__(self, stack, folder, hurried=True):
+        self._stack, self.folder = stack, folder
+        [queue] = [each.code for each in snippets(GUIDE) if each.file.startswith("/etc/mosquitto")]
+        settings = "allow_anonymous true", f"persistence_location {folder}/", queue
+        self.mosquitto = Mosquitto(stack, folder, *settings)
+        self.addresses = free_members("3307", "8092", "9092", "9100", "9101")
+        self.addresses["1883"] = self.mosquitto.address
+        for each in local_blocks(GUIDE, folder, self.addresses, hurried):
+            if each.file.startswith(str(folder)):
+                Path(each.file).write_text(each.code)
+        self.bridge = Unit(stack, folder, "bridge")
+        self.start_up()
+        self.lake = self.up.state / "lake"
+        stack.callback(lambda: print(*(log.read_text() for log in self.up.state.glob("*/*.log"))))
+
+    def start_up(self):
+        self.up = Unit(self._stack, self.folder, "up")
+
+    def is_ready(self, service):
+        return get(self.addresses[{"up": "9100", "bridge": "9101"}[service]], "/readyz")[0] == 200
+
+    def wait_until_ready(self):
+        wait(self.bridge, lambda: self.is_ready("bridge"))
+        wait(self.up, lambda: self.is_ready("up"))
+
+    def children(self):
+        """Return the newest process of each service that `up` runs, by its name."""
+        started = re.findall(r"INFO (\S+) .* \(pid (\d+)\)", self.up.journal.read_text())
+        return {name: psutil.Process(int(pid)) for name, pid in dict(started).items()}
+
+    def connect(self):
+        return connect(self.addresses["3307"])
+
+    def publish(self, messages):
+        """Each message begins with a topic, a payload, a QoS and the retain flag."""
+        client = Client(CallbackAPIVersion.VERSION2)
+        client.max_inflight_messages_set(0)  # a limit would let QoS 0 overtake QoS 1
+        client.connect("127.0.0.1", self.mosquitto.port)
+        client.loop_start()
+        try:
+            Poller().blocking(client.is_connected)
+            sent = [client.publish(*each[:4]) for each in (*messages, _LAST_MESSAGE)]
+            sent[-1].wait_for_publish(DEADLINE_S)
+            assert sent[-1].is_published()
+        finally:
+            client.disconnect()
+            client.loop_stop()
+
+    def clean_temporary_folders(self):
+        """Remove everything, whatever its age and its locks."""
+        for path in [*self.folder.glob("*-tmp/*")]:
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
