@@ -27,7 +27,7 @@ from orderwire.sql.text_rows import Batch, TextRows
 _LOG = logging.getLogger(__name__)
 _UNREADABLE = "the query cannot read a table or store its result; the log has the cause"
 _ONLY_WORDS = re.compile(r"[A-Za-z ,]+[.!]?")
-_MISTAKES = {
+_MISTAKES: dict[type[Exception], str] = {
     duckdb.BinderException: "this combination of values or clauses is not supported",
     duckdb.ConversionException: "a value cannot be converted to the type that the query needs",
     duckdb.OutOfRangeException: "a value is out of range",

@@ -3,7 +3,7 @@
 import math
 import os
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Lock
@@ -108,7 +108,7 @@ class Reader:
     def __init__(self, lake: Catalog, memory_mib: int | None = None) -> None:
         self.lake = lake
         self.summaries = Summaries()
-        self.constants: Mapping[str, object] = {}
+        self.constants: dict[str, object] = {}
         self._memory_mib = memory_mib or MEMORY_MIB
         self._database: _Database | None = None
         self._versions: dict[str, Version] = {}

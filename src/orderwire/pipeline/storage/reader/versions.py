@@ -186,7 +186,7 @@ class Version:
     ) -> str:
         """Return a query of the rows in these files. `register` names a table for it."""
         stored = {}
-        filters = []
+        filters: list[str] = []
         results = []
         for at, name in enumerate(scan.columns):
             field = pa.field(name, pa.null()) if name == PLACE else self.schema.field(name)
