@@ -48,7 +48,7 @@ _LEAVES = {  # the columns and the literals of each kind
         "at at wall day stamp",
         """DATE '2024-02-29' | TIMESTAMP '2026-10-25 02:30:00' | TIMESTAMP '2026-03-29 02:30:00.25'
         '2026-01-31' | '2026-10-25 02:59:59.9999995' | '2026-03-08T02:30:00' | NOW() | CURDATE()
-        '20261025023000' | DATE_FORMAT(wall, '%Y%m%d%H%i%s')""",
+        '20261025023000' | DATE_FORMAT(NOW(), '%Y-%m-25') | DATE_FORMAT(wall, '%Y%m%d%H%i%s')""",
     ),
     "c": ("", "TIME '12:30:45' | TIME '-25:00:00.5' | '08:15:00' | '2:30' | TIME(wall)"),
     "j": (

@@ -81,6 +81,13 @@ class Clause:
         self._variables += 1
         return self.statement.query(node, Outside(self.statement, self._defined, self._column))
 
+    def folded(self, value: Value) -> Value:
+        """Turn a constant text into a literal, so that it is known whether it spells a time."""
+        if value.kind is not Kind.TEXT or not value.is_constant or value.moment or value.literal:
+            return value
+        zone = self.statement.clock.zone
+        return literals.of(zone.evaluate(value.sql), zone)
+
     def _values(self, nodes: Sequence[exp.Expr]) -> list[Value]:
         return [self.value(each) for each in nodes]
 
@@ -171,7 +178,7 @@ class Clause:
         if name in self.statement.context.functions and not nodes:
             return literals.of(self.statement.context.functions[name], clock.zone)
         if name == "unix_timestamp":
-            return functions.call(name, CLOCK_FUNCTIONS[name], clock, *map(self._folded, nodes))
+            return functions.call(name, CLOCK_FUNCTIONS[name], clock, *map(self._seconds_of, nodes))
         if name in CLOCK_FUNCTIONS:
             return functions.call(name, CLOCK_FUNCTIONS[name], clock, *self._values(nodes))
         if name not in functions.FUNCTIONS:
@@ -182,14 +189,10 @@ class Clause:
             raise unsupported("a cast to a character set here", "add COLLATE utf8mb4_bin")
         return result
 
-    def _folded(self, node: exp.Expr) -> Value:
-        """Compute a text of literals, as MySQL does to count its digits of a second."""
-        value = self.value(node)
+    def _seconds_of(self, node: exp.Expr) -> Value:
+        """Translate the argument of UNIX_TIMESTAMP. MySQL counts the digits of a fixed text."""
         has_clock = any(it.name.lower() in CLOCK_FUNCTIONS for it in node.find_all(exp.Anonymous))
-        if value.kind is not Kind.TEXT or not value.is_constant or value.moment or has_clock:
-            return value
-        zone = self.statement.clock.zone
-        return literals.of(zone.evaluate(value.sql), zone)
+        return self.value(node) if has_clock else self.folded(self.value(node))
 
     def _aggregate(self, node: exp.Anonymous, over: str) -> Value:
         name = node.name.lower()

@@ -9,7 +9,7 @@ from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql import comparisons, patterns
 from orderwire.sql.mysql.conversions import as_test
 from orderwire.sql.mysql.parsing import only, spelling, unwrapped
-from orderwire.sql.mysql.values import Value, condition, unsupported
+from orderwire.sql.mysql.values import CALENDAR, Value, condition, unsupported
 
 if TYPE_CHECKING:
     from orderwire.sql.mysql.expressions import Clause
@@ -86,7 +86,14 @@ def _compared(clause: "Clause", node: exp.Binary) -> Value:
         return _quantified(clause, clause.value(node.left), quantifier, node.right.this)
     if isinstance(node.left, exp.Tuple) and isinstance(node.right, exp.Tuple) and operator == "=":
         return comparisons.rows_equal(_row(clause, node.left), _row(clause, node.right))
-    return comparisons.compare(operator, clause.value(node.left), clause.value(node.right))
+    return comparisons.compare(operator, *_folded(clause, clause.value(node.left), node.right))
+
+
+def _folded(clause: "Clause", first: Value, *others: exp.Expr) -> list[Value]:
+    """Return the operands of a comparison, in which a computed text may stand for a time."""
+    values = [first, *map(clause.value, others)]
+    has_time = any(each.kind in CALENDAR for each in values)
+    return list(map(clause.folded, values)) if has_time else values
 
 
 def _quantified(clause: "Clause", value: Value, quantifier: str, query: exp.Expr) -> Value:
@@ -134,9 +141,7 @@ def _only_filters(node: exp.Expr) -> bool:
 def _between(clause: "Clause", node: exp.Between) -> Value:
     only(node, "this", "low", "high")
     value = _subject(clause, node)
-    return comparisons.between(
-        value, clause.value(node.args["low"]), clause.value(node.args["high"])
-    )
+    return comparisons.between(*_folded(clause, value, node.args["low"], node.args["high"]))
 
 
 def _pattern(clause: "Clause", node: exp.Expr) -> Value:
