@@ -18,7 +18,7 @@ AVEVA = (
     "DateTime,TagName,Value,Quality,QualityDetail,OPCQuality\n"
     f"{FIRST},T,71.5,0,192,192\n{SECOND},T,0,1,24,24\n"
 )
-WINCC = f'"VarName";"Time";"VarValue";"Validity"\n"T";"{FIRST}";71,5;1\n"T";"{SECOND}";0;0\n'
+WINCC = f'"VarName";"TimeString";"VarValue";"Validity"\n"T";"{FIRST}";71,5;1\n"T";"{SECOND}";0;0\n'
 NIAGARA = f"Timestamp,Status,Value (°C)\n{FIRST},{{ok}} @ 10,71.5\n{SECOND},{{fault}},0\n"
 SOURCES = {
     "aveva": ("AVEVA", AVEVA, "1"),

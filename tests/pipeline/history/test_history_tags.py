@@ -39,7 +39,15 @@ LIVE = [
 
 
 @pytest.mark.parametrize(
-    "name", ["export.lp", "shell.csv", "server.csv", "server_ungrouped.csv", "annotated.csv"]
+    "name",
+    [
+        "export.lp",
+        "shell.csv",
+        "server.csv",
+        "server_ungrouped.csv",
+        "shell_ungrouped.csv",
+        "annotated.csv",
+    ],
 )
 def test_the_guide_joins_telegrafs_history_with_the_live_series(plant, name):
     (recipe,) = re.findall(
@@ -53,7 +61,7 @@ def test_the_guide_joins_telegrafs_history_with_the_live_series(plant, name):
     (live,) = row_maker(records).decode(records)
     expected = [tuple(row[column] for column in READING) for row in live.to_pylist()]
     imported = plant.rows(*READING)
-    if name == "server_ungrouped.csv":  # without groups, InfluxDB's tags look like fields
+    if "ungrouped" in name:  # without groups, InfluxDB's tags look like fields
         expected += [(topic, "host", None, "nas") for topic, _ in LIVE]
     assert sorted(imported) == sorted(expected)
 

@@ -17,7 +17,7 @@ from lake_filters import append
 from lake_harness.sql_service import fetch, serving
 from mysql_harness.server import copy_table, running_mysql
 from snippets import section, snippets
-from web_harness.lakes import tag_rows
+from web_harness.lakes import CLOCKS, tag_rows
 
 from orderwire.pipeline import Lake
 from orderwire.pipeline.storage.reader.database import Reading
@@ -240,18 +240,6 @@ def test_the_last_value_of_each_tag(run):
         ("boiler", "state", None, "idle", "replayed"),
         ("clock", "minutes", 5, None, None),
     ]
-
-
-CLOCKS = {  # each reading's time and arrival in seconds from now, and which one is the last value
-    "eight hours ahead": ([(28_800, -20), (-10, -10)], 1),
-    "ahead after a correct one": ([(-20, -20), (28_800, -10)], 0),
-    "a future that has passed": ([(-60, -28_860), (-28_000, -28_000)], 1),
-    "a second ahead": ([(-20, -20), (1, 0)], 1),
-    "a record from the future": ([(-20, -20), (28_800, 28_800)], 0),
-    "imported": ([(-20, None), (-10, None), (28_800, None)], 1),
-    "backfilled": ([(-20, -20), (-3_600, -10)], 0),
-    "always ahead": ([(28_780, -20), (28_790, -10)], 1),
-}
 
 
 @pytest.mark.parametrize("case", CLOCKS)

@@ -205,6 +205,24 @@ def test_the_account_keeps_its_losses_and_gains_none(plant, selector):
     assert {gap[:3] for gap in account()[1]} == {("lost", 1, None), ("lost", 1, "deleted")}
 
 
+@pytest.mark.parametrize("days_apart", [0, 3])
+@pytest.mark.parametrize("selector", [["--readings", "#", "a"], ["--match=tag=a"]])
+def test_a_message_keeps_its_other_tag(plant, selector, days_apart):
+    """With different days, the two readings are in different files."""
+    sent_ms = 1_600_000_000_000
+    times_ms = {"a": sent_ms - days_apart * 86_400_000, "b": sent_ms}
+    values = [{"id": tag, "v": 0, "q": True, "t": at} for tag, at in times_ms.items()]
+    bridge = Recorder(plant, shared=True)
+    bridge.write(1, value=json.dumps({"timestamp": sent_ms, "values": values}))
+    bridge.announce(1)
+    plant.ingest(payload_format="tags")
+    optimize(Lake(plant.root), "plant")
+    assert erased(plant.root, *selector) == 1
+    assert rows(plant.root, "tag") == {("b",)}
+    for recompute in False, True:
+        assert listed(combined(table_reports(Lake(plant.root), recompute=recompute))) == []
+
+
 def test_a_log_that_is_read_again_brings_no_reading_back(tmp_path):
     site = None
     for log, numbers in ("first", (1, 2, 3)), ("second", (1, 2, 3, 4)):

@@ -23,6 +23,18 @@ def times(milliseconds):
     return pa.array(milliseconds, pa.timestamp("ms", "UTC")).cast(pa.timestamp("us", "UTC"))
 
 
+CLOCKS = {  # each reading's time and arrival in seconds from now, and which one is the last value
+    "eight hours ahead": ([(28_800, -20), (-10, -10)], 1),
+    "ahead after a correct one": ([(-20, -20), (28_800, -10)], 0),
+    "a future that has passed": ([(-60, -28_860), (-28_000, -28_000)], 1),
+    "a second ahead": ([(-20, -20), (1, 0)], 1),
+    "a record from the future": ([(-20, -20), (28_800, 28_800)], 0),
+    "imported": ([(-20, None), (-10, None), (28_800, None)], 1),
+    "backfilled": ([(-20, -20), (-3_600, -10)], 0),
+    "always ahead": ([(28_780, -20), (28_790, -10)], 1),
+}
+
+
 def tag_rows(readings):
     """A reading is milliseconds, topic, tag, value and optionally quality, in the log's order."""
 

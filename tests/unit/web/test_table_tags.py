@@ -4,7 +4,7 @@ import time
 
 import pytest
 from deltalake import DeltaTable, WriterProperties, write_deltalake
-from web_harness.lakes import delete_by_vector, tag_rows, write_tags
+from web_harness.lakes import CLOCKS, delete_by_vector, tag_rows, write_tags
 
 from orderwire.pipeline.storage.reader import extremes
 from orderwire.web.tables import lakes, tags
@@ -51,6 +51,17 @@ def test_each_tag_has_its_last_reading_and_age(table):
     assert list(numbers(table, q=" STATE kÜche")) == ["Küche/a.state"]
     assert listed(table, q=".*")["total"] == 0
     assert list(numbers(table, sort="age_s", size=2, page=1)) == ["c.image", "b.n"]
+
+
+@pytest.mark.parametrize("case", CLOCKS)
+def test_a_reading_from_the_future_is_not_the_last_value(table, case):
+    now, (times, last) = int(time.time()), CLOCKS[case]
+    readings = [((now + at) * 1_000, "boiler", "bar", n) for n, (at, _) in enumerate(times)]
+    arrivals = [None if at is None else (now + at) * 1_000 for _, at in times]
+    rows = tag_rows([*readings, (now * 1_000, "boiler", "other", 9)]).drop_columns("_timestamp_ms")
+    write_deltalake(table, rows.append_column("_timestamp_ms", [[*arrivals, now * 1_000]]))
+    assert numbers(table) == {"boiler.bar": last, "boiler.other": 9}
+    assert listed(table)["rows"][0]["time_ms"] == readings[last][0]
 
 
 def test_files_are_read_once_and_the_newest_first(table, monkeypatch):

@@ -287,7 +287,8 @@ class _Erasure:
             return self.numbers.parcels()
         found = gathered(self.numbers.parcels()).numbers()
         left = {series: without(spans, kept.get(series, [])) for series, spans in found.items()}
-        return [Parcel.of(Arrivals.of({series: spans for series, spans in left.items() if spans}))]
+        whole = {series: spans for series, spans in left.items() if spans}
+        return [Parcel.of(Arrivals.of(whole))] if whole else []
 
     def prepare_account(self, erasures: Mapping[str, "_Erasure"]) -> None:
         """Keep the rows that these erasures have found from becoming gaps in this account."""

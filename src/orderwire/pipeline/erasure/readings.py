@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.pipeline.decoding.formats.tags.readings import AHEAD_MS_MAX
 from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.erasure.device import Device, Keys
 from orderwire.pipeline.erasure.values import Value
@@ -19,8 +20,6 @@ from orderwire.pipeline.maintenance.old_rows import bounds_ms
 from orderwire.pipeline.storage.masks import as_mask, where
 
 ALL_TAGS = "*"
-AHEAD_MS_MAX = 300_000
-"""A reading that is dated later than this after it was recorded is from the future."""
 EXAMPLES_MAX = 10
 _SHOWN = (TIME.name, "topic", "tag", "number", "text")
 _RECORDED = "_timestamp_ms"

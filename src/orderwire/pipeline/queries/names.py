@@ -46,6 +46,8 @@ class UnknownTableError(OptionError):
 
 def unknown_table(lake: Lake, name: str) -> UnknownTableError:
     """Return the error for a name, with similar ones."""
+    if name in _folders(lake):
+        return UnknownTableError(f"the lake has no table {name!r} yet; its first rows create it")
     similar = difflib.get_close_matches(name, _folders(lake))
     hint = f" Similar names: {', '.join(similar)}." if similar else ""
     return UnknownTableError(f"the lake has no table {name!r}.{hint} SHOW TABLES lists all")

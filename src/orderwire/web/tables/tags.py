@@ -3,24 +3,29 @@
 import time
 from collections.abc import Sequence
 
+from orderwire.kernel import NS_PER_MS
+from orderwire.pipeline.decoding.formats.tags.readings import AHEAD_MS_MAX
 from orderwire.pipeline.storage.reader.extremes import COLUMNS
 from orderwire.pipeline.storage.reader.scans import PLACE, Condition, Scan
 from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.web.polling import Row
 from orderwire.web.tables.scans import Scanner
-from orderwire.web.tables.selection import require_tags
-from orderwire.web.tables.view import TEXT_CHARACTERS_MAX, View
+from orderwire.web.tables.selection import any_of, require_tags
+from orderwire.web.tables.view import TEXT_CHARACTERS_MAX, TIME_US_MAX, View
 
 TAGS_MAX = 200_000
 """Beyond this, the topics with the most tags lose their oldest ones."""
 UPDATE_S = 1.0
 """A request starts to read no further files after this time."""
+SEARCHED_US = 31 * 86_400 * 10**6
+"""How far a tag is searched back if its newest reading is from the future."""
 _ORDERS = {
     "tag": [("topic", "ascending"), ("tag", "ascending")],
     "-tag": [("topic", "descending"), ("tag", "descending")],
     "age_s": [("micros", "descending"), ("topic", "ascending"), ("tag", "ascending")],
     "-age_s": [("micros", "ascending"), ("topic", "ascending"), ("tag", "ascending")],
 }
+_RECORDED = "_timestamp_ms"
 _NO_TIME = -(2**62)
 _MICROS = f'coalesce(epoch_us(t."_time"), {_NO_TIME})'
 
@@ -49,14 +54,39 @@ def read_tags(table: Scanner, view: View) -> Row:
     shown = entries.slice(page * view.size, view.size).to_pylist()
     values = _values(table, [each for each in shown if each["micros"] != _NO_TIME])
     values |= _values(table, [each for each in shown if each["micros"] == _NO_TIME])
+    readings = _without_future(table, [values[tuple(each.values())] for each in shown])
     return {
-        "rows": [_row(values[tuple(each.values())]) for each in shown],
+        "rows": list(map(_row, readings)),
         "total": len(entries),
         "page": page,
         "files": len(table.files),
         "unread_files": len(known.unread),
         "more": is_cut,
     }
+
+
+def _without_future(table: Scanner, readings: Sequence[Row]) -> list[Row]:
+    """Replace each reading from the future by its tag's last one that is not, if that is recent."""
+    if not (ahead := [each for each in readings if each["is_ahead"]]):
+        return list(readings)
+    since_us = min(time.time_ns() // 1_000, *(each["micros"] for each in ahead)) - SEARCHED_US
+    pairs = (
+        f't."topic" = {literal(each["topic"])} AND t."tag" = {literal(each["tag"])}'
+        for each in ahead
+    )
+    conditions = [any_of(pairs), f"NOT {_is_ahead(table)}"]
+    rows = table.rows(max(0, since_us), TIME_US_MAX, ['t."topic"', 't."tag"'], conditions)
+    entries = table.run(f"SELECT topic, tag, max(micros) AS micros FROM {rows} GROUP BY topic, tag")
+    found = {key[:2]: row for key, row in _values(table, entries.to_pylist()).items()}
+    return [found.get((each["topic"], each["tag"]), each) for each in readings]
+
+
+def _is_ahead(table: Scanner) -> str:
+    """Return whether a reading is dated well after its record, or after now."""
+    limits = [str(time.time_ns() // NS_PER_MS)]
+    if _RECORDED in table.reading.schema(table.name).names:
+        limits.append(f"t.{quoted(_RECORDED)}")
+    return f"({_MICROS} // 1000 - {AHEAD_MS_MAX} > least({', '.join(limits)}))"
 
 
 def _values(table: Scanner, entries: Sequence[Row]) -> dict[tuple[object, ...], Row]:
@@ -76,7 +106,8 @@ def _values(table: Scanner, entries: Sequence[Row]) -> dict[tuple[object, ...], 
     length = TEXT_CHARACTERS_MAX + 1
     selected = (
         f'{key} AS micros, t."number", left(t."text", {length}) AS text, '
-        f'octet_length(t."bytes") AS size_bytes, left(t."quality", {length}) AS quality'
+        f'octet_length(t."bytes") AS size_bytes, left(t."quality", {length}) AS quality, '
+        f"{_is_ahead(table)} AS is_ahead"
     )
     scan = table.scan([selected, table.position], [of_time, Condition("topic", "=", topics)])
     files = sorted(table.reading.files(scan), key=lambda file: file.written_ms)

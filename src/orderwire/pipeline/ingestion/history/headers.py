@@ -11,7 +11,7 @@ from orderwire.pipeline.ingestion.history.findings import LineError
 _DATES = ("date", "datum")
 _CLOCKS = ("time", "zeit", "uhrzeit")
 _TIMES = (
-    *("timestamp", "datetime", "sourcetimestamp", "tstamp", "zeitstempel"),
+    *("timestamp", "datetime", "sourcetimestamp", "tstamp", "timestring", "zeitstempel"),
     *_DATES,
     *_CLOCKS,
     *("ts", "tst"),
@@ -132,6 +132,9 @@ def columns_of(
         left.take_exactly("name", "tags")
         columns.measurement = 0
         columns.tag_set = 1
+    elif list(names[:2]) == ["name", "time"] and "topic" in in_topic:  # Telegraf's, without groups
+        left.take_exactly("name")
+        columns.measurement = 0
     else:
         left.take_exactly(*in_topic, *_OWN)
         _assign_usual(columns, left)

@@ -24,6 +24,8 @@ NAMED_READINGS_MAX = 200_000
 """Replaces `LEAVES_MAX` for a payload that names its readings."""
 EXPANSION_MAX = 100
 """How many times longer than a payload its tags may be together. It bounds a batch's memory."""
+AHEAD_MS_MAX = 300_000
+"""A reading that is dated later than this after it was recorded is from the future."""
 REPLAYED = "replayed"
 """The quality of a value that is older than its record, and valid only at a time of its own."""
 
