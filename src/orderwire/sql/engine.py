@@ -24,6 +24,7 @@ from orderwire.sql.dialect import Statement
 from orderwire.sql.errors import Code, OutOfMemoryError, SqlError
 from orderwire.sql.limits import (
     CANCEL_S,
+    LISTING_S,
     PROBE_S,
     PROBES_FAILED_MAX,
     UNLIMITED,
@@ -111,6 +112,8 @@ class Engine:
         """Why queries fail at present, as `failure` has found."""
         self._backend = backend
         self._control = ThreadPoolExecutor(1, "sql-control")
+        self._lister = ThreadPoolExecutor(1, "sql-lister")
+        self._had_tables = False
         self._workers = [_Worker(f"sql-{each}") for each in range(limits.queries)]
         self._idle = list(self._workers)
         self._vacancies = asyncio.Semaphore(limits.queries)
@@ -137,17 +140,30 @@ class Engine:
             outcome = "ok"
             return rows
         except TimeoutError:
-            raise SqlError(
-                f"the query exceeded the time limit of {query.limits.seconds:g} s (--max-seconds), "
-                "which includes waiting for other queries; select a shorter range",
-                Code.TIMEOUT,
-            ) from None
+            raise self._too_late(query.limits) from None
         except OrderwireError as error:
-            if getattr(error, "code", Code.FAILED) == Code.FAILED:
+            if getattr(error, "code", Code.FAILED) in (Code.FAILED, Code.UNKNOWN_TABLE):
                 self._has_failed.set()
             raise
         finally:
             self._outcomes[outcome] += 1
+
+    async def from_catalog(self, read: Callable[[Lake], _T], limits: Limits) -> _T:
+        """Read names or schemas, without a worker. Raises OrderwireError, OSError."""
+        try:
+            return await asyncio.wait_for(asyncio.to_thread(read, self.lake), limits.seconds)
+        except TimeoutError:
+            raise self._too_late(limits) from None
+
+    def _too_late(self, limits: Limits) -> SqlError:
+        self._has_failed.set()  # the lake may be the cause
+        setting = "--max-seconds" if limits == self.limits else "max_execution_time"
+        advice = "; ".join(self.unready) or "select a shorter range"
+        return SqlError(
+            f"the query exceeded the time limit of {limits.seconds:g} s ({setting}), "
+            f"which includes waiting for other queries; {advice}",
+            Code.TIMEOUT,
+        )
 
     async def _run(self, query: Query) -> Rows:
         worker = await self._acquire()
@@ -222,6 +238,7 @@ class Engine:
     async def _keep_probing(self) -> str:
         """Probe regularly, and after a query has failed. Return once the probe keeps failing."""
         failures = 0
+        self._has_failed.set()  # so that it knows at once whether the lake has tables
         while failures < PROBES_FAILED_MAX:
             await asyncio.sleep(_CHECK_S)
             if not self.unready:
@@ -229,17 +246,33 @@ class Engine:
                     await asyncio.wait_for(self._has_failed.wait(), PROBE_S)
             self._has_failed.clear()
             try:
+                await self._check_lake()
                 await self.probe()
                 failures = 0
-                await asyncio.to_thread(any, table_names(self.lake))
                 self.unready = []
             except OSError as error:  # a restart would not help
-                self.unready = [f"cannot read the lake: {error}"]
+                self._report_lake(str(error))
             except SqlError as error:
                 if error.code != Code.BUSY and not isinstance(error, OutOfMemoryError):
                     failures += 1
                     self.unready = [f"no query can run: {error}"]
         return self.unready[0]
+
+    async def _check_lake(self) -> None:
+        """Raise OSError if the lake cannot be listed, or has lost all tables, as with its mount."""
+        listing = self._lister.submit(lambda: any(table_names(self.lake)))
+        result = asyncio.wrap_future(listing)
+        if not (await asyncio.wait([result], timeout=LISTING_S))[0]:
+            self._report_lake(f"it has not responded for {LISTING_S:g} s")
+        has_tables = await result
+        if self._had_tables and not has_tables:
+            raise FileNotFoundError(f"{self.lake.root} no longer has any table")
+        self._had_tables = has_tables
+
+    def _report_lake(self, problem: str) -> None:
+        if not self.unready:
+            _LOG.error("cannot read the lake: %s", problem)
+        self.unready = [f"cannot read the lake: {problem}"]
 
     def metrics(self) -> list[Family]:
         """Return the numbers of queries."""
@@ -253,7 +286,7 @@ class Engine:
         """Give cancelled queries a moment to stop, and end the threads that are idle."""
         if self._ending:
             await asyncio.wait(list(self._ending), timeout=_CHECK_S)
-        for thread in (self._control, *(worker.thread for worker in self._workers)):
+        for thread in (self._control, self._lister, *(worker.thread for worker in self._workers)):
             thread.shutdown(wait=False)
 
 

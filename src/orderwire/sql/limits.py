@@ -21,6 +21,8 @@ CANCEL_S = 60.0
 """If a cancelled query still runs after this time, only a restart frees its core."""
 PROBE_S = 60.0
 """How often the service tries a query of its own, unless a client's query fails sooner."""
+LISTING_S = 5.0
+"""The service is not ready while it waits longer for the lake's list of tables."""
 PROBES_FAILED_MAX = 3
 """The service exits after this many of them have failed in a row."""
 

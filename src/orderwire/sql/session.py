@@ -24,7 +24,7 @@ from orderwire.sql import catalog, catalog_queries, dialect
 from orderwire.sql.dialect import Statement, Token
 from orderwire.sql.engine import Engine, Query
 from orderwire.sql.errors import SqlError
-from orderwire.sql.limits import PARSED_CHARACTERS_MAX
+from orderwire.sql.limits import PARSED_CHARACTERS_MAX, Limits
 from orderwire.sql.variables import new_variables
 
 _UTC_OFFSET = "selecttimediff(now(),utc_timestamp())"
@@ -78,9 +78,8 @@ class SqlSession(Session):  # type: ignore[misc]
                 return await self._show_statement(tokens)
             case ["describe" | "desc", _, *rest] if set(rest[::2]) <= {"."}:
                 table = "".join(each.text.strip("`") for each in tokens[1:])
-                lake = self._engine.lake
-                return _rows(await asyncio.to_thread(catalog.shown, lake, "COLUMNS", table))
-            case _ if "".join(words) == _UTC_OFFSET:
+                return _rows(await self._shown("COLUMNS", table))
+            case _ if "".join(words) == _UTC_OFFSET and not self._engine.is_mysql:
                 offset = f"{datetime.now(zone_named(self.variables['time_zone'])):%z}"
                 return Rows.of(
                     [("offset", "time")], [[f"{offset[:3].lstrip('+')}:{offset[3:]}:00"]]
@@ -137,14 +136,22 @@ class SqlSession(Session):  # type: ignore[misc]
         if any("information_schema" in each.word for each in tokens):
             tokens = await asyncio.to_thread(catalog_queries.rewritten, tokens)
         statement = Statement(tokens, self._variable, self._functions())
-        limits = self._engine.limits
-        if 0 < (milliseconds := self.variables["max_execution_time"]) < limits.seconds * 1_000:
-            limits = replace(limits, seconds=milliseconds / 1_000)
         first_rows = self.variables["sql_select_limit"]
         if first_rows is not None and (first_rows > _LIMIT_MAX or _has_limit(tokens)):
             first_rows = None
-        query = Query(statement, self.variables["time_zone"], virtual, limits, first_rows)
+        query = Query(statement, self.variables["time_zone"], virtual, self._limits(), first_rows)
         return await self._engine.run(query)
+
+    async def _shown(self, kind: str, table: str, *, full: bool = False) -> pa.Table:
+        return await self._engine.from_catalog(
+            lambda lake: catalog.shown(lake, kind, table, full=full), self._limits()
+        )
+
+    def _limits(self) -> Limits:
+        limits = self._engine.limits
+        if 0 < (milliseconds := self.variables["max_execution_time"]) < limits.seconds * 1_000:
+            return replace(limits, seconds=milliseconds / 1_000)
+        return limits
 
     async def _set(self, tokens: Sequence[Token]) -> None:
         statement = _parsed(tokens, exp.Set)
@@ -200,9 +207,7 @@ class SqlSession(Session):  # type: ignore[misc]
             values = ["" if (v := self._variable(name)) is None else str(v) for name in names]
             listed = pa.table({"Variable_name": names, "Value": values})
         else:
-            lake = self._engine.lake
-            full = bool(show.args.get("full"))
-            listed = await asyncio.to_thread(catalog.shown, lake, kind, table, full=full)
+            listed = await self._shown(kind, table, full=bool(show.args.get("full")))
         if condition := tokens[where:]:
             select = dialect.tokens("SELECT * FROM information_schema.shown")
             virtual = {"information_schema.shown": lambda: listed}

@@ -27,6 +27,18 @@ pytestmark = pytest.mark.needs("mysqld")
 seeds = pytest.mark.parametrize("seed", [0, *swept(range(1, 200))])
 STATEMENTS = 200
 TRIES = 20
+WITH_HIDDEN_DIGITS = [
+    form.format(value)
+    for value in ("AVG(tiny)", "UNIX_TIMESTAMP(MAX(at) + INTERVAL 0.6 SECOND)")
+    for form in (
+        *("{}", "-{}", "ABS({})", "10 - {}", "7 * {}", "{} / 7", "{} % 3", "GREATEST({}, 0)"),
+        *("COALESCE({}, 0)", "NULLIF({}, 0)", "IF(count(*), {}, 1.5)", "CASE WHEN 1 THEN {} END"),
+    )
+]
+CONVERSIONS = [
+    *("({}) * 1000000", "({}) / 3", "ROUND(({}) * 1e0, 5)", "ROUND({}, 8)", "TRUNCATE({}, 4)"),
+    *(f"CAST({{}} AS {each})" for each in ("SIGNED", "UNSIGNED", "DECIMAL(30, 12)", "CHAR")),
+]
 
 
 def check(outcomes, *, refused_share_max):
@@ -50,6 +62,14 @@ def test_expressions_in_other_clauses(both, seed):
     rng = Random(seed)
     chosen = [filled(rng, form, rng.randrange(2)) for form in rng.sample(ALL_FORMS, STATEMENTS)]
     check([compare(both, rng, each, using(rng, each)) for each in chosen], refused_share_max=0.5)
+
+
+@pytest.mark.parametrize("grouping", ["", "GROUP BY flag"])
+@pytest.mark.parametrize("value", WITH_HIDDEN_DIGITS)
+def test_conversions_of_values_with_hidden_digits(both, value, grouping):
+    rest = f"FROM typed WHERE id < 100 {grouping}"
+    statements = [f"SELECT {each.format(value)} AS v {rest}" for each in CONVERSIONS]
+    check([(each, both.compare(each)) for each in statements], refused_share_max=0.5)
 
 
 @seeds

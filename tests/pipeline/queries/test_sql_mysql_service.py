@@ -5,6 +5,7 @@ import json
 import shutil
 import socket
 import struct
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, date, datetime
@@ -14,15 +15,19 @@ import pyarrow as pa
 import pytest
 from click.testing import CliRunner
 from deltalake import write_deltalake
+from lake_filters import append
 from lake_harness.sql_service import fetch, refusal, serving
 from mysql_mimic.types import ColumnType
 from polling import Poller
 
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake
+from orderwire.pipeline.queries import names
 from orderwire.sql import engine
 from orderwire.sql.duckdb_backend import DuckdbBackend
+from orderwire.sql.errors import SqlError
 from orderwire.sql.limits import Limits
+from orderwire.sql.session import SqlSession
 
 until = Poller(interval_s=0.01).blocking
 ROWS = 20_000
@@ -320,3 +325,35 @@ def test_a_broken_database_is_not_ready_and_calls_for_a_restart(tmp_path, monkey
     reason, unready = asyncio.run(run())
     assert reason.startswith("no query can run")
     assert unready == [reason]
+
+
+@pytest.mark.parametrize("outage", ["has not responded", "no longer has any table"])
+def test_a_lake_that_hangs_or_vanishes_is_not_ready_until_it_returns(tmp_path, monkeypatch, outage):
+    for name in "_CHECK_S", "PROBE_S", "LISTING_S":
+        monkeypatch.setattr(engine, name, 0.01)
+    root, responds, folders = tmp_path / "lake", threading.Event(), names._folders
+    monkeypatch.setattr(names, "_folders", lambda lake: responds.wait() and folders(lake))
+    append(Lake(root), "t", pa.table({"n": [1]}), 0)
+    responds.set()
+
+    async def run(running):
+        failure, until = asyncio.create_task(running.failure()), Poller().until
+        await until(lambda: running._had_tables)
+        if outage == "has not responded":
+            responds.clear()
+            session = SqlSession(running, 1, kill=None)
+            await session.execute("SET max_execution_time = 10")
+            with pytest.raises(SqlError, match=r"0.01 s \(max_execution_time"):
+                await session.execute("SHOW TABLES")
+        else:
+            root.rename(tmp_path / "unmounted")
+        await until(lambda: outage in str(running.unready))
+        responds.set()
+        if not root.exists():
+            (tmp_path / "unmounted").rename(root)
+        await until(lambda: not running.unready)
+        assert failure.cancel()
+        await running.close()
+
+    with closing(DuckdbBackend(Lake(root))) as backend:
+        asyncio.run(run(engine.Engine(backend, Limits())))

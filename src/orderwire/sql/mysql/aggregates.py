@@ -8,7 +8,7 @@ from orderwire.pipeline.storage.reader.spelling import literal
 from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql import decimals
 from orderwire.sql.mysql.comparisons import equality_key, order_key
-from orderwire.sql.mysql.conversions import as_double, as_text, finite
+from orderwire.sql.mysql.conversions import as_double, as_text, finite, nearest_even
 from orderwire.sql.mysql.values import EXACT, NULL, Kind, Value, failure, fill, unsupported
 
 _CONCATENATED_BYTES_MAX = 1_024
@@ -54,7 +54,8 @@ def _avg(rows: Aggregation, value: Value) -> Value:
     mean = decimals.quotient(total, count)
     if rows.over:
         return decimals.shown(mean)
-    return mean._replace(approximation=f"({as_double(total)} / nullif({count.sql}, 0))")
+    approximation = f"({as_double(total)} / nullif({count.sql}, 0))"
+    return mean._replace(approximation=approximation, whole=nearest_even(approximation))
 
 
 def _extreme(function: str, rows: Aggregation, value: Value) -> Value:

@@ -27,7 +27,7 @@ def cast(value: Value, target: Value, *sizes: Value) -> Value:
         case "SIGNED", []:
             return Value(as_integer(value), Kind.INTEGER)
         case "UNSIGNED", []:
-            return unsigned(as_integer(value))
+            return unsigned(as_integer(value._replace(whole=None)))
         case "DOUBLE" | "REAL", []:
             return Value(as_double(value), Kind.DOUBLE)
         case "DECIMAL", [] | [_] | [_, _]:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from orderwire.sql.mysql import decimals
 from orderwire.sql.mysql.comparisons import compare, order_key
 from orderwire.sql.mysql.conversions import as_test, spelled, unified
 from orderwire.sql.mysql.values import (
@@ -14,6 +15,7 @@ from orderwire.sql.mysql.values import (
     Value,
     condition,
     fill,
+    passed_on,
     unsupported,
 )
 
@@ -22,7 +24,8 @@ def case(tests: Sequence[str], results: Sequence[Value], otherwise: Value) -> Va
     """Return the result of the first true test."""
     *chosen, last = unified([*results, otherwise])
     branches = (f"WHEN {test} THEN {each.stored}" for test, each in zip(tests, chosen, strict=True))
-    return last.typed(f"(CASE {' '.join(branches)} ELSE {last.stored} END)")
+    result = last.typed(f"(CASE {' '.join(branches)} ELSE {last.stored} END)")
+    return passed_on(result, *results, otherwise)
 
 
 def _if(test: Value, then: Value, otherwise: Value) -> Value:
@@ -30,7 +33,7 @@ def _if(test: Value, then: Value, otherwise: Value) -> Value:
 
 
 def _coalesce(first: Value, *others: Value) -> Value:
-    values = unified([first, *others])
+    values = unified([decimals.shown(each) for each in (first, *others)])
     return values[0].typed(f"coalesce({', '.join(each.stored for each in values)})")
 
 
@@ -44,7 +47,9 @@ def _nullif(first: Value, second: Value) -> Value:
     if is_fractional or (second.kind is Kind.BINARY and first.kind is not Kind.BINARY):
         raise unsupported("NULLIF of these types", "use IF")
     result = first.typed(f"(CASE WHEN {test} THEN NULL ELSE {first.stored} END)")
-    return Value(spelled(result), Kind.TEXT, moment=result) if first.kind in TEMPORAL else result
+    if first.kind in TEMPORAL:
+        return Value(spelled(result), Kind.TEXT, moment=result)
+    return passed_on(result, first)
 
 
 def _isnull(value: Value) -> Value:
@@ -59,7 +64,7 @@ def _extreme(function: str, first: Value, second: Value, *others: Value) -> Valu
         return unified([*given, NULL])[-1]
     if not (len(kinds) == 1 or kinds <= NUMBERS or kinds <= CALENDAR):
         raise unsupported(f"{function.upper()} of different types", "CAST them to one type")
-    values = unified([each._replace(instant=None) for each in given])
+    values = unified([decimals.shown(each)._replace(instant=None) for each in given])
     places = [f"${at}" for at in range(len(values))]
     chosen = f"{function}({', '.join(places)})"
     if values[0].kind in (Kind.TEXT, Kind.JSON):

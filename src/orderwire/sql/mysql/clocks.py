@@ -14,6 +14,7 @@ from orderwire.sql.mysql.values import (
     EXACT,
     Kind,
     Value,
+    failure,
     fill,
     integer,
     literal_integer,
@@ -57,7 +58,9 @@ def _utc_date(clock: Clock) -> Value:
 
 def _seconds(micros: str, scale: int) -> Value:
     sql = micros if scale == 6 else f"({micros} // {10 ** (6 - scale)})"
-    return Value(sql, Kind.DECIMAL if scale else Kind.INTEGER, scale)
+    if not scale:
+        return Value(sql, Kind.INTEGER)
+    return Value(sql, Kind.DECIMAL, scale, whole=f"({micros} // 1000000)")
 
 
 def _micros(seconds: Value) -> tuple[str, int]:
@@ -73,8 +76,10 @@ def _unix_timestamp(clock: Clock, value: Value | None = None) -> Value:
     local = as_datetime(value)
     template = f"CASE WHEN $0 {_IS_CONVERTED} THEN $0 ELSE $0 * 0 END"
     micros = fill(template, f"epoch_us({clock.zone.utc(local.sql)})")
-    if value.kind is Kind.TEXT and value.literal is None:  # one that is no time gives 0
-        micros = f"if({value.sql} IS NULL, NULL, coalesce({micros}, 0))"
+    if value.kind is Kind.TEXT and value.literal is None:
+        # For a computed text that is no time, MySQL has either 0 or null.
+        other = "0" if value.is_column else failure("UNIX_TIMESTAMP has a text that is no time")
+        micros = f"if({value.sql} IS NULL, NULL, coalesce({micros}, {other}))"
     return _seconds(micros, local.scale)
 
 

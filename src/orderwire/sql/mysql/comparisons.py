@@ -101,6 +101,8 @@ def _comparable(values: Sequence[Value], in_order: bool) -> list[str]:
         raise unsupported("comparing a text with a hexadecimal literal", "CAST the text AS BINARY")
     if kinds <= {Kind.BINARY, Kind.TEXT}:
         return [each.sql if each.kind is Kind.BINARY else f"encode({each.sql})" for each in values]
+    if Kind.JSON in kinds:
+        raise unsupported("comparing JSON", "select a field with ->>")
     names = " and ".join(sorted(kind.name for kind in kinds))
     raise unsupported(f"comparing values of the types {names}", "CAST them to one type")
 

@@ -112,7 +112,7 @@ def as_integer(value: Value) -> str:
         case Kind.NULL | Kind.FLOAT | Kind.DOUBLE:
             return f"CAST({value.sql} AS BIGINT)"
         case Kind.DECIMAL:
-            return f"CAST({decimals.units(value, 0)} AS BIGINT)"
+            return f"CAST({value.whole or decimals.units(value, 0)} AS BIGINT)"
         case Kind.TEXT if _is_plain_text(value):
             digits = f"regexp_extract($0, {_INTEGER}, 1)"
             return fill(f"CAST(if({digits} = '', '0', {digits}) AS BIGINT)", value.sql)

@@ -55,7 +55,8 @@ def _aligned(left: Value, right: Value) -> tuple[str, str, int]:
 
 def _decimal(sql: str, scale: int, stored: int, *operands: Value) -> Value:
     is_mixed = any(each.has_mixed_scales for each in operands)
-    return Value(sql, Kind.DECIMAL, scale, stored - scale, has_mixed_scales=is_mixed)
+    exact = Value(sql, Kind.DECIMAL, scale, stored - scale)
+    return decimals.shown(exact)._replace(has_mixed_scales=is_mixed)
 
 
 def _sum(operator: str, left: Value, right: Value) -> Value:
@@ -115,7 +116,7 @@ def negative(value: Value) -> Value:
     if value.kind is Kind.INTEGER:
         return Value(f"(- {value.sql})", Kind.INTEGER)
     if value.kind is Kind.DECIMAL:
-        return value.typed(f"(- {value.sql})")
+        return decimals.shown(value.typed(f"(- {value.sql})"))
     return Value(f"(- {as_double(value)})", Kind.DOUBLE)
 
 
@@ -126,7 +127,7 @@ def _bits(template: str, left: Value, right: Value) -> Value:
 
 def _abs(value: Value) -> Value:
     if value.kind in EXACT:
-        return value.typed(f"abs({value.sql})")
+        return decimals.shown(value.typed(f"abs({value.sql})"))
     return Value(f"abs({as_double(value)})", Kind.DOUBLE)
 
 

@@ -11,7 +11,7 @@ from orderwire.pipeline.storage.reader.spelling import quoted
 from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql import decimals, jsons
 from orderwire.sql.mysql.context import Tables
-from orderwire.sql.mysql.values import Bound, Kind, Value, condition, unsupported
+from orderwire.sql.mysql.values import Bound, Kind, Value, condition, passed_on, unsupported
 from orderwire.sql.mysql.zones import Zone
 
 _BOUNDED = (Kind.INTEGER, Kind.TEXT, Kind.DATE, Kind.DATETIME)
@@ -26,8 +26,10 @@ class Relation(NamedTuple):
 
     def columns(self, alias: str) -> list[Value]:
         """Return the columns for a query that reads this one under an alias."""
-        values = (each.typed(f"{alias}.c{at}") for at, each in enumerate(self.values))
-        return [each._replace(is_column=True) for each in values]
+        return [
+            passed_on(each.typed(f"{alias}.c{at}")._replace(is_column=True), each)
+            for at, each in enumerate(self.values)
+        ]
 
 
 class Derived:

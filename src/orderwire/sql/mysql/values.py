@@ -63,6 +63,8 @@ class Value(NamedTuple):
     """Further digits of a decimal. MySQL keeps them for AVG, and rounds only to show it."""
     approximation: str | None = None
     """The value as a DOUBLE, where MySQL does not derive that from the decimal."""
+    whole: str | None = None
+    """The value as an integer, where MySQL does not round the decimal as usual."""
     is_unsigned: bool = False
     ignores_case: bool = False
     has_mixed_scales: bool = False
@@ -144,6 +146,12 @@ def failure_message(error: str) -> str | None:
     """Return the message of a `failure`, if that has caused DuckDB's error."""
     found = re.search("Could not convert string '(.*)' to BOOL", error)
     return found[1] if found else None
+
+
+def passed_on(result: Value, *values: Value) -> Value:
+    """Return a result that is one of these values. MySQL may or may not use their `whole`."""
+    unknown = failure("this decimal has no certain value as an integer; use FLOOR or ROUND")
+    return result._replace(whole=unknown) if any(each.whole for each in values) else result
 
 
 def fill(template: str, *arguments: str) -> str:

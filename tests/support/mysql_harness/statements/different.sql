@@ -8,7 +8,11 @@ SELECT id AS rank FROM typed;
 SELECT id FROM TYPED;
 SELECT count (*) FROM typed;
 
+-- The catalog.
+SHOW TABLES LIKE 'PL%';
+
 -- Digits.
+SELECT AVG(x) * 1e0 AS a FROM (SELECT 0 AS g, 10 AS x UNION ALL SELECT 0, 10 UNION ALL SELECT 0, 9) AS t GROUP BY g;
 SELECT COALESCE(price, NULL - 1) FROM typed WHERE id = 1;
 
 -- Joins.

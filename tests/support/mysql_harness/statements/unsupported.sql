@@ -78,6 +78,7 @@ SELECT @missing;
 -- Texts and JSON.
 SELECT id, word = x'616263' FROM typed;
 SELECT count(*) FROM plant WHERE TIME(_time) IN (TIME '18:00', TIME '06:00');
+SELECT CAST(s AS SIGNED) FROM (SELECT UNIX_TIMESTAMP(at) AS s FROM typed) AS t;
 SELECT id, NOT pose FROM typed;
 SELECT id, CONCAT(IFNULL(single, single)) FROM typed;
 SELECT UNIX_TIMESTAMP(wall) FROM typed UNION ALL SELECT 'never';
