@@ -8,9 +8,9 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 from mysql_mimic.errors import MysqlError
@@ -34,6 +34,7 @@ from orderwire.sql.limits import (
 
 _LOG = logging.getLogger(__name__)
 _CHECK_S = 1.0
+_CATALOG_THREADS = 4
 _CANCEL_POLL_S = 0.05
 _T = TypeVar("_T")
 
@@ -112,7 +113,9 @@ class Engine:
         """Why queries fail at present, as `failure` has found."""
         self._backend = backend
         self._control = ThreadPoolExecutor(1, "sql-control")
-        self._lister = ThreadPoolExecutor(1, "sql-lister")
+        self._catalog = ThreadPoolExecutor(_CATALOG_THREADS, "sql-catalog")
+        self._reads: set[Future[Any]] = set()
+        """Unfinished reads of the catalog, which nothing can interrupt."""
         self._had_tables = False
         self._workers = [_Worker(f"sql-{each}") for each in range(limits.queries)]
         self._idle = list(self._workers)
@@ -126,6 +129,11 @@ class Engine:
     def running(self) -> int:
         """The number of queries that occupy a worker."""
         return len(self._workers) - len(self._idle)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a thread still works, so that the process could not exit normally."""
+        return bool(self.running or self._reads)
 
     async def probe(self) -> None:
         """Run a small query. The first one takes Spark several seconds. Raises OrderwireError."""
@@ -151,9 +159,15 @@ class Engine:
     async def from_catalog(self, read: Callable[[Lake], _T], limits: Limits) -> _T:
         """Read names or schemas, without a worker. Raises OrderwireError, OSError."""
         try:
-            return await asyncio.wait_for(asyncio.to_thread(read, self.lake), limits.seconds)
+            return await asyncio.wait_for(self._read(read), limits.seconds)
         except TimeoutError:
             raise self._too_late(limits) from None
+
+    def _read(self, read: Callable[[Lake], _T]) -> asyncio.Future[_T]:
+        future = self._catalog.submit(read, self.lake)
+        self._reads.add(future)
+        future.add_done_callback(self._reads.discard)
+        return asyncio.wrap_future(future)
 
     def _too_late(self, limits: Limits) -> SqlError:
         self._has_failed.set()  # the lake may be the cause
@@ -260,8 +274,7 @@ class Engine:
 
     async def _check_lake(self) -> None:
         """Raise OSError if the lake cannot be listed, or has lost all tables, as with its mount."""
-        listing = self._lister.submit(lambda: any(table_names(self.lake)))
-        result = asyncio.wrap_future(listing)
+        result = self._read(lambda lake: any(table_names(lake)))
         if not (await asyncio.wait([result], timeout=LISTING_S))[0]:
             self._report_lake(f"it has not responded for {LISTING_S:g} s")
         has_tables = await result
@@ -286,7 +299,7 @@ class Engine:
         """Give cancelled queries a moment to stop, and end the threads that are idle."""
         if self._ending:
             await asyncio.wait(list(self._ending), timeout=_CHECK_S)
-        for thread in (self._control, self._lister, *(worker.thread for worker in self._workers)):
+        for thread in (self._control, self._catalog, *(worker.thread for worker in self._workers)):
             thread.shutdown(wait=False)
 
 

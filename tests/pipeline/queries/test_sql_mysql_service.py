@@ -345,6 +345,7 @@ def test_a_lake_that_hangs_or_vanishes_is_not_ready_until_it_returns(tmp_path, m
             await session.execute("SET max_execution_time = 10")
             with pytest.raises(SqlError, match=r"0.01 s \(max_execution_time"):
                 await session.execute("SHOW TABLES")
+            await until(lambda: running.is_busy)
         else:
             root.rename(tmp_path / "unmounted")
         await until(lambda: outage in str(running.unready))

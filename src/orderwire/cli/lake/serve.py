@@ -164,7 +164,7 @@ def command(
         await engine.close()
         if has_failed:
             progress(f"error: {failure.result()}; restart the service")
-        if has_failed or engine.running:
+        if has_failed or engine.is_busy:
             abandon(status)
         return status
 
