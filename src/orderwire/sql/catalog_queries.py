@@ -1,4 +1,4 @@
-"""Rewrites queries of `information_schema` for Spark, where drivers use MySQL's less common rules.
+"""Rewrites queries of `information_schema`, where drivers use MySQL's less common rules.
 
 JDBC and ODBC drivers send such queries to list tables, columns and keys. Queries of the lake's own
 tables are never rewritten here, because some of these steps are exact only for what drivers send.
@@ -20,12 +20,12 @@ _TOKENS_MAX = 10_000
 
 
 def rewritten(statement: Sequence[Token]) -> Sequence[Token]:
-    """Return a statement that Spark reads as MySQL does, which is usually the same."""
+    """Return a statement that both dialects read as MySQL does, which is usually the same."""
     if not any(each.word.strip("`") == "information_schema" for each in statement):
         return statement
     if len(dialect.joined(statement)) > PARSED_CHARACTERS_MAX:
         return statement
-    with suppress(SqlglotError, RecursionError):  # Spark then reports the mistake
+    with suppress(SqlglotError, RecursionError):  # the backend then reports the mistake
         inlined = _without_variables(statement)
         given = sqlglot.parse_one(dialect.joined(inlined), "mysql")
         if isinstance(given, exp.Select) and _reads_only_catalog(given):
@@ -101,10 +101,12 @@ def _order_by_aliases(select: exp.Select) -> None:
 
 
 def _simplify_literals(select: exp.Select) -> None:
-    """Replace the condition `1`, and the text in `BINARY 'text'`."""
+    """Replace the condition `1`, the quote `CHAR(39)`, and the text in `BINARY 'text'`."""
     for literal in list(select.find_all(exp.Literal)):
         parent = literal.parent
         if isinstance(parent, exp.Cast) and parent.is_type("binary") and literal.is_string:
             parent.replace(literal)
+        elif isinstance(parent, exp.Chr) and parent.expressions == [exp.Literal.number(39)]:
+            parent.replace(exp.Literal.string("'"))
         elif isinstance(parent, exp.And | exp.Where) and literal == exp.Literal.number(1):
             literal.replace(exp.true())

@@ -139,8 +139,12 @@ def test_go_gets_the_same_values_in_both_protocols(go):
 
 
 @pytest.mark.needs("go")
-def test_the_statements_of_grafana(go):
-    means = [[str(START_S), "celsius", "1.5"], [str(START_S + 3_600), "celsius", "4"]]
+def test_the_statements_of_grafana(service, go):
+    # Both ends of the filter are 02:30, and MySQL compares local times.
+    is_mysql = service.engine.is_mysql
+    first = "1" if is_mysql else "1.5"
+    means = [[str(START_S), "celsius", first], [str(START_S + 3_600), "celsius", "4"]]
+    seconds = [f"{START_S + each}.000000" for each in (0, 3_600)] if is_mysql else [str(START_S)]
     series = f'tag AS metric, AVG(number) AS "mean" FROM lake.plant WHERE {TIME_FILTER} GROUP BY'
     expected = {
         # The query builder.
@@ -161,7 +165,7 @@ def test_the_statements_of_grafana(go):
         # $__time, $__timeFrom, a variable's query, and $__timeFilter from before 1970.
         "SELECT UNIX_TIMESTAMP(_time) as time_sec, FROM_UNIXTIME(0), tag AS __text FROM plant "
         "WHERE _time BETWEEN DATE_ADD(FROM_UNIXTIME(0), INTERVAL -86400 SECOND) AND "
-        f"FROM_UNIXTIME({START_S})": [[str(START_S), "1970-01-01T01:00:00Z", "celsius"]],
+        f"FROM_UNIXTIME({START_S})": [[at, "1970-01-01T01:00:00Z", "celsius"] for at in seconds],
     }
     results = go(*([each] for each in expected), options="&time_zone='Europe%2FBerlin'")
     assert [each["rows"] for each in results] == list(expected.values())
@@ -176,7 +180,8 @@ def test_the_mariadb_client(service, authority):
         "USE lake; SHOW TABLES LIKE 'p%'; DESC imu.data; SELECT sum(number), '温🤖' FROM plant;"
     )
     printed = subprocess.check_output(command, input=script.encode()).decode()
-    assert printed.splitlines() == ["plant", "n\tbigint\tYES\t\tNULL\t", "7.0\t温🤖"]
+    total = "7" if service.engine.is_mysql else "7.0"
+    assert printed.splitlines() == ["plant", "n\tbigint\tYES\t\tNULL\t", f"{total}\t温🤖"]
 
 
 @pytest.mark.needs("maven")
@@ -212,7 +217,7 @@ def test_an_odbc_driver_describes_and_reads_the_tables(service, authority):
     assert value == ["4"]
 
 
-def test_the_catalog_follows_the_rules_of_mysql(client):
+def test_the_catalog_follows_the_rules_of_mysql(service, client):
     tables = "FROM information_schema.tables"
     for statement, rows in {
         f"SELECT table_name {tables} WHERE 1 AND table_name = BINARY 'plant'": [("plant",)],
@@ -222,13 +227,19 @@ def test_the_catalog_follows_the_rules_of_mysql(client):
         "SELECT CONVERT('7', SIGNED), CONVERT(7 USING utf8mb4), {d '2026-10-25'}": [
             (7, "7", START.date())
         ],
-        "SELECT count(*) FROM plant WHERE tag COLLATE utf8mb4_general_ci = 'CELSIUS'": [(3,)],
         "SELECT count(*) FROM plant WHERE tag = 'CELSIUS'": [(0,)],
     }.items():
         assert fetch(client, statement) == rows, statement
     assert [row[0] for row in fetch(client, "SHOW TABLE STATUS LIKE 'p%'")] == ["plant"]
     doubling = ", ".join(f"@v{n + 1} := @v{n} + @v{n}" for n in range(100))
-    assert "Syntax error" in refusal(fetch, client, f"SELECT @v0 := 1, {doubling} {tables}")
+    refused = refusal(fetch, client, f"SELECT @v0 := 1, {doubling} {tables}")
+    any_case = "SELECT count(*) FROM plant WHERE tag COLLATE utf8mb4_general_ci = 'CELSIUS'"
+    if service.engine.is_mysql:
+        assert refused.startswith("1064")
+        assert "LOWER ignores case" in refusal(fetch, client, any_case)
+    else:
+        assert "Syntax error" in refused
+        assert fetch(client, any_case) == [(3,)]
 
 
 @pytest.mark.filterwarnings("ignore:pandas only supports SQLAlchemy")

@@ -185,7 +185,8 @@ def selected(values: Sequence[Value]) -> str:
 
 def distinct_on(values: Sequence[Value]) -> str:
     """Return the DISTINCT of a SELECT with these columns."""
-    keys = [equality_key(each) for each in values]
-    if all(key == each.stored for key, each in zip(keys, values, strict=True)):
+    varying = [each for each in values if not each.is_constant]
+    keys = [equality_key(each) for each in varying]
+    if all(key == each.stored for key, each in zip(keys, varying, strict=True)):
         return "DISTINCT"
     return f"DISTINCT ON ({', '.join(f'({key})' for key in keys)})"

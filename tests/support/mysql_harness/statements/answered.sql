@@ -99,6 +99,8 @@ SELECT DISTINCT flag AS f, tiny > 0 FROM typed ORDER BY flag, 2;
 SELECT * FROM (SELECT id FROM typed ORDER BY wide DESC, id LIMIT 5) AS t ORDER BY id;
 
 -- Groups.
+SELECT DISTINCT tag, NULL, 'a', 7 FROM plant;
+SELECT DISTINCT NULL, 'a ' FROM plant;
 SELECT tag, ROUND(ROUND(avg(number) * 1.8 + 32, 1) / 7, 2) AS f FROM plant GROUP BY tag HAVING f > 5;
 SELECT UPPER(tag) AS u, count(*) FROM plant GROUP BY u HAVING u LIKE 'C_L%' ORDER BY REVERSE(u);
 SELECT at, count(*) FROM typed WHERE id < 100 GROUP BY at ORDER BY 1;
