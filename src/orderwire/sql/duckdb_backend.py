@@ -20,8 +20,8 @@ from orderwire.sql import catalog, dialect
 from orderwire.sql.engine import Query
 from orderwire.sql.errors import Code, OutOfMemoryError, SqlError
 from orderwire.sql.mysql.context import Context
+from orderwire.sql.mysql.templates import failure_message
 from orderwire.sql.mysql.translation import translate
-from orderwire.sql.mysql.values import failure_message
 from orderwire.sql.text_rows import Batch, TextRows
 
 _LOG = logging.getLogger(__name__)

@@ -158,7 +158,10 @@ def _fields(
     return [(column, value) for column, _, value in (each.partition("=") for each in given)]
 
 
-@command.command()
+@command.command(
+    cls=SectionedCommand,
+    epilog="Example:  orderwire lake erase --lake lake --key meter-17 --verify meter-17",
+)
 @_LAKE
 @_TABLES
 @click.option(
@@ -223,10 +226,6 @@ def erase(
     A record is erased if any --key, --topic or --match selects it. Stop the lake's ingests first.
 
     With --before, the ingests may be running, and older versions keep the rows until a vacuum.
-
-    \b
-    Example: orderwire lake erase --lake lake --key meter-17 --verify meter-17
-             orderwire lake erase --readings plant/meter kWh --at 2026-03-09T14:03:07Z --dry-run
     """
     from orderwire.pipeline.erasure.device import Device
     from orderwire.pipeline.erasure.erase import erase as erase_device  # imports Spark

@@ -73,6 +73,10 @@ BRIEFS: Mapping[str, Brief] = {
         "--bootstrap --lake --topic --table --table-per --format --file --follow --config",
         paragraphs=1,
     ),
+    "lake erase": Brief(
+        "--lake --table --key --topic --match --before --readings --verify --dry-run",
+        paragraphs=3,
+    ),
     "lake serve": Brief(
         "--lake --dialect --listen --tls-cert --tls-key --users --table-user --config"
     ),

@@ -9,7 +9,8 @@ from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql import decimals
 from orderwire.sql.mysql.comparisons import equality_key, order_key
 from orderwire.sql.mysql.conversions import as_double, as_text, finite, nearest_even
-from orderwire.sql.mysql.values import EXACT, NULL, Kind, Value, failure, fill, unsupported
+from orderwire.sql.mysql.templates import failure, fill
+from orderwire.sql.mysql.values import EXACT, NULL, Kind, Value, unsupported
 
 _CONCATENATED_BYTES_MAX = 1_024
 """MySQL's `group_concat_max_len`, at which it cuts the result short."""

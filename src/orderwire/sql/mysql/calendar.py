@@ -5,7 +5,8 @@ from functools import partial
 
 from orderwire.sql.mysql.conversions import as_date, as_datetime, as_time
 from orderwire.sql.mysql.intervals import in_calendar
-from orderwire.sql.mysql.values import Kind, Value, fill, literal_integer, unsupported
+from orderwire.sql.mysql.templates import fill
+from orderwire.sql.mysql.values import Kind, Value, literal_integer, unsupported
 
 _DATE_PARTS = {
     "day": "day($0)",

@@ -15,7 +15,8 @@ from orderwire.sql.mysql.conversions import (
 )
 from orderwire.sql.mysql.intervals import in_calendar
 from orderwire.sql.mysql.numbers import unsigned
-from orderwire.sql.mysql.values import Kind, Value, fill, literal_integer, unsupported
+from orderwire.sql.mysql.templates import fill
+from orderwire.sql.mysql.values import Kind, Value, literal_integer, unsupported
 
 _LITERAL_KINDS = {"DATE": Kind.DATE, "TIME": Kind.TIME, "TIMESTAMP": Kind.DATETIME}
 

@@ -6,6 +6,7 @@ from functools import partial
 from orderwire.sql.mysql import decimals
 from orderwire.sql.mysql.comparisons import compare, order_key
 from orderwire.sql.mysql.conversions import as_test, spelled, unified
+from orderwire.sql.mysql.templates import fill
 from orderwire.sql.mysql.values import (
     CALENDAR,
     NULL,
@@ -14,7 +15,6 @@ from orderwire.sql.mysql.values import (
     Kind,
     Value,
     condition,
-    fill,
     passed_on,
     unsupported,
 )

@@ -10,16 +10,8 @@ from orderwire.sql.mysql import literals
 from orderwire.sql.mysql.conversions import as_datetime, as_decimal, as_time
 from orderwire.sql.mysql.formats import date_format
 from orderwire.sql.mysql.intervals import limited_time
-from orderwire.sql.mysql.values import (
-    EXACT,
-    Kind,
-    Value,
-    failure,
-    fill,
-    integer,
-    literal_integer,
-    literal_text,
-)
+from orderwire.sql.mysql.templates import failure, fill
+from orderwire.sql.mysql.values import EXACT, Kind, Value, integer, literal_integer, literal_text
 from orderwire.sql.mysql.zones import Clock, Zone
 
 _END_S = 32_536_771_200

@@ -5,6 +5,7 @@ from datetime import datetime
 
 from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql import decimals, literals
+from orderwire.sql.mysql.templates import failure, fill
 from orderwire.sql.mysql.values import (
     CALENDAR,
     EXACT,
@@ -12,8 +13,6 @@ from orderwire.sql.mysql.values import (
     NUMBERS,
     Kind,
     Value,
-    failure,
-    fill,
     null,
     unsupported,
 )

@@ -6,7 +6,8 @@ error there, so a result is exact or absent.
 
 from decimal import Decimal
 
-from orderwire.sql.mysql.values import Kind, Value, fill, unsupported
+from orderwire.sql.mysql.templates import fill
+from orderwire.sql.mysql.values import Kind, Value, unsupported
 
 _POWER_MAX = 37
 _WORD_DIGITS = 9

@@ -7,7 +7,8 @@ from itertools import groupby
 from orderwire.pipeline.storage.reader.spelling import literal
 from orderwire.sql.mysql.calendar import week_template, week_year_template
 from orderwire.sql.mysql.conversions import as_datetime, as_text, as_time
-from orderwire.sql.mysql.values import Kind, Value, failure, fill, literal_text, unsupported
+from orderwire.sql.mysql.templates import failure, fill
+from orderwire.sql.mysql.values import Kind, Value, literal_text, unsupported
 
 _PIECE = re.compile(r"%(.)|[^%]+|%", re.DOTALL)
 _PARTS_MAX = 32

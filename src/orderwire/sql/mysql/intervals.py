@@ -15,15 +15,8 @@ from orderwire.sql.mysql.conversions import (
     spelled,
 )
 from orderwire.sql.mysql.literals import TIME_US_MAX
-from orderwire.sql.mysql.values import (
-    EXACT,
-    Kind,
-    Value,
-    failure,
-    fill,
-    literal_text,
-    unsupported,
-)
+from orderwire.sql.mysql.templates import failure, fill
+from orderwire.sql.mysql.values import EXACT, Kind, Value, literal_text, unsupported
 
 _DAY_US = 86_400 * 10**6
 _MICROSECONDS = {

@@ -8,15 +8,8 @@ import pyarrow.types as types
 
 from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.sql.mysql.conversions import JSON_STRING, as_text, refusal
-from orderwire.sql.mysql.values import (
-    Kind,
-    Value,
-    condition,
-    failure,
-    fill,
-    literal_text,
-    unsupported,
-)
+from orderwire.sql.mysql.templates import failure, fill
+from orderwire.sql.mysql.values import Kind, Value, condition, literal_text, unsupported
 
 _STEP = re.compile(r'\.([A-Za-z_][A-Za-z0-9_]*)|\."([^"\\*\0-\x1f]+)"|\[([0-9]{1,9}|last)\]')
 _IS_VALID = (

@@ -13,15 +13,8 @@ from orderwire.sql.mysql.conversions import (
     finite,
     nearest_even,
 )
-from orderwire.sql.mysql.values import (
-    EXACT,
-    Kind,
-    Value,
-    failure,
-    fill,
-    literal_integer,
-    unsupported,
-)
+from orderwire.sql.mysql.templates import failure, fill
+from orderwire.sql.mysql.values import EXACT, Kind, Value, literal_integer, unsupported
 
 _DIVIDED_SCALE = 20
 """The decimals that DIV keeps of a double. They hold all its digits, from 0.001 upwards."""

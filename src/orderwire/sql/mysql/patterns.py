@@ -11,17 +11,9 @@ from typing import NamedTuple
 from orderwire.pipeline.storage.reader.spelling import literal
 from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql.conversions import as_text
+from orderwire.sql.mysql.templates import failure, fill
 from orderwire.sql.mysql.texts import searched
-from orderwire.sql.mysql.values import (
-    Bound,
-    Kind,
-    Value,
-    condition,
-    failure,
-    fill,
-    literal_text,
-    unsupported,
-)
+from orderwire.sql.mysql.values import Bound, Kind, Value, condition, literal_text, unsupported
 
 _LINE_ENDS = r"\n-\r\x{85}\x{2028}\x{2029}"
 _CIRCLED = r"\x{24b6}-\x{24e9}\x{1f130}-\x{1f149}\x{1f150}-\x{1f169}\x{1f170}-\x{1f189}"

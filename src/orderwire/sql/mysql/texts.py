@@ -8,12 +8,11 @@ from orderwire.sql.mysql import numbers
 from orderwire.sql.mysql.comparisons import comparable
 from orderwire.sql.mysql.conversions import as_decimal, as_integer, as_text
 from orderwire.sql.mysql.literals import SCALE_MAX
+from orderwire.sql.mysql.templates import failure, fill
 from orderwire.sql.mysql.values import (
     EXACT,
     Kind,
     Value,
-    failure,
-    fill,
     integer,
     literal_integer,
     text,

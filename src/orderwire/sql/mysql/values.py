@@ -1,18 +1,13 @@
-"""A translated expression with its MySQL type, and the means to compose its SQL."""
+"""A translated expression with its MySQL type."""
 
-import re
 from collections.abc import Sequence
 from enum import Enum
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from orderwire.pipeline.storage.reader.spelling import literal
 from orderwire.sql.errors import SqlError
-
-if TYPE_CHECKING:
-    from orderwire.sql.mysql.zones import Zone
-
-_PLACE = re.compile(r"\$(\d+)")
-_REPEATED_CHARACTERS_MAX = 300
+from orderwire.sql.mysql.templates import failure
+from orderwire.sql.mysql.zones import Zone
 
 
 class Kind(Enum):
@@ -80,7 +75,7 @@ class Value(NamedTuple):
     bounds: Sequence[Bound] = ()
     moment: "Value | None" = None
     """The date or time that a text is known to spell."""
-    instant: "tuple[str, Zone] | None" = None
+    instant: tuple[str, Zone] | None = None
     """For MySQL's TIMESTAMP, the time in UTC and the zone in which `sql` has it."""
     in_file: str | None = None
     """A table's instant as the TIMESTAMPTZ by which a join or a sort can skip row groups."""
@@ -134,41 +129,10 @@ def condition(test: str, bounds: Sequence[Bound] = ()) -> Value:
     return Value(f"CAST({test} AS BIGINT)", Kind.INTEGER, test=f"({test})", bounds=bounds)
 
 
-def failure(message: str) -> str:
-    """Return an expression of any type that ends the query if a row reaches it.
-
-    DuckDB's `error` is volatile, so a window could not be ordered by an expression that has it.
-    """
-    return f"(CASE WHEN CAST({literal(message)} AS BOOLEAN) THEN NULL END)"
-
-
-def failure_message(error: str) -> str | None:
-    """Return the message of a `failure`, if that has caused DuckDB's error."""
-    found = re.search("Could not convert string '(.*)' to BOOL", error)
-    return found[1] if found else None
-
-
 def passed_on(result: Value, *values: Value) -> Value:
     """Return a result that is one of these values. MySQL may or may not use their `whole`."""
     unknown = failure("this decimal has no certain value as an integer; use FLOOR or ROUND")
     return result._replace(whole=unknown) if any(each.whole for each in values) else result
-
-
-def fill(template: str, *arguments: str) -> str:
-    """Return a template with the arguments in place of `$0`, `$1` and so on.
-
-    A template must contain no text of the statement. Nested calls that repeat their arguments
-    would grow exponentially, so a long argument is evaluated once, and bound to a variable.
-    """
-    places = _PLACE.findall(template)
-    if not any(
-        len(each) > _REPEATED_CHARACTERS_MAX and places.count(str(at)) > 1
-        for at, each in enumerate(arguments)
-    ):
-        return "(" + _PLACE.sub(lambda found: arguments[int(found[1])], template) + ")"
-    fields = ", ".join(f"a{at} := {each}" for at, each in enumerate(arguments))
-    body = _PLACE.sub(r"v['a\1']", template)  # in HAVING, DuckDB takes `v.a0` for a column
-    return f"(list_transform([struct_pack({fields})], lambda v: {body})[1])"
 
 
 def unsupported(what: str, remedy: str = "") -> SqlError:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from orderwire.pipeline.decoding.spellings import zone_named
 from orderwire.pipeline.storage.reader.spelling import literal
-from orderwire.sql.mysql.values import failure, fill
+from orderwire.sql.mysql.templates import failure, fill
 
 
 def timestamp(moment: datetime) -> str:
