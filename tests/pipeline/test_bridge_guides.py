@@ -81,7 +81,7 @@ def test_the_plant_trial_prints_what_it_shows(tmp_path, monkeypatch, run_in_proc
     def steps():
         yield from (ENTER, *recording)
         monkeypatch.chdir(tmp_path / "runs/plant-trial")
-        source_when(log, None)  # the broker may have been killed before the first status
+        source_when(log, None, lambda source: source.streams())  # a status may still be on its way
         run_in_process(query)
         run_in_process(gaps)
         yield leave

@@ -131,6 +131,10 @@ def run_causes(spark, lake, monkeypatch):
     spark.sparkContext.setLogLevel("ERROR")
 
 
+def known_gaps(result):
+    return [(it["topic"], it["state"]) for it in result["gaps"] if it["state"] != "unknown"]
+
+
 def test_all_continues_recorded_causes_by_inference(run_causes):
     result = json.loads(run_causes("text = 'page'", "--all", "--json"))
     found = [(each["row"]["text"], each["hops"], each["basis"]) for each in result["causes"]]
@@ -141,7 +145,10 @@ def test_all_continues_recorded_causes_by_inference(run_causes):
     frame = [result["causes"][-1][key] for key in ("table", "topic", "time")]
     assert frame == ["images", "why/image", "2026-05-28T20:26:40.400000Z"]
     caveats = {each["topic"]: each["reason"] for each in result["caveats"]}
-    assert caveats == {"why/map": "no_rows", "why/sonar": "unrecorded", "why/tf": "gap"}
+    # These writers log no status, so each of their topics has an unknown gap.
+    with_gaps = {f"why/{each}": "gap" for each in ("alarm", "image", "rota", "setting", "tf")}
+    assert caveats == {"why/map": "no_rows", "why/sonar": "unrecorded"} | with_gaps
+    assert known_gaps(result) == [("why/tf", "lost")]
 
 
 @pytest.mark.needs("chromium")
@@ -170,7 +177,8 @@ def test_a_recorded_cause_can_be_excluded(run_causes):
     texts = [each["row"]["text"] for each in result["causes"]]
     assert texts == ["old rota", "earlier page", "rota"]
     assert result["left_out"] == [{"topic": "why/alarm", "reason": "excluded"}]
-    assert result["unseen"] == result["caveats"] == []
+    assert result["unseen"] == known_gaps(result) == []
+    assert [(each["topic"], each["reason"]) for each in result["caveats"]] == [("why/rota", "gap")]
 
 
 def test_a_node_that_is_named_late_does_not_get_the_inputs_of_its_process(spark, lake):
