@@ -117,6 +117,7 @@ class Engine:
         self._reads: set[Future[Any]] = set()
         """Unfinished reads of the catalog, which nothing can interrupt."""
         self._had_tables = False
+        self._is_closed = False
         self._workers = [_Worker(f"sql-{each}") for each in range(limits.queries)]
         self._idle = list(self._workers)
         self._vacancies = asyncio.Semaphore(limits.queries)
@@ -215,12 +216,15 @@ class Engine:
     async def _end(self, worker: _Worker, job: Job, result: asyncio.Future[Rows]) -> None:
         """Release the worker once nothing of its query runs any more."""
         result.add_done_callback(_discard)
-        while not result.done():  # DuckDB forgets an interrupt that comes before its query
+        # DuckDB forgets an interrupt that comes before its query.
+        while not (result.done() or self._is_closed):
             await self._call(job.cancel)
             await asyncio.wait([result], timeout=_CANCEL_POLL_S)
-        while await self._call(job.cancel):
+        while not self._is_closed:
+            if not await self._call(job.cancel):
+                self._release(worker)
+                return
             await asyncio.sleep(_CANCEL_POLL_S)
-        self._release(worker)
 
     async def _call(self, function: Callable[[], _T]) -> _T:
         return await asyncio.wrap_future(self._control.submit(function))
@@ -299,6 +303,7 @@ class Engine:
         """Give cancelled queries a moment to stop, and end the threads that are idle."""
         if self._ending:
             await asyncio.wait(list(self._ending), timeout=_CHECK_S)
+        self._is_closed = True
         for thread in (self._control, self._catalog, *(worker.thread for worker in self._workers)):
             thread.shutdown(wait=False)
 

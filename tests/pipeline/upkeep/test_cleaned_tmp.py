@@ -5,7 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import psutil
 import pytest
@@ -63,7 +63,10 @@ def test_an_ingest_continues_and_exits_once_it_cannot_work(devices, tmp_path, lo
         clean(tmp_path / "tmp")
         ingests(2)
         assert get(http, "/readyz") == (200, "ok\n")
-        assert all(each.environ()["TMPDIR"].startswith(f"{tmp_path}/state") for each in workers)
+        assert jvm.environ()["TMPDIR"].startswith(f"{tmp_path}/state")
+        for worker in workers:
+            with suppress(psutil.NoSuchProcess):  # Spark may have replaced it
+                assert worker.environ()["TMPDIR"].startswith(f"{tmp_path}/state")
         if loss == "files":
             shutil.rmtree(tmp_path / "state")
         else:
