@@ -63,7 +63,7 @@ def test_of_an_action_only_feedback_and_status_are_topics():
 
 def test_a_cyclonedds_version_with_an_unknown_layout_is_refused(monkeypatch):
     monkeypatch.setattr(importlib.metadata, "version", lambda _: "11.0.2")
-    with pytest.raises(OSError, match=r"11\.0\.2 is not supported.*cyclonedds==11\.0\.1"):
+    with pytest.raises(OSError, match=r"11\.0\.2 is not supported.*cyclonedds==11\.1\.1"):
         Receiver()
 
 

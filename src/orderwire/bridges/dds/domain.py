@@ -13,9 +13,10 @@ from orderwire.bridges.dds.heartbeats import Heartbeats
 from orderwire.bridges.dds.interfaces import Network
 from orderwire.bridges.dds.internals import Internals
 from orderwire.bridges.dds.lost_addresses import Loopback, lost_addresses
-from orderwire.bridges.dds.receiver import ANY_STATE, VERSION, Counters, Receiver, writer_id
+from orderwire.bridges.dds.receiver import ANY_STATE, Counters, Receiver, writer_id
 from orderwire.bridges.dds.sertypes import Sertypes, domain_address
 from orderwire.bridges.dds.settings import Settings
+from orderwire.bridges.dds.versions import VERSION
 from orderwire.persistence.node_graph import participant_of
 
 _LOG = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """Uses what Cyclone DDS knows about its peers but offers no function for.
 
-The offsets are those of `receiver.VERSION`. Those that depend on the platform or on build options
-are found by their neighbours' contents, with reads that cannot crash.
+The offsets hold for all of `versions.LAYOUTS`. Those that depend on the platform or on build
+options are found by their neighbours' contents, with reads that cannot crash.
 """
 
 import contextlib
@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator
 from ctypes import c_char, c_int64, c_size_t, c_uint32, c_void_p
 from typing import Any, NamedTuple
 
+from orderwire.bridges.dds.versions import installed_layout
 from orderwire.kernel import NS_PER_S
 
 _WORD = struct.Struct("P")
@@ -27,8 +28,6 @@ _MUTEX_SIZES = (40, 48, 64)
 """On x86-64, aarch64 and macOS."""
 _INDEX_BEFORE_FACTORY = 32
 """From entity_index to ddsi_tran_factories in `struct ddsi_domaingv`, without one mutex."""
-_CONNECTIONS_AFTER_FACTORY = 48
-"""From ddsi_tran_factories to xmit_conns."""
 _CONNECTIONS_MAX = 4
 _WRITE_AT = 40
 """m_write_fn in `struct ddsi_tran_conn`."""
@@ -112,8 +111,9 @@ class Internals:
         return c_void_p.from_address(_word(self._factory_slot) + _NEARBY_AT)
 
     def write_functions(self) -> list[c_void_p]:
-        """Return the variables with the function that sends, one for each interface."""
-        slots = _slots(self._factory_slot + _CONNECTIONS_AFTER_FACTORY)[:_CONNECTIONS_MAX]
+        """Return the variables with the function that sends discovery, one per interface."""
+        first_slot = self._factory_slot + installed_layout().connections_after_factory
+        slots = _slots(first_slot)[:_CONNECTIONS_MAX]
         return [c_void_p.from_address(at + _WRITE_AT) for at in map(_word, slots) if at]
 
     def leases(self, participant_ids: Collection[bytes]) -> dict[bytes, Lease]:

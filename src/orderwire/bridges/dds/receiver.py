@@ -2,14 +2,13 @@
 
 They are only in the RTPS packet. Cyclone passes that packet to a type's `from_ser` operation, in
 its receive thread. The replacement here appends a trailer to the sample, which `_take` removes.
-The layouts are those of `VERSION` on 64-bit little-endian systems; `fast_path.pxd` repeats them.
+The layouts are common to all of `versions.LAYOUTS`; `fast_path.pxd` repeats them.
 
 That thread holds the remote writer's lock while it waits for the GIL. A function of the package's
 `_clayer` keeps the GIL, so one that needs this lock must not be called.
 """
 
 import ctypes
-import importlib.metadata
 import struct
 import sys
 import threading
@@ -24,9 +23,8 @@ from typing import Any, TypeAlias
 from orderwire.bridges.dds import fast_path
 from orderwire.bridges.dds.endpoints import Profile, handle_of
 from orderwire.bridges.dds.endpoints import writer_id as writer_id
+from orderwire.bridges.dds.versions import VERSION, installed_layout
 
-VERSION = "11.0.1"
-"""Of the cyclonedds package, whose wheels contain the same version of Cyclone DDS."""
 DEPARTED_MAX = 8_192
 """Writers whose last sequence number is remembered after they have left, in case they return."""
 HISTORY_S = 10.0
@@ -81,7 +79,7 @@ _SLOT_PAIRS = 32_749
 _DESERIALISE = c_void_p, c_void_p, c_int, c_void_p, c_size_t
 _OTHER_LAYOUT = (
     f"cyclonedds has an unknown memory layout; install cyclonedds {VERSION} from its "
-    f"wheel, or build it against Cyclone DDS {VERSION} (see docs/guides/install.md)"
+    "wheel, or build it as docs/guides/install.md describes"
 )
 _EMPTY_KEY = ctypes.create_string_buffer(b"\0\1\0\0", 8)
 
@@ -190,11 +188,7 @@ class Receiver:
 
     def __init__(self) -> None:
         """Allocate the tables. Raises OSError if Cyclone's structures may have another layout."""
-        if (found := importlib.metadata.version("cyclonedds")) != VERSION:
-            raise OSError(
-                f"cyclonedds {found} is not supported, because the bridge depends on its memory "
-                f"layout; install cyclonedds=={VERSION}"
-            )
+        self.layout = installed_layout()
         if (ctypes.sizeof(c_void_p), sys.byteorder) != (8, "little"):
             raise OSError("the DDS bridge needs a 64-bit little-endian system")
         self.disposals = Disposals()

@@ -48,7 +48,7 @@ class _Sertype(ctypes.Structure):
         ("base_sertype", c_void_p),
         ("sizeof_type", c_uint32),
         ("data_type_props", c_uint64),
-        ("package_fields", c_uint64 * 17),
+        ("package_fields", c_uint64 * 19),  # as many as the largest layout has
     )
 
 
@@ -118,7 +118,11 @@ class Sertypes:
 
     def _create(self, variant: _Variant, disposals: ctypes.c_int64) -> _Sertype:
         library = self._library
-        sertype = _Sertype.from_buffer_copy(_sertype_of(library, self._placeholders[variant.keyed]))
+        sertype = _Sertype()
+        original = _sertype_of(library, self._placeholders[variant.keyed])
+        ctypes.memmove(
+            ctypes.byref(sertype), ctypes.byref(original), self._receiver.layout.sertype_bytes
+        )
 
         type_operations = _copy_table(sertype.ops, _TYPE_OPERATIONS)
         for index in _TYPE_INFORMATION:
