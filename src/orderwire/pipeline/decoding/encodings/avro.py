@@ -39,6 +39,7 @@ _TIMES = {
 _TIMES_OF_DAY = {("int", "time-millis"): "ms", ("long", "time-micros"): "us"}
 _NAMED = (*_RECORDS, "enum", "fixed")
 _DEFAULT = " default"
+_EMPTY = " empty"
 _INVALID = (SchemaParseException, ValueError, LookupError, TypeError, AttributeError)
 _END = os.urandom(8)
 _END_FIELD = " end"
@@ -62,6 +63,7 @@ def reader(definition: bytes, *, framed: bool = False) -> Reader:
             fastavro.parse_schema(each, named)
             for each in json.loads(definition, object_hook=_readable)
         )
+        _restore_empty(named)
         types = _Types(named)
         root = bare = types.resolved(root)
         if not isinstance(root, dict) or root["type"] not in _RECORDS or not root["fields"]:
@@ -75,6 +77,7 @@ def reader(definition: bytes, *, framed: bool = False) -> Reader:
         batch = fastavro.parse_schema(
             {"type": "record", "name": "Batch", "fields": [records]}, parsed
         )
+        _restore_empty(parsed)
         for each in parsed.values():
             _refuse_negative_indexes(each)
         in_bulk = None
@@ -142,10 +145,23 @@ def _full_name(schema: dict[str, Any]) -> str:
 
 
 def _readable(part: dict[str, Any]) -> dict[str, Any]:
-    """Hide what fastavro refuses but Java accepts: some defaults, and an invalid decimal."""
+    """Hide what fastavro refuses but Java accepts: some defaults, a bad decimal and the size 0."""
     if part.get("logicalType") == "decimal" and not _is_decimal(part):
         del part["logicalType"]
+    _hide_empty(part)
     return {_DEFAULT if key == "default" else key: value for key, value in part.items()}
+
+
+def _hide_empty(part: dict[str, Any]) -> None:
+    """Give a `fixed` without bytes a size that fastavro parses, until `_restore_empty`."""
+    if part.get("type") == "fixed" and part.get("size") == 0:
+        part |= {"size": 1, _EMPTY: _END}
+
+
+def _restore_empty(named: dict[str, Any]) -> None:
+    for each in named.values():
+        if each.get(_EMPTY) == _END:
+            each["size"] = 0
 
 
 def _is_decimal(part: dict[str, Any]) -> bool:
@@ -286,6 +302,7 @@ class _Types:
         wire = {key: schema[key] for key in ("type", "symbols", "size") if key in schema}
         wire["name"] = self._wire_names[name] = f"T{next(self._numbers)}"
         self.empty |= schema.get("size") == 0
+        _hide_empty(wire)
         if schema["type"] in _RECORDS:
             self._open.add(name)
             wire["fields"] = self.wire_fields(schema) or [{"name": "", "type": self._wire("null")}]
