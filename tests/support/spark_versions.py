@@ -26,13 +26,14 @@ TIMEOUT_S = 900
 _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "orderwire-ci/pyspark")
 _LAUNCHER = """#!/bin/sh
 unset SPARK_HOME PYSPARK_PYTHON PYSPARK_DRIVER_PYTHON
+export JAVA_HOME={java}
 PATH={programs}:$PATH exec python "$@"
 """
 """A session of the calling test has set these variables for its own PySpark."""
 
 
 def python_with(version: str) -> Path:
-    """Return an interpreter with this PySpark, and otherwise the test environment's packages."""
+    """Return an interpreter with this PySpark and a Java for it, and the tests' other packages."""
     if version == NEWEST:
         return Path(sys.executable)
     library = pyspark_folder(version)
@@ -41,6 +42,13 @@ def python_with(version: str) -> Path:
         if not launcher.exists():
             _create_environment(launcher, library)
     return launcher
+
+
+def oldest_java() -> Path:
+    """Return the home of Debian's Java 17. Spark 4.0 and 4.1 do not run on Java 25."""
+    homes = sorted(Path("/usr/lib/jvm").glob("java-17-openjdk-*"))
+    assert homes, "Java 17 is missing: apt-get install openjdk-17-jre-headless"
+    return homes[0]
 
 
 def pyspark_folder(version: str) -> Path:
@@ -69,7 +77,8 @@ def _create_environment(launcher: Path, library: Path) -> None:
     (packages / "tests.pth").write_text(f"import site; site.addsitedir({shared!r})\n")
     (root / "bin/orderwire").write_text('#!/bin/sh\nexec python -m orderwire "$@"\n')
     (root / "bin/orderwire").chmod(0o755)
-    launcher.write_text(_LAUNCHER.format(programs=shlex.quote(str(root / "bin"))))
+    programs, java = shlex.quote(str(root / "bin")), shlex.quote(str(oldest_java()))
+    launcher.write_text(_LAUNCHER.format(programs=programs, java=java))
     launcher.chmod(0o755)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from release_harness.distributions import ROOT, UV, Environment
-from spark_versions import BETWEEN, NEWEST, OLDEST, pyspark_folder, python_with
+from spark_versions import BETWEEN, NEWEST, OLDEST, oldest_java, pyspark_folder, python_with
 
 pytestmark = pytest.mark.spark
 TOUR = Path(__file__).with_name("tour.py")
@@ -29,6 +29,19 @@ def test_an_older_version_has_zookeepers_jars(version):
     subprocess.run([python_with(version), "-c", program], check=True)
 
 
+@pytest.mark.needs("oldest-spark")
+def test_an_older_version_names_the_java_that_it_needs():
+    program = f"""
+import os
+from orderwire.pipeline.spark.session import check_java
+assert check_java() == 17
+os.environ["JAVA_HOME"] = "{os.environ.get("JAVA_HOME", "")}"
+check_java()
+"""
+    done = subprocess.run([python_with(OLDEST), "-c", program], capture_output=True, text=True)
+    assert "before 4.2 does not run. Upgrade PySpark, or set JAVA_HOME" in done.stderr
+
+
 def in_the_test_environment(version, arguments, _):
     subprocess.run([python_with(version), TOUR, version, *arguments], check=True)
 
@@ -39,7 +52,8 @@ def on_a_platform(version, arguments, folder):
     assert "pyspark" not in venv.run(UV, "pip", "freeze", "-p", "venv")
     home = pyspark_folder(version) / "pyspark"
     path = os.pathsep.join(map(str, home.glob("python/lib/*.zip")))
-    venv.run(venv.bin / "python", TOUR, version, *arguments, SPARK_HOME=home, PYTHONPATH=path)
+    variables = {"SPARK_HOME": home, "PYTHONPATH": path, "JAVA_HOME": oldest_java()}
+    venv.run(venv.bin / "python", TOUR, version, *arguments, **variables)
 
 
 @pytest.mark.needs("oldest-spark", "packages")

@@ -27,6 +27,8 @@ HAS_ADMISSION_CONTROL = VERSION >= (4, 2)
 """Whether Spark passes a Python stream reader its position and a limit in `latestOffset`."""
 HAS_SKETCHES = VERSION >= (4, 1)
 """Whether Spark SQL has the functions for KLL sketches."""
+JAVA_MAJOR_MAX = None if VERSION >= (4, 2) else 22
+"""Older versions fail at their start on a later Java, which refuses Hadoop's `getSubject`."""
 
 if TYPE_CHECKING or HAS_ADMISSION_CONTROL:
     from pyspark.sql.streaming.datasource import ReadAllAvailable as ReadAllAvailable

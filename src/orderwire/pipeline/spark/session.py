@@ -19,7 +19,7 @@ import msgspec
 from py4j.protocol import Py4JError  # type: ignore[import-untyped]
 from pyspark.sql import SparkSession
 
-from orderwire.kernel.java import find_java
+from orderwire.kernel.java import JavaMissingError, find_java
 from orderwire.kernel.scratch import temporary_folder
 from orderwire.pipeline.errors import OUT_OF_MEMORY, PipelineError, SparkMemoryError
 from orderwire.pipeline.spark import compat
@@ -66,7 +66,13 @@ class SessionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 def check_java() -> int:
     """Return the major version of the Java that Spark will start.  Raises JavaMissingError."""
-    return find_java("Spark")[1]
+    program, major = find_java("Spark")
+    if compat.JAVA_MAJOR_MAX is not None and major > compat.JAVA_MAJOR_MAX:
+        raise JavaMissingError(
+            f"{program} is Java {major}, on which PySpark before 4.2 does not run. Upgrade "
+            "PySpark, or set JAVA_HOME to Java 17 or 21"
+        )
+    return major
 
 
 def spark_settings(settings: SessionSettings, scratch: Path) -> dict[str, str]:
