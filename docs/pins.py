@@ -33,6 +33,13 @@ def runtime_libraries() -> set[str]:
     return {name for name, _ in seen}
 
 
+def exact_libraries() -> set[str]:
+    """Return the libraries whose version an extra fixes for each platform. They need no pin."""
+    extras = tomllib.loads(PROJECT.read_text())["project"]["optional-dependencies"]
+    required = map(Requirement, chain(*extras.values()))
+    return {each.name for each in required if str(each.specifier).startswith("==")}
+
+
 def _required(requirements: Iterable[str], extra: str) -> set[tuple[str, str]]:
     """Return the libraries and their extras that apply. The extra "" is the library itself."""
     return {
@@ -49,7 +56,7 @@ def _pins(names: set[str]) -> list[str]:
 
 def main() -> None:
     """Rewrite both files. A development tool is pinned if it was pinned before."""
-    text, runtime = PROJECT.read_text(), runtime_libraries()
+    text, runtime = PROJECT.read_text(), runtime_libraries() - exact_libraries()
     before = tomllib.loads(text)["tool"]["uv"]["constraint-dependencies"]
     names = runtime | {Requirement(pin).name for pin in before}
     lines = "".join(f'    "{pin}",\n' for pin in _pins(names))

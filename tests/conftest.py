@@ -20,7 +20,7 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy's idle threads spin 
 jvms.set_environment()
 # `.ci/run` puts these there if the system lacks them, so a failed test can be repeated without it.
 _tools = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "orderwire-ci")
-_folders = [str(_tools / name / "bin") for name in ("go", "mysqld", "node", "weed")]
+_folders = [str(_tools / name / "bin") for name in ("cmake", "go", "mysqld", "node", "weed")]
 os.environ["PATH"] = os.pathsep.join([*filter(os.path.isdir, _folders), *os.get_exec_path()])
 
 settings.register_profile(

@@ -14,7 +14,9 @@ def test_the_file_has_only_the_pins_of_ci():
 
 
 def test_every_direct_and_indirect_dependency_is_pinned():
-    needed = runpy.run_path(str(ROOT / "docs/pins.py"))["runtime_libraries"]()
+    script = runpy.run_path(str(ROOT / "docs/pins.py"))
+    assert script["exact_libraries"]() == {"cyclonedds"}
+    needed = script["runtime_libraries"]() - script["exact_libraries"]()
     assert {"msgspec", "py4j", "authlib", "paho-mqtt"} <= needed
     assert needed <= {pin.partition("==")[0] for pin in PINS}, "run docs/pins.py"
 

@@ -30,10 +30,18 @@ def test_the_extras_add_up_to_the_full_distribution():
     assert requirements("all") - {kafka} == full.union(*extras.values())
     for extra, added in extras.items():
         assert requirements(extra) - full == set(added)
-    for key in ("version", "requires-python", "scripts", "license-files"):
+    for key in ("version", "scripts", "license-files"):
         assert CORE["project"][key] == FULL["project"][key]
     for name in CORE["project"]["license-files"]:
         assert (ROOT / "core" / name).read_bytes() == (ROOT / name).read_bytes()
+
+
+def test_the_tools_check_for_the_pythons_that_the_distributions_require():
+    oldest = CORE["project"]["requires-python"].removeprefix(">=")
+    assert FULL["tool"]["ruff"]["target-version"] == f"py{oldest.replace('.', '')}"
+    assert FULL["tool"]["mypy"]["python_version"] == oldest
+    usual = (ROOT / ".python-version").read_text().strip()
+    assert FULL["project"]["requires-python"] == f">={usual}"
 
 
 def test_errors_and_the_manual_name_existing_extras():

@@ -24,7 +24,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: python:3.11-bookworm # .ci/run installs Debian's packages
+      image: python:3.14-bookworm # .ci/run installs Debian's packages
       # The tests create network and mount namespaces, and leave orphans for init to reap.
       options: --privileged --init --shm-size 2g
     steps:
@@ -47,7 +47,7 @@ jobs:
       fail-fast: false
       matrix:
         architecture: [x86_64, aarch64]
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.12", "3.13", "3.14", "3.15"]
         include:
           - architecture: x86_64
             runner: ubuntu-24.04

@@ -26,7 +26,7 @@ TRANSACTIONS = {"read": ["committed", "last"]}
 
 @pytest.fixture(scope="session")
 def program(tmp_path_factory):
-    assert shutil.which("go"), "go is missing: install Go 1.26 or newer"
+    assert shutil.which("go"), "go is missing: install Go 1.27 or newer"
     path = tmp_path_factory.mktemp("go") / "client"
     source = Path(__file__).parent / "clients" / "go"
     quickly = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-buildvcs=false"]

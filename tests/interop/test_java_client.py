@@ -22,7 +22,7 @@ SOURCE = Path(__file__).parent / "clients" / "JavaClient.java"
 @pytest.fixture(scope="session")
 def client(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     """The client's command line. It is compiled once, if there is a compiler."""
-    assert shutil.which("java"), "java is missing: install a Java 17 runtime"
+    assert shutil.which("java"), "java is missing: install Java 25"
     class_path = os.pathsep.join(resolve_jars(KAFKA_CLIENTS))
     java = ["java", *SMALL_JVM, "-cp"]
     if not shutil.which("javac"):

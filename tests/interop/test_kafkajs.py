@@ -22,7 +22,7 @@ SCRIPT = Path(__file__).parent / "clients" / "kafkajs_client.js"
 
 def tool(name: str) -> str:
     found = shutil.which(name)
-    assert found is not None, f"{name} is missing: install Node.js 22.15 or newer"
+    assert found is not None, f"{name} is missing: install Node.js 26 or newer"
     return found
 
 
@@ -30,7 +30,7 @@ def tool(name: str) -> str:
 def modules(pytestconfig: pytest.Config) -> Path:
     """Where kafkajs is installed; kept between runs."""
     zstd = subprocess.check_output([tool("node"), "-p", "typeof zlib.zstdCompress"], text=True)
-    assert zstd.strip() == "function", f"{tool('node')} lacks zstd: install Node.js 22.15 or newer"
+    assert zstd.strip() == "function", f"{tool('node')} lacks zstd: install Node.js 26 or newer"
     assert pytestconfig.cache is not None
     folder = pytestconfig.cache.mkdir("kafkajs")
     with exclusive("npm"), host_network():

@@ -95,7 +95,7 @@ def lake(tmp_path: Path) -> Lake:
 
 def landed(lake: Lake) -> list[tuple[str, int, int]]:
     """Keys of the events, as a reader that is not ours sees them."""
-    table = DeltaTable(lake.path("events")).to_pyarrow_table()
+    table = DeltaTable(lake.path("events")).to_pyarrow_dataset().to_table()
     columns = (table.column(name).to_pylist() for name in ("run_id", "process", "position"))
     return sorted(zip(*columns, strict=True))
 

@@ -39,7 +39,7 @@ def test_missing_java_is_named_with_the_command_that_installs_it(
 ) -> None:
     monkeypatch.delenv("JAVA_HOME", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(JavaMissingError, match="apt-get install openjdk-17"):
+    with pytest.raises(JavaMissingError, match="apt-get install openjdk-25"):
         check_java()
 
 

@@ -20,7 +20,7 @@ KAFKA_MODULES = (
     "connect-runtime",
     "connect-file",
 )
-KAFKA_CLIENTS = "org.apache.kafka:kafka-clients:4.3.0"
+KAFKA_CLIENTS = "org.apache.kafka:kafka-clients:4.4.0"
 CONNECTOR = f"org.apache.spark:spark-sql-kafka-0-10_2.13:{NEWEST}"
 DELTA_CONNECTORS = {
     "4.0": "io.delta:delta-spark_4.0_2.13:4.4.1",
@@ -28,8 +28,8 @@ DELTA_CONNECTORS = {
     "4.2": "io.delta:delta-spark_4.2_2.13:4.4.1",
     "4.3": "io.delta:delta-spark_4.3_2.13:4.5.0",
 }
-ICEBERG_VERSION = "1.11.0"
-JDBC_DRIVERS = ("com.mysql:mysql-connector-j:9.4.0", "org.mariadb.jdbc:mariadb-java-client:3.5.6")
+ICEBERG_VERSION = "1.12.0"
+JDBC_DRIVERS = ("com.mysql:mysql-connector-j:26.10.0", "org.mariadb.jdbc:mariadb-java-client:4.0.0")
 TIMEOUT_S = 600
 _IN_PYSPARK = (
     "com.google.code.findbugs:jsr305",

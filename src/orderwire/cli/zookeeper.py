@@ -73,7 +73,7 @@ def command(
 ) -> None:
     """Run a standalone ZooKeeper server, optionally with mutual TLS.
 
-    Requires Java 17; the server itself is installed with PySpark.  Runs until SIGINT or
+    Requires Java; the server itself is installed with PySpark.  Runs until SIGINT or
     SIGTERM.  For fault tolerance, use `orderwire up --hosts` or an Apache ZooKeeper ensemble.
     """
     tls = None

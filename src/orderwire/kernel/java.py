@@ -9,11 +9,12 @@ from pathlib import Path
 from orderwire.kernel.errors import OrderwireError
 
 JAVA_MAJOR_MIN = 17
+"""Spark 4.0 and 4.1 do not run on Java 25, which is otherwise the tested one."""
 JAVA_CHECK_SECONDS_MAX = 20
 
 
 class JavaMissingError(OrderwireError):
-    """Java is missing or too old."""
+    """Java is missing, or its version does not fit."""
 
     problem = ""
     """What `find_java` found, without the remedy."""
@@ -29,8 +30,8 @@ def find_java(user: str) -> tuple[str, int]:
     program = str(Path(home) / "bin" / "java") if home else shutil.which("java")
     hint = (
         f"{user} needs Java {JAVA_MAJOR_MIN} or newer. Install it with "
-        "`apt-get install openjdk-17-jre-headless` (Debian, Ubuntu), "
-        "`dnf install java-17-openjdk-headless` (Fedora) or `brew install openjdk@17` (macOS)"
+        "`apt-get install openjdk-25-jre-headless` (Debian 13, Ubuntu), "
+        "`dnf install java-25-openjdk-headless` (Fedora) or `brew install openjdk@25` (macOS)"
     )
 
     def missing(problem: str) -> JavaMissingError:

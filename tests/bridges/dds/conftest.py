@@ -58,5 +58,6 @@ def fast_dds(tmp_path_factory):
     """The path of a Fast DDS application."""
     source = Path(__file__).parents[2] / "support/bridge_harness/fastdds_peer.cpp"
     peer = tmp_path_factory.mktemp("fastdds") / "peer"
-    subprocess.run([program("c++"), source, "-o", peer, "-lfastrtps", "-lfastcdr"], check=True)
+    command = [program("c++"), "-std=c++23", source, "-o", peer, "-lfastrtps", "-lfastcdr"]
+    subprocess.run(command, check=True)
     return peer

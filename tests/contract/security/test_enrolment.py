@@ -100,7 +100,7 @@ def test_ingest_makes_dead_letters_of_false_names(operator, tmp_path):
     lake, source = Lake(tmp_path), TopicSource(bootstrap=operator.address, client=ADMIN)
     ingest_table(inline_spark(), source, lake, topics=["a/**"], table="pos")
     CLIENTS.sweep(0)
-    rows = DeltaTable(lake.path("pos")).to_pyarrow_table().to_pylist()
+    rows = DeltaTable(lake.path("pos")).to_pyarrow_dataset().to_table().to_pylist()
     assert [(row["x"], row["_topic_name"], row["_robot"], row["_source"]) for row in rows] == [
         (4, "a/r1/pos", "a/r1", "a/r1"),
         (5, "a/r1/pos", "a/r1", "a/r1"),

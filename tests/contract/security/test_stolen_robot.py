@@ -184,7 +184,7 @@ def check_lake(site):
     lake = Lake("lake")
     source = TopicSource(bootstrap=site.address, client=site.login("admin"))
     ingest_fleet(inline_spark(), source, lake, topics="fleet/**")
-    rows = DeltaTable(lake.path("position")).to_pyarrow_table().to_pylist()
+    rows = DeltaTable(lake.path("position")).to_pyarrow_dataset().to_table().to_pylist()
     expected = [("fleet/r1", x) for x in range(200)] + [("fleet/r2", x) for x in range(300)]
     assert sorted((row["_robot"], row["x"]) for row in rows) == expected
     gaps = [(g.source, g.state, g.count, g.reason) for g in find_gaps(lake).gaps if g.count]

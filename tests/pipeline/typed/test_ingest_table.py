@@ -69,7 +69,7 @@ class Orders:
         return self.ingest(recovery=Recovery(**allowed))
 
     def rows(self, *columns, table=TABLE):
-        rows = self.lake.delta(table).to_pyarrow_table().to_pylist()
+        rows = self.lake.delta(table).to_pyarrow_dataset().to_table().to_pylist()
         return sorted((tuple(map(row.__getitem__, columns)) for row in rows), key=lambda r: r[0])
 
     def check(self):

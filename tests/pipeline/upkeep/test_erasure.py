@@ -112,7 +112,7 @@ def test_rows_dead_letters_and_raw_records_are_erased(devices, option):
     assert devices.column("owner", "all") == ["Depot", "Yard"]
     assert devices.column("offset", "raw_messages") == [0, 1, 4]
     assert devices.column("key", "t_dead_letters") == [b"hall/meter-z"]
-    assert len(lake.delta("all").to_pyarrow_table()) == 2
+    assert len(lake.delta("all").to_pyarrow_dataset().to_table()) == 2
 
 
 def test_a_deleted_topic_leaves_the_offsets_of_every_ingest(devices):

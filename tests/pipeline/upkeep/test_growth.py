@@ -79,7 +79,7 @@ def test_an_ingest_without_new_records_repairs_its_checkpoints(servers, tmp_path
             file.write_bytes(b"")
         assert sum(each.rows for each in find_gaps(Lake(tmp_path)).coverage) == site.written
         site.ingest()
-    rows = [len(DeltaTable(file.parents[1]).to_pyarrow_table()) for file in files]
+    rows = [len(DeltaTable(file.parents[1]).to_pyarrow_dataset().to_table()) for file in files]
     assert sorted(rows) == [0, site.written]
 
 

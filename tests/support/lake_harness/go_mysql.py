@@ -10,7 +10,7 @@ from snippets import ROOT
 
 def go_client(folder):
     """Build the program. Return a function of an address and statements with their parameters."""
-    assert shutil.which("go"), "go is missing: install Go 1.26 or newer"
+    assert shutil.which("go"), "go is missing: install Go 1.27 or newer"
     program = folder / "client"
     quickly = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-buildvcs=false"]
     with host_network():

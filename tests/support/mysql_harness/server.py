@@ -131,7 +131,7 @@ def _load_zone(cursor, number, name):
 def copy_table(connection, name, table):
     """Create or replace a table, with the rows of an Arrow table or of a Delta table's folder."""
     if not isinstance(table, pa.Table):
-        table = DeltaTable(table).to_pyarrow_table()
+        table = DeltaTable(table).to_pyarrow_dataset().to_table()
     columns = ", ".join(f"`{field.name}` {_declaration(field.type)}" for field in table.schema)
     rows = list(zip(*map(_values, table.columns), strict=True))
     with connection.cursor() as cursor:

@@ -27,8 +27,6 @@ _SPARK = (
     # Each step by which the heap or the metaspace grows costs a full collection.
     *("-XX:+UseSerialGC", "-XX:MetaspaceSize=512m"),
     *("-XX:MinHeapDeltaBytes=256m", "-XX:MaxHeapFreeRatio=100"),
-    # Hadoop runs chmod or readlink for each local file. By default a helper program starts those.
-    *(["-Djdk.lang.Process.launchMechanism=VFORK"] if sys.platform == "linux" else []),
 )
 _JAVA = """#!/bin/sh
 case $* in *QuorumPeerMain*) set -- {options} "$@" ;; esac

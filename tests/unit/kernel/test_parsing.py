@@ -1,6 +1,5 @@
 """Whatever bytes come, each decoder raises the one error that its caller drops and counts."""
 
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -27,7 +26,7 @@ from orderwire.research.lab.experiment import read_experiment
 from orderwire.research.sim.causal.scenario import read_scenario
 from orderwire.research.sim.vectors import VectorError, _read_object
 
-DEEP = b"\x91" * (5_000 if sys.version_info < (3, 12) else 1_000_000) + b"\xc0"
+DEEP = b"\x91" * 1_000_000 + b"\xc0"
 """MessagePack arrays nested beyond the recursion limit, which is higher in newer Pythons."""
 NOT_UTF8 = b"\xa1\xff"
 DEEP_JSON = b'{"x":' + b"[" * 100_000

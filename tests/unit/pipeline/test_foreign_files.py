@@ -148,7 +148,7 @@ def test_optimize_keeps_the_partitions_and_columns_of_another_program(lake):
         for _ in range(2):
             write_deltalake(lake.root / name, rows, partition_by=partition_by, mode="append")
         assert optimize(lake, name) == Optimized(2, 1)
-        assert lake.delta(name).to_pyarrow_table().to_pylist() == rows.to_pylist() * 2
+        assert lake.delta(name).to_pyarrow_dataset().to_table().to_pylist() == rows.to_pylist() * 2
 
 
 def test_an_empty_partition_value_is_reported(lake, caplog):

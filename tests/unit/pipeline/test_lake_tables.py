@@ -34,7 +34,7 @@ def numbers(lake: Lake, version: int | None = None) -> list[int]:
 
 def foreign(lake: Lake) -> list[int]:
     """What another reader of Delta tables sees."""
-    seen = DeltaTable(lake.path("dests")).to_pyarrow_table()
+    seen = DeltaTable(lake.path("dests")).to_pyarrow_dataset().to_table()
     return sorted(seen.column("number").to_pylist())
 
 
@@ -171,7 +171,7 @@ def test_a_table_of_an_earlier_release_gets_the_columns_it_lacks(tmp_path: Path)
         assert sorted(lake.read_arrow("dests").column("lifetime_ns").to_pylist(), key=str) == [
             7, None, None, None, None,
         ]  # fmt: skip
-        seen = DeltaTable(lake.path("dests")).to_pyarrow_table()
+        seen = DeltaTable(lake.path("dests")).to_pyarrow_dataset().to_table()
         assert sorted(seen.column("lifetime_ns").to_pylist(), key=str)[0] == 7
 
 

@@ -55,7 +55,7 @@ def test_optimize_merges_images_into_small_row_groups(tmp_path, partition_by):
     append_as_one_row_group(lake, images(cameras["b"], camera="b"), 2)
     assert optimize(lake, "t") == Optimized(3, 1 + len(partition_by))
     assert largest_row_group(lake) < LIMIT
-    rows = lake.delta("t").to_pyarrow_table().sort_by("id")
+    rows = lake.delta("t").to_pyarrow_dataset().to_table().sort_by("id")
     assert rows.select(["id", "data"]) == images(range(9))
     assert rows["camera"].to_pylist() == [name for name, each in cameras.items() for _ in each]
     assert rows["late"].to_pylist() == [None, 5, *[None] * 7]

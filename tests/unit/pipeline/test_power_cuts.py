@@ -90,20 +90,20 @@ def test_a_corrupt_checkpoint_is_bypassed_and_repaired(root, fault):
     shown = lakes.read([view.lake], "history", view)
     assert {file: file.read_bytes() for file in root.glob("_delta_log/*")} == before
     repair(lake, "t")
-    assert ids(DeltaTable(root).to_pyarrow_table()) == list(range(2 * BATCHES))
+    assert ids(DeltaTable(root).to_pyarrow_dataset().to_table()) == list(range(2 * BATCHES))
     assert lakes.read([view.lake], "history", view) == shown
 
 
 def test_the_next_commit_repairs_the_log(root):
     zero(checkpoint(root))
     fill(Lake(root.parent), [BATCHES])
-    assert ids(DeltaTable(root).to_pyarrow_table()) == list(range(2 * BATCHES + 2))
+    assert ids(DeltaTable(root).to_pyarrow_dataset().to_table()) == list(range(2 * BATCHES + 2))
 
 
 def test_a_repair_also_restores_time_travel(root):
     zero(checkpoint(root, 9))
     repair(Lake(root.parent), "t")
-    assert ids(DeltaTable(root, version=10).to_pyarrow_table()) == list(range(20))
+    assert ids(DeltaTable(root, version=10).to_pyarrow_dataset().to_table()) == list(range(20))
 
 
 @pytest.mark.parametrize("lose", [Path.unlink, zero, lambda file: os.truncate(file, 0)])
@@ -161,4 +161,4 @@ def test_every_file_of_the_log_is_synced_before_it_gets_its_name(tmp_path, monke
     assert all(checkpoint(tmp_path / "t", version).exists() for version in (4, 9, 14))
     (rewritten,) = tmp_path.glob("t/*.parquet")
     assert rewritten.stat().st_ino in synced
-    assert ids(DeltaTable(tmp_path / "t").to_pyarrow_table()) == list(range(1, 24))
+    assert ids(DeltaTable(tmp_path / "t").to_pyarrow_dataset().to_table()) == list(range(1, 24))

@@ -41,7 +41,9 @@ class Table:
 
     def check(self, *batches):
         for batch in batches:
-            rows = DeltaTable(self.root, version=self.versions[batch]).to_pyarrow_table()
+            rows = (
+                DeltaTable(self.root, version=self.versions[batch]).to_pyarrow_dataset().to_table()
+            )
             assert sorted(rows["id"].to_pylist()) == list(range(batch + 1))
 
     def properties(self):
@@ -71,7 +73,7 @@ def test_files_and_checkpoints_stay_few_and_old_versions_readable(table, caplog)
     assert len(table.lake.files("t")) < 20
     assert table.count("*.checkpoint.parquet") <= 13
     assert not (table.root / f"_delta_log/{9:020}.checkpoint.parquet").exists()
-    assert len(reader.to_pyarrow_table()) == 12
+    assert len(reader.to_pyarrow_dataset().to_table()) == 12
     query = QueryBuilder().register("t", reader).execute("select id from t where id > 1")
     assert len(pa.table(query)) == 10
     assert snapshot.transaction_version("test") == 11

@@ -103,7 +103,7 @@ class Members:
         for name in *self.plan.current, *self._namesakes:
             self.send(name, "probe")
 
-    def signal(self, name: str, number: signal.Signals) -> None:
+    def signal(self, name: str, number: int) -> None:
         """Signal a member and its namesakes, unless they are down."""
         for incarnation, process in self._processes().items():
             if incarnation.startswith(f"{name}."):

@@ -69,7 +69,7 @@ def command(
     and four traders share an order book in total order. A participant, a broker and a relay are
     killed along the way, and Spark audits the traces and the log.
 
-    Takes 1 to 2 minutes and needs Java 17 or later. Progress goes to standard error. Exit status: 0
+    Takes 1 to 2 minutes and needs Java. Progress goes to standard error. Exit status: 0
     if every guarantee held, 1 if one did not or a step failed, 2 for a usage error.
 
     \b

@@ -64,7 +64,7 @@ def table_lines(columns: Sequence[str], rows: Rows) -> Iterator[str]:
 def csv_lines(columns: Sequence[str], rows: Rows) -> Iterator[str]:
     """Yield the rows as CSV.
 
-    Null is an empty field and empty text is quoted, which Python 3.11's writer cannot do.
+    Null is an empty field and empty text is quoted. `csv.QUOTE_NOTNULL` would quote all text.
     """
     yield ",".join(map(csv_field, columns))
     for row in rows:

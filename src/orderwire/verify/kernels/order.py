@@ -107,7 +107,7 @@ def _not_overtaken(
         itself = columns.source[rows[start:stop]] == source
         highest = np.maximum.accumulate(carried[send[start:stop], source] - itself)
         before = np.searchsorted(rows[start:stop], dropped[which])
-        highest = np.append(highest, -1)[before - 1]  # −1: none was delivered before
+        highest = np.append(highest, [-1])[before - 1]  # −1: none was delivered before
         wrong[which] = (before == 0) | (highest <= columns.number[dropped[which]])
     return violations(run_id, "C2", "not-overtaken", columns, dropped[wrong])
 

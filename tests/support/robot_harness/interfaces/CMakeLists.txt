@@ -1,5 +1,5 @@
 # Builds the interface package that -DPACKAGE names, from the files beside a copy of this one.
-cmake_minimum_required(VERSION 3.20)
+cmake_minimum_required(VERSION 4.4)
 project(${PACKAGE} C CXX)
 
 find_package(ament_cmake REQUIRED)

@@ -45,7 +45,7 @@ def lake(tmp_path):
 
 
 def column(lake, name="a"):
-    return lake.delta("t").to_pyarrow_table().sort_by("id")[name].to_pylist()
+    return lake.delta("t").to_pyarrow_dataset().to_table().sort_by("id")[name].to_pylist()
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_upserts_leave_the_last_value_of_each_key(lake, partition_by):
         Upserts(target, topic, staged, retried=False).commit(None, "j", batch)
         if batch % 3 == 1:
             optimize(lake, "t")
-        rows = lake.delta("t").to_pyarrow_table().to_pylist()
+        rows = lake.delta("t").to_pyarrow_dataset().to_table().to_pylist()
         found = sorted(((r["_topic"], r["_key"]), (r["place"], r["_offset"])) for r in rows)
         assert found == sorted((key, value) for key, value in expected.items() if value)
     assert Target(lake, "t", run, (), False).upsert
