@@ -436,7 +436,8 @@ class Stream:
         return with_correction(header, record.correction_ns) if record.correction_ns else header
 
     def _spread_header(self, route: Route) -> SpreadHeader:
-        return SpreadHeader(**asdict(self.header) | {"version": 2, "spread": route.spread})
+        fields = {**asdict(self.header), "version": 2, "spread": route.spread}
+        return SpreadHeader(**fields)
 
     def _route(self, at: int, record: Record) -> Route:
         if at == len(self._routes):

@@ -191,7 +191,8 @@ def draw_violation(
     table = lined_up(source.read(run.run_id, low, high), lives_of(source.starts(), run.run_id))
     columns, _ = drop_repeats(run.run_id, columns_of(table))
     if is_inversion:
-        members = settings.members if settings else min(columns.process.max() + 1, GROUP_SIZE_MAX)
+        traced = min(int(columns.process.max()) + 1, GROUP_SIZE_MAX)
+        members = settings.members if settings else traced
         return Diagrams(columns, [f"process {at}" for at in range(members)]).draw(violation)
     key = MessageKey(violation["source"], violation["number"])
     same = (columns.source == key.source) & (columns.number == key.number)

@@ -154,7 +154,7 @@ def shared_topic_of(record: Any) -> str:
 def record_row(record: Any, schema_of: SchemaOf) -> Row:
     """Return the row of a Kafka record."""
     time_ms = record.timestamp()[1]
-    row = content_of(record, schema_of).row() | {
+    row: Row = content_of(record, schema_of).row() | {
         "kafka_topic": record.topic(),
         "partition": record.partition(),
         "offset": record.offset(),

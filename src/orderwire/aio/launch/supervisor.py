@@ -297,7 +297,7 @@ class Supervisor:
         held = self._stack.enter_context(socket.socket(family_of(host)))
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         held.bind((host, port))
-        port = held.getsockname()[1]
+        port = int(held.getsockname()[1])
         if sys.platform != "linux":
             held.close()
         return port

@@ -478,7 +478,7 @@ class _Member:
 
     async def _open(self) -> None:
         spec = self.spec
-        options = _options(spec) | {"on_drop": self._on_drop, "on_member": self._on_member}
+        options = {**_options(spec), "on_drop": self._on_drop, "on_member": self._on_member}
         if any((each.kind, each.member) == ("clock", spec.name) for each in spec.plan.faults):
             options["clock"] = GroupClock(
                 wall_ns=lambda: time.time_ns() + self._wall_ns,

@@ -79,6 +79,6 @@ def write_trace_page(
             findings.append(Findings(titled, check.examples, figures))
     for each in log.checks if log else ():
         rows = [{"violation": example} for example in each.examples]
-        fields = asdict(each) | {"examples": rows}
+        fields = {**asdict(each), "examples": rows}
         findings.append(Findings(CheckReport(promised=True, **fields), rows))
     write_audit_page(path, name, report.verdict.value, findings)

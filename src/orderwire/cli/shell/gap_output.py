@@ -85,7 +85,7 @@ def gap_totals(gaps: Sequence[Gap]) -> str:
 
 
 def _cells(gap: Gap) -> dict[str, Any]:
-    cells = gap_json(gap) | {"table": gap.table, "backfilled": " ".join(gap.backfilled)}
+    cells = {**gap_json(gap), "table": gap.table, "backfilled": " ".join(gap.backfilled)}
     if gap.is_lower_bound:
         cells["count"] = f">={gap.count}"
     if entry := cells["explanation"]:

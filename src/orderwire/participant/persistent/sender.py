@@ -135,7 +135,7 @@ class Sender:
             record.stamp = written.stamp
         record.place = 0
         record.rank = next(self._ranks)
-        stream.stamp = record.stamp  # type: ignore[assignment]
+        stream.stamp = record.stamp
         stream.reserve(size)
         self._history.append(record, record.sequence, key, size)
         stream.append(record)

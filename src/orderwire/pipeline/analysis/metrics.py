@@ -334,7 +334,8 @@ def _counts(row: Row, written: int, settled: Counter[str]) -> Counts:
 def _untraced_counts(written: int) -> Counts:
     """Return the counts of a member that was sent copies but has no trace."""
     zero: dict[str, Any] = dict.fromkeys(Counts.__struct_fields__, 0)
-    return Counts(**zero | {"written": written, "lost": written, "delay_ms": None, "hold_ms": None})
+    zero |= {"written": written, "lost": written, "delay_ms": None, "hold_ms": None}
+    return Counts(**zero)
 
 
 def _spread(row: Row, name: str) -> Spread | None:

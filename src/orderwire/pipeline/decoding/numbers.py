@@ -84,7 +84,8 @@ def rounded_records(texts: pa.Array, joined: pa.Array, exact_fields: str) -> np.
     quotes = np.flatnonzero(np.frombuffer(joined[0].as_buffer(), np.uint8) == _QUOTE)
     ends = np.cumsum(pc.binary_length(texts).to_numpy() + 1)
     outside: np.ndarray = found[np.searchsorted(quotes, found) % 2 == 0]
-    return ends.searchsorted(outside, "right")
+    rows: np.ndarray = ends.searchsorted(outside, "right")
+    return rows
 
 
 def _rounded(text: pa.Array) -> np.ndarray:

@@ -160,7 +160,8 @@ def _integers(values: pa.Array) -> np.ndarray:
 
 def _scaled(values: pa.Array, unit: int) -> np.ndarray:
     """Convert to microseconds. A value out of range stays so, instead of overflowing."""
-    return _integers(values).clip(MISSING, YEAR_2262 // unit) * unit
+    microseconds: np.ndarray = _integers(values).clip(MISSING, YEAR_2262 // unit) * unit
+    return microseconds
 
 
 def _times_in_fields(fields: pa.Table) -> list[np.ndarray]:
@@ -221,7 +222,8 @@ def _first_header(records: pa.RecordBatch, names: Sequence[str], pattern: str) -
 
 def _publisher_times(records: pa.RecordBatch) -> np.ndarray:
     texts = _first_header(records, time_headers(), TIME_PATTERN)
-    return _integers(texts) // 1_000
+    microseconds: np.ndarray = _integers(texts) // 1_000
+    return microseconds
 
 
 def _publisher_numbers(records: pa.RecordBatch) -> tuple[pa.Array, pa.Array]:

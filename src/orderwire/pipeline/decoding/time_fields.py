@@ -268,7 +268,8 @@ def _since_epoch(texts: pa.Array) -> np.ndarray:
     digits = pc.binary_join_element_wise(whole, fraction, "0" * _MICROSECOND_DIGITS, "")
     times = pc.utf8_slice_codeunits(digits, 0, _MICROSECOND_DIGITS).cast(pa.int64())
     is_time = np.isin(length.fill_null(0), _UNIT_DIGITS)
-    return np.where(is_time, times.fill_null(MISSING), MISSING)
+    microseconds: np.ndarray = np.where(is_time, times.fill_null(MISSING), MISSING)
+    return microseconds
 
 
 def _moment(text: str) -> tuple[int, bool]:

@@ -86,7 +86,7 @@ class IngestOptions:
 
     def _check_trigger(self) -> None:
         interval_s = self.interval_s
-        if interval_s not in (None, "auto") and isinstance(interval_s, str):
+        if isinstance(interval_s, str) and interval_s != "auto":
             raise OptionError(f"interval_s={interval_s!r}; expected a number of seconds or 'auto'")
         if not isinstance(interval_s, str | None) and not interval_s > 0:
             raise OptionError(f"interval_s={interval_s} must be positive")

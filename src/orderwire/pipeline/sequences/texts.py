@@ -15,8 +15,8 @@ class Texts:
         bounds = np.frombuffer(offsets, np.int32, len(values) + 1, 4 * values.offset)
         self._data = b"".join((memoryview(data)[bounds[0] : bounds[-1]], bytes(2 * _DIGITS_MAX)))
         self._size = bounds[-1] - bounds[0]
-        bounds = bounds.astype(np.int64) - bounds[0]
-        self.starts, self.ends = bounds[:-1], bounds[1:]
+        in_data = bounds.astype(np.int64) - bounds[0]
+        self.starts, self.ends = in_data[:-1], in_data[1:]
 
     def values(self, indexes: np.ndarray) -> list[bytes]:
         """Return some values. A null, and the value at index -1, is empty."""

@@ -154,7 +154,7 @@ def _events(settings: SyntheticSettings) -> dict[str, npt.NDArray[np.generic]]:
     everyone = np.arange(members)
     edge = np.full(members, -1, np.int64)
     no_reason = np.full(members, len(REASONS), np.int8)
-    columns = {
+    columns: dict[str, list[np.ndarray]] = {
         "process": [everyone, source, destination[rows], everyone],
         "kind": [_kind(members, START), _kind(sends, SEND), copy_kind, _kind(members, END)],
         "time": [0 * everyone, sent, arrives[rows] + extra, 0 * everyone + last],

@@ -106,7 +106,7 @@ def _frame(spec: exp.Expr, keys: list[Value], translate: Translate) -> tuple[str
     )
     if kind not in ("ROWS", "RANGE") or not are_sided or first > last or first == 2 or last == -2:
         raise SqlError("a window's frame needs ROWS or RANGE, from an earlier to a later row")
-    distances = [each for each in edges if each not in _UNLIMITED]
+    distances: list[Any] = [each for each in edges if each not in _UNLIMITED]
     if kind == "ROWS" or not distances:
         spelled = [str(_count(translate(each), "a frame's rows", 0)) for each in distances]
     elif len(keys) == 1:

@@ -41,7 +41,8 @@ def _lowest_after(values: I64, groups: I64, none: int) -> I64:
     """Return the minimum of the later values of each group, all of which are below `none`."""
     shift = groups * (none + 1)
     lowest = np.minimum.accumulate((values + shift)[::-1])[::-1]
-    return np.minimum(np.append(lowest[1:], _NONE) - shift, none)[: len(values)]
+    later: I64 = np.minimum(np.append(lowest[1:], _NONE) - shift, none)[: len(values)]
+    return later
 
 
 def _groups(keys: I64) -> I64:
@@ -161,7 +162,7 @@ class CausalCheck:
                 if (mine := known[at]) is None:
                     mine = np.zeros(len(senders), kind) if clock is None else clock.copy()
                 elif clock is not None:
-                    mine = np.fmax(mine, clock, None if shared[at] else mine)
+                    mine = np.fmax(mine, clock) if shared[at] else np.fmax(mine, clock, mine)
                 elif shared[at]:
                     mine = mine.copy()
                 if column >= 0 and mine.item(column) <= count:

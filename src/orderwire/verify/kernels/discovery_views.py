@@ -84,10 +84,8 @@ def listings_of(columns: DiscoveryColumns, facts: Facts) -> Listings:
     listed = _listed_before(entry, learns)
     idle = ~learns & ((listed < 0) | (number[listed] != number))
     superseded = _superseded(entry, number, learns)
-    rows, life, which, entry, number, learns, after_left, superseded = (
-        values[~idle]
-        for values in (rows, life, which, entry, number, learns, after_left, superseded)
-    )
+    rows, life, which, entry, number = (each[~idle] for each in (rows, life, which, entry, number))
+    learns, after_left, superseded = (each[~idle] for each in (learns, after_left, superseded))
     follows = np.zeros(len(rows), np.bool_)
     follows[1:] = entry[1:] == entry[:-1]
     time_ns, version = columns.time_ns[rows], np.maximum(columns.number[rows], 0)

@@ -101,7 +101,8 @@ def _bisect(source: I64, number: I64, wanted_source: I64, wanted_number: I64) ->
     codes = np.concatenate([source, wanted_source]) * len(numbers) + ranks
     known, wanted = codes[: len(source)], codes[len(source) :]
     at = np.minimum(np.searchsorted(known, wanted), len(known) - 1)
-    return np.where(known[at] == wanted, at, -1)
+    found: I64 = np.where(known[at] == wanted, at, -1)
+    return found
 
 
 def first_of(send: I64, process: I64, members: int) -> Bools:

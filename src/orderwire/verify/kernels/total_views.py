@@ -235,18 +235,18 @@ def view_agreement(run_id: str, columns: GroupColumns, views: Views) -> pa.Table
     first = np.full(columns.names.count, -1, np.int64)
     first[message[::-1]] = np.arange(len(rows))[::-1]
     other = np.flatnonzero(view != view[first[message]])
-    proof = first[message[other]]
+    proofs = first[message[other]]
     details: list[dict[str, object]] = [
         {"view": here, "at": at, "view_there": there}
         for here, at, there in zip(
             views.numbers[view[other]].tolist(),
-            columns.process[rows[proof]].tolist(),
-            views.numbers[view[proof]].tolist(),
+            columns.process[rows[proofs]].tolist(),
+            views.numbers[view[proofs]].tolist(),
             strict=True,
         )
     ]
     witness = Witness(
-        columns.source[rows[proof]], columns.number[rows[proof]], columns.position[rows[proof]]
+        columns.source[rows[proofs]], columns.number[rows[proofs]], columns.position[rows[proofs]]
     )
     tables.append(
         violations(run_id, "T4", "view", columns, rows[other], witness=witness, details=details)

@@ -48,7 +48,7 @@ class HeldSeries:
         self._states: list[str] = []
         self._state_held = np.zeros((STATES_MAX + 1, size))
         self._state_count = np.zeros(STATES_MAX + 1, np.int64)
-        self._last = 0, np.nan, np.int8(_NO_STATE)
+        self._last = np.int64(0), np.float64(np.nan), np.int8(_NO_STATE)
 
     @property
     def carried_since(self) -> int:
@@ -75,7 +75,7 @@ class HeldSeries:
 
         An interval in which no number held has the plain mean of its readings.
         """
-        self._hold(np.array([self._end]), np.array([np.nan]), np.array([_NO_STATE]))
+        self._hold(np.array([self._end]), np.array([np.nan]), np.array([_NO_STATE], np.int8))
         with np.errstate(all="ignore"):
             weighted = self._area / (self._held / self._interval)
             means = np.where(self._held > 0, weighted, np.nan_to_num(self._sum) / self._count)

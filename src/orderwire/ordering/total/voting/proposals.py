@@ -124,7 +124,7 @@ class Coordinator:
             if any(it.member in old.members and self._installed(it) < old.number for it in admitted)
         )
         return VotedView(
-            **msgspec.structs.asdict(following) | {"former": former},
+            **msgspec.structs.asdict(msgspec.structs.replace(following, former=former)),
             admissions=tuple(admitted),
             host=self.me,
             voters=(ids[self.me], *others),

@@ -156,7 +156,8 @@ class Recording:
         route = router.route(key, size, header.stamp, header.causes, logged)
         header.causes = route.causes
         if route.spread is not None:
-            header = SpreadHeader(**asdict(header) | {"version": 2, "spread": route.spread})
+            fields = {**asdict(header), "version": 2, "spread": route.spread}
+            header = SpreadHeader(**fields)
         return route.partition, encode_header(header)
 
 

@@ -167,7 +167,8 @@ def _ranks(**columns: np.ndarray) -> np.ndarray:
     """Number the rows from 0, and start again wherever a column changes."""
     starts = _changes(pa.table(columns))
     indexes = np.arange(len(starts))
-    return indexes - np.maximum.accumulate(indexes * starts)
+    numbers: np.ndarray = indexes - np.maximum.accumulate(indexes * starts)
+    return numbers
 
 
 def _counts(distinct: pa.Table, stored: pa.Table, keys: Sequence[str]) -> np.ndarray:

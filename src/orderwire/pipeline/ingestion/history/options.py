@@ -48,7 +48,7 @@ class ImportOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     def as_flags(self) -> str:
         """Spell the given options as on the command line."""
-        words = []
+        words: list[str] = []
         for name, value in msgspec.structs.asdict(self).items():
             if value and name != "remembered":
                 flag = FLAGS.option("time_zone" if name == "topic_zones" else name)

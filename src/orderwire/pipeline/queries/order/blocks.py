@@ -444,7 +444,7 @@ def prepare(
         counts = np.zeros(count + 1, np.int64)
         for task, keys_below, _ in reports:
             counts[task + 1] = keys_below[-1]
-        below = sum(keys_below for _, keys_below, _ in reports)
+        below = np.asarray(sum(keys_below for _, keys_below, _ in reports))
         renumber = partial(_renumber_block, layout, starts, np.cumsum(counts), below)
         layout.records = int(counts.sum())
         return layout, blocks.shuffle(count, responses).map(renumber)

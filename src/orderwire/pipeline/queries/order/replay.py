@@ -581,7 +581,7 @@ class Replay:
 
     def _must_stop(self, stream: int, row: int) -> bool:
         steps = self._scanned + len(self.released)
-        return self._number[row] > self._goals[stream] or steps >= self._steps_max  # type: ignore[no-any-return]
+        return self._number[row] > self._goals[stream] or steps >= self._steps_max
 
     def _release_lane(self, lane: int) -> bool:
         stream = self._stream[lane]

@@ -156,10 +156,10 @@ def _checkpoints(
         while work < share and not done:
             done = replay.advance(steps)
             newly_released = replay.released[counted:]
-            released += weight[newly_released].sum()
+            released += weight[newly_released].sum().item()
             counted = len(replay.released)
             scanned_by_log = scanned(np.array(replay.position))
-            work = released + scanned_by_log.sum()
+            work = released + scanned_by_log.sum().item()
         yield replay.state()
 
 

@@ -231,7 +231,8 @@ def _exact_numbers(numerals: pa.Array) -> np.ndarray:
         # Both spell the same double, so trimming cannot make different numbers equal.
         trimmed = (pc.ascii_rtrim(each, "0.") for each in (shortest, numerals.take(long)))
         is_exact[long] = _mask(pc.equal(*trimmed))
-    return np.where(is_exact, numbers, np.nan)
+    exact: np.ndarray = np.where(is_exact, numbers, np.nan)
+    return exact
 
 
 def _some(values: pa.Array, rows: np.ndarray) -> pa.Array:
