@@ -43,3 +43,8 @@ for celsius in range(15, 150):
     heat.write(Heat(celsius))
     if any(each.data == 95 for each in readings.take(10)):
         alarms.write(Alarm("too hot"))
+
+for writer in writers:
+    writer.wait_for_acks(30 * 10**9)
+for node in camera, motor, monitor:
+    node.__del__()  # says goodbye, as rclpy.shutdown() does; otherwise the bridge reports a gap

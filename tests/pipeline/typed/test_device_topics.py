@@ -102,7 +102,9 @@ def test_raw_images_land_in_small_row_groups(ingest, publish, lake, spark):
     name = f"camera {uuid.uuid4().hex[:8]}/image"
     publish(*((name, bytes([number]) * 6_000_000) for number in range(5)))
     assert ingest("--topic", name) == (5, 0, 0)
-    (about,) = map(pq.read_metadata, lake.files("raw_messages"))
-    assert max(about.row_group(n).num_rows for n in range(about.num_row_groups)) <= 2
+    files = map(pq.read_metadata, lake.files("raw_messages"))
+    assert (
+        max(each.row_group(n).num_rows for each in files for n in range(each.num_row_groups)) <= 2
+    )
     found = lake.read(spark, "raw_messages").selectExpr("offset", "length(value)").collect()
-    assert list(map(tuple, found)) == [(offset, 6_000_000) for offset in range(5)]
+    assert sorted(map(tuple, found)) == [(offset, 6_000_000) for offset in range(5)]

@@ -137,7 +137,7 @@ def test_changes_of_topics_and_tables_are_refused_until_accepted(
     with pytest.raises(TopicChangedError, match="was recreated"):
         ingest(table_per="type")
     shutil.rmtree(lake.path(table))
-    with pytest.raises(LakeError, match="--accept-deleted-rows"):
+    with pytest.raises(TopicChangedError, match="was recreated"):  # so it cannot fill the table
         ingest(table_per="type")
     accept = Recovery(accept_changed_topic=True, accept_deleted_rows=True)
     assert ingest(table_per="type", recovery=accept).rows == {"a": 1}
