@@ -54,7 +54,7 @@ def test_a_log_of_voters_has_one_row_per_sample_and_no_gap(spark, servers, new_t
             expected += log.append(record)
     ingest_table(spark, source, lake, topics=topic, table="typed", schema="n long")
     assert sorted(lake.read_arrow("typed").column("n").to_pylist()) == list(range(9))
-    assert not find_gaps(lake).gaps
+    assert {each.reason for each in find_gaps(lake).gaps} == {"status_missing"}  # it writes none
     options = {"kafka.bootstrap.servers": servers, "subscribe": topic, "includeOrder": "true"}
     rows = replay_order(spark.read.format("orderwire").options(**options).load()).collect()
     assert [bytes(each.value) for each in rows] == expected

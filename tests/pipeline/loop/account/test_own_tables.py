@@ -186,10 +186,12 @@ def test_samples_behind_an_open_transaction_are_pending(plant):
         ("r1/heat", "pending", 2, "not_ingested"): 1,
         ("r1/heat", "pending", 1, "not_ingested"): 1,  # the transaction's own record
     }
-    assert found(plant, table_of(plant)) == {("r1/heat", "pending", 3, "not_ingested"): 1}
+    uncommitted = {"kafka.isolation.level": "read_uncommitted"}
+    table = table_of(plant, **uncommitted)
+    assert found(plant, table) == {("r1/heat", "pending", 3, "not_ingested"): 1}
     producer.abort_transaction(DEADLINE_S)
     assert found(plant, table_of(plant, **committed), caught_up=True) == {}
-    assert found(plant, table_of(plant), caught_up=True) == {}
+    assert found(plant, table_of(plant, **uncommitted), caught_up=True) == {}
 
 
 def test_plain_records_transactions_and_replaced_topics(plant):

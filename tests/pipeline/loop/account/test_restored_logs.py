@@ -79,6 +79,7 @@ def test_a_sample_that_is_logged_twice_is_reported_at_its_time(servers, tmp_path
         robot = Recorder(plant)
         for numbers in range(1, 10), (4, 5, 10):
             robot.write(*numbers)
+            robot.announce(numbers[-1])
             plant.ingest()
         report = find_gaps(Lake(tmp_path))
         assert (listed(report), totals(report)) == ([("duplicate", 2, None, 4, 5)], (10, 0, 0, 0))
