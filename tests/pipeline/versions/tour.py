@@ -5,6 +5,7 @@ nothing from the tests, so that it also runs where only the extra `pipeline` is 
 """
 
 import sys
+from collections import Counter
 from pathlib import Path
 
 from deltalake import DeltaTable
@@ -85,9 +86,13 @@ def check_java_sources(spark):
 
 
 def check_gaps(spark, lake):
-    assert gaps(spark, lake).collect() == []
+    def found():
+        return Counter(map(tuple, gaps(spark, Lake(lake.root)).select("state", "count").collect()))
+
+    without_status = Counter({("unknown", None): 2})  # neither writer logs any
+    assert found() == without_status
     DeltaTable(lake.path("t")).delete("n = 2")
-    assert [gap["count"] for gap in gaps(spark, Lake(lake.root)).collect()] == [1]
+    assert found() == without_status + Counter({("lost", 1): 1})
 
 
 def check_partitions(spark):
