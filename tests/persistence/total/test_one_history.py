@@ -138,7 +138,7 @@ async def test_a_start_after_all_marked_records_knows_that_there_were_some(
         reader.close()
         token = replace(  # as in a partition that has none of the later samples
             token,
-            partitions=[replace(token.partitions[0], offset=3)],
+            partitions=[replace(token.partitions[0], offset=3, epochs={})],
             marks={1: Mark(2, 0, is_logged=True)},
         )
         produce(brokers, name, [logged(name, 9, 1)])
