@@ -141,18 +141,31 @@ def test_rounded_decimal_bounds_are_removed(tmp_path, action):
     assert wrong_filters(lake, "t") == []
 
 
+def lacking_bounds(lake, name):
+    """Return the columns whose bounds readers use, although a file with values has none."""
+    listed = statistics.listed_columns(lake.existing(name))
+    columns = lake.schema(name).names if listed is None else listed
+    return {
+        column
+        for file in logged_statistics(lake, name)
+        for column in columns
+        if column not in file["maxValues"] and file["nullCount"].get(column) != file["numRecords"]
+    }
+
+
 @pytest.mark.parametrize(
     ("fixture", "release", "table"), [("files", "0.1.0", "dests"), ("typed", "0.2.0", "sales")]
 )
 def test_the_command_repairs_the_tables_of_earlier_releases(tmp_path, fixture, release, table):
     lake = Lake(unpack(fixture, tmp_path, release) / "lake")
     before = {name: (lake.files(name), lake.read_arrow(name)) for name in lake.tables()}
-    assert wrong_filters(lake, table) != []
+    assert lacking_bounds(lake, table)  # deltalake 1.6 then skips files with matching rows
     result = CliRunner().invoke(main, ["lake", "repair", "--lake", str(lake.root), "--json"])
     for name, (files, rows) in before.items():
         assert json.loads(result.stdout)["tables"][name] == {"files": len(files)}
         assert (lake.files(name), lake.read_arrow(name)) == (files, rows)
         assert wrong_filters(lake, name) == []
+        assert not lacking_bounds(lake, name)
         assert lake.removals(name, 0) == ([], True)
 
 

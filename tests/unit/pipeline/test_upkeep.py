@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable, QueryBuilder, write_deltalake
+from deltalake.exceptions import DeltaError
 from lake_filters import append, fill, write
 
 from orderwire.pipeline import Lake, Maintenance, OptionError, PipelineError, vacuum
@@ -66,16 +67,36 @@ def table(tmp_path, monkeypatch):
     return Table(tmp_path)
 
 
+def selected(reader):
+    return len(
+        pa.table(QueryBuilder().register("t", reader).execute("select * from t where id > 1"))
+    )
+
+
+@pytest.mark.xfail(
+    strict=True,
+    raises=DeltaError,
+    reason="deltalake reads its checkpoint again for each query, and only the last five stay",
+)
+def test_a_reader_that_opened_the_table_long_ago_can_start_a_query(table):
+    table.add(12)
+    reader = DeltaTable(table.root)
+    table.add(88)
+    assert len(reader.to_pyarrow_dataset().to_table()) == 12
+    assert selected(reader) == 10
+
+
 def test_files_and_checkpoints_stay_few_and_old_versions_readable(table, caplog):
     table.add(12)
     reader, snapshot = DeltaTable(table.root), Lake(table.lake.root).existing("t")
-    table.add(88)
+    dataset = reader.to_pyarrow_dataset()
+    table.add(20)
+    assert selected(reader) == 10
+    table.add(68)
     assert len(table.lake.files("t")) < 20
     assert table.count("*.checkpoint.parquet") <= 13
     assert not (table.root / f"_delta_log/{9:020}.checkpoint.parquet").exists()
-    assert len(reader.to_pyarrow_dataset().to_table()) == 12
-    query = QueryBuilder().register("t", reader).execute("select id from t where id > 1")
-    assert len(pa.table(query)) == 10
+    assert len(dataset.to_table()) == 12
     assert snapshot.transaction_version("test") == 11
     table.check(0, 19, 20, 57, 99)
     assert caplog.messages == []

@@ -1,6 +1,6 @@
 """The per-file statistics in a Delta log, by which readers skip files.
 
-deltalake takes a missing bound for null, and then skips a file that has matching rows. It also
+deltalake 1.6 takes a missing bound for null, and then skips a file that has matching rows. It also
 rounds the bounds of decimals, and no bound covers NaN. A table therefore lists, in a standard
 property, the columns with exact bounds, and each file has bounds for all of them or for none.
 It has none only if a bound has no spelling that all readers accept: a year outside 1 to 9999, or

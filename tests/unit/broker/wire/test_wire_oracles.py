@@ -98,6 +98,10 @@ _OFTEN_NULL = {
 }
 
 
+RENAMED = {"generation_id_or_member_epoch": "generation_id"}
+"""kio follows a later Kafka than our definitions."""
+
+
 def _random_int(name: str, chance: Random) -> int:
     if name.endswith("error_code"):
         return chance.randint(-1, 100)
@@ -128,7 +132,7 @@ def flat(ours: typing.Any, theirs: typing.Any, where: str = "") -> Iterator[str]
             yield from flat(a, b, f"{where}[{index}]")
     elif dataclasses.is_dataclass(theirs):
         for name in (field.name for field in dataclasses.fields(theirs)):
-            own = name if hasattr(ours, name) else f"{name}_ms"
+            own = name if hasattr(ours, name) else RENAMED.get(name, f"{name}_ms")
             yield from flat(getattr(ours, own), getattr(theirs, name), f"{where}.{own}")
     elif _plain(theirs) != _plain(ours):
         yield f"{where}: {ours!r} is not {theirs!r}"

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import socket
 import ssl
 import uuid
@@ -255,18 +256,20 @@ def test_a_negative_avro_index_is_a_dead_letter(decode, registry, kind, nested):
 
 
 @pytest.mark.parametrize(
-    ("items", "value", "stored"),
+    ("items", "stored"),
     [
-        ("null", None, None),
-        (record("Nothing"), {}, "{}"),
-        ({"type": "fixed", "name": "F", "size": 0}, b"", b""),
-        (record("R", a="null", b=record("Nothing")), {"a": None, "b": {}}, {"a": None, "b": "{}"}),
+        ("null", None),
+        (record("Nothing"), "{}"),
+        ({"type": "fixed", "name": "F", "size": 0}, b""),
+        (record("R", a="null", b=record("Nothing")), {"a": None, "b": "{}"}),
     ],
 )
-def test_a_huge_avro_array_of_empty_items_is_a_dead_letter(decode, registry, items, value, stored):
-    good = framed_avro(registry, record(a={"type": "array", "items": items}), {"a": [value] * 2})
-    rows, reasons = decode([good, good[:5] + avro_bytes("long", 2**40) + b"\0"])
+def test_a_huge_avro_array_of_empty_items_is_a_dead_letter(decode, registry, items, stored):
+    schema = record(a={"type": "array", "items": items})
+    frame = registry.register("orders-value", json.dumps(schema))
+    rows, reasons = decode([frame + avro_bytes("long", n) + b"\0" for n in (2, 2**20, 2**40)])
     assert "values without bytes" in reasons[1]
+    assert re.search("values without bytes|items that take no bytes", reasons[2])  # or fastavro's
     assert rows == [{"a": [stored] * 2}]
 
 
