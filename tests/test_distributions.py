@@ -98,7 +98,10 @@ def test_core_publishes_and_subscribes(tmp_path, wheels, source):
     else:
         venv = Environment(tmp_path, wheels("orderwire_core", source))
     files = [path for path in (tmp_path / "venv/lib").rglob("*") if path.is_file()]
-    assert sum(path.stat().st_size for path in files if path.suffix != ".pyc") < 20e6
+    stated = re.search(r"\./core` \| (\d+) MB", (ROOT / "docs/guides/install.md").read_text())
+    assert (
+        sum(path.stat().st_size for path in files if path.suffix != ".pyc") < int(stated[1]) * 1e6
+    )
 
     venv.orderwire("channel", "--listen=127.0.0.1:0", "--end-with-input")
     build = "compiled" if source == "manylinux" else "interpreted"
