@@ -117,7 +117,8 @@ def shown(lake: Lake, kind: str, table: str = "", *, full: bool = False) -> pa.T
             f"  {quoted_name(name)} {mysql_type(spark_type).declaration}"
             for name, spark_type in columns_of(lake, table)
         )
-        text = f"CREATE TABLE {quoted_name(table)} (\n{lines}\n) DEFAULT CHARSET=utf8mb4"
+        options = "DEFAULT CHARSET=utf8mb4 COLLATE=utf8mb4_bin"
+        text = f"CREATE TABLE {quoted_name(table)} (\n{lines}\n) {options}"
         return pa.table({"Table": [table], "Create Table": [text]})
     if kind == "TABLE STATUS":
         listed = _information(lake, "tables")

@@ -277,6 +277,8 @@ def test_what_drivers_send_when_they_connect(client):
         "SHOW FULL TABLES FROM `lake` WHERE Table_type != 'VIEW'": [("imu.data", "BASE TABLE")],
     }.items():
         assert fetch(client, statement) == rows, statement
-    assert "`_time` datetime(6)," in fetch(client, "SHOW CREATE TABLE plant")[0][1]
+    ((_, definition),) = fetch(client, "SHOW CREATE TABLE plant")
+    assert "`_time` datetime(6)," in definition
+    assert definition.endswith("COLLATE=utf8mb4_bin")
     assert "use utf8mb4" in refusal(fetch, client, "SET NAMES latin1")
     assert refusal(client.select_db, "plant") == "1049 unknown database 'plant'; use 'lake'"

@@ -1,5 +1,6 @@
 """MySQL's implicit conversions. Each function returns SQL or a value, or raises SqlError."""
 
+import sys
 from collections.abc import Sequence
 from datetime import datetime
 
@@ -96,7 +97,8 @@ def as_double(value: Value) -> str:
         case Kind.INTEGER | Kind.DECIMAL:
             return value.approximation or decimals.to_double(value)
         case Kind.TEXT if _is_plain_text(value):
-            return finite(f"CAST({leading_number(value.sql)} AS DOUBLE)")
+            template = f"CASE WHEN isinf($0) THEN sign($0) * {sys.float_info.max!r} ELSE $0 END"
+            return fill(template, f"CAST({leading_number(value.sql)} AS DOUBLE)")
         case Kind.JSON:
             template = "CASE $0 WHEN 'true' THEN '1' WHEN 'null' THEN '0' ELSE $0 ->> '$' END"
             return as_double(Value(fill(template, value.sql), Kind.TEXT))

@@ -4,11 +4,12 @@ sqlglot would turn functions into those that all dialects share, and lose their 
 every call becomes an `Anonymous` node, whose keywords are arguments of the type `Var`.
 """
 
+import re
 from collections.abc import Callable, Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Any, ClassVar
 
-from sqlglot import TokenType, exp
+from sqlglot import Token, TokenType, exp
 from sqlglot.dialects.mysql import MySQL
 from sqlglot.errors import ParseError, SqlglotError
 from sqlglot.parsers.mysql import MySQLParser
@@ -32,6 +33,8 @@ _CLAUSES = ("select", "from", "where", "group", "having", "window", "order", "li
 _FOREIGN = ("==", "nulls first", "nulls last", "(from", "( from")
 _OPERATORS = frozenset("+-*/%=<>^")
 _UTF8 = ("UTF8", "UTF8MB4")
+_SIGNS = {"+": TokenType.PLUS, "-": TokenType.DASH}
+_EXPONENT = re.compile(r"\d*e\d+", re.IGNORECASE)
 
 
 def _call(name: str, *arguments: exp.Expr) -> exp.Anonymous:
@@ -219,7 +222,7 @@ def parsed(tokens: Sequence[dialect.Token]) -> exp.Expr:
     except UnicodeError:
         raise SqlError("the query is not UTF-8; use utf8mb4, and X'ff' for bytes") from None
     try:
-        first, *others = _Parser(dialect=_MYSQL).parse(_MYSQL.tokenize(text), text)
+        first, *others = _Parser(dialect=_MYSQL).parse(_tokenized(tokens), text)
     except ParseError as error:
         where = error.errors[0] if error.errors else {}
         near = f"{where.get('highlight') or ''}{where.get('end_context') or ''}"[:60]
@@ -229,6 +232,21 @@ def parsed(tokens: Sequence[dialect.Token]) -> exp.Expr:
     if first is None or others:
         raise SqlError("send one statement at a time")
     return first
+
+
+def _tokenized(tokens: Sequence[dialect.Token]) -> list[Token]:
+    """Return sqlglot's tokens. It would take the + of `1e3+1` into the number, so it sees a *."""
+    parts = [each.space + each.text for each in tokens]
+    signs = {}
+    for at, end in enumerate(accumulate(map(len, parts[:-1]))):
+        is_between = at and _EXPONENT.fullmatch(tokens[at - 1].text) and parts[at + 1][0].isdigit()
+        if is_between and parts[at] in _SIGNS:
+            signs[end - 1], parts[at] = parts[at], "*"
+    found = _MYSQL.tokenize("".join(parts))
+    for token in found:
+        if sign := signs.get(token.start):
+            token.token_type, token.text = _SIGNS[sign], sign
+    return found
 
 
 def _check_words(tokens: Sequence[dialect.Token]) -> None:

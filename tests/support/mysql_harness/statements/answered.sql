@@ -347,3 +347,10 @@ SELECT avg(pose -> '$.x'), sum(pose ->> '$.n'), count(pose -> '$.name') FROM typ
 SELECT JSON_EXTRACT('{"a": [1, "x,y: \\"z\\"", {}], "b": 1e15}', '$.a'), JSON_EXTRACT('{"b": 1e15}', '$.b'), JSON_UNQUOTE('"a\\u00fc\\n"');
 SELECT JSON_VALID('[1,]'), JSON_VALID('NaN'), JSON_VALID('"nan,]"'), JSON_VALID('1e308'), JSON_VALID(''), JSON_VALID(' 1 '), JSON_VALID('01');
 SELECT REPEAT('a', 60) LIKE '%a%a%a%a%a%a%a%a%_', 'a\\' LIKE 'a\\';
+
+-- A sign after an exponent, and texts beyond the range of a double.
+SELECT 1e3+1, 3.6e3-1, 1e3+1e3, 0.1e0+0.2e0, 1.e3-2, 1E+3+1, 1e-3-1, 1e3+.5, 1e3--1, '1e3+1', 2e1+3e1-4e1*2;
+SELECT number*1e3+5, number-1e1-1 FROM plant;
+SELECT e3+1, e3-1, `e3`+2 FROM (SELECT 5 AS e3) AS t;
+SELECT '1e999' + 0, '-1e999' + 0, '1e999' = 1e308, '1e999' > 1e308;
+SELECT id FROM typed WHERE numeral;
