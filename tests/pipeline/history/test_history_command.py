@@ -101,6 +101,28 @@ def test_imported_readings_equal_live_ones(plant, live, topic):
     assert (done.duplicates, "Europe/Berlin" in done.warnings[0]) == (1, True)
 
 
+def test_readings_that_the_ingest_may_still_add_wait_for_it(plant, live, topic):
+    def payload(seconds):
+        return json.dumps({"Time": SENT_MS + 1_000 * seconds, "kwh": seconds})
+
+    log = "\n".join(map(payload, (-60, -1, 5, 9))) + "\n"
+    live([payload(-1)], "--time-field=Time")
+    done = plant.load(log, topic=topic)
+    assert (done.rows, done.duplicates, done.refused_lines) == (1, 1, 2)
+    assert "only until '2024-10-27T03:33:20Z'" in done.errors[0]
+    assert plant.load(log, "other.jsonl", topic="other").rows == 4
+
+    live([payload(5), payload(9)], "--time-field=Time")  # the device's clock is ahead
+    done = plant.load(log, topic=topic)
+    assert (done.rows, done.duplicates, done.errors) == (0, 4, [])
+
+    words = ("ingest", "--file", plant.file(log + payload(20) + "\n"), "--table=plant")
+    assert plant.command(*words, "--topic", topic).exit_code == 1
+    assert plant.command(*words, "--topic", topic, "--ahead-of-ingest").exit_code == 0
+    numbers = [number for own, number in plant.rows("topic", "number") if own == topic]
+    assert numbers == [-60, -1, 5, 9, 20]
+
+
 def test_the_ingest_starts_and_maintains_the_table_during_an_import(plant, live, monkeypatch):
     plant.load(OLD)
     reported = ingest.reported_files

@@ -153,7 +153,7 @@ def test_damaged_files_fail_no_task_and_every_line_is_counted(plant):
         divided = blocks.divide(plant.folder, options, file)
         tally = divided.tally
         for block in divided.blocks:
-            tally.extend(decoding.decode(plant.folder, options, NS // 1_000, block).tally)
+            tally.extend(decoding.decode(plant.folder, options, NS // 1_000, {}, block).tally)
         counted = tally.imported + tally.skipped + tally.refused.count
         assert divided.damage or counted == len(text.encode().splitlines()), text
 

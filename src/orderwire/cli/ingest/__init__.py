@@ -35,7 +35,7 @@ def _required_without_files(
     "ingest",
     sections={
         "Files instead of topics": "--file --types --robot --date-order --tag --quality-field "
-        "--good-quality",
+        "--good-quality --ahead-of-ingest",
         "Decoding": "--format --schema* --key-schema-file --message-type --unframed --decode-keys "
         "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-* "
         "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters --freeze-types "
@@ -95,6 +95,11 @@ def _required_without_files(
     multiple=True,
     help="With --file and --table: a quality that is good, such as 0. Repeatable. Default: good, "
     "ok, true and 192.",
+)
+@click.option(
+    "--ahead-of-ingest",
+    is_flag=True,
+    help="With --file and --table: also add readings that the table's ingest may still add.",
 )
 @address_option("--bootstrap", callback=_required_without_files)
 @click.option(

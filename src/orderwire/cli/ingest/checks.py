@@ -24,7 +24,7 @@ _TYPED_OPTIONS = (
 """The options that need a typed table. --types has its own check, because --file takes it too."""
 _FILE_OPTIONS = ("files", "lake_path", "master", "memory_mib", "as_json", "config", "log_level")
 _BAG_OPTIONS = ("types", "robot", "retry_dead_letters")
-_ONLY_IMPORT_OPTIONS = ("date_order", "tag", "quality_field", "good_quality")
+_ONLY_IMPORT_OPTIONS = ("date_order", "tag", "quality_field", "good_quality", "ahead_of_ingest")
 IMPORT_OPTIONS = (
     *_ONLY_IMPORT_OPTIONS,
     *("time_field", "time_zone", "epoch_unit"),

@@ -13,6 +13,7 @@ from orderwire.pipeline.ingestion.history.csv_reader import CsvReader
 from orderwire.pipeline.ingestion.history.entries import Context
 from orderwire.pipeline.ingestion.history.findings import LineError, Tally
 from orderwire.pipeline.ingestion.history.json_reader import JsonReader
+from orderwire.pipeline.ingestion.history.live_edge import Edges, ahead_of
 from orderwire.pipeline.ingestion.history.matching import READINGS, Waiting, write_waiting
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.point_reader import PointReader
@@ -74,7 +75,9 @@ class _EarlierImport:
         return [each for each in self.former if each not in self.replacements] or self.former
 
 
-def decode(folder: Location, options: ImportOptions, now_us: int, block: Block) -> Decoded:
+def decode(
+    folder: Location, options: ImportOptions, now_us: int, edges: Edges, block: Block
+) -> Decoded:
     """Stage the readings of each line, or else refuse it."""
     stem = PurePath(block.file.name.removesuffix(".gz")).stem
     reader, *others = (
@@ -87,6 +90,8 @@ def decode(folder: Location, options: ImportOptions, now_us: int, block: Block) 
     for context, entries in block.sections():
         for line, span, text in entries:
             rows, error = _read(reader, context, text)
+            if edges and (early := ahead_of(edges, rows)):
+                rows, error = [], early
             for each in earlier:
                 if rows and each.differs(context, text, rows):
                     rows = []

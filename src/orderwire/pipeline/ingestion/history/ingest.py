@@ -31,6 +31,7 @@ from orderwire.pipeline.ingestion.history.blocks import Block, Divided, TextFile
 from orderwire.pipeline.ingestion.history.decoding import Decoded, decode
 from orderwire.pipeline.ingestion.history.findings import shown
 from orderwire.pipeline.ingestion.history.ledger import Ledger
+from orderwire.pipeline.ingestion.history.live_edge import Edges, find_edges
 from orderwire.pipeline.ingestion.history.matching import Matched, Period, Waiting
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.shares import make_folder
@@ -88,6 +89,7 @@ def import_history(
     tag: Iterable[str] | str = (),
     quality_field: str | None = None,
     good_quality: Iterable[str | int] | str | int | None = None,
+    ahead_of_ingest: bool = False,
 ) -> HistoryImported:
     """Add the readings in CSV, JSON Lines and InfluxDB's line protocol to a tag table.
 
@@ -119,6 +121,8 @@ def import_history(
             `*_Quality`, the `*` stands for each reading's name.
         good_quality: The qualities that are good, in any case, and with `*` for any text. Default:
             `good`, `ok`, `true` and, with a warning, 192.
+        ahead_of_ingest: Also add a live topic's readings that are later than the table's newest
+            record. They are stored twice if the table's ingest gets them too.
 
     Raises:
         PipelineError: An argument is invalid, or the lake cannot be used.
@@ -135,7 +139,8 @@ def import_history(
         remove_folder(staging.parent)
         lake.clean(table, APPLICATION)
         held.callback(remove_folder, staging)
-        run = _Run(spark, lake, table, options, staging)
+        edges = {} if ahead_of_ingest else find_edges(spark, lake, table)
+        run = _Run(spark, lake, table, options, staging, edges)
         run.import_files(found)
     return run.result(others)
 
@@ -156,6 +161,7 @@ class _Run:
     table: str
     options: ImportOptions
     staging: Location
+    edges: Edges
     files: dict[Location, Divided] = field(default_factory=dict)
     matched: list[Matched] = field(default_factory=list)
     readings: int = 0
@@ -224,7 +230,7 @@ class _Run:
 
         A block is decoded again without those earlier options whose readings the table lacks.
         """
-        task = partial(decode, folder, self.options, time.time_ns() // 1_000)
+        task = partial(decode, folder, self.options, time.time_ns() // 1_000, self.edges)
         reports: dict[int, Decoded] = {}
         left = dict(enumerate(blocks))
         while left:
