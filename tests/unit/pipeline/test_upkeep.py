@@ -4,6 +4,7 @@ import os
 import pickle
 import shutil
 import time
+from importlib import metadata
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -74,6 +75,7 @@ def selected(reader):
 
 
 @pytest.mark.xfail(
+    not metadata.version("deltalake").startswith("1.6."),
     strict=True,
     raises=DeltaError,
     reason="deltalake reads its checkpoint again for each query, and only the last five stay",
