@@ -12,9 +12,9 @@ async def accept_no_more(server: asyncio.Server | TlsListener) -> None:
     """Close a listener of the running loop.
 
     The loop accepts in one iteration, creates a transport in the next and calls `connection_made`
-    in a third. If a server closes in between, it leaks the socket, or the connection
-    appears after the owner has closed all others and stays open. So this stops accepting first, and
-    then waits for the accepted connections.
+    in a third. If a server closes in between, it leaks the socket, or the connection appears after
+    the owner has closed all others and stays open. So this stops accepting first, and then waits
+    for the accepted connections.
     """
     if isinstance(server, TlsListener):
         server.close()
