@@ -1,7 +1,7 @@
 """Connected participants for tests that run under every ordering guarantee."""
 
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Any
 
 import pytest
@@ -60,6 +60,17 @@ async def learn(learner: Participant, other: Participant) -> None:
     other.responder(name, lambda _: None)
     await learner.wait_responders(name, timeout_s=DEADLINE_S)
     await learner.request(name, timeout_s=DEADLINE_S)
+
+
+@contextmanager
+def without_control_messages(participant):
+    """Postpone the control messages that a participant receives until the block ends."""
+    matching, calls = participant.matching, []
+    matching.control = lambda member, data: calls.append((member, bytes(data)))
+    yield
+    del matching.control
+    for arguments in calls:
+        matching.control(*arguments)
 
 
 async def take(reader: Reader, count: int) -> list[Sample]:

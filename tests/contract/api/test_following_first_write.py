@@ -1,26 +1,13 @@
 """A reader without an order gets the samples that overtake their topic's declaration."""
 
-from contextlib import contextmanager
-
 import pytest
 from discovered import in_a_loop
-from every_order import group, learn, take
+from every_order import group, learn, take, without_control_messages
 from polling import DEADLINE_S
 
 from orderwire import Topic
 
 pytestmark = pytest.mark.network
-
-
-@contextmanager
-def without_control_messages(participant):
-    """Postpone the control messages that a participant receives until the block ends."""
-    matching, calls = participant.matching, []
-    matching.control = lambda member, data: calls.append((member, bytes(data)))
-    yield
-    del matching.control
-    for arguments in calls:
-        matching.control(*arguments)
 
 
 @pytest.mark.parametrize("kind", ["unordered", "fifo", "causal", "published"])

@@ -4,8 +4,8 @@ import asyncio
 from typing import Any
 
 import pytest
-from discovered import in_a_loop
-from every_order import every_order, group, learn, take
+from discovered import in_a_loop, until
+from every_order import every_order, group, learn, take, without_control_messages
 from polling import DEADLINE_S
 
 from orderwire import (
@@ -49,6 +49,20 @@ async def test_late_readers_get_the_last_samples_per_key_in_write_order(kind: st
         for reader in readers:
             sample = await reader.read(DEADLINE_S)
             assert (sample.data, sample.replayed) == (b"live", False)
+
+
+@in_a_loop
+async def test_a_late_reader_gets_the_history_before_its_member_has_confirmed_the_topic() -> None:
+    async with group("fifo") as (order, ana, ben):
+        early = ben.reader("t", order=order)
+        await learn(ana, ben)
+        with without_control_messages(ben):
+            ana.writer(_topic("t", order)).write_many([b"old", b"last"])
+            await take(early, 2)  # the samples have overtaken the declaration
+            late = ben.reader("t", order=order, durability=TransientLocal())
+            await until(lambda: len(ana.matching.subscribers("t")) == 2)
+        sample = await late.read(DEADLINE_S)
+        assert (sample.data, sample.replayed) == (b"last", True)
 
 
 @every_order

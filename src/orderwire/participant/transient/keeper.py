@@ -185,4 +185,7 @@ class Keeper:
             for ended in self._retained():  # a reader ignores the samples that it has had
                 self._transfers.offer(*reader, ended, lambda: None)
             self._transfers.offer(*reader, snapshot, partial(self._served.discard, reader))
+        if known := set(filter(matching.is_known, self._adopters)):
+            # Samples can overtake the declaration, so their further readers may have missed some.
+            self._adopters -= known - matching.adopters(self._outlet.name)
         self._watch()
