@@ -167,3 +167,23 @@ def test_results_reach_python_through_a_private_socket(spark: SparkSession) -> N
     with socket.socket(socket.AF_UNIX) as reader:
         reader.connect(address)
         assert reader.makefile("rb").read()
+
+
+def test_a_worker_whose_socket_is_closed_prints_no_traceback():
+    program = """
+import os, socket
+from pyspark import daemon
+from orderwire.pipeline.spark import compat
+
+def worker(sock, authenticated):
+    output = os.fdopen(os.dup(sock.fileno()), "wb")
+    output.write(b"rows")
+    output.flush()
+
+ours, sparks = socket.socketpair()
+sparks.close()
+daemon.worker, daemon.manager = worker, lambda: print(daemon.worker(ours, True))
+compat.run_worker_daemon()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert (done.stdout, done.stderr) == ("1\n", "")

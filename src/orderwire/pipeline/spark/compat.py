@@ -3,6 +3,7 @@
 import gc
 import socket
 import subprocess
+import sys
 import threading
 from typing import TYPE_CHECKING, Any
 
@@ -246,6 +247,11 @@ def run_worker_daemon() -> None:
         except ConnectionError:
             return 1
 
+    def report_unraisable(failure: "sys.UnraisableHookArgs") -> None:
+        if not isinstance(failure.exc_value, ConnectionError):  # from the worker's unflushed output
+            sys.__unraisablehook__(failure)
+
     daemon.worker = run_quietly
+    sys.unraisablehook = report_unraisable
     gc.freeze()
     daemon.manager()
