@@ -143,6 +143,9 @@ def _datediff(end: Value, start: Value) -> Value:
 
 
 def _timediff(end: Value, start: Value) -> Value:
+    if any(each.kind is Kind.TEXT and each.literal is None for each in (end, start)):
+        # It may spell only a date, for which MySQL gives NULL.
+        raise unsupported("TIMEDIFF of a computed text", "cast it to DATETIME or TIME")
     kinds = {(each.moment or each).kind for each in (end, start)}
     if kinds == {Kind.TIME}:
         last, first = as_time(end), as_time(start)
