@@ -111,6 +111,10 @@ class Successor:
             each in found or participant_of(writers[each]) not in reached for each in writers
         )
 
+    def held_writers(self) -> set[int]:
+        """Return the handles of the writers of which it holds a sample."""
+        return {writer for _, writer in self._held}
+
     def held(self) -> dict[int, list[Taken]]:
         """Return the samples that the present participant may lack, by reader."""
         by_reader: dict[int, list[Taken]] = defaultdict(list)

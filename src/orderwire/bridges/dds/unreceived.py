@@ -9,6 +9,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from orderwire.bridges.dds.cyclone import Node
+from orderwire.bridges.dds.endpoints import handle_of
 from orderwire.bridges.dds.losses import Losses
 from orderwire.bridges.dds.node_starts import DISCOVERY_S
 from orderwire.bridges.dds.source import Source
@@ -79,6 +80,8 @@ class Unreceived:
         idle = [each for each in idle if self._numbers_are_samples(each)]
         numbers = self._node.last_numbers([each.writer for each in idle])
         heard_s = self._node.presence.heard_s()
+        successor = None if is_stopping else self._node.successor
+        held = set() if successor is None else successor.held_writers()
         awaited, self._awaited = self._awaited, {}
         first_known, self._first_known = self._first_known, {}
         for source in idle:
@@ -89,7 +92,8 @@ class Unreceived:
                 continue
             if not received:
                 self._first_known[source] = first_known.get(source, sent)
-            if earlier is None or earlier.received != received:
+            is_held = source.left_at is None and handle_of(source.writer) in held  # they follow
+            if earlier is None or earlier.received != received or is_held:
                 earlier = _Awaited(received, sent, now_s)
             waits_until_s = earlier.since_s + FRAGMENTS_S
             if source.endpoint.profile.reliable and source.left_at is None and not is_stopping:
