@@ -42,3 +42,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def advance(self, seconds: float) -> None:
         self.now_ns += max(1, round(seconds * 1e9))
+
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Wait without a timeout, which would pass at once while the threads end in real time."""
+        await super().shutdown_default_executor()

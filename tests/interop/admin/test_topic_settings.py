@@ -184,7 +184,7 @@ def test_exceeding_a_quota_mutes_the_connection(broker, admin, key):
         )
         first = raw.response(api, 9)
         raw.response(ApiKey.METADATA, 9)
-        assert time.monotonic() - start >= 0.4
+        assert time.monotonic() - start >= 0.4, f"{first!r:.500}"
         assert first.throttle_time_ms < 450
         if api == ApiKey.FETCH:  # a produce response may have spent the time waiting for replicas
             assert first.throttle_time_ms >= 400
