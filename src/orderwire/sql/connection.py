@@ -38,7 +38,15 @@ def error_packet(error: Exception) -> bytes:
 
 
 class Connection:
-    """A client's connection."""
+    """A client's connection.
+
+    It is in one of these states. It ends in any of them if the client leaves, or KILL closes it.
+
+    - *Logging in*: a valid login within `LOGIN_S` makes it idle. Any other outcome ends it.
+    - *Idle*: it waits up to `IDLE_S` for a command, and otherwise ends.
+    - *Executing*: it checks the login again and handles the command. After the response or an error
+      it is idle, but COM_QUIT and a refused login end it. KILL QUERY ends only a query.
+    """
 
     def __init__(
         self,
@@ -55,9 +63,11 @@ class Connection:
         self._engine = engine
         self._access = access
         self._others = others
+        """The server's connections by number, for KILL."""
         self._session = SqlSession(engine, number, self._kill)
         self._prepared = PreparedStatements(is_mysql=engine.is_mysql)
         self._killed = asyncio.Event()
+        """Set by KILL QUERY, and cleared when a statement begins."""
 
     async def serve(self) -> None:
         """Return once the client has left, which also cancels its query."""

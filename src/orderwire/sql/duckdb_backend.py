@@ -63,6 +63,7 @@ class _Tables:
         self._reading = reading
         self._virtual = virtual
         self._made: dict[str, pa.Table] = {}
+        """The rows of the virtual tables that the statement has named, by lower-case name."""
 
     def find(self, name: str) -> tuple[str, pa.Schema]:
         if (lower := name.lower()) in self._virtual:
@@ -91,6 +92,7 @@ class _Job:
         self._reader = reader
         self._query = query
         self._reading: Reading | None = None
+        """That of the latest attempt, which `cancel` interrupts; None before the first."""
 
     def run(self) -> Rows:
         try:

@@ -1,6 +1,18 @@
 """Runs the service's queries: a few at a time, within limits, and cancellably.
 
-Each worker is a thread. A `Backend` does the work of one dialect.
+Each worker is a thread. A `Backend` does the work of one dialect. A query has these states:
+
+- *Waiting*: it gets the next idle worker. It is refused if `WAITING_MAX` others wait already.
+- *Running*: a worker executes its job. A result frees the worker at once.
+- *Ending*: it has failed, timed out or been cancelled while running. The caller has its error, but
+  the worker stays occupied until nothing of the job runs any more.
+
+While `Engine.failure` is awaited, it probes the lake and the backend. The engine is then:
+
+- *Ready*: `unready` is empty, as at the start and after each successful probe.
+- *Unready*: the lake cannot be listed, or a probe has failed. Queries are still attempted.
+- *Failed*: `failure` has returned. That follows `PROBES_FAILED_MAX` failed probes without a
+  success, a query that is still ending after `CANCEL_S`, an unresponsive backend, or a `_problem`.
 """
 
 import asyncio
@@ -109,14 +121,17 @@ class Engine:
         self.is_mysql = backend.is_mysql
         self.limits = limits
         self.waiting = 0
+        """The number of queries that wait for a worker."""
         self.unready: list[str] = []
         """Why queries fail at present, as `failure` has found."""
         self._backend = backend
         self._control = ThreadPoolExecutor(1, "sql-control")
+        """Cancels jobs and checks the backend, also while all workers are busy."""
         self._catalog = ThreadPoolExecutor(_CATALOG_THREADS, "sql-catalog")
         self._reads: set[Future[Any]] = set()
         """Unfinished reads of the catalog, which nothing can interrupt."""
         self._had_tables = False
+        """Whether a probe has found a table. An empty lake then counts as unreadable."""
         self._is_closed = False
         self._workers = [_Worker(f"sql-{each}") for each in range(limits.queries)]
         self._idle = list(self._workers)
@@ -125,6 +140,7 @@ class Engine:
         """Queries that were cancelled or have failed, with the time by which they must stop."""
         self._outcomes = Counter({"ok": 0, "error": 0})
         self._has_failed = asyncio.Event()
+        """Set when a query's failure may be that of the service, so that a probe follows soon."""
 
     @property
     def running(self) -> int:

@@ -35,13 +35,15 @@ class _Statement:
         self.parameters = sum(each.text == "?" for each in dialect.tokens(text))
         self.types = b""
         """Two bytes per parameter. A client need not repeat them for each execution."""
-        self.sent_ahead: defaultdict[int, bytearray] = defaultdict(bytearray)
-        self.sent_bytes = 0
+        self.long_data: defaultdict[int, bytearray] = defaultdict(bytearray)
+        """By parameter, what COM_STMT_SEND_LONG_DATA has sent for the next execution."""
+        self.long_data_bytes = 0
         self.has_lost_data = False
+        """Whether long data has exceeded the limit, so that the next execution must fail."""
 
     def reset(self) -> None:
-        self.sent_ahead.clear()
-        self.sent_bytes = 0
+        self.long_data.clear()
+        self.long_data_bytes = 0
         self.has_lost_data = False
 
 
@@ -54,7 +56,7 @@ class PreparedStatements:
         self._ids = count(1)
 
     def _has_space(self, size: int) -> bool:
-        used = sum(len(each.text) + each.sent_bytes for each in self._statements.values())
+        used = sum(len(each.text) + each.long_data_bytes for each in self._statements.values())
         return used + size <= PREPARED_BYTES_MAX
 
     def _find(self, packet: io.BytesIO) -> _Statement:
@@ -83,8 +85,8 @@ class PreparedStatements:
         packet = io.BytesIO(data)
         if statement := self._statements.get(read_uint_4(packet)):
             if self._has_space(len(data)):
-                statement.sent_ahead[read_uint_2(packet)] += packet.read()
-                statement.sent_bytes += len(data)
+                statement.long_data[read_uint_2(packet)] += packet.read()
+                statement.long_data_bytes += len(data)
             else:
                 statement.has_lost_data = True
 
@@ -102,7 +104,7 @@ class PreparedStatements:
         statement = self._find(packet)
         packet.read(5)
         try:
-            if statement.has_lost_data or statement.sent_bytes > STATEMENT_BYTES_MAX:
+            if statement.has_lost_data or statement.long_data_bytes > STATEMENT_BYTES_MAX:
                 raise SqlError(
                     f"the parameters exceed the limit of {STATEMENT_BYTES_MAX:,} bytes",
                     Code.PACKET_TOO_LARGE,
@@ -130,8 +132,8 @@ def _parameters(statement: _Statement, packet: io.BytesIO) -> list[object]:
     values: list[object] = []
     for at in range(statement.parameters):
         kind, flags = statement.types[2 * at : 2 * at + 2]
-        if at in statement.sent_ahead:
-            values.append(decoded(statement.sent_ahead[at]))
+        if at in statement.long_data:
+            values.append(decoded(statement.long_data[at]))
         elif nulls.is_flipped(at) or kind == ColumnType.NULL:
             values.append(None)
         else:

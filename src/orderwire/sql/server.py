@@ -32,6 +32,7 @@ class Server:
         self._local = None if engine.is_mysql else local.listener(engine.lake)
         self._connections: dict[int, Connection] = {}
         self._number = 0
+        """The id of the latest connection. It wraps after `_NUMBER_MAX`."""
 
     async def serve(self) -> None:
         """Run until cancelled, and then close every socket."""

@@ -28,6 +28,7 @@ class Requests:
         self._groups = client.groups
         self._admin = client.api
         self.warnings: dict[str, None] = {}
+        """An ordered set."""
 
     def warn(self, text: str) -> None:
         """Keep a warning, once."""

@@ -55,6 +55,7 @@ class Client:
         self.settings, self.servers = settings, settings["bootstrap.servers"]
         self.groups = Groups(settings)
         self._cause = ""
+        """The last error that librdkafka has reported, other than that all brokers are down."""
         try:
             self.api = kind({**settings, "error_cb": self._failed})
         except KafkaException as error:

@@ -44,10 +44,13 @@ class Cluster:
         self._brokers = brokers
         self._client: Client | None = None
         self._previous: tuple[float, dict[_Partition, int]] = 0.0, {}
+        """The monotonic time and the end offsets of the last poll, for the rates."""
         self._names: tuple[int | None, dict[str, list[str]]] = None, {}
         """The end offset of the aliases, and the names that they give each Kafka topic."""
         self._sizes: dict[int, dict[_Partition, int]] = {}
+        """By broker, the bytes of each of its replicas."""
         self._sized: tuple[float, object] = 0.0, None
+        """When the sizes were requested, and the brokers, leaders and offsets at that time."""
         self._sizes_error = ""
 
     async def poll(self) -> Snapshot:

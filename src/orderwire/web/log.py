@@ -39,8 +39,11 @@ class Log:
     def __init__(self, client: Client) -> None:
         self._client, self._consumer = client, client.api
         self._aliases: dict[str, str] | None = None
+        """The Kafka topic of each alias; None until they are read."""
         self._latency_s = READ_S
+        """The shortest time that a `read` has taken."""
         self._duration_s = 0.0
+        """The time that the last one took."""
         self.denied: set[str] = set()
         """Topics whose ranges `read` has left out because the user may not read them."""
 

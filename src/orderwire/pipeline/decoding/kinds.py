@@ -103,8 +103,6 @@ _INTEGER_DIGITS = dict(zip(INTEGERS, (3, 5, 10, 19), strict=True))
 NUMBERS = (*INTEGERS, "float", "double", "decimal")
 TEMPORAL = ("date", "timestamp_ntz", "timestamp")
 """Each can hold the values of those before it."""
-NON_FINITE = ("NaN", "Infinity", "-Infinity")
-"""How Kafka Connect, Protobuf and others write the numbers that JSON lacks."""
 _IN_TEXT = ("string", "binary", "date", "timestamp", "timestamp_ntz", "decimal")
 RESERVED = {
     *METADATA.names,

@@ -126,7 +126,20 @@ class _Feed(NamedTuple):
 
 @dataclass
 class Loop:
-    """One run of an ingest. With `interval_s` it polls until `stop`, also through outages."""
+    """One run of an ingest. With `interval_s` it polls until `stop`, also through outages.
+
+    A run is a series of attempts, and is in one of these states:
+
+    - *Opening*: an attempt locks its destinations and reads their positions. It then polls.
+    - *Polling*: each poll surveys the log, commits the batches that are due, and maintains the
+      tables. Without `interval_s`, the run ends after the first poll.
+    - *Outage*: the brokers or the object store have failed an attempt of a run with `interval_s`.
+      After a pause the run is opening again, unless `stop` is set.
+    - *Stopping*: `stop` is set after a poll. The run commits the deferred records, and ends.
+
+    Interference by another writer leads back to opening, within the limits of `restarting`. Any
+    other failure ends the run.
+    """
 
     spark: SparkSession
     options: IngestOptions
@@ -136,17 +149,24 @@ class Loop:
         self._upkeep = Upkeep(self.options.maintenance, self.spark)
         self._pace = Pace()
         self._maintained_batches = 0
-        self._has_yielded = False
+        """The value of `totals.batches` at the last maintenance."""
+        self._skipped_maintenance = False
+        """Whether the last step has left out maintenance, so that an alarm is committed first."""
         interval_s = self.options.interval_s
         self._defers_commits = interval_s == "auto"
         self._poll_s = POLL_S if isinstance(interval_s, str) else interval_s
+        """None for a run of a single poll."""
         self._expiries: dict[str, Expiry] = {}
+        """By `Wanted.id`."""
         self._lag = 0
+        """This and the next three are reported in `Progress`, which documents them."""
         self._caught_up_at = time.time()
         self._outage = ""
         self._troubles: dict[str, str] = {}
         self._is_catching_up = False
+        """Whether a table may still lack earlier records. The next poll then starts at once."""
         self._has_connected = False
+        """Whether a step has succeeded in this run. `outage_of` depends on that."""
         self._lag_reporter = LagReporter(self.options.source, follows=self.options.follows)
 
     def run(self, *work: tuple[Wanted, Destination]) -> None:
@@ -264,7 +284,7 @@ class Loop:
         for feed in feeds:
             if not self.options.stop.is_set():
                 feed.destination.retry_defined()
-        self._note_completeness(feeds, polled_at)
+        self._update_completeness(feeds, polled_at)
         is_behind = self._is_catching_up or (bool(due) and self._lag > 0)
         triggers = [feed.trigger for feed in due if feed.trigger]
         self._after_step(feeds, is_behind=is_behind, committed=triggers)
@@ -280,7 +300,7 @@ class Loop:
         except DataLossError as error:  # since the survey; the next one decides what to do
             raise InterferenceError(str(error)) from None
 
-    def _note_completeness(self, feeds: Sequence[_Feed], polled_at: float) -> None:
+    def _update_completeness(self, feeds: Sequence[_Feed], polled_at: float) -> None:
         troubles = (each for feed in feeds for each in feed.destination.troubles().items())
         self._troubles = {name: str(error) for name, error in troubles}
         if not (self._lag or self._troubles or self._is_catching_up):
@@ -305,7 +325,7 @@ class Loop:
             if feed.status:
                 feed.status.save()
         self._count_lag(feeds)
-        self._note_completeness(feeds, polled_at)
+        self._update_completeness(feeds, polled_at)
         self._report()
 
     def _survey(self, feed: _Feed) -> None:
@@ -361,8 +381,9 @@ class Loop:
             if feed.status:
                 feed.status.save()
         # An alarm that arrived during the batch goes first, but not twice in a row.
-        self._has_yielded = not self._has_yielded and any(t.has_new_alarm() for t in committed)
-        if not self._has_yielded:
+        may_skip = not self._skipped_maintenance
+        self._skipped_maintenance = may_skip and any(t.has_new_alarm() for t in committed)
+        if not self._skipped_maintenance:
             self._maintain(feeds, is_behind=is_behind)
         self._report()
 

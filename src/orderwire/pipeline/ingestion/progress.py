@@ -8,7 +8,7 @@ from orderwire.pipeline.journal.state import Skipped
 
 
 class Totals:
-    """What the commits of a run have added and skipped."""
+    """What the commits of a run have added and skipped. `Progress` documents the fields."""
 
     def __init__(self) -> None:
         self.rows: Counter[str] = Counter()

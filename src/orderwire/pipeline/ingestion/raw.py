@@ -62,6 +62,7 @@ class RawMessages(Destination):
         self.lake = lake
         has_jvm = compat.has_jvm(spark)
         self._is_copied = self.table == RAW and has_jvm and source.format == OWN_FORMAT
+        """Whether tasks write the records to Parquet themselves, without a DataFrame."""
 
     @property
     def _cores(self) -> int:

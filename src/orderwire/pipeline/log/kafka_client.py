@@ -568,10 +568,10 @@ class KafkaClient:
         until = time.monotonic() + REQUEST_SECONDS_MAX
         patience_s = min(LOOK_SECONDS, REQUEST_SECONDS_MAX)
         while True:
-            asked = [ClientPartition(*partition, at) for partition, at in times_ms.items()]
+            requested = [ClientPartition(*partition, at) for partition, at in times_ms.items()]
             try:
-                told = self._consumer.offsets_for_times(asked, timeout=patience_s)
-                failed = {TopicPartition(p.topic, p.partition): p.error for p in told if p.error}
+                found = self._consumer.offsets_for_times(requested, timeout=patience_s)
+                failed = {TopicPartition(p.topic, p.partition): p.error for p in found if p.error}
                 if time.monotonic() >= until or not self._is_retriable(failed):
                     break
             except KafkaException as error:
@@ -582,7 +582,7 @@ class KafkaClient:
                 self._consumer.list_topics(timeout=patience_s)
             time.sleep(MOVED_PAUSE_SECONDS)
             patience_s = min(2 * patience_s, max(MOVED_PAUSE_SECONDS, until - time.monotonic()))
-        return {TopicPartition(p.topic, p.partition): p.offset for p in told if p.error is None}
+        return {TopicPartition(p.topic, p.partition): p.offset for p in found if p.error is None}
 
     def _is_retriable(self, failed: Mapping[TopicPartition, KafkaError]) -> bool:
         """Return whether a retry may overcome these errors.
@@ -615,9 +615,11 @@ class _Cached:
 
     def __init__(self, key: tuple[object, ...], client: KafkaClient) -> None:
         self.key = key
+        """The id of the process that created the client, and its configuration."""
         self.client = client
         self.busy = True
         self.used = time.monotonic()
+        """When it was created, or last given back."""
 
 
 class ClientCache:
@@ -627,6 +629,7 @@ class ClientCache:
         self._lock = threading.Lock()
         self._kept: list[_Cached] = []
         self._sweeper: threading.Timer | None = None
+        """Set while there are idle clients to close later."""
 
     def borrow(self, configuration: tuple[tuple[str, str], ...]) -> KafkaClient:
         """Borrow an idle client with this configuration, or create one."""

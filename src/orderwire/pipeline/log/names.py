@@ -82,11 +82,13 @@ class Catalog:
         self.aliases: dict[str, str] = {}
         self.expected: set[str] = set()
         self._read: Bounds = {}
+        """The watermarks of the aliases' topic when it was last read."""
         self._seen: tuple[list[str], set[str], float] | None = None
         """The listed topics, the other expected ones and the period of the last `refresh`."""
         self._denial = ""
         """Why the aliases cannot be read."""
         self._plain: set[str] = set()
+        """The Kafka topics whose last records were found to have no Orderwire header."""
         self.refresh()
 
     def refresh(self) -> bool:

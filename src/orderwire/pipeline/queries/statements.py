@@ -90,6 +90,7 @@ class LakeSession:
         self._lake = lake
         self._check = check
         self._views: dict[str, Snapshot | None] = {}
+        """The newest version that each view shows; None for an older one or a virtual table."""
         self._session = spark.newSession()
         settings = {
             LOOKUPS: "true",

@@ -94,6 +94,13 @@ class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvaila
 
     A restarted query first calls `partitions` with its latest offset as both start and end. Before
     4.2, Spark reveals the position in no other way.
+
+    Spark's calls therefore take a reader through these states:
+
+    - *New*: `initialOffset` chooses where the query begins.
+    - *Restored*: that call of `partitions` has set `_restored`. A new query skips this state.
+    - *Running*: `latestOffset` has checked the position's columns, and set `_planned`. Before 4.2,
+      availableNow gets here before it is restored, so `_restore` repeats the checks.
     """
 
     def __init__(
@@ -113,10 +120,15 @@ class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvaila
         self.reading = reading(options, schema, connect)
         self.reading.check_stream()
         self._tracker: Tracker | None = None
+        """Holds the driver's client, from its first use until `stop`."""
         self._target: Offsets | None = None
+        """Where a query with availableNow ends; None with any other trigger."""
         self._latest: Offsets = {}
+        """The ends of the logs at the last planning, limited to `_target`."""
         self._triggered_at = -math.inf
+        """The monotonic time of the last planning that `minOffsetsPerTrigger` did not delay."""
         self._initial: _Nested | None = None
+        """The start that `initialOffset` has chosen."""
         self._restored: _Nested | None = None
         """The latest offset in the checkpoint of a restarted query."""
         self._planned: _Nested | None = None

@@ -47,8 +47,11 @@ class Tracker:
         self._surveyor = Surveyor(client.topic_ids)
         self.bounds: Bounds = {}
         self._ids: Mapping[str, str] = {}
-        self._missing_answers = 0
+        """The topics' ids in the latest survey."""
+        self._missing_surveys = 0
+        """The consecutive calls of `resume` in which a known partition was missing."""
         self._has_checked_all = False
+        """Whether `resume` has compared all anchors with the logs, which it does only once."""
 
     def initial(self, default: plan.Wanted) -> StreamPosition:
         """Return the position of a new query."""
@@ -222,14 +225,14 @@ class Tracker:
         return replace(position, offsets={**position.offsets, **ends}, anchors=kept)
 
     def _check_missing(self, missing: Collection[TopicPartition], *, is_final: bool) -> None:
-        self._missing_answers = self._missing_answers + 1 if missing else 0
+        self._missing_surveys = self._missing_surveys + 1 if missing else 0
         if not missing:
             return
         problem = f"{len(missing)} known partitions are gone, first {min(missing)}"
         if not self._options.fail_on_data_loss:
-            if self._missing_answers == 1:
+            if self._missing_surveys == 1:
                 _LOG.warning("continuing (failOnDataLoss=false): %s", problem)
-        elif is_final or self._missing_answers > MISSING_ANSWERS_MAX:
+        elif is_final or self._missing_surveys > MISSING_ANSWERS_MAX:
             raise DataLossError(
                 f"{problem}. If their topics were deleted on purpose, leave them out with the "
                 "option exclude or subscribe, or set failOnDataLoss=false"

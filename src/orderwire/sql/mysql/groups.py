@@ -38,7 +38,9 @@ class Groups:
         self._rolls_up = rolls_up
         fixed = (each for each in bounds if each.operator == "=" and len(each.values) == 1)
         self._fixed = set() if rolls_up else {each.column for each in fixed}
+        """The columns that WHERE sets equal to one constant, which need not be keys."""
         self._grouped = [equality_key(each.value) for each in keys]
+        """The SQL by which each key is grouped."""
         has_repeats = len(set(self._grouped)) < len(keys)
         if rolls_up and (has_repeats or any(each.value.is_constant for each in keys)):
             raise unsupported("ROLLUP with a repeated or a constant key")

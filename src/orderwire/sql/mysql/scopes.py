@@ -49,6 +49,7 @@ class Scope:
         self._visible: list[tuple[str, Source]] = []
         """The columns of `*`. A join with USING hides one of each pair."""
         self._by_name: dict[str, list[Source]] = {}
+        """The tables of those columns, by lower-case name. More than one makes it ambiguous."""
 
     def add(self, source: Source, shared: Mapping[str, Source], *, is_first: bool = False) -> None:
         """Add a table. `shared` has the table whose column stands for each name of USING."""

@@ -44,14 +44,17 @@ class Select:
         self._items = Items(node, self._scope)
         where = operands(node.args["where"].this, exp.And) if node.args.get("where") else ()
         self._filters = [self._rows.value(each) for each in where]
+        """The operands of WHERE's outermost AND."""
         self._bounds = [bound for each in self._filters for bound in each.bounds]
         self._groups = self._grouping()
         self._named = {each.name.lower(): each for each in node.args.get("windows") or ()}
+        """The windows of the WINDOW clause, by lower-case name."""
         clause = Clause(outside, self._group_column, self._rows, self._named, self._groups)
         self._values = [
             self._in_group(source, name) if isinstance(source, Value) else clause.whole(source)
             for name, source in self._items
         ]
+        """The translation of each of `_items`."""
 
     def relation(self) -> Relation:
         """Return the query. Raises SqlError."""

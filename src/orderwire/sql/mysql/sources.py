@@ -55,7 +55,7 @@ class Derived:
 
 
 class Stored:
-    """A table. It notes the columns that are used, so ask for its SQL last."""
+    """A table. `column` records the columns in `used`, which `sql` reads, so call `sql` last."""
 
     def __init__(self, name: str, alias: str, table: str, tables: Tables, zone: Zone) -> None:
         self._table, schema = tables.find(table)

@@ -23,6 +23,7 @@ class Zone:
         self.evaluate = evaluate
         offset = self.rules.utcoffset(None)
         self._offset_s = None if offset is None else int(offset.total_seconds())
+        """The offset from UTC; None if it has ever changed."""
 
     @property
     def is_fixed(self) -> bool:

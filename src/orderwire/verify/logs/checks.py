@@ -199,14 +199,19 @@ class _StreamCheck:
         self._last_in: dict[int, _Record] = {}
         """By partition."""
         self._removed = 0
+        """The absent samples so far that retention explains."""
         self._traced = survey.streams.get(stream)
         self._writer = survey.writers.get(stream)
         self._last: _Record | None = None
-        self._sequence = self._verified = 0
+        self._sequence = 0
+        """The sequence number of `_last`; zero before the first record."""
+        self._verified = 0
+        """The sequence number of the last progress event that has set `_checksum`."""
         self._checksum: int | None = 0
         """`None` from a gap until the next progress event."""
         self._past: dict[int, int] = {}
         self._from_start = True
+        """This and `_past` are those of the next `_Record`. A gap resets both."""
 
     def record(self, record: _Record) -> Output:
         header = record.header

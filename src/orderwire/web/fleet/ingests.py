@@ -31,6 +31,7 @@ class Ingests:
         self._seen: dict[str, tuple[Heartbeat, float]] = {}
         """By group, with the monotonic time at which it was sent."""
         self._polled_at = 0.0
+        """When the last poll began. A heartbeat that it did not find was sent after that."""
 
     def rows(self, requests: Requests, metadata: Any) -> list[Row]:
         """Return the ingests, those with a problem first. Blocks."""

@@ -41,9 +41,12 @@ class Latest:
             if any(field.path == each.field for field in selection.fields(each.topic))
             and self._admit(each.topic, each.field)
         }
+        """By topic and field."""
         self.sessions = Sessions(dict(events or {}))
         self._restored = frozenset(self.readings)
+        """The keys of the readings that came from the saved state."""
         self._refused = 0
+        """The values that `series_max` has kept out."""
 
     def update(
         self,

@@ -56,6 +56,7 @@ class TagNumbers:
         self._client: KafkaClient | None = None
         self._held = ExitStack()
         self._decoders: dict[str, MetricRows] = {}
+        """By Kafka topic, a decoder with the births that this pass has read."""
         self._has_warned = False
 
     def close(self) -> None:

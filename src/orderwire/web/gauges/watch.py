@@ -54,6 +54,15 @@ class Gauges:
     """Follows the latest values of the selected fields, as a source for a `Poller`.
 
     The values outlast outages, during which their ages grow.
+
+    It is in one of these states, and only the second counts as readable:
+
+    - *Starting*: no poll has ended yet. The values are those that were saved.
+    - *Current*: the last pass has read every selected partition to its end.
+    - *Stale*: the last pass has failed, or left out a partition that is denied or has no leader.
+
+    Each poll leads to one of the last two. An error also closes the consumer, and the next poll
+    connects again.
     """
 
     def __init__(
@@ -81,16 +90,20 @@ class Gauges:
         self._has_caught_up = False
         """Whether this process has finished a pass. Nothing is saved before that."""
         self._save_at_ms = 0
+        """When the values are next saved, on `_timeline`."""
         self._problem: str | None = ""
-        """Why the last pass was incomplete; empty before the first."""
+        """Why the last pass was incomplete; None if it was complete, and empty before the first."""
         self._in_use = threading.Lock()
         """A cancelled poll continues in its thread."""
         self._is_closed = False
         self._connection = ExitStack()
         self._clients: tuple[Log, LogSchemas] | None = None
+        """None while disconnected, and while a poll uses them."""
         self._aliases_read: range | None = None
+        """The offsets of the aliases' topic at the last survey."""
         self._settings: Mapping[str, Any] = {}
         self._tags: TagNumbers | None = None
+        """Created when a record first needs it, once per connection."""
 
     def families(self) -> list[Family]:
         """Return the metrics."""

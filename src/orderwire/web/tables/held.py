@@ -35,6 +35,7 @@ class HeldSeries:
         self._end = end
         self._interval = interval
         self._slots = np.arange(start - start % interval, end, interval)
+        """The start of each interval. The arrays from `_min` to `_area` have the same order."""
         self._gap_starts, gap_ends = np.array(gaps, np.int64).T
         tolerances = np.minimum(GAP_END_TOLERANCE_US, (gap_ends - self._gap_starts) // 2)
         self._gap_ends = gap_ends - tolerances
@@ -44,11 +45,15 @@ class HeldSeries:
         self._count = np.zeros(size, np.int64)
         self._sum = np.zeros(size)
         self._held = np.zeros(size)
+        """The time for which a number has held."""
         self._area = np.zeros(size)
+        """The sum of the numbers, each weighted by the share of the interval for which it held."""
         self._states: list[str] = []
         self._state_held = np.zeros((STATES_MAX + 1, size))
+        """By state and interval, the time held. The last row is for all texts beyond `_states`."""
         self._state_count = np.zeros(STATES_MAX + 1, np.int64)
         self._last = np.int64(0), np.float64(np.nan), np.int8(_NO_STATE)
+        """The time, number and state of the latest reading, which may still hold."""
 
     @property
     def carried_since(self) -> int:

@@ -242,7 +242,9 @@ class _Types:
     def __init__(self, named: dict[str, Any]) -> None:
         self._named = named
         self._wire_names: dict[str, str] = {}
+        """The generated name of each named type."""
         self._open: set[str] = set()
+        """The named types that are being translated. A reference to one sets `recursive`."""
         self._numbers = count()
         self.recursive = False
         self.empty = False

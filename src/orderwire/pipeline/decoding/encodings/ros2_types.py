@@ -34,6 +34,7 @@ class SuppliedTypes:
         self._paths = list(paths)
         self._types = _indexed(self._paths) if self._paths else None
         self._searched: set[str] = set()
+        """The types for which `_add_loose_files` has run."""
 
     def candidates(self, logged: Schema) -> list[Schema]:
         """Return the usable definitions of a logged type, the preferred one first.

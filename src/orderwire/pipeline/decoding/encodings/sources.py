@@ -79,6 +79,7 @@ class SchemaSources:
         types: TypeFiles = (),
     ) -> None:
         self.known: dict[Reference, Schema | str] = {}
+        """The schema of each reference that was looked up, or the reason why there is none."""
         self._log = LogSchemas(client)
         self._late = _LateDefinitions(self._log)
         self._has_log = bool(client)
@@ -92,14 +93,17 @@ class SchemaSources:
             "value": {k: _read(file, message_type) for k, file in values.items() if k not in ros2},
             "key": {key: _read(file, "") for key, file in _by_id(key_files).items()},
         }
+        """For values and for keys, the schema by id. That of None is for any other id."""
         for key, file in ros2.items():
             if unframed or key is not None:  # otherwise the records name their types
                 self._files["value"][key] = self._types.of_file(file, message_type)
         self._keyed: set[str] = set()
+        """The Kafka topics whose keys are decoded because they have a subject in the registry."""
         self._keys_unframed = unframed
         self.key_defaults: dict[str, str] = {}
         """See `KeyDecoding.defaults`."""
         self._guessed: set[Reference] = set()
+        """The references that were given the schema file without an id."""
         if unframed and (
             registry or set(self._files["value"]) != {None} or set(self._files["key"]) - {None}
         ):

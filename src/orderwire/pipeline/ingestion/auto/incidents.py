@@ -32,7 +32,15 @@ def _triggers(run: Run) -> set[tuple[int, int]]:
 
 @dataclass
 class _Followed:
-    """One run, as of the last update."""
+    """One run, as of the last update.
+
+    Each new status takes it through these states, and an alarm returns it to the first:
+
+    - *Counting*: `heartbeats_left` is above zero. Each status lowers it, and renews both
+      `awaited_until_ns` and `awaited`.
+    - *Extending*: only `awaited` is renewed, until a status covers `awaited_until_ns`.
+    - *Fixed*: `awaited_until_ns` is None, and no further sample becomes awaited.
+    """
 
     version: tuple[int, int] = (0, 0)
     """The serial number of its heartbeat, and the sum of those of its pages."""
@@ -40,10 +48,11 @@ class _Followed:
     awaited_until_ns: int | None = None
     """The run's age at the last of those heartbeats, until it has announced all earlier samples."""
     triggers: set[tuple[int, int]] = field(default_factory=set)
+    """The last result of `_triggers`."""
     acknowledged: dict[int, int] = field(default_factory=dict)
-    """By stream, like `awaited`."""
+    """By stream, the number of the last sample that the log has acknowledged."""
     awaited: dict[int, int] = field(default_factory=dict)
-    """The number of the last sample that is awaited."""
+    """By stream, the number of the last sample that is awaited."""
 
     def has_new_trigger(self, run: Run) -> bool:
         """Return whether the run has a new or longer window, or a refused trigger."""
@@ -76,6 +85,7 @@ class Incidents:
 
     def __init__(self) -> None:
         self._runs: dict[int, _Followed] = {}
+        """By the run's id."""
 
     def update(self, runs: Iterable[Run], kafka_topics: Container[str], *, has_alarm: bool) -> bool:
         """Return whether these Kafka topics have received urgent records since the last update.

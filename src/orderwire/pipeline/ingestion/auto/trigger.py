@@ -40,7 +40,16 @@ SCALE_MAX = 8.0
 
 
 class AutoTrigger:
-    """Decides when to commit, for one attempt of an ingest. The first commit is due at once."""
+    """Decides when to commit, for one attempt of an ingest. The first commit is due at once.
+
+    The waiting records are in one of three states, and `mark_committed` returns to the first:
+
+    - *Ordinary*: a commit is due if there are enough records, the log will soon delete some, a
+      position must be recorded, or `WAIT_MAX_S` has passed.
+    - *Urgent*: `is_due` has found an incident, a new topic or an unreadable status. A commit is
+      also due `URGENT_INTERVAL_S` after the last one, even if later surveys find nothing urgent.
+    - *Behind*: the lookahead has not read all of them. A commit is due at once.
+    """
 
     def __init__(
         self,
@@ -56,13 +65,16 @@ class AutoTrigger:
         self._retention = LogRetention(planner.brokers.client)
         self._incidents = Incidents()
         self._surveyed_at = -math.inf
+        """The monotonic time of the latest survey."""
         self._committed_at = -math.inf
         """The time of the survey that led to the last commit."""
         self._new_topic_at = -math.inf
+        """The time of the last survey that found a topic's first record."""
         self._is_urgent = False
         self._is_behind = False
         """Whether some waiting records were not read, so that any of them may be an alarm."""
         self._scale = 1.0
+        """The multiple of `ENOUGH_RECORDS` or `ENOUGH_BYTES` that may wait, up to `SCALE_MAX`."""
 
     def is_due(self) -> bool:
         """Return whether a commit is due after the latest survey. Raises PipelineError.

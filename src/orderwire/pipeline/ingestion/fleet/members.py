@@ -5,7 +5,10 @@ A table is in one of three states:
 - *Current*: it holds every batch that had records for it, and takes part in the next one.
 - *Behind*: it lacks such a batch. It takes no new one until `refill` has read them from the log.
 - *Suspended*: it cannot be opened or written. The fleet's position moves on and names the batches
-  that it misses. It is opened again every `RETRY_S`, and is then behind.
+  that it misses. It is opened again every `RETRY_S`, and is then behind if it has missed any.
+
+An error for which `is_table_trouble` holds suspends a table in any state. So does `refill` if the
+log no longer has a batch that the table lacks, unless the user accepts the loss.
 """
 
 import logging
@@ -35,6 +38,7 @@ RETRY_S = 30.0
 class _Suspension(NamedTuple):
     error: Exception
     retry_at: float
+    """A monotonic time."""
     awaits_change: bool
     """Whether only another version of the table can end it."""
 
@@ -120,9 +124,9 @@ class Members(Collection[str]):
             )
         is_deleted = self._lake.known_version(name) is None
         if planner.recovery.accept_deleted_rows and (is_deleted or table.journal.is_restored):
-            self.give_up(name)
+            self._accept_missing_batches(name)
 
-    def give_up(self, name: str) -> None:
+    def _accept_missing_batches(self, name: str) -> None:
         """Continue without the batches that a table lacks at its end. The account lists them."""
         if (held := self.opened[name].held) is None:
             self.due.pop(name, None)

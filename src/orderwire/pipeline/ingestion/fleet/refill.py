@@ -34,6 +34,7 @@ class _Past(NamedTuple):
     ranges: list[OffsetRange]
     """What the log still has of it."""
     is_whole: bool
+    """Whether reading these ranges restores all of its records."""
 
 
 class Round(NamedTuple):

@@ -46,6 +46,7 @@ class Routes:
     creators: dict[str, int]
     """See `FleetBatch.creators`."""
     known: dict[Group, str] = field(default_factory=dict)
+    """The name of each routed group's table."""
 
     def add_existing(self) -> None:
         """Route the topics that the tables are named after, to save a second pass after a start."""

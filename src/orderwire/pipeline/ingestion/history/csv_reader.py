@@ -29,8 +29,10 @@ class CsvReader(RowReader):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._context: Context | None = None
+        """The context of the last line, from whose header `_columns` comes."""
         self._columns = Columns((), [])
         self._has_points = not self.options.decimal_comma and "," not in self.dialect.decimal_marks
+        """Whether a comma is never a decimal mark in this file."""
         self._cached_value = lru_cache(CACHE_SIZE)(self._any_value)
 
     def read(self, context: Context, text: str) -> list[Row]:

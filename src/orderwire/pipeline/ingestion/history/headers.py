@@ -57,7 +57,7 @@ def _first(names: Sequence[str], wanted: Iterable[str]) -> int | None:
 
 @dataclass
 class Columns:
-    """The index of the column with each role."""
+    """The index of the column with each role; None if no column has it."""
 
     names: Sequence[str]
     time: list[int]

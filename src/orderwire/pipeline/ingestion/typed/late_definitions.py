@@ -28,9 +28,11 @@ class LateDefinitions:
     def __init__(self, landing: Landing) -> None:
         self._landing = landing
         self._by_file: dict[str, dict[Awaited, set[str]]] = {}
-        """The Kafka topics whose dead letters await each definition."""
+        """By data file, the Kafka topics whose dead letters await each definition."""
         self._added: int | None = None
+        """The last argument of `awaited`. The files are listed again only when it changes."""
         self._retried: set[Awaited] = set()
+        """The definitions that `take_topics` has taken, which are no longer awaited."""
 
     def awaited(self, added: int) -> set[Awaited]:
         """Return the definitions that are awaited. `added` counts this run's dead letters."""

@@ -39,6 +39,7 @@ class Summaries:
     def __init__(self) -> None:
         self._lock = Lock()
         self._tables: dict[Hashable, list[Summary]] = {}
+        """By a table's id and the stored types of its columns, least recently used first."""
 
     def extended(
         self,

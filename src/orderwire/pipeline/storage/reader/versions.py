@@ -60,10 +60,13 @@ class Version:
         self._is_mapped = snapshot is not None and features.maps_columns(snapshot)
         self._is_nested = any(map(pa.types.is_nested, schema.types))
         self._parsed: dict[str, dict[str, dict[str, Any]]] = {}
+        """Column → path → statistic, where deltalake omits it. Later versions reuse these."""
         self.identity = snapshot.metadata().id if snapshot else None
+        """The table's id, which changes if the table is created again."""
         if before and before.identity == self.identity and before.schema.equals(schema, True):
             self._parsed.update(before._parsed)
         self._bounds: dict[str, dict[str, tuple[Any, Any]]] = {}
+        """The results of `bounds`, by column."""
 
     def _logged(self, key: str) -> dict[str, Any]:
         return self.snapshot.files.column(key) if self.snapshot else {}
