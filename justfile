@@ -58,7 +58,7 @@ papers:
 
 # Generate the Kafka codec again from the message definitions
 codec:
-    uv run python -m orderwire.broker.wire.generate
+    uv run python -m orderwire.kafka.generate
 
 # Refresh the pins in pyproject.toml from what is installed now
 pins:

@@ -20,9 +20,9 @@ from orderwire.broker.metadata.topic_config import TOPIC_KEYS, ConfigKey, Suppor
 from orderwire.broker.quotas import QUOTA_KEYS, REFUSED_QUOTA_KEYS
 from orderwire.broker.requests.admin.entries import static_entries
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import API_BY_KEY
 from orderwire.cli.main import COMMANDS, GROUPS, module_of
 from orderwire.cli.shell.help import HELP_ALL, OWN, SectionedCommand, full_help
+from orderwire.kafka.apis import API_BY_KEY
 
 FOLDER = Path(__file__).parent
 REGION = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)

@@ -17,11 +17,11 @@ from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.storage.repair import Decisions, repair_directory
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import DiskStorage
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.offset_fetch import OffsetFetchRequest
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.offset_fetch import OffsetFetchRequest
 
 
 def unpack(release, folder):

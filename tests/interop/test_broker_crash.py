@@ -19,12 +19,12 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.heartbeat import HeartbeatRequest
-from orderwire.broker.wire.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
-from orderwire.broker.wire.generated.offset_fetch import OffsetFetchRequest
-from orderwire.broker.wire.generated.sync_group import SyncGroupRequest, SyncGroupRequestAssignment
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.heartbeat import HeartbeatRequest
+from orderwire.kafka.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
+from orderwire.kafka.generated.offset_fetch import OffsetFetchRequest
+from orderwire.kafka.generated.sync_group import SyncGroupRequest, SyncGroupRequestAssignment
 
 
 class Load:

@@ -12,23 +12,23 @@ from confluent_kafka import Producer
 from polling import DEADLINE_S, NEVER_S
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.wire.apis import APIS, ApiKey
-from orderwire.broker.wire.generated.api_versions import ApiVersionsRequest
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
-from orderwire.broker.wire.generated.heartbeat import HeartbeatRequest
-from orderwire.broker.wire.generated.list_offsets import (
+from orderwire.kafka.apis import APIS, ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.api_versions import ApiVersionsRequest
+from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.kafka.generated.heartbeat import HeartbeatRequest
+from orderwire.kafka.generated.list_offsets import (
     ListOffsetsPartition,
     ListOffsetsRequest,
     ListOffsetsTopic,
 )
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.broker.wire.generated.sasl_handshake import SaslHandshakeRequest
+from orderwire.kafka.generated.sasl_handshake import SaslHandshakeRequest
 
 LIMITS = {
     "request_bytes_max": 4 << 20,

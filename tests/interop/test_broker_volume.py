@@ -12,10 +12,10 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, To
 from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.api_versions import ApiVersionsRequest
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.api_versions import ApiVersionsRequest
+from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
 MESSAGE_BYTES = 500_000
 MESSAGES = 240

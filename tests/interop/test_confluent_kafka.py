@@ -29,8 +29,8 @@ from confluent_kafka.admin import (
 from polling import DEADLINE_S, Poller
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
 CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 

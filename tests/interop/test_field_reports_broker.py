@@ -57,16 +57,16 @@ from sweeps import swept
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.produce import (
+from orderwire.broker.wire.records import Record, build_batch
+from orderwire.chaos.faults import FAULTS
+from orderwire.chaos.run import TOPIC, ChaosResult, ChaosSettings
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     PartitionProduceResponse,
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.broker.wire.records import Record, build_batch
-from orderwire.chaos.faults import FAULTS
-from orderwire.chaos.run import TOPIC, ChaosResult, ChaosSettings
 from orderwire.verify.replicated.audit import HistoryReport, audit_table
 from orderwire.verify.replicated.history import table_of
 from orderwire.verify.verdict import Verdict

@@ -10,8 +10,8 @@ from broker_harness.sealed_topic import TOPIC, VALUES
 from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
 pytestmark = pytest.mark.needs("kcat")
 

@@ -28,10 +28,10 @@ from kafka import TopicPartition as OtherPartition
 from polling import DEADLINE_S
 
 from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
 pytestmark = pytest.mark.network
 EVERY_MODE = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)

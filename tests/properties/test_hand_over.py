@@ -5,10 +5,10 @@ import pytest
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import random_run
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.replication.effects import Resign
 from orderwire.broker.replication.settings import Mode
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.research.sim.replication.run import Faults, ReplicationRun
 
 MODES = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)

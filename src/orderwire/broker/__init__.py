@@ -1,1 +1,1 @@
-"""A Kafka-compatible broker: wire codec, logs, replication, coordinators and request handlers."""
+"""A Kafka-compatible broker: logs, replication, coordinators and request handlers."""

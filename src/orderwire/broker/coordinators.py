@@ -23,7 +23,6 @@ from orderwire.broker.consumer_groups.journal import Journal
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_records
 from orderwire.broker.consumer_groups.patterns import PatternMatcher
 from orderwire.broker.consumer_groups.responses import group_response
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.internal_topics import (
     RELOAD_NS,
     SNAPSHOT_FROM_BYTES,
@@ -43,6 +42,7 @@ from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Outcome, Request
 from orderwire.broker.wire.records import Record
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
 __all__ = [

@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterator
 from enum import IntEnum
 from typing import Protocol
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
 from orderwire.broker.log.space import DiskSpace, Headroom
 from orderwire.broker.metadata.topics import Topic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.partitions import Partition
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S, Instant
 from orderwire.kernel.sizes import size_text
 

@@ -16,7 +16,6 @@ from typing import Generic, Protocol, TypeAlias, TypeVar
 import msgspec
 
 from orderwire.broker.batch_copies import build_copies, records_and_losses
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogDamaged, Refused, StorageError, StorageFull
 from orderwire.broker.log.holes import clipped
 from orderwire.broker.log.model import UNLIMITED
@@ -33,6 +32,7 @@ from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.standalone_logs import StandaloneLogs
 from orderwire.broker.wire.batch import walk
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError
 from orderwire.kernel.parsing import UNREADABLE
 

@@ -39,9 +39,9 @@ from orderwire.broker.requests.holding import holds
 from orderwire.broker.requests.produce import body_at, produce_single
 from orderwire.broker.security.guard import UNAUTHENTICATED_BYTES_MAX
 from orderwire.broker.state import BrokerState, OpenLog, RemoveLogs, log_config
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.codec import skip_tags
 from orderwire.broker.wire.produce_run import ProduceShape, produce_shape
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.codec import skip_tags
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 

@@ -2,12 +2,12 @@
 
 from typing import Protocol
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import PartitionLog
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.replica import Replica
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import Reply
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
 LEADER_EPOCH = 0

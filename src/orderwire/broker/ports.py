@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator
 from typing import Any, Protocol, TypeAlias
 
 from orderwire.broker.disk_usage import DiskUsage
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import (
     LogConfig,
     LogDamaged,
@@ -22,6 +21,7 @@ from orderwire.broker.replica_manager.refused_producers import RefusedProducers
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.settings import BrokerSettings
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
 DoAside: TypeAlias = Callable[

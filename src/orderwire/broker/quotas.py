@@ -13,9 +13,9 @@ import msgspec
 from orderwire.broker.metadata.dynamic_config import Quota
 from orderwire.broker.metadata.topic_config import INT32_MAX
 from orderwire.broker.replies import Client, Reply, framed
-from orderwire.broker.wire.api import Api
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.parts import joined
+from orderwire.kafka.api import Api
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.parts import joined
 from orderwire.kernel import NS_PER_S, Instant
 
 USER = "user"

@@ -8,8 +8,8 @@ import msgspec
 
 from orderwire.broker.response_errors import RESPONSE_ERRORS
 from orderwire.broker.security.login import ANONYMOUS, Login
-from orderwire.broker.wire.api import Api
-from orderwire.broker.wire.parts import Part
+from orderwire.kafka.api import Api
+from orderwire.kafka.parts import Part
 from orderwire.kernel import NS_PER_MS
 
 NS_PER_FAILED_LOGIN = 100 * NS_PER_MS

@@ -15,7 +15,6 @@ from orderwire.broker.consumer_groups.journal import Journal
 from orderwire.broker.consumer_groups.responses import group_response
 from orderwire.broker.coordinators import Coordinator, Shards
 from orderwire.broker.disk_usage import DiskUsage
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.internal_topics import StateShards, free_reserved_names
 from orderwire.broker.log import (
@@ -57,6 +56,7 @@ from orderwire.broker.stream_fences import StreamFences
 from orderwire.broker.transactions.service import Transactions
 from orderwire.broker.wire.batch import HEADER_BYTES
 from orderwire.broker.wire.compression import Compression
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
 
 _CODECS = {each.name.lower(): each for each in Compression} | {"uncompressed": Compression.NONE}

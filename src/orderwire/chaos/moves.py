@@ -12,15 +12,15 @@ import msgspec
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.net.addresses import split_address
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.alter_partition_reassignments import (
+from orderwire.chaos.clients import Sent
+from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed, ClusterStatus, Place
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.alter_partition_reassignments import (
     AlterPartitionReassignmentsRequest,
     ReassignablePartition,
     ReassignableTopic,
 )
-from orderwire.chaos.clients import Sent
-from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed, ClusterStatus, Place
 
 Plan = Mapping[Place, Sequence[int]]
 _REQUEST_S = 10.0

@@ -12,12 +12,12 @@ from confluent_kafka import KafkaError, KafkaException
 
 from orderwire.aio.net.kafka_connection import Connection
 from orderwire.aio.net.kafka_groups import Groups
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.security.acls import Operation
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.describe_groups import DescribeGroupsRequest
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
 from orderwire.doctor.findings import Finding
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.describe_groups import DescribeGroupsRequest
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.operations import Operation
 from orderwire.kernel import OrderwireError
 from orderwire.persistence.enrolled import owner_of, samples_topic
 from orderwire.persistence.ingest_groups import GROUP_PREFIX

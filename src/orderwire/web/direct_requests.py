@@ -4,8 +4,8 @@ from contextlib import closing
 
 from orderwire._moved import keep_released_names
 from orderwire.aio.net.kafka_connection import Connection, Settings
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.describe_log_dirs import DescribeLogDirsRequest
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.describe_log_dirs import DescribeLogDirsRequest
 from orderwire.web.polling import UnavailableError
 
 

@@ -30,11 +30,12 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.broker.coordination.layout import broker_path
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import read_header
-from orderwire.broker.wire.generated import (
+from orderwire.broker.wire.records import read_records
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import (
     create_topics,
     delete_records,
     delete_topics,
@@ -44,7 +45,6 @@ from orderwire.broker.wire.generated import (
     offset_fetch,
     produce,
 )
-from orderwire.broker.wire.records import read_records
 
 pytestmark = [
     pytest.mark.network,

@@ -21,9 +21,9 @@ from orderwire.broker.flush import Flush
 from orderwire.broker.log import StorageError
 from orderwire.broker.node import Commit
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,

@@ -31,8 +31,8 @@ from process_state import is_running
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.find_coordinator import FindCoordinatorRequest
 
 pytestmark = pytest.mark.network
 MAIN = "from orderwire.cli.main import main; main()"

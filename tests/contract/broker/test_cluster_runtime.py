@@ -17,24 +17,24 @@ from polling import DEADLINE_S
 
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.server.server import BrokerServer
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.create_topics import CreatableTopic, CreateTopicsRequest
-from orderwire.broker.wire.generated.delete_topics import DeleteTopicsRequest, DeleteTopicState
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
-from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
-from orderwire.broker.wire.generated.offset_fetch import (
+from orderwire.broker.wire.records import read_records
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.create_topics import CreatableTopic, CreateTopicsRequest
+from orderwire.kafka.generated.delete_topics import DeleteTopicsRequest, DeleteTopicState
+from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.kafka.generated.init_producer_id import InitProducerIdRequest
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.generated.offset_fetch import (
     OffsetFetchRequest,
     OffsetFetchRequestGroup,
 )
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.broker.wire.records import read_records
 
 pytestmark = pytest.mark.network
 

@@ -22,9 +22,9 @@ from broker_harness.corruption import (
 from broker_harness.logs import batch
 
 from orderwire.aio.server.server import BrokerServer
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster import lines
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS
 
 pytestmark = pytest.mark.network

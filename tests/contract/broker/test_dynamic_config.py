@@ -16,11 +16,11 @@ from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated import alter_client_quotas as quotas
-from orderwire.broker.wire.generated import incremental_alter_configs as alter
-from orderwire.broker.wire.generated.describe_client_quotas import DescribeClientQuotasRequest
-from orderwire.broker.wire.generated.describe_configs import (
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated import alter_client_quotas as quotas
+from orderwire.kafka.generated import incremental_alter_configs as alter
+from orderwire.kafka.generated.describe_client_quotas import DescribeClientQuotasRequest
+from orderwire.kafka.generated.describe_configs import (
     DescribeConfigsRequest,
     DescribeConfigsResource,
 )

@@ -14,13 +14,13 @@ from polling import Poller
 
 from orderwire.aio.cluster.link import Link
 from orderwire.aio.server.server import BrokerServer
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.replicas import Replicas
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated import incremental_alter_configs as alter
-from orderwire.broker.wire.generated.create_topics import CreatableTopic, CreateTopicsRequest
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import incremental_alter_configs as alter
+from orderwire.kafka.generated.create_topics import CreatableTopic, CreateTopicsRequest
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,

@@ -28,7 +28,6 @@ from broker_harness.nodes import fetch_request
 from msgspec.structs import replace
 
 from orderwire.aio.server.server import BrokerServer
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import DiskStorage, LogConfig, PartitionLog
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.repair import repairs
@@ -37,9 +36,10 @@ from orderwire.broker.repair.salvage import Survey, salvage
 from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.generated.elect_leaders import ElectLeadersRequest, TopicPartitions
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.elect_leaders import ElectLeadersRequest, TopicPartitions
 from orderwire.kernel import NS_PER_MS
 
 pytestmark = pytest.mark.network

@@ -13,8 +13,8 @@ from confluent_kafka.admin import NewTopic
 
 from orderwire.aio.launch.broker import BrokerDidNotStart
 from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.cli.cluster import command
+from orderwire.kafka.error_codes import ErrorCode
 
 pytestmark = pytest.mark.network
 

@@ -15,14 +15,14 @@ from view_cluster import until
 from web_harness.console import Api, console
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.offset_fetch import (
+from orderwire.cli.main import main
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.offset_fetch import (
     OffsetFetchResponse,
     OffsetFetchResponsePartition,
     OffsetFetchResponseTopic,
 )
-from orderwire.cli.main import main
 from orderwire.web.direct_requests import committed_offsets
 from orderwire.web.guard import FAILURES_MAX
 

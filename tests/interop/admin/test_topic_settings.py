@@ -13,17 +13,17 @@ from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Consumer, Producer, Topic
 from confluent_kafka.admin import AclOperation, AdminClient, ConfigResource, NewTopic
 from polling import DEADLINE_S
 
-from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import COMPRESSION_MASK, LOG_APPEND_TIME, TRANSACTIONAL, walk
 from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.generated import alter_client_quotas as quotas
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
-from orderwire.broker.wire.generated.produce import (
+from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated import alter_client_quotas as quotas
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.broker.wire.records import Record, build_batch, read_records
 
 
 @pytest.fixture

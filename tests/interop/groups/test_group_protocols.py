@@ -23,8 +23,8 @@ from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.delete_topics import DeleteTopicsRequest
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.delete_topics import DeleteTopicsRequest
 
 OPTIONS = ("--group-consumer-heartbeat-interval-ms=100", "--rebalance-delay-ms=0")
 OFFSETS = "__consumer_offsets"

@@ -14,7 +14,7 @@ from broker_harness.kafka_raw import RawClient
 from broker_harness.transactional import create, read
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.broker.wire.apis import ApiKey
+from orderwire.kafka.apis import ApiKey
 
 
 class Proxy(socketserver.ThreadingTCPServer):

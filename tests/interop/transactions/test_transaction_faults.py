@@ -20,11 +20,11 @@ from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.internal_topics import standalone_topic
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.describe_cluster import DescribeClusterRequest
-from orderwire.broker.wire.generated.describe_transactions import DescribeTransactionsRequest
-from orderwire.broker.wire.generated.list_transactions import ListTransactionsRequest
 from orderwire.cli.main import main
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.describe_cluster import DescribeClusterRequest
+from orderwire.kafka.generated.describe_transactions import DescribeTransactionsRequest
+from orderwire.kafka.generated.list_transactions import ListTransactionsRequest
 
 
 def send_request(address, key, version, body):

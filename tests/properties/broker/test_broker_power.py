@@ -13,18 +13,18 @@ from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.replies import Reply
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.offset_commit import (
+from orderwire.broker.wire.records import read_records
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.offset_commit import (
     OffsetCommitRequest,
     OffsetCommitRequestPartition,
     OffsetCommitRequestTopic,
 )
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.broker.wire.records import read_records
 
 SETTINGS = BrokerSettings(flush=Flush.GROUP)
 

@@ -16,7 +16,6 @@ from orderwire.aio.cluster.replicas import MESSAGES, open_replica
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.server.cluster_host import ClusterHost
 from orderwire.aio.server.server import BrokerServer
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Storage
 from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done
 from orderwire.broker.metadata.topic_config import Refusal
@@ -37,6 +36,7 @@ from orderwire.broker.replication.effects import (
 from orderwire.broker.replication.replica import Replica
 from orderwire.broker.replication.view import BrokerId, Loss, PartitionView, with_loss
 from orderwire.broker.settings import BrokerSettings
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
 CODEC = Codec({FrameKind.ACTIVE_STANDBY: Copy | Have})

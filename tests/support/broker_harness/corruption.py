@@ -11,15 +11,15 @@ from polling import DEADLINE_S, Poller
 
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.partitions import Partition
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.create_topics import CreatableTopic, CreateTopicsRequest
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
-from orderwire.broker.wire.generated.produce import (
+from orderwire.broker.wire.records import read_records
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.create_topics import CreatableTopic, CreateTopicsRequest
+from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.broker.wire.records import read_records
 
 
 def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:

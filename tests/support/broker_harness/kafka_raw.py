@@ -9,8 +9,8 @@ from typing import Any
 
 from polling import DEADLINE_S
 
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.wire.apis import API_BY_KEY
+from orderwire.kafka.apis import API_BY_KEY
+from orderwire.kafka.error_codes import ErrorCode
 
 PASSES = frozenset(
     {

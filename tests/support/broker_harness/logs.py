@@ -4,8 +4,8 @@ from random import Random
 
 from orderwire.broker.log import LogConfig, PartitionLog, Refused, Storage
 from orderwire.broker.wire.batch import place, read_header
-from orderwire.broker.wire.parts import FileSlice, Part
 from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.kafka.parts import FileSlice, Part
 
 NOW_MS = 1_700_000_000_000
 

@@ -12,10 +12,10 @@ from orderwire.broker.ports import DoAside
 from orderwire.broker.repair.opening import open_log
 from orderwire.broker.replies import Client, Outcome, Reply
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.create_topics import CreatableTopic, CreateTopicsRequest
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.generated.create_topics import CreatableTopic, CreateTopicsRequest
+from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,

@@ -9,22 +9,22 @@ from confluent_kafka import Producer
 from polling import DEADLINE_S
 
 from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.alter_partition_reassignments import (
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.alter_partition_reassignments import (
     AlterPartitionReassignmentsRequest,
     ReassignablePartition,
     ReassignableTopic,
 )
-from orderwire.broker.wire.generated.incremental_alter_configs import (
+from orderwire.kafka.generated.incremental_alter_configs import (
     AlterableConfig,
     AlterConfigsResource,
     IncrementalAlterConfigsRequest,
 )
-from orderwire.broker.wire.generated.list_partition_reassignments import (
+from orderwire.kafka.generated.list_partition_reassignments import (
     ListPartitionReassignmentsRequest,
 )
-from orderwire.broker.wire.generated.metadata import MetadataRequest
+from orderwire.kafka.generated.metadata import MetadataRequest
 
 
 class Reassigning:

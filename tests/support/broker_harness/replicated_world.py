@@ -8,7 +8,6 @@ import msgspec
 from broker_harness.logs import batch
 from broker_harness.nodes import START, decode
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.metadata.cluster import (
     BrokerAddress,
@@ -33,8 +32,9 @@ from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.replies import Client, Reply
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,

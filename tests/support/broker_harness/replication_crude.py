@@ -7,7 +7,6 @@ from typing import Any
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import (
     Appended,
     LogConfig,
@@ -31,7 +30,8 @@ from orderwire.broker.replication.effects import (
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import Instant
 
 

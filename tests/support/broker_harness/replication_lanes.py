@@ -6,7 +6,6 @@ from typing import Any
 
 from broker_harness.counting_storage import CountingStorage
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, PartitionLog, Refused, Storage
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
@@ -14,6 +13,7 @@ from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import NO_PRODUCER, walk
 from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.research.sim.replication.zookeeper import PartitionZnodes
 

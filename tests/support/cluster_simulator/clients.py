@@ -10,19 +10,19 @@ from itertools import count
 import msgspec
 from cluster_simulator.cluster import PORT
 
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.wire.apis import APIS
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, walk
-from orderwire.broker.wire.generated.produce import (
-    PartitionProduceData,
-    ProduceRequest,
-    TopicProduceData,
-)
 from orderwire.broker.wire.records import Record, build_batch, records_of_batch
 from orderwire.chaos import workloads
 from orderwire.chaos.clients import Moved, Sent
 from orderwire.chaos.moves import exchange
 from orderwire.chaos.run import TOPIC
+from orderwire.kafka.apis import APIS
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.produce import (
+    PartitionProduceData,
+    ProduceRequest,
+    TopicProduceData,
+)
 from orderwire.verify.replicated.visibility import (
     OffsetFetched,
     OffsetStaged,

@@ -19,7 +19,6 @@ from cluster_simulator.clients import Client, Refused, Workloads
 from cluster_simulator.cluster import SESSION_S, Cluster
 from cluster_simulator.machines import Loop
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.settings import Mode
 from orderwire.chaos.evidence import partition_folder, segments, stored_records
@@ -27,6 +26,7 @@ from orderwire.chaos.history import Life, histories
 from orderwire.chaos.run import TOPIC
 from orderwire.chaos.status import is_healthy, is_quiescent
 from orderwire.chaos.workloads import COMPACTED, CONFIGS, PARTITIONS, TRANSACTIONAL
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.verify.replicated.audit import judge_partition
 from orderwire.verify.replicated.visibility import ALL_PARTITIONS, Stored, Visibility
 

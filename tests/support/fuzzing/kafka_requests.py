@@ -5,13 +5,13 @@ import typing
 
 import msgspec
 
-from orderwire.broker.wire.apis import API_BY_KEY, APIS, ApiKey
 from orderwire.broker.wire.batch import COMPRESSION_MASK, HEADER_BYTES, walk
 from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.generated import headers
 from orderwire.broker.wire.record_scan import timestamp_range
 from orderwire.broker.wire.records import Record, build_batch, records_of_batch
 from orderwire.broker.wire.single_produce import read_single_produce
+from orderwire.kafka.apis import API_BY_KEY, APIS, ApiKey
+from orderwire.kafka.generated import headers
 
 
 def filled(kind):

@@ -6,7 +6,6 @@ from broker_harness.nodes import START, Node, decode, fetch_request
 from broker_harness.replicated_world import World, produce, produced
 
 from orderwire.broker.consumer_groups import group_model as model
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, MemoryStorage
 from orderwire.broker.log import partition as partition_module
 from orderwire.broker.log.segment import INDEX, LOG, Segment
@@ -14,9 +13,10 @@ from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.replication.effects import Answer
 from orderwire.broker.requests import fetch, groups
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.list_groups import ListGroupsRequest
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.list_groups import ListGroupsRequest
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
 
 
 class Threads:

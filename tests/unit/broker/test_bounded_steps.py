@@ -11,7 +11,6 @@ from orderwire.broker import node as node_module
 from orderwire.broker.consumer_groups import coordinator
 from orderwire.broker.consumer_groups import group_model as model
 from orderwire.broker.coordinators import Shard
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import MemoryStorage, PartitionLog, producer_history
 from orderwire.broker.log.segment import Segment
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
@@ -19,6 +18,7 @@ from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.batch import TRANSACTIONAL
 from orderwire.broker.wire.marker import Marker, build_marker
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S
 
 GROUPS, PARTITIONS, STEP = 40, 10, 30

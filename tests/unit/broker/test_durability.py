@@ -8,7 +8,6 @@ from broker_harness.logs import NOW_MS, batch, everything, open_log, placed
 from broker_harness.nodes import Node
 
 from orderwire.aio.storage.files import BrokerFiles
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import DiskStorage, MemoryStorage, StorageError
 from orderwire.broker.log.faulty import FaultyStorage
@@ -20,8 +19,9 @@ from orderwire.broker.replication.lanes.lane import Lane
 from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.broker.replication.lanes.store import LaneStore
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,

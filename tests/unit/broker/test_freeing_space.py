@@ -11,16 +11,16 @@ from broker_harness.logs import NOW_MS, batch, open_log
 from broker_harness.nodes import Node
 
 from orderwire.broker.compaction.trimming import Trimming, is_trimmable
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import MemoryStorage, StorageFull
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated import delete_records
-from orderwire.broker.wire.generated import incremental_alter_configs as alter
 from orderwire.broker.wire.records import read_records
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import delete_records
+from orderwire.kafka.generated import incremental_alter_configs as alter
 from orderwire.kernel import NS_PER_S
 
 KIB, MIB = 1 << 10, 1 << 20

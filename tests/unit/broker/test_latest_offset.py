@@ -7,12 +7,12 @@ from broker_harness.logs import batch
 from broker_harness.nodes import decode, fetch_request
 from broker_harness.replicated_world import ALL, World
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replication.effects import Advance
 from orderwire.broker.replication.view import PartitionView
 from orderwire.broker.requests.offsets import EARLIEST, LATEST, MAX_TIMESTAMP
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.list_offsets import (
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.list_offsets import (
     ListOffsetsPartition,
     ListOffsetsRequest,
     ListOffsetsTopic,

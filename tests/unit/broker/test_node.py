@@ -6,58 +6,58 @@ import pytest
 from broker_harness.logs import batch
 from broker_harness.nodes import Node, decode, fetch_request
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import MemoryStorage, StorageError
 from orderwire.broker.log.faulty import FaultyDisk, FaultyStorage
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.create_partitions import (
+from orderwire.broker.wire.records import read_records
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.create_partitions import (
     CreatePartitionsRequest,
     CreatePartitionsTopic,
 )
-from orderwire.broker.wire.generated.create_topics import (
+from orderwire.kafka.generated.create_topics import (
     CreatableReplicaAssignment,
     CreatableTopic,
     CreatableTopicConfig,
     CreateTopicsRequest,
 )
-from orderwire.broker.wire.generated.delete_topics import DeleteTopicsRequest, DeleteTopicState
-from orderwire.broker.wire.generated.describe_configs import (
+from orderwire.kafka.generated.delete_topics import DeleteTopicsRequest, DeleteTopicState
+from orderwire.kafka.generated.describe_configs import (
     DescribeConfigsRequest,
     DescribeConfigsResource,
 )
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
-from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
-from orderwire.broker.wire.generated.incremental_alter_configs import (
+from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.kafka.generated.find_coordinator import FindCoordinatorRequest
+from orderwire.kafka.generated.incremental_alter_configs import (
     AlterableConfig,
     AlterConfigsResource,
     IncrementalAlterConfigsRequest,
 )
-from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
-from orderwire.broker.wire.generated.offset_commit import (
+from orderwire.kafka.generated.init_producer_id import InitProducerIdRequest
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.generated.offset_commit import (
     OffsetCommitRequest,
     OffsetCommitRequestPartition,
     OffsetCommitRequestTopic,
 )
-from orderwire.broker.wire.generated.offset_fetch import (
+from orderwire.kafka.generated.offset_fetch import (
     OffsetFetchRequest,
     OffsetFetchRequestGroup,
 )
-from orderwire.broker.wire.generated.offset_for_leader_epoch import (
+from orderwire.kafka.generated.offset_for_leader_epoch import (
     OffsetForLeaderEpochRequest,
     OffsetForLeaderPartition,
     OffsetForLeaderTopic,
 )
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.broker.wire.records import read_records
 from orderwire.kernel import NS_PER_MS, ms
 from orderwire.kernel.errors import OrderwireError, RemoteProtocolError
 

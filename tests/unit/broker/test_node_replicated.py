@@ -14,7 +14,6 @@ from orderwire.broker import internal_topics
 from orderwire.broker.consumer_groups.group_model import CommittedOffset, OffsetRecord
 from orderwire.broker.consumer_groups.log_records import encode_record
 from orderwire.broker.coordinators import RELOAD_NS
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.internal_topics import build_batches
 from orderwire.broker.log import Appended, LogConfig, PartitionLog, Refused
 from orderwire.broker.metadata.cluster import (
@@ -37,60 +36,61 @@ from orderwire.broker.replication.effects import (
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.replies import Client, Outcome, Reply
 from orderwire.broker.requests.produce_run import Run, produce_run
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.create_partitions import (
+from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.create_partitions import (
     CreatePartitionsRequest,
     CreatePartitionsTopic,
 )
-from orderwire.broker.wire.generated.create_topics import CreatableTopic, CreateTopicsRequest
-from orderwire.broker.wire.generated.delete_groups import DeleteGroupsRequest
-from orderwire.broker.wire.generated.delete_records import (
+from orderwire.kafka.generated.create_topics import CreatableTopic, CreateTopicsRequest
+from orderwire.kafka.generated.delete_groups import DeleteGroupsRequest
+from orderwire.kafka.generated.delete_records import (
     DeleteRecordsPartition,
     DeleteRecordsRequest,
     DeleteRecordsTopic,
 )
-from orderwire.broker.wire.generated.elect_leaders import ElectLeadersRequest, TopicPartitions
-from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
-from orderwire.broker.wire.generated.incremental_alter_configs import (
+from orderwire.kafka.generated.elect_leaders import ElectLeadersRequest, TopicPartitions
+from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.kafka.generated.incremental_alter_configs import (
     AlterableConfig,
     AlterConfigsResource,
     IncrementalAlterConfigsRequest,
 )
-from orderwire.broker.wire.generated.join_group import (
+from orderwire.kafka.generated.join_group import (
     JoinGroupRequest,
     JoinGroupRequestProtocol,
 )
-from orderwire.broker.wire.generated.list_offsets import (
+from orderwire.kafka.generated.list_offsets import (
     ListOffsetsPartition,
     ListOffsetsRequest,
     ListOffsetsTopic,
 )
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
-from orderwire.broker.wire.generated.offset_commit import (
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.generated.offset_commit import (
     OffsetCommitRequest,
     OffsetCommitRequestPartition,
     OffsetCommitRequestTopic,
 )
-from orderwire.broker.wire.generated.offset_fetch import (
+from orderwire.kafka.generated.offset_fetch import (
     OffsetFetchRequest,
     OffsetFetchRequestGroup,
     OffsetFetchRequestTopics,
 )
-from orderwire.broker.wire.generated.offset_for_leader_epoch import (
+from orderwire.kafka.generated.offset_for_leader_epoch import (
     OffsetForLeaderEpochRequest,
     OffsetForLeaderPartition,
     OffsetForLeaderTopic,
 )
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.broker.wire.generated.sync_group import (
+from orderwire.kafka.generated.sync_group import (
     SyncGroupRequest,
     SyncGroupRequestAssignment,
 )
-from orderwire.broker.wire.records import Record, build_batch, read_records
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, ms
 
 

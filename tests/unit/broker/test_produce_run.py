@@ -15,18 +15,18 @@ from orderwire.broker.replies import Client, Outcome, Reply
 from orderwire.broker.requests.produce_admission import fast_path_partition
 from orderwire.broker.requests.produce_run import Run, produce_run
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.create_topics import (
+from orderwire.broker.wire.single_produce import NEWEST, OLDEST
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.generated.create_topics import (
     CreatableTopic,
     CreatableTopicConfig,
     CreateTopicsRequest,
 )
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.broker.wire.single_produce import NEWEST, OLDEST
 
 FAST = BrokerSettings(flush=Flush.NONE, topics=TopicSettings(auto_create=False))
 EACH = BrokerSettings(flush=Flush.MESSAGE, topics=TopicSettings(auto_create=False))

@@ -5,7 +5,6 @@ from broker_harness.logs import NOW_MS, batch
 from broker_harness.nodes import Node
 from broker_harness.raw_batches import altered
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Appended, MemoryStorage, PartitionLog, validation
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
@@ -14,6 +13,7 @@ from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.batch import HEADER_BYTES, LOG_APPEND_TIME
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.error_codes import ErrorCode
 
 every_codec = pytest.mark.parametrize("codec", Compression, ids=lambda codec: codec.name)
 

@@ -1,6 +1,6 @@
 """The varints that Orderwire's PDUs, the Kafka codec and the pipeline share."""
 
-from orderwire.broker.wire.codec import uvarint
+from orderwire.kafka.codec import uvarint
 from orderwire.kernel.wire import encode_varint, read_varint, varint_bytes
 
 

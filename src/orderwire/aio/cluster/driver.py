@@ -22,7 +22,6 @@ from orderwire.aio.zookeeper.client import ClientSettings, Ensemble
 from orderwire.aio.zookeeper.protection import protect_cluster
 from orderwire.broker.coordination.commands import Failure
 from orderwire.broker.coordination.layout import FEATURE_LEVEL, BrokerData
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
@@ -43,6 +42,7 @@ from orderwire.broker.replication.effects import (
 from orderwire.broker.replication.settings import Coordination
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.security.guard import Guard
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import LocalProtocolError, OrderwireError
 
 _LOG = logging.getLogger(__name__)

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from orderwire.aio.zookeeper.errors import BadVersion, NoZnode, ZnodeExists
 from orderwire.aio.zookeeper.folder import ZnodeFolder
 from orderwire.broker.coordination.layout import CONFIG
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.dynamic_config import (
     Change,
     Document,
@@ -18,6 +17,7 @@ from orderwire.broker.metadata.dynamic_config import (
     encode_change,
 )
 from orderwire.broker.metadata.topic_config import Refusal
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import OrderwireError
 
 _LOG = logging.getLogger(__name__)

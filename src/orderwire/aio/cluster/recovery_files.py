@@ -34,8 +34,8 @@ from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.codec import MALFORMED
 from orderwire.broker.wire.records import build_batch, read_records
+from orderwire.kafka.codec import MALFORMED
 from orderwire.kernel import NS_PER_MS, RemoteProtocolError, parsed
 from orderwire.kernel.parsing import UNREADABLE
 

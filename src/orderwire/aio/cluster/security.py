@@ -21,10 +21,10 @@ from orderwire.aio.zookeeper.errors import (
     ZookeeperUnavailable,
 )
 from orderwire.aio.zookeeper.folder import ZnodeFolder
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.security.acls import AclsDamaged
 from orderwire.broker.security.guard import SECRET_BYTES, Change, Done, Guard
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S, LocalProtocolError
 from orderwire.kernel.parsing import UNREADABLE
 

@@ -23,11 +23,11 @@ from urllib.parse import urlencode
 from urllib.request import Request, urlopen
 
 from orderwire.aio.net.addresses import split_address
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.api_versions import ApiVersionsRequest
-from orderwire.broker.wire.generated.sasl_authenticate import SaslAuthenticateRequest
-from orderwire.broker.wire.generated.sasl_handshake import SaslHandshakeRequest
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.api_versions import ApiVersionsRequest
+from orderwire.kafka.generated.sasl_authenticate import SaslAuthenticateRequest
+from orderwire.kafka.generated.sasl_handshake import SaslHandshakeRequest
 from orderwire.kernel import OrderwireError
 
 TIMEOUT_S = 2.0

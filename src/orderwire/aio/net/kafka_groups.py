@@ -21,18 +21,18 @@ from orderwire.aio.net.kafka_connection import (
     bootstrap_address,
     check,
 )
-from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated import offset_commit
-from orderwire.broker.wire.generated.api_versions import ApiVersionsRequest
-from orderwire.broker.wire.generated.consumer_group_describe import ConsumerGroupDescribeRequest
-from orderwire.broker.wire.generated.consumer_protocol import decode_consumer_protocol_assignment
-from orderwire.broker.wire.generated.delete_groups import DeleteGroupsRequest
-from orderwire.broker.wire.generated.describe_groups import DescribeGroupsRequest
-from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
-from orderwire.broker.wire.generated.list_groups import ListGroupsRequest
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
-from orderwire.broker.wire.generated.offset_fetch import OffsetFetchRequest
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
+from orderwire.kafka.generated import offset_commit
+from orderwire.kafka.generated.api_versions import ApiVersionsRequest
+from orderwire.kafka.generated.consumer_group_describe import ConsumerGroupDescribeRequest
+from orderwire.kafka.generated.consumer_protocol import decode_consumer_protocol_assignment
+from orderwire.kafka.generated.delete_groups import DeleteGroupsRequest
+from orderwire.kafka.generated.describe_groups import DescribeGroupsRequest
+from orderwire.kafka.generated.find_coordinator import FindCoordinatorRequest
+from orderwire.kafka.generated.list_groups import ListGroupsRequest
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.generated.offset_fetch import OffsetFetchRequest
 from orderwire.kernel import OrderwireError
 
 REQUEST_S = 5.0

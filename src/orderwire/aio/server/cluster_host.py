@@ -22,7 +22,6 @@ from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.server.limits import BrokerFailed
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.health import offline_partitions
 from orderwire.broker.log import Refused, StorageError
 from orderwire.broker.metadata.cluster import (
@@ -51,6 +50,7 @@ from orderwire.broker.replication.effects import (
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.security.guard import Guard
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
 if TYPE_CHECKING:

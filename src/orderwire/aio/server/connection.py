@@ -22,8 +22,8 @@ from orderwire.broker.quotas import Meter
 from orderwire.broker.replies import Client, Outcome, Reply
 from orderwire.broker.requests.produce_run import produce_run
 from orderwire.broker.security.login import Login
-from orderwire.broker.wire.parts import FileSlice, joined
 from orderwire.broker.wire.produce_run import ProduceShape
+from orderwire.kafka.parts import FileSlice, joined
 from orderwire.kernel import NS_PER_S, Instant
 from orderwire.kernel.errors import OrderwireError, RemoteProtocolError
 

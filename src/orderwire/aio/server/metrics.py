@@ -13,14 +13,14 @@ from orderwire.aio.monitoring.families import Family, Labels, by, counter, gauge
 from orderwire.aio.server.disk_watch import HUNG_S, SLOW_S
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.disk_usage import Level
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.health import lagging_replicas, live_brokers, offline_partitions
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Question
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.response_errors import RESPONSE_ERRORS
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.error_codes import ErrorCode
 
 LAG_SERIES_MAX = 50_000
 _LAG_TIMEOUT_S = 2.0

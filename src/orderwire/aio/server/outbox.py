@@ -11,7 +11,7 @@ from asyncio import AbstractEventLoop
 from collections import deque
 from collections.abc import Callable
 
-from orderwire.broker.wire.parts import Buffer, FileSlice, Part
+from orderwire.kafka.parts import Buffer, FileSlice, Part
 
 SENDFILE_FROM_BYTES = 32 << 10
 """Smaller slices are read and sent with the adjacent buffers, which saves a system call."""

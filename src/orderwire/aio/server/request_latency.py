@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from orderwire.aio.monitoring.families import Family, Labels
-from orderwire.broker.wire.apis import API_BY_KEY
+from orderwire.kafka.apis import API_BY_KEY
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 SAMPLE_INTERVAL_NS = 10 * NS_PER_MS

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 
 from orderwire.aio.server.outbox import FileCut
-from orderwire.broker.wire.parts import FileSlice, Part
+from orderwire.kafka.parts import FileSlice, Part
 
 _AHEAD_BYTES = 256 << 10
 """Limit on the transport's write buffer, and so on how far files are read ahead."""

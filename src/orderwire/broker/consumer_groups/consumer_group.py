@@ -26,8 +26,8 @@ from orderwire.broker.consumer_groups.group_model import (
     PartitionId,
     Persist,
 )
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.topics import TopicStore
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
 
 JOIN_EPOCH = 0

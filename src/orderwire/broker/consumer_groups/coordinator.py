@@ -45,10 +45,10 @@ from orderwire.broker.consumer_groups.group_model import (
 from orderwire.broker.consumer_groups.migration import MigratingGroup, classic_subscription
 from orderwire.broker.consumer_groups.pending_offsets import PendingOffsets
 from orderwire.broker.consumer_groups.positions import after_reset, is_permanent
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import MemoryStorage
 from orderwire.broker.metadata.topics import Topic, TopicSettings, TopicStore
 from orderwire.broker.retention_clock import RetentionClock
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
 
 TopicPartition = tuple[str, int]

@@ -23,7 +23,7 @@ from orderwire.broker.consumer_groups.group_model import (
     SyncGroup,
     SyncResult,
 )
-from orderwire.broker.error_codes import ErrorCode
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
 

@@ -18,8 +18,8 @@ from orderwire.broker.consumer_groups.group_model import (
     OffsetDeleted,
     OffsetRecord,
 )
-from orderwire.broker.wire.codec import read_string, read_uvarint, uvarint
 from orderwire.broker.wire.records import Record
+from orderwire.kafka.codec import read_string, read_uvarint, uvarint
 from orderwire.kernel import NS_PER_MS, Instant, RemoteProtocolError
 
 _OFFSET_KEY = b"\x00\x01"

@@ -28,8 +28,8 @@ from orderwire.broker.consumer_groups.group_model import (
     SyncResult,
     by_topic,
 )
-from orderwire.broker.error_codes import ErrorCode
-from orderwire.broker.wire.generated.consumer_protocol import (
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.consumer_protocol import (
     ConsumerProtocolAssignment,
     ConsumerProtocolSubscription,
     TopicPartition,

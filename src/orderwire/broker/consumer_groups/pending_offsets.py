@@ -10,7 +10,7 @@ from orderwire.broker.consumer_groups.group_model import (
     Persist,
     ProducerRecord,
 )
-from orderwire.broker.error_codes import ErrorCode
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S, Instant
 
 PRODUCER_RETENTION_NS = 86_400 * NS_PER_S

@@ -8,11 +8,11 @@ from orderwire.broker.consumer_groups.group_model import (
     JoinResult,
     SyncResult,
 )
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replies import Request
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.join_group import JoinGroupResponse, JoinGroupResponseMember
-from orderwire.broker.wire.generated.sync_group import SyncGroupResponse
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.join_group import JoinGroupResponse, JoinGroupResponseMember
+from orderwire.kafka.generated.sync_group import SyncGroupResponse
 
 
 def group_response(

@@ -5,7 +5,6 @@ from typing import Protocol
 import msgspec
 from crc32c import crc32c
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.model import Appended, LogConfig, Refused
 from orderwire.broker.log.producers import ProducerBatch
 from orderwire.broker.log.transactions import TransactionIndex
@@ -21,6 +20,7 @@ from orderwire.broker.wire.batch import (
     TRANSACTIONAL,
 )
 from orderwire.broker.wire.marker import read_marker
+from orderwire.kafka.error_codes import ErrorCode
 
 _unpack_header = BATCH_HEADER.unpack_from
 NO_TRANSACTIONS = Refused(

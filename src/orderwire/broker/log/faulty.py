@@ -7,7 +7,7 @@ of zeros in it. Unsynced changes of file names may also be lost.
 from random import Random
 
 from orderwire.broker.log.storage import LogFile, StorageError
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 
 _BLOCK_BYTES = 512
 

@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.model import Refused
 from orderwire.broker.log.sealed import seal, unseal
 from orderwire.broker.log.storage import Storage
+from orderwire.kafka.error_codes import ErrorCode
 
 HOLES = "holes"
 _VERSION = 1

@@ -1,7 +1,7 @@
 """Files in memory, for tests and for topics that need not last."""
 
 from orderwire.broker.log.storage import LogFile, StorageError
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 
 
 class MemoryFile:

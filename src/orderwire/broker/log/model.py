@@ -2,9 +2,9 @@
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.wire.compression import Compression
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel.errors import LocalProtocolError
 
 DAMAGED = "damaged"

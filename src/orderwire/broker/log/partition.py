@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.admission import Admitted, admit
 from orderwire.broker.log.arrival import store_arrival
 from orderwire.broker.log.checking import (
@@ -70,7 +69,8 @@ from orderwire.broker.log.syncing import SyncedEnd, SyncJob
 from orderwire.broker.log.times import find_time, newest_from
 from orderwire.broker.log.transactions import Aborted
 from orderwire.broker.wire.batch import HEADER_BYTES, PLACE, BatchHeader, read_header, walk
-from orderwire.broker.wire.parts import Buffer, FileSlice, Part
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import Buffer, FileSlice, Part
 from orderwire.kernel.errors import LocalProtocolError
 
 _place = PLACE.pack_into

@@ -7,7 +7,6 @@ their sequences, sizes and kinds, so this checks only their integrity, offsets a
 import msgspec
 from crc32c import crc32c
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.admission import Admitted, Batch, Sequenced
 from orderwire.broker.log.empty import PLACEHOLDER
 from orderwire.broker.log.model import Refused
@@ -21,6 +20,7 @@ from orderwire.broker.wire.batch import (
     MAGIC,
     TRANSACTIONAL,
 )
+from orderwire.kafka.error_codes import ErrorCode
 
 _unpack_header = BATCH_HEADER.unpack_from
 _LEAST_LENGTH = HEADER_BYTES - LENGTH_OVERHEAD

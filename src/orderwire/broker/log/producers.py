@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.model import Appended, Refused
 from orderwire.broker.log.sealed import seal, unseal
 from orderwire.broker.log.transactions import TransactionIndex, TransactionSnapshot
+from orderwire.kafka.error_codes import ErrorCode
 
 BATCHES_KEPT = 5
 """A producer has at most this many requests in flight, so a retry is one of the last five."""

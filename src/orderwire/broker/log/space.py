@@ -11,9 +11,9 @@ from pathlib import Path
 from threading import Lock
 from typing import NamedTuple
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.model import Refused
 from orderwire.broker.log.segment import DELETED, INDEX
+from orderwire.kafka.error_codes import ErrorCode
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 RESERVE = "reserve"

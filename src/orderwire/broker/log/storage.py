@@ -6,7 +6,7 @@ what was not synced).  Failures are raised as StorageError, never as OSError.
 
 from typing import Protocol
 
-from orderwire.broker.wire.parts import Buffer, Part
+from orderwire.kafka.parts import Buffer, Part
 from orderwire.kernel.errors import OrderwireError
 
 

@@ -11,11 +11,11 @@ from struct import Struct
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.model import Refused
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, BatchHeader, walk
 from orderwire.broker.wire.marker import Marker, read_marker
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import Buffer
 
 _ABORTED = Struct("<qqqq")
 """In a snapshot: the fields of `Aborted`, then the first offset that was still open."""

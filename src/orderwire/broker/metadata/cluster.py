@@ -11,7 +11,6 @@ from zlib import crc32
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.racks import Racks, alternated, next_replica
 from orderwire.broker.metadata.topic_config import Refusal
@@ -19,6 +18,7 @@ from orderwire.broker.metadata.topics import INTERNAL_TOPICS as INTERNAL_TOPICS
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.effects import Effect
 from orderwire.broker.replication.view import BrokerId, PartitionView
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
 Done: TypeAlias = Callable[[Refusal | None], None]

@@ -9,7 +9,6 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.storage import Storage, StorageError
 from orderwire.broker.metadata.topic_config import (
     INT64_MAX,
@@ -22,6 +21,7 @@ from orderwire.broker.metadata.topic_config import (
     between,
     parse_configs,
 )
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant, OrderwireError, parsed
 
 DYNAMIC_FILE = "dynamic.json"

@@ -6,7 +6,7 @@ from enum import Enum, IntEnum
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
+from orderwire.kafka.error_codes import ErrorCode
 
 INT64_MAX = (1 << 63) - 1
 INT32_MAX = (1 << 31) - 1

@@ -10,7 +10,6 @@ from typing import Any
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.log.storage import Storage
 from orderwire.broker.metadata import checked_json
@@ -23,6 +22,7 @@ from orderwire.broker.metadata.topic_config import (
     parse_configs,
 )
 from orderwire.broker.replication.view import Move
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel.errors import OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 

@@ -10,7 +10,6 @@ from typing import NamedTuple, cast
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused, StorageError
 from orderwire.broker.log.empty import clip_filler, is_filler, is_placeholder
 from orderwire.broker.log.holes import Hole, clipped
@@ -23,6 +22,7 @@ from orderwire.broker.repair.opening import COPY_WHOLE
 from orderwire.broker.repair.salvage import FETCHED
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import read_header, walk
+from orderwire.kafka.error_codes import ErrorCode
 
 RANGE_BYTES = 1 << 20
 """Per response, unless one batch is larger."""

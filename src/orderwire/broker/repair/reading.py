@@ -1,9 +1,9 @@
 """Keeps the responses about a log with holes from looking right when they may be wrong."""
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import PartitionLog, Refused
 from orderwire.broker.log.holes import Hole
 from orderwire.broker.wire.batch import CONTROL
+from orderwire.kafka.error_codes import ErrorCode
 
 _IN_DOUBT = Refused(ErrorCode.CORRUPT_MESSAGE, "the outcome of a transaction is lost")
 

@@ -9,13 +9,13 @@ from collections import Counter
 from contextlib import suppress
 from functools import partial
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import BesideDamaged, LogDamaged, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import (
     LocalReplicas,
     PartitionOwner,
 )
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
 _GONE = Refused(

@@ -3,7 +3,6 @@
 import heapq
 from typing import Protocol
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Question, Told
 from orderwire.broker.partitions import Partition
@@ -14,6 +13,7 @@ from orderwire.broker.ports import (
 from orderwire.broker.replica_manager.lane_ranks import LaneRanks
 from orderwire.broker.replica_manager.metadata_wait import Named, Settling
 from orderwire.broker.replica_manager.unclean_election import log_state
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 ASK_AGAIN_NS = 25 * NS_PER_MS

@@ -10,7 +10,7 @@ from struct import Struct
 from typing import TypeAlias
 
 from orderwire.broker.log import PartitionLog
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_S, Instant
 
 REFUSED_MAX = 10_000

@@ -3,10 +3,10 @@
 from functools import partial
 from typing import Protocol
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.ports import LocalReplicas, ReplicaHost
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
 _MOVED = Refused(

@@ -13,7 +13,6 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, LogDamaged, Refused, StorageFull
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS, Cluster, Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
@@ -64,7 +63,8 @@ from orderwire.broker.replication.settings import (
     ReplicationSettings,
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.time import earliest
 

@@ -11,7 +11,6 @@ from functools import partial
 from itertools import product
 from typing import NamedTuple
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import PartitionLog, Refused
 from orderwire.broker.metadata.cluster import UNREACHABLE, Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
@@ -23,6 +22,7 @@ from orderwire.broker.ports import (
 )
 from orderwire.broker.replication.effects import Replace
 from orderwire.broker.replication.view import BrokerId, PartitionView
+from orderwire.kafka.error_codes import ErrorCode
 
 _Query = tuple[Question, int]
 _LAST_EPOCH, _LOG_END = (Question.EPOCH, 0), (Question.LOG_END, 0)

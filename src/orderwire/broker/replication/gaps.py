@@ -6,8 +6,8 @@ unacknowledged batches, which duplicates those already stored. On NOT_ENOUGH_REP
 both requests in order. A producer that really dropped a batch bumps its epoch itself. [S004:I5, I9]
 """
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
+from orderwire.kafka.error_codes import ErrorCode
 
 
 def retriable(refused: Refused) -> Refused:

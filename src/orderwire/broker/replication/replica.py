@@ -6,7 +6,7 @@ from orderwire.broker.log import PartitionLog, StorageError
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import Instant
 
 MARKER_CONNECTION = -1

@@ -21,7 +21,7 @@ from orderwire.broker.requests import (
 from orderwire.broker.requests.admin import client_quotas, log_dirs, topic_partitions
 from orderwire.broker.requests.cluster import unsupported_version
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.apis import ApiKey
+from orderwire.kafka.apis import ApiKey
 from orderwire.kernel import Instant
 
 __all__ = ["HANDLERS", "Handler", "unsupported_version"]

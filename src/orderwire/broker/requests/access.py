@@ -2,7 +2,6 @@
 
 from functools import partial
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.replies import NS_PER_FAILED_LOGIN, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
@@ -23,35 +22,36 @@ from orderwire.broker.security.listed import revoke_listed_password
 from orderwire.broker.security.login import Challenge, CheckAside, LoggedIn
 from orderwire.broker.security.login import Refusal as LoginRefusal
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.generated.alter_user_scram_credentials import (
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.alter_user_scram_credentials import (
     AlterUserScramCredentialsResponse,
     AlterUserScramCredentialsResult,
     ScramCredentialUpsertion,
 )
-from orderwire.broker.wire.generated.create_acls import (
+from orderwire.kafka.generated.create_acls import (
     AclCreation,
     AclCreationResult,
     CreateAclsResponse,
 )
-from orderwire.broker.wire.generated.delete_acls import (
+from orderwire.kafka.generated.delete_acls import (
     DeleteAclsFilter,
     DeleteAclsFilterResult,
     DeleteAclsMatchingAcl,
     DeleteAclsResponse,
 )
-from orderwire.broker.wire.generated.describe_acls import (
+from orderwire.kafka.generated.describe_acls import (
     AclDescription,
     DescribeAclsRequest,
     DescribeAclsResource,
     DescribeAclsResponse,
 )
-from orderwire.broker.wire.generated.describe_user_scram_credentials import (
+from orderwire.kafka.generated.describe_user_scram_credentials import (
     CredentialInfo,
     DescribeUserScramCredentialsResponse,
     DescribeUserScramCredentialsResult,
 )
-from orderwire.broker.wire.generated.sasl_authenticate import SaslAuthenticateResponse
-from orderwire.broker.wire.generated.sasl_handshake import SaslHandshakeResponse
+from orderwire.kafka.generated.sasl_authenticate import SaslAuthenticateResponse
+from orderwire.kafka.generated.sasl_handshake import SaslHandshakeResponse
 from orderwire.kernel import Instant
 from orderwire.kernel.errors import LocalProtocolError
 

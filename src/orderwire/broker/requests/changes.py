@@ -7,7 +7,6 @@ from zlib import crc32
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import (
     GROUPS_TOPIC,
     INTERNAL_TOPICS,
@@ -20,6 +19,7 @@ from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.state import BrokerState
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 _WAIT_MAX_NS = 60 * NS_PER_S

@@ -6,7 +6,6 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.metadata.cluster import (
     GROUPS_TOPIC,
     BrokerAddress,
@@ -34,26 +33,27 @@ from orderwire.broker.requests.permission import (
 from orderwire.broker.requests.transactions import init_transactions, transactions_refusal
 from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
-from orderwire.broker.wire.api import Api
-from orderwire.broker.wire.apis import APIS, ApiKey
-from orderwire.broker.wire.codec import ZERO_UUID
-from orderwire.broker.wire.generated.api_versions import (
+from orderwire.kafka.api import Api
+from orderwire.kafka.apis import APIS, ApiKey
+from orderwire.kafka.codec import ZERO_UUID
+from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
+from orderwire.kafka.generated.api_versions import (
     ApiVersion,
     ApiVersionsResponse,
     FinalizedFeatureKey,
     SupportedFeatureKey,
     encode_api_versions_response,
 )
-from orderwire.broker.wire.generated.describe_cluster import (
+from orderwire.kafka.generated.describe_cluster import (
     DescribeClusterBroker,
     DescribeClusterResponse,
 )
-from orderwire.broker.wire.generated.find_coordinator import (
+from orderwire.kafka.generated.find_coordinator import (
     Coordinator,
     FindCoordinatorResponse,
 )
-from orderwire.broker.wire.generated.init_producer_id import InitProducerIdResponse
-from orderwire.broker.wire.generated.metadata import (
+from orderwire.kafka.generated.init_producer_id import InitProducerIdResponse
+from orderwire.kafka.generated.metadata import (
     MetadataRequestTopic,
     MetadataResponse,
     MetadataResponseBroker,

@@ -9,7 +9,6 @@ from typing import TypeAlias
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import StorageFull
 from orderwire.broker.metadata.dynamic_config import ALL_BROKERS, BROKER_KEYS, Document
 from orderwire.broker.metadata.topic_config import (
@@ -33,20 +32,21 @@ from orderwire.broker.requests.changes import Part, carried_out, of_the_cluster
 from orderwire.broker.requests.permission import Operation as Permitted
 from orderwire.broker.requests.permission import may_cluster, may_topic
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated import alter_configs as legacy
-from orderwire.broker.wire.generated.describe_configs import (
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import alter_configs as legacy
+from orderwire.kafka.generated.describe_configs import (
     DescribeConfigsResource,
     DescribeConfigsResourceResult,
     DescribeConfigsResponse,
     DescribeConfigsResult,
     DescribeConfigsSynonym,
 )
-from orderwire.broker.wire.generated.incremental_alter_configs import (
+from orderwire.kafka.generated.incremental_alter_configs import (
     AlterConfigsResourceResponse,
     IncrementalAlterConfigsResponse,
 )
-from orderwire.broker.wire.generated.list_config_resources import (
+from orderwire.kafka.generated.list_config_resources import (
     ConfigResource,
     ListConfigResourcesResponse,
 )

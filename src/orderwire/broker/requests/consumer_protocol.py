@@ -10,14 +10,14 @@ from orderwire.broker.consumer_groups.group_model import (
     by_topic,
 )
 from orderwire.broker.consumer_groups.patterns import pattern_error
-from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.metadata.topic_config import needs_upgrade
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.groups import coordinator_for, group_operations, warn_of_limit
 from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.generated import consumer_group_describe as describe
-from orderwire.broker.wire.generated.consumer_group_heartbeat import (
+from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
+from orderwire.kafka.generated import consumer_group_describe as describe
+from orderwire.kafka.generated.consumer_group_heartbeat import (
     Assignment,
     ConsumerGroupHeartbeatResponse,
     TopicPartitions,

@@ -2,7 +2,6 @@
 
 from functools import partial
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
@@ -13,7 +12,8 @@ from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
 from orderwire.broker.requests.permission import Operation, may_cluster
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.generated.elect_leaders import (
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.elect_leaders import (
     ElectLeadersResponse,
     PartitionResult,
     ReplicaElectionResult,

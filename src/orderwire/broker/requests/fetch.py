@@ -5,7 +5,6 @@ Fetch sessions are not supported. Every response has session id 0, so clients se
 
 from msgspec.structs import replace
 
-from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import LogDamaged, PartitionLog, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.repair.reading import committed_end, committed_limit, has_doubts
@@ -15,7 +14,8 @@ from orderwire.broker.requests.permission import Operation, may_topic, unseen_to
 from orderwire.broker.response_errors import RESPONSE_ERRORS
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.batch import HEADER_BYTES
-from orderwire.broker.wire.generated.fetch import (
+from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
+from orderwire.kafka.generated.fetch import (
     AbortedTransaction,
     FetchableTopicResponse,
     FetchPartition,
@@ -23,7 +23,7 @@ from orderwire.broker.wire.generated.fetch import (
     PartitionData,
     encode_fetch_response_parts,
 )
-from orderwire.broker.wire.parts import Part
+from orderwire.kafka.parts import Part
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 

@@ -18,7 +18,6 @@ from orderwire.broker.consumer_groups.responses import group_response as group_r
 from orderwire.broker.consumer_groups.responses import join_response as join_response
 from orderwire.broker.consumer_groups.responses import sync_response as sync_response
 from orderwire.broker.coordinators import Coordinator, kept_by_all
-from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import Refused
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.permission import (
@@ -32,26 +31,27 @@ from orderwire.broker.requests.permission import (
 )
 from orderwire.broker.requests.verification import after_verification
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.generated.delete_groups import DeletableGroupResult, DeleteGroupsResponse
-from orderwire.broker.wire.generated.describe_groups import (
+from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
+from orderwire.kafka.generated.delete_groups import DeletableGroupResult, DeleteGroupsResponse
+from orderwire.kafka.generated.describe_groups import (
     DescribedGroup,
     DescribedGroupMember,
     DescribeGroupsResponse,
 )
-from orderwire.broker.wire.generated.heartbeat import HeartbeatResponse
-from orderwire.broker.wire.generated.leave_group import LeaveGroupResponse, MemberResponse
-from orderwire.broker.wire.generated.list_groups import ListedGroup, ListGroupsResponse
-from orderwire.broker.wire.generated.offset_commit import (
+from orderwire.kafka.generated.heartbeat import HeartbeatResponse
+from orderwire.kafka.generated.leave_group import LeaveGroupResponse, MemberResponse
+from orderwire.kafka.generated.list_groups import ListedGroup, ListGroupsResponse
+from orderwire.kafka.generated.offset_commit import (
     OffsetCommitResponse,
     OffsetCommitResponsePartition,
     OffsetCommitResponseTopic,
 )
-from orderwire.broker.wire.generated.offset_delete import (
+from orderwire.kafka.generated.offset_delete import (
     OffsetDeleteResponse,
     OffsetDeleteResponsePartition,
     OffsetDeleteResponseTopic,
 )
-from orderwire.broker.wire.generated.offset_fetch import (
+from orderwire.kafka.generated.offset_fetch import (
     OffsetFetchResponse,
     OffsetFetchResponseGroup,
     OffsetFetchResponsePartition,
@@ -59,7 +59,7 @@ from orderwire.broker.wire.generated.offset_fetch import (
     OffsetFetchResponseTopic,
     OffsetFetchResponseTopics,
 )
-from orderwire.broker.wire.generated.txn_offset_commit import (
+from orderwire.kafka.generated.txn_offset_commit import (
     TxnOffsetCommitResponse,
     TxnOffsetCommitResponsePartition,
     TxnOffsetCommitResponseTopic,

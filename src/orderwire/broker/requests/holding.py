@@ -10,7 +10,7 @@ from orderwire.broker.replies import Reply, Request
 from orderwire.broker.requests import HANDLERS
 from orderwire.broker.requests.naming import named
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.apis import ApiKey
+from orderwire.kafka.apis import ApiKey
 from orderwire.kernel import Instant
 
 

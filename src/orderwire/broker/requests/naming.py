@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeAlias
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
 from orderwire.broker.metadata.topics import name_error
 from orderwire.broker.replica_manager.metadata_wait import Named
@@ -11,7 +10,8 @@ from orderwire.broker.replies import Request
 from orderwire.broker.requests.configs import Resource
 from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.apis import ApiKey
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
 
 _KEY_TYPE_GROUP = 0
 _PREFERRED = 0

@@ -2,7 +2,6 @@
 
 from functools import partial
 
-from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import LogDamaged, Refused, TimedOffset
 from orderwire.broker.metadata.cluster import Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
@@ -15,18 +14,19 @@ from orderwire.broker.requests.fetch import READ_COMMITTED
 from orderwire.broker.requests.loss_search import search_losses
 from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.generated.delete_records import (
+from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
+from orderwire.kafka.generated.delete_records import (
     DeleteRecordsPartitionResult,
     DeleteRecordsResponse,
     DeleteRecordsTopicResult,
 )
-from orderwire.broker.wire.generated.list_offsets import (
+from orderwire.kafka.generated.list_offsets import (
     ListOffsetsPartition,
     ListOffsetsPartitionResponse,
     ListOffsetsResponse,
     ListOffsetsTopicResponse,
 )
-from orderwire.broker.wire.generated.offset_for_leader_epoch import (
+from orderwire.kafka.generated.offset_for_leader_epoch import (
     EpochEndOffset,
     OffsetForLeaderEpochResponse,
     OffsetForLeaderTopicResult,

@@ -1,9 +1,10 @@
 """The authorisation checks that handlers make before they change or reveal anything."""
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replies import Client, Request
-from orderwire.broker.security.acls import CLUSTER_NAME, Operation, ResourceType
+from orderwire.broker.security.acls import CLUSTER_NAME, ResourceType
 from orderwire.broker.state import BrokerState
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.operations import Operation
 
 __all__ = [
     "FORBIDDEN",

@@ -6,7 +6,6 @@ belongs in `produce` and in `fast_path_partition`, which decides whether a reque
 
 from functools import partial
 
-from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import Appended, Refused, StorageError
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.metadata.topic_config import Refusal
@@ -37,14 +36,6 @@ from orderwire.broker.requests.verification import (
 )
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.batch import HEADER_BYTES, read_header
-from orderwire.broker.wire.generated.produce import (
-    PartitionProduceData,
-    PartitionProduceResponse,
-    ProduceResponse,
-    TopicProduceData,
-    TopicProduceResponse,
-)
-from orderwire.broker.wire.parts import Buffer
 from orderwire.broker.wire.single_produce import (
     ACKS_WITH_REPLY,
     BY_ID_FROM,
@@ -52,6 +43,15 @@ from orderwire.broker.wire.single_produce import (
     read_single_produce,
     single_produce_frame,
 )
+from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
+from orderwire.kafka.generated.produce import (
+    PartitionProduceData,
+    PartitionProduceResponse,
+    ProduceResponse,
+    TopicProduceData,
+    TopicProduceResponse,
+)
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 

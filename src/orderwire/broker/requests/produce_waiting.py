@@ -2,21 +2,21 @@
 
 from contextlib import suppress
 
-from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import Appended, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import RETRY_DELAY_NS, Reply, Request, framed, reply
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.produce import (
+from orderwire.broker.wire.produce_run import ProduceShape
+from orderwire.broker.wire.single_produce import BY_ID_FROM, single_produce_frame
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
+from orderwire.kafka.generated.produce import (
     BatchIndexAndErrorMessage,
     PartitionProduceResponse,
     ProduceResponse,
     TopicProduceResponse,
 )
-from orderwire.broker.wire.parts import Buffer, Part
-from orderwire.broker.wire.produce_run import ProduceShape
-from orderwire.broker.wire.single_produce import BY_ID_FROM, single_produce_frame
+from orderwire.kafka.parts import Buffer, Part
 from orderwire.kernel import NS_PER_MS, Instant
 
 _CONTENT_ERRORS = frozenset(

@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from orderwire.broker.coordination.reassignment import start_moves, target_error
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import Done, eligible_brokers
 from orderwire.broker.metadata.topic_config import Refusal, needs_upgrade
 from orderwire.broker.metadata.topics import Topic
@@ -12,12 +11,13 @@ from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
 from orderwire.broker.requests.permission import Operation, may_cluster
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.generated.alter_partition_reassignments import (
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.alter_partition_reassignments import (
     AlterPartitionReassignmentsResponse,
     ReassignablePartitionResponse,
     ReassignableTopicResponse,
 )
-from orderwire.broker.wire.generated.list_partition_reassignments import (
+from orderwire.kafka.generated.list_partition_reassignments import (
     ListPartitionReassignmentsResponse,
     OngoingPartitionReassignment,
     OngoingTopicReassignment,

@@ -10,7 +10,7 @@ from orderwire.broker.log.validation import Recompressor, needs_recompression
 from orderwire.broker.replies import Outcome, Reply, Request
 from orderwire.broker.requests.verification import detached
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.generated.produce import TopicProduceData
+from orderwire.kafka.generated.produce import TopicProduceData
 from orderwire.kernel import Instant, RemoteProtocolError
 
 Refusals: TypeAlias = Mapping[tuple[str, int], Refused]

@@ -9,7 +9,6 @@ import re
 
 from msgspec.structs import replace
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.empty import SPAN_MAX, empty_batch
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Outcome, Reply, Request
@@ -18,9 +17,10 @@ from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.stream_fences import matching_records
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.generated.fetch import FetchPartition, PartitionData
-from orderwire.broker.wire.parts import FileSlice
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.fetch import FetchPartition, PartitionData
+from orderwire.kafka.parts import FileSlice
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 

@@ -2,7 +2,6 @@
 
 from functools import partial
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import StorageFull
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS, Refusal, upgrade_refusal
 from orderwire.broker.metadata.topics import Topic
@@ -22,19 +21,20 @@ from orderwire.broker.requests.permission import (
     unseen_topic,
 )
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.codec import ZERO_UUID
-from orderwire.broker.wire.generated.create_partitions import (
+from orderwire.kafka.codec import ZERO_UUID
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.create_partitions import (
     CreatePartitionsResponse,
     CreatePartitionsTopic,
     CreatePartitionsTopicResult,
 )
-from orderwire.broker.wire.generated.create_topics import (
+from orderwire.kafka.generated.create_topics import (
     CreatableTopic,
     CreatableTopicConfigs,
     CreatableTopicResult,
     CreateTopicsResponse,
 )
-from orderwire.broker.wire.generated.delete_topics import (
+from orderwire.kafka.generated.delete_topics import (
     DeletableTopicResult,
     DeleteTopicsResponse,
     DeleteTopicState,

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Done
 from orderwire.broker.metadata.topic_config import Refusal
@@ -12,11 +11,12 @@ from orderwire.broker.requests.changes import Part, carried_out
 from orderwire.broker.requests.permission import Operation, may_cluster, may_topic, may_transaction
 from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import State
-from orderwire.broker.wire.generated import describe_producers as producers
-from orderwire.broker.wire.generated import describe_transactions as described
-from orderwire.broker.wire.generated import list_transactions as listed
-from orderwire.broker.wire.generated import write_txn_markers as markers
 from orderwire.broker.wire.marker import Marker
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import describe_producers as producers
+from orderwire.kafka.generated import describe_transactions as described
+from orderwire.kafka.generated import list_transactions as listed
+from orderwire.kafka.generated import write_txn_markers as markers
 from orderwire.kernel import NS_PER_MS, Instant
 
 _STATE_NAMES = {state.value for state in State} | {"PrepareEpochFence", "Dead"}

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from functools import partial
 
-from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.internal_topics import Failed
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS
@@ -15,14 +14,15 @@ from orderwire.broker.requests.verification import Suspended
 from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import EPOCH_MAX, ID_CHARACTERS_MAX, TRANSACTIONS_TOPIC
 from orderwire.broker.transactions.shard import TransactionShard
-from orderwire.broker.wire.generated.add_offsets_to_txn import AddOffsetsToTxnResponse
-from orderwire.broker.wire.generated.add_partitions_to_txn import (
+from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
+from orderwire.kafka.generated.add_offsets_to_txn import AddOffsetsToTxnResponse
+from orderwire.kafka.generated.add_partitions_to_txn import (
     AddPartitionsToTxnPartitionResult,
     AddPartitionsToTxnResponse,
     AddPartitionsToTxnTopicResult,
 )
-from orderwire.broker.wire.generated.end_txn import EndTxnResponse
-from orderwire.broker.wire.generated.init_producer_id import InitProducerIdResponse
+from orderwire.kafka.generated.end_txn import EndTxnResponse
+from orderwire.kafka.generated.init_producer_id import InitProducerIdResponse
 from orderwire.kernel import NS_PER_S, Instant
 
 _MARKER_WAIT_NS = NS_PER_S

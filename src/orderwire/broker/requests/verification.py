@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
 from orderwire.broker.log.admission import NO_TRANSACTIONS
 from orderwire.broker.log.transactions import UNVERIFIED
@@ -14,11 +13,12 @@ from orderwire.broker.replies import Outcome, Reply, Request
 from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import Producer, TopicPartition
-from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import HEADER_BYTES, TRANSACTIONAL, BatchHeader, read_header
-from orderwire.broker.wire.generated.produce import TopicProduceData
-from orderwire.broker.wire.parts import Buffer
 from orderwire.broker.wire.single_produce import BY_ID_FROM
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.produce import TopicProduceData
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import Instant
 
 _ADDS_FROM: dict[int, int] = {ApiKey.PRODUCE: 12, ApiKey.TXN_OFFSET_COMMIT: 5}

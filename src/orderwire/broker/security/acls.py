@@ -7,6 +7,7 @@ from itertools import accumulate
 
 import msgspec
 
+from orderwire.kafka.operations import Operation
 from orderwire.kernel.errors import LocalProtocolError, OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 
@@ -38,23 +39,6 @@ class PatternType(IntEnum):
     MATCH = 2
     LITERAL = 3
     PREFIXED = 4
-
-
-class Operation(IntEnum):
-    """Kafka's codes for operations."""
-
-    ANY = 1
-    ALL = 2
-    READ = 3
-    WRITE = 4
-    CREATE = 5
-    DELETE = 6
-    ALTER = 7
-    DESCRIBE = 8
-    CLUSTER_ACTION = 9
-    DESCRIBE_CONFIGS = 10
-    ALTER_CONFIGS = 11
-    IDEMPOTENT_WRITE = 12
 
 
 class Permission(IntEnum):

@@ -6,19 +6,13 @@ from typing import Protocol
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.storage import Storage, StorageError
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.security.acls import (
-    Acls,
-    Binding,
-    Operation,
-    ResourceType,
-    decode_rules,
-    encode_rules,
-)
+from orderwire.broker.security.acls import Acls, Binding, ResourceType, decode_rules, encode_rules
 from orderwire.broker.security.credentials import Mechanism
 from orderwire.broker.security.login import ANONYMOUS, Accounts, Login
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.operations import Operation
 from orderwire.kernel.errors import LocalProtocolError, OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.security.credentials import SCRAM, Credential, CredentialDamaged, Mechanism
 from orderwire.broker.security.scram import (
     NO_SUCH_LOGIN,
@@ -14,6 +13,7 @@ from orderwire.broker.security.scram import (
     PlainLogin,
     ScramServer,
 )
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel.errors import RemoteProtocolError
 
 ANONYMOUS = "User:ANONYMOUS"

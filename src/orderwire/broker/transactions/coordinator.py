@@ -22,7 +22,6 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.transactions.model import (
     EPOCH_MAX,
@@ -35,6 +34,7 @@ from orderwire.broker.transactions.model import (
     TransactionCounters,
     TransactionSettings,
 )
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
 
 _CHECK_INTERVAL_MS = 100

@@ -24,7 +24,6 @@ from typing import Protocol
 import msgspec
 
 from orderwire.broker.coordinators import Shards
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.internal_topics import ShardHost
 from orderwire.broker.log import Appended, Refused, StorageError
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Question, Told
@@ -36,6 +35,7 @@ from orderwire.broker.transactions.calls import Calls
 from orderwire.broker.transactions.model import TopicPartition
 from orderwire.broker.transactions.routing import Router
 from orderwire.broker.wire.marker import Marker, build_marker
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
 
 NOT_LEADER = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")

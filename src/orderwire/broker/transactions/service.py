@@ -5,7 +5,6 @@ from typing import TypeAlias
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.internal_topics import StateShards
 from orderwire.broker.log import Refused
 from orderwire.broker.log.transactions import UNVERIFIED, TransactionalProducer
@@ -33,6 +32,7 @@ from orderwire.broker.transactions.orphans import (
 )
 from orderwire.broker.transactions.routing import Forwarded, Router
 from orderwire.broker.transactions.shard import TransactionShard
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.parsing import UNREADABLE
 

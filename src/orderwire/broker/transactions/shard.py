@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.internal_topics import StateShard
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Told
@@ -24,6 +23,7 @@ from orderwire.broker.transactions.model import (
 from orderwire.broker.transactions.outcome import LastKnown
 from orderwire.broker.wire.marker import Marker
 from orderwire.broker.wire.records import Record
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 _RETRY_MIN_NS = 20 * NS_PER_MS

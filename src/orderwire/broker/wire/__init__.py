@@ -1,1 +1,1 @@
-"""Kafka's wire protocol: generated messages, primitives and record batches."""
+"""Kafka's record batches, and the fast paths of Produce. `kafka` has the other messages."""

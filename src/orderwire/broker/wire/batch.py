@@ -12,7 +12,7 @@ from struct import Struct
 import msgspec
 from crc32c import crc32c
 
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
 
 BATCH_HEADER = Struct(">qiibIhiqqqhii")

@@ -10,7 +10,7 @@ from struct import Struct
 
 import cramjam
 
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
 
 UNPACKED_BYTES_MAX = 128 << 20

@@ -5,8 +5,8 @@ from struct import Struct
 import msgspec
 
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, read_header
-from orderwire.broker.wire.parts import Buffer
 from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
 
 _KEY = Struct(">hh")

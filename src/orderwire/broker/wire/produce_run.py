@@ -7,7 +7,6 @@ call reads a request up to the end of its batch's header.
 from functools import lru_cache
 from struct import Struct
 
-from orderwire.broker.wire.codec import uvarint
 from orderwire.broker.wire.single_produce import (
     ACKS_WITH_REPLY,
     BASE_OFFSET_BYTES,
@@ -16,6 +15,7 @@ from orderwire.broker.wire.single_produce import (
     read_single_produce,
     single_produce_frame,
 )
+from orderwire.kafka.codec import uvarint
 
 _CORRELATION_END = 8
 """Where the correlation id ends in a request; a shape's prefix begins there."""

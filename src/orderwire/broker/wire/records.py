@@ -20,9 +20,9 @@ from orderwire.broker.wire.batch import (
     read_header,
     walk,
 )
-from orderwire.broker.wire.codec import MALFORMED
 from orderwire.broker.wire.compression import Compression, compress, decompress
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.codec import MALFORMED
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
 
 

@@ -6,7 +6,7 @@ byte. For any other request it returns None, and the caller uses the generated c
 
 from struct import Struct
 
-from orderwire.broker.wire.codec import read_uvarint
+from orderwire.kafka.codec import read_uvarint
 
 ACKS_WITH_REPLY = (-1, 1)
 OLDEST = 3

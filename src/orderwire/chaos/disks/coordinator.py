@@ -13,15 +13,15 @@ from typing import Any
 import msgspec
 
 from orderwire.aio.net.addresses import split_address
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated import list_offsets
-from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
-from orderwire.broker.wire.generated.offset_fetch import OffsetFetchRequest
 from orderwire.chaos.disks.deployment import PAUSE_S, Deployment
 from orderwire.chaos.moves import exchange
 from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import list_offsets
+from orderwire.kafka.generated.find_coordinator import FindCoordinatorRequest
+from orderwire.kafka.generated.offset_fetch import OffsetFetchRequest
 
 _FILLS_MAX = 400
 _EARLIEST = -2

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 from itertools import count
 from random import Random
 
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated import offset_commit, offset_fetch, txn_offset_commit
-from orderwire.broker.wire.generated.add_offsets_to_txn import AddOffsetsToTxnRequest
-from orderwire.broker.wire.generated.end_txn import EndTxnRequest
-from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
 from orderwire.chaos.disks.checker import ObservedGroup, check_group
 from orderwire.chaos.disks.coordinator import Coordinator, RefusedError
 from orderwire.chaos.disks.files import Damage
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated import offset_commit, offset_fetch, txn_offset_commit
+from orderwire.kafka.generated.add_offsets_to_txn import AddOffsetsToTxnRequest
+from orderwire.kafka.generated.end_txn import EndTxnRequest
+from orderwire.kafka.generated.init_producer_id import InitProducerIdRequest
 
 _GROUPS = 5
 _TRANSACTIONAL_SHARE = 0.3

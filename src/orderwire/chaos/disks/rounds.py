@@ -13,8 +13,6 @@ from typing import Any, Literal, NamedTuple
 from orderwire.aio.launch.broker import BrokerDidNotStart
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.transactions.model import ID_CHARACTERS_MAX, TRANSACTIONS_TOPIC
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
 from orderwire.chaos.disks import files, operator
 from orderwire.chaos.disks.checker import spans
 from orderwire.chaos.disks.coordinator import Coordinator
@@ -23,6 +21,8 @@ from orderwire.chaos.disks.groups import Groups
 from orderwire.chaos.disks.syscalls import NO_FREE_BLOCKS, tampering
 from orderwire.chaos.disks.topic import RECORDS, SMALL_SEGMENT_BYTES, Topic
 from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.generated.init_producer_id import InitProducerIdRequest
 from orderwire.kernel import stream
 
 Subject = Literal[

@@ -13,13 +13,13 @@ from contextlib import asynccontextmanager, closing, suppress
 from msgspec.structs import replace
 
 from orderwire.aio.net.accepting import accept_no_more
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
 from orderwire.broker.wire.batch import read_header
-from orderwire.broker.wire.generated import headers, produce
-from orderwire.broker.wire.parts import Buffer
 from orderwire.broker.wire.records import Record, build_batch, read_records
 from orderwire.chaos.edge.plan import MESSAGE_ID
 from orderwire.chaos.pubsub.journal import Journal
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.generated import headers, produce
+from orderwire.kafka.parts import Buffer
 
 _PRODUCE = API_BY_KEY[ApiKey.PRODUCE]
 _LENGTH_BYTES = 4

@@ -239,7 +239,8 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
 def code_version(family: str) -> str:
     """Return a fingerprint of the source files that a run executes. A change reruns all rows."""
     root = Path(orderwire.__file__).parent
-    folders = ("kernel", _FOLDERS.get(family, family), "research/sim", "research/baselines")
+    shared = ("kernel", "kafka", "research/sim", "research/baselines")
+    folders = (*shared, _FOLDERS.get(family, family))
     paths = [path for folder in folders for path in sorted((root / folder).rglob("*.py"))]
     here = Path(__file__)
     paths += [here, *sorted(here.parent.glob("*_config.py"))]

@@ -12,7 +12,7 @@ from polling import DEADLINE_S
 
 from orderwire.aio.server import outbox as module
 from orderwire.aio.server.outbox import FileCut, Outbox
-from orderwire.broker.wire.parts import FileSlice, Part
+from orderwire.kafka.parts import FileSlice, Part
 
 pytestmark = pytest.mark.network
 

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 from broker_harness.nodes import START, Node, decode, fetch_request
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import MemoryStorage, TimedOffset
 from orderwire.broker.metadata.dynamic_config import DynamicConfigDamaged
 from orderwire.broker.metadata.topic_config import ConfigSource, Refusal, parse_configs
@@ -13,13 +12,14 @@ from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.replies import Outcome
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import COMPRESSION_MASK, read_header
 from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.generated import describe_configs as describe
-from orderwire.broker.wire.generated import incremental_alter_configs as incremental
-from orderwire.broker.wire.generated import produce as wire
 from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import describe_configs as describe
+from orderwire.kafka.generated import incremental_alter_configs as incremental
+from orderwire.kafka.generated import produce as wire
 from orderwire.kernel import NS_PER_MS
 
 TOPIC, BROKER = 2, 4

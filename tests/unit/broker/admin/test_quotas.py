@@ -7,22 +7,22 @@ from types import SimpleNamespace
 import pytest
 from broker_harness.nodes import START, Node, decode, fetch_request
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.dynamic_config import Quota
 from orderwire.broker.quotas import FETCH, PRODUCE, REQUEST, Quotas
 from orderwire.broker.replies import Client, framed
 from orderwire.broker.security.guard import Guard, SecuritySettings
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated import alter_client_quotas as alter
-from orderwire.broker.wire.generated import alter_configs as legacy
-from orderwire.broker.wire.generated import alter_replica_log_dirs as move
-from orderwire.broker.wire.generated import describe_topic_partitions as pages
-from orderwire.broker.wire.generated.describe_client_quotas import DescribeClientQuotasRequest
-from orderwire.broker.wire.generated.describe_log_dirs import DescribeLogDirsRequest
-from orderwire.broker.wire.generated.list_config_resources import ListConfigResourcesRequest
-from orderwire.broker.wire.generated.metadata import MetadataResponse
-from orderwire.broker.wire.generated.produce import ProduceResponse
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import alter_client_quotas as alter
+from orderwire.kafka.generated import alter_configs as legacy
+from orderwire.kafka.generated import alter_replica_log_dirs as move
+from orderwire.kafka.generated import describe_topic_partitions as pages
+from orderwire.kafka.generated.describe_client_quotas import DescribeClientQuotasRequest
+from orderwire.kafka.generated.describe_log_dirs import DescribeLogDirsRequest
+from orderwire.kafka.generated.list_config_resources import ListConfigResourcesRequest
+from orderwire.kafka.generated.metadata import MetadataResponse
+from orderwire.kafka.generated.produce import ProduceResponse
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 PRECEDENCE = [

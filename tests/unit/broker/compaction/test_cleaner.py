@@ -6,7 +6,6 @@ from broker_harness.logs import NOW_MS, batch, content, open_log
 from broker_harness.nodes import Node, decode, fetch_request
 
 from orderwire.broker.compaction.job import Compaction, compact
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import DiskStorage, LogDamaged, MemoryStorage, StorageFull, TimedOffset
 from orderwire.broker.log.compaction_state import COMPACTING, COMPACTION, CompactionState
@@ -16,7 +15,6 @@ from orderwire.broker.log.segment import PRODUCERS, segment_name
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.replies import Client, Outcome
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import (
     LOG_APPEND_TIME,
     TRANSACTIONAL,
@@ -25,14 +23,16 @@ from orderwire.broker.wire.batch import (
     walk,
 )
 from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.generated.incremental_alter_configs import (
+from orderwire.broker.wire.marker import Marker, build_marker
+from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.incremental_alter_configs import (
     AlterableConfig,
     AlterConfigsResource,
     IncrementalAlterConfigsRequest,
 )
-from orderwire.broker.wire.marker import Marker, build_marker
-from orderwire.broker.wire.parts import FileSlice
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.kafka.parts import FileSlice
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 

@@ -8,13 +8,13 @@ from broker_harness.replication_cores import CORES
 
 from orderwire.broker.compaction.job import compact
 from orderwire.broker.coordination.recovery import summarize_replica
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, MemoryStorage
 from orderwire.broker.log.compaction_state import CompactionFile
 from orderwire.broker.log.storage import LogOutdated
 from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.effects import Orphaned, Replace, Republished
 from orderwire.broker.replication.settings import Mode
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS
 
 CONFIG = LogConfig(

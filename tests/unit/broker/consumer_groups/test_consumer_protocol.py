@@ -6,31 +6,31 @@ import pytest
 from broker_harness.nodes import Node
 
 from orderwire.broker.consumer_groups.group_model import GroupSettings, by_topic
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.security.acls import Operation
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated import consumer_protocol as embedded
-from orderwire.broker.wire.generated import offset_commit, offset_delete, offset_fetch
-from orderwire.broker.wire.generated.consumer_group_describe import ConsumerGroupDescribeRequest
-from orderwire.broker.wire.generated.consumer_group_heartbeat import (
+from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import consumer_protocol as embedded
+from orderwire.kafka.generated import offset_commit, offset_delete, offset_fetch
+from orderwire.kafka.generated.consumer_group_describe import ConsumerGroupDescribeRequest
+from orderwire.kafka.generated.consumer_group_heartbeat import (
     ConsumerGroupHeartbeatRequest,
     TopicPartitions,
 )
-from orderwire.broker.wire.generated.create_partitions import (
+from orderwire.kafka.generated.create_partitions import (
     CreatePartitionsRequest,
     CreatePartitionsTopic,
 )
-from orderwire.broker.wire.generated.delete_topics import DeleteTopicsRequest, DeleteTopicState
-from orderwire.broker.wire.generated.describe_groups import DescribeGroupsRequest
-from orderwire.broker.wire.generated.heartbeat import HeartbeatRequest
-from orderwire.broker.wire.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
-from orderwire.broker.wire.generated.list_groups import ListGroupsRequest
-from orderwire.broker.wire.generated.sync_group import SyncGroupRequest, SyncGroupRequestAssignment
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.generated.delete_topics import DeleteTopicsRequest, DeleteTopicState
+from orderwire.kafka.generated.describe_groups import DescribeGroupsRequest
+from orderwire.kafka.generated.heartbeat import HeartbeatRequest
+from orderwire.kafka.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
+from orderwire.kafka.generated.list_groups import ListGroupsRequest
+from orderwire.kafka.generated.sync_group import SyncGroupRequest, SyncGroupRequestAssignment
 from orderwire.kernel import NS_PER_S
 
 

@@ -5,12 +5,12 @@ import pytest
 from broker_harness.nodes import decode
 from broker_harness.replicated_world import World
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.heartbeat import HeartbeatRequest
-from orderwire.broker.wire.generated.offset_fetch import OffsetFetchRequest
-from orderwire.broker.wire.generated.sync_group import SyncGroupRequest
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.heartbeat import HeartbeatRequest
+from orderwire.kafka.generated.offset_fetch import OffsetFetchRequest
+from orderwire.kafka.generated.sync_group import SyncGroupRequest
 
 REQUESTS = {
     ApiKey.OFFSET_FETCH: OffsetFetchRequest(group_id="g", topics=None),

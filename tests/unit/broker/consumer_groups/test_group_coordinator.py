@@ -22,7 +22,7 @@ from orderwire.broker.consumer_groups.group_model import (
     SyncGroup,
     SyncResult,
 )
-from orderwire.broker.error_codes import ErrorCode
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S, Instant, ms
 
 SESSION_NS = 10 * NS_PER_S

@@ -13,7 +13,6 @@ from orderwire.broker import internal_topics
 from orderwire.broker.consumer_groups import group_model as model
 from orderwire.broker.consumer_groups.journal import Journal, frame
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_record
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import MemoryStorage
 from orderwire.broker.log.faulty import FaultyStorage
@@ -21,14 +20,15 @@ from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.service import Transactions
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated import offset_commit, offset_fetch
-from orderwire.broker.wire.generated.delete_groups import DeleteGroupsRequest
-from orderwire.broker.wire.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
-from orderwire.broker.wire.generated.list_groups import ListGroupsRequest
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
-from orderwire.broker.wire.generated.sync_group import SyncGroupRequest
 from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import offset_commit, offset_fetch
+from orderwire.kafka.generated.delete_groups import DeleteGroupsRequest
+from orderwire.kafka.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
+from orderwire.kafka.generated.list_groups import ListGroupsRequest
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.generated.sync_group import SyncGroupRequest
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 FIXTURE = Path(__file__).parents[1] / "data" / "consumer-offsets-1.log"

@@ -6,12 +6,12 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, content, everything, open_log
 from crc32c import crc32c
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, LogDamaged, MemoryStorage, Refused
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.log.storage import StorageError
 from orderwire.broker.wire.batch import CONTROL, read_header
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel.errors import LocalProtocolError
 
 

@@ -6,10 +6,10 @@ from random import Random
 import pytest
 from broker_harness.logs import NOW_MS, batch, content, everything, open_log, placed, random_batch
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.wire.batch import CONTROL, place, read_header, walk
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.error_codes import ErrorCode
 
 
 def copied(log: PartitionLog, max_bytes: int = 1 << 20, **config: int) -> PartitionLog:

@@ -5,9 +5,9 @@ from random import Random
 import pytest
 from broker_harness.logs import NOW_MS, batch, open_log
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.log.faulty import FaultyStorage
+from orderwire.kafka.error_codes import ErrorCode
 
 ID = 77
 

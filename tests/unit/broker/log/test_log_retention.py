@@ -6,7 +6,6 @@ from random import Random
 import pytest
 from broker_harness.logs import NOW_MS, batch, content, everything, open_log
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import (
     DiskStorage,
     LogDamaged,
@@ -18,6 +17,7 @@ from orderwire.broker.log import (
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.error_codes import ErrorCode
 
 SIZE = len(batch(b"x" * 100))
 

@@ -11,7 +11,6 @@ from broker_harness.nodes import Node
 from orderwire.aio.storage.files import BrokerFiles
 from orderwire.broker.consumer_groups.patterns import PatternMatcher
 from orderwire.broker.coordination.directory import MetadataMismatch
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.health import offline_partitions
 from orderwire.broker.log import MemoryStorage
 from orderwire.broker.log.compaction_state import CompactionState
@@ -19,8 +18,9 @@ from orderwire.broker.log.sealed import seal
 from orderwire.broker.metadata.producer_ids import ProducerIds, StateDamaged
 from orderwire.broker.metadata.topics import TopicsDamaged, TopicSettings, TopicStore
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.create_topics import CreatableTopic, CreateTopicsRequest
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.create_topics import CreatableTopic, CreateTopicsRequest
 
 
 def test_a_partition_is_online_again_once_its_lost_offsets_are_deleted() -> None:

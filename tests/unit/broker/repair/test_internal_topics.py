@@ -7,20 +7,20 @@ from broker_harness.lost_markers import damage, stored_batches
 from broker_harness.nodes import Node, decode
 
 from orderwire.broker import internal_topics
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.health import offline_partitions
 from orderwire.broker.log import LogConfig
 from orderwire.broker.repair import opening
 from orderwire.broker.replies import Reply
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.markers import MarkerWriter
-from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import TRANSACTIONAL
-from orderwire.broker.wire.generated import add_partitions_to_txn as adding
-from orderwire.broker.wire.generated import offset_commit, offset_fetch, produce
-from orderwire.broker.wire.generated.end_txn import EndTxnRequest
-from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import add_partitions_to_txn as adding
+from orderwire.kafka.generated import offset_commit, offset_fetch, produce
+from orderwire.kafka.generated.end_txn import EndTxnRequest
+from orderwire.kafka.generated.init_producer_id import InitProducerIdRequest
 from orderwire.kernel import NS_PER_MS
 
 OFFSETS, STATE = "__consumer_offsets", "__transaction_state"

@@ -12,16 +12,16 @@ from crc32c import crc32c
 from msgspec.structs import replace
 
 from orderwire.broker.compaction.job import Compaction
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.repair import opening
 from orderwire.broker.repair.salvage import FETCHED, Survey, salvage
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import CONTROL
-from orderwire.broker.wire.generated import list_offsets
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import list_offsets
 
 CONFIG = LogConfig(segment_bytes=700)
 SEEDS = range(6)

@@ -8,7 +8,6 @@ from random import Random
 import pytest
 from broker_harness.logs import NOW_MS, batch
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import (
     Appended,
     DiskStorage,
@@ -24,8 +23,9 @@ from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.repair.opening import open_log
 from orderwire.broker.repair.salvage import FETCHED, salvage
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.parts import FileSlice
 from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import FileSlice
 
 CONFIG = LogConfig(segment_bytes=400, index_interval_bytes=64)
 BATCHES = 14

@@ -3,11 +3,11 @@
 from collections import deque
 from types import SimpleNamespace
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import BrokerAddress, Question
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replica_manager.lane_ranks import UNKNOWN, WAIT_NS, LaneRanks, lane_of
+from orderwire.kafka.error_codes import ErrorCode
 
 TOPIC = Topic("t", bytes(range(16)), 1, {}, ((0, 1, 2),))
 

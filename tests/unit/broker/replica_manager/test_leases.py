@@ -4,9 +4,9 @@ import pytest
 from broker_harness.replicated_world import ALL, ID, World
 from msgspec.structs import replace
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replica_manager.leases import LEASE_NS, PROMISE_NS, RENEW_NS, read_claims
 from orderwire.broker.replication.effects import ChangeIsr, Elect
+from orderwire.kafka.error_codes import ErrorCode
 
 
 class Outage(World):

@@ -5,13 +5,13 @@ from typing import Any
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.cluster import BrokerAddress, Done, placed
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replica_manager.maintenance import PERIOD_NS, SETTLE_NS, Upkeep, filled_up
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.settings import BrokerSettings
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S, Instant
 
 NOW = Instant(1_700_000_000_000_000_000)

@@ -7,7 +7,6 @@ import pytest
 from broker_harness.nodes import decode
 from broker_harness.replicated_world import ALL, ID, World, produce, produced
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.metadata.cluster import Question
 from orderwire.broker.metadata.topics import Topic
@@ -16,17 +15,18 @@ from orderwire.broker.replica_manager.metadata_wait import HELD_BYTES_MAX, HOLD_
 from orderwire.broker.replication.effects import Note, Recovered
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.replies import Outcome
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated.create_partitions import (
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.create_partitions import (
     CreatePartitionsRequest,
     CreatePartitionsTopic,
 )
-from orderwire.broker.wire.generated.delete_records import (
+from orderwire.kafka.generated.delete_records import (
     DeleteRecordsPartition,
     DeleteRecordsRequest,
     DeleteRecordsTopic,
 )
-from orderwire.broker.wire.generated.metadata import MetadataRequest, MetadataRequestTopic
+from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
 
 NEW = b"n" * 16
 

@@ -7,12 +7,12 @@ from broker_harness.replica_group import ReplicaGroup
 from broker_harness.replicated_world import ALL, ID, World
 from broker_harness.replication_cores import CORES
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.metadata.cluster import Question
 from orderwire.broker.replica_manager.unclean_election import put_in_place
 from orderwire.broker.replication.effects import Replace
 from orderwire.broker.replication.settings import Mode
+from orderwire.kafka.error_codes import ErrorCode
 
 
 def survivor(epochs: str, high_watermark: int) -> World:

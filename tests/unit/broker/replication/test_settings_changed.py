@@ -7,11 +7,11 @@ from broker_harness.replica_group import ReplicaGroup
 from broker_harness.replication_lanes import Side, batch
 from broker_harness.standby_group import Group, running
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.replication.settings import Coordination, OrphanPolicy, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 

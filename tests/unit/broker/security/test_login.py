@@ -6,7 +6,6 @@ from base64 import b64decode, b64encode
 
 import pytest
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.security.credentials import SCRAM, Credential, Mechanism
 from orderwire.broker.security.login import (
     Accounts,
@@ -22,6 +21,7 @@ from orderwire.broker.security.scram import (
     PlainLogin,
     ScramServer,
 )
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel.errors import RemoteProtocolError
 
 SECRET = bytes(range(32))

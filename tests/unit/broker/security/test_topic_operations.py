@@ -7,21 +7,21 @@ import pytest
 from broker_harness.logs import batch
 from broker_harness.nodes import Node
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.replies import Client
 from orderwire.broker.requests.produce_run import produce_run
 from orderwire.broker.security.acls import Binding, Operation, PatternType, Permission, ResourceType
 from orderwire.broker.security.guard import Guard, SecuritySettings
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.delete_records import (
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.delete_records import (
     DeleteRecordsPartition,
     DeleteRecordsRequest,
     DeleteRecordsTopic,
 )
-from orderwire.broker.wire.generated.delete_topics import DeleteTopicsRequest, DeleteTopicState
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.generated.delete_topics import DeleteTopicsRequest, DeleteTopicState
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,

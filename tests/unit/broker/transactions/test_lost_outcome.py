@@ -7,20 +7,20 @@ from broker_harness.lost_markers import damage, stored_batches
 from broker_harness.nodes import Node, decode, fetch_request
 from msgspec.structs import replace
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replies import Reply
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.doubts import Doubt, read_doubts, write_doubts
 from orderwire.broker.transactions.markers import MarkerWriter
-from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import TRANSACTIONAL
-from orderwire.broker.wire.generated import add_partitions_to_txn as adding
-from orderwire.broker.wire.generated import offset_fetch, produce
-from orderwire.broker.wire.generated import txn_offset_commit as pending
-from orderwire.broker.wire.generated.add_offsets_to_txn import AddOffsetsToTxnRequest
-from orderwire.broker.wire.generated.end_txn import EndTxnRequest
-from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import add_partitions_to_txn as adding
+from orderwire.kafka.generated import offset_fetch, produce
+from orderwire.kafka.generated import txn_offset_commit as pending
+from orderwire.kafka.generated.add_offsets_to_txn import AddOffsetsToTxnRequest
+from orderwire.kafka.generated.end_txn import EndTxnRequest
+from orderwire.kafka.generated.init_producer_id import InitProducerIdRequest
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 STATE = "__transaction_state"

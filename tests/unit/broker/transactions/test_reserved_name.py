@@ -6,13 +6,13 @@ from broker_harness.nodes import decode
 from broker_harness.replicated_world import World, produced
 from msgspec.structs import replace
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended
 from orderwire.broker.requests.changes import made_by_itself, of_the_cluster
 from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
-from orderwire.broker.wire.apis import ApiKey
-from orderwire.broker.wire.generated import produce
-from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import produce
+from orderwire.kafka.generated.find_coordinator import FindCoordinatorRequest
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 import pytest
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.transactions.coordinator import TransactionCoordinator
 from orderwire.broker.transactions.model import (
     EPOCH_MAX,
@@ -11,6 +10,7 @@ from orderwire.broker.transactions.model import (
     TransactionCounters,
     TransactionSettings,
 )
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S
 
 T = [("t", 0)]

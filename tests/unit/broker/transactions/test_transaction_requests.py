@@ -11,7 +11,6 @@ from broker_harness.replicated_world import World
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import MemoryStorage, Refused
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
@@ -27,24 +26,25 @@ from orderwire.broker.security.acls import (
 from orderwire.broker.security.guard import Guard, SecuritySettings
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.model import EPOCH_MAX, Transaction
-from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.batch import TRANSACTIONAL
-from orderwire.broker.wire.generated import add_partitions_to_txn as adding
-from orderwire.broker.wire.generated import describe_producers, produce, write_txn_markers
-from orderwire.broker.wire.generated.add_offsets_to_txn import AddOffsetsToTxnRequest
-from orderwire.broker.wire.generated.api_versions import ApiVersionsRequest
-from orderwire.broker.wire.generated.describe_transactions import DescribeTransactionsRequest
-from orderwire.broker.wire.generated.end_txn import EndTxnRequest
-from orderwire.broker.wire.generated.find_coordinator import FindCoordinatorRequest
-from orderwire.broker.wire.generated.init_producer_id import InitProducerIdRequest
-from orderwire.broker.wire.generated.list_transactions import ListTransactionsRequest
-from orderwire.broker.wire.generated.txn_offset_commit import (
+from orderwire.broker.wire.marker import Marker
+from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import add_partitions_to_txn as adding
+from orderwire.kafka.generated import describe_producers, produce, write_txn_markers
+from orderwire.kafka.generated.add_offsets_to_txn import AddOffsetsToTxnRequest
+from orderwire.kafka.generated.api_versions import ApiVersionsRequest
+from orderwire.kafka.generated.describe_transactions import DescribeTransactionsRequest
+from orderwire.kafka.generated.end_txn import EndTxnRequest
+from orderwire.kafka.generated.find_coordinator import FindCoordinatorRequest
+from orderwire.kafka.generated.init_producer_id import InitProducerIdRequest
+from orderwire.kafka.generated.list_transactions import ListTransactionsRequest
+from orderwire.kafka.generated.txn_offset_commit import (
     TxnOffsetCommitRequest,
     TxnOffsetCommitRequestPartition,
     TxnOffsetCommitRequestTopic,
 )
-from orderwire.broker.wire.marker import Marker
-from orderwire.broker.wire.records import Record, build_batch
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 

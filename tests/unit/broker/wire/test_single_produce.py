@@ -5,9 +5,15 @@ from struct import pack
 
 import pytest
 
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.headers import ResponseHeader, encode_response_header
-from orderwire.broker.wire.generated.produce import (
+from orderwire.broker.wire.single_produce import (
+    NEWEST,
+    OLDEST,
+    read_single_produce,
+    single_produce_frame,
+)
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.generated.headers import ResponseHeader, encode_response_header
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     PartitionProduceResponse,
     ProduceRequest,
@@ -16,12 +22,6 @@ from orderwire.broker.wire.generated.produce import (
     TopicProduceResponse,
     encode_produce_request,
     encode_produce_response,
-)
-from orderwire.broker.wire.single_produce import (
-    NEWEST,
-    OLDEST,
-    read_single_produce,
-    single_produce_frame,
 )
 
 VERSIONS = range(OLDEST, NEWEST + 1)

@@ -6,31 +6,31 @@ from struct import pack
 
 import pytest
 
-from orderwire.broker.wire import generate
-from orderwire.broker.wire.apis import API_BY_KEY, APIS, ApiKey
-from orderwire.broker.wire.codec import uvarint
-from orderwire.broker.wire.generated import consumer_protocol, headers
-from orderwire.broker.wire.generated.create_topics import decode_create_topics_request
-from orderwire.broker.wire.generated.fetch import (
+from orderwire.kafka import generate
+from orderwire.kafka.apis import API_BY_KEY, APIS, ApiKey
+from orderwire.kafka.codec import uvarint
+from orderwire.kafka.generated import consumer_protocol, headers
+from orderwire.kafka.generated.create_topics import decode_create_topics_request
+from orderwire.kafka.generated.fetch import (
     FetchableTopicResponse,
     FetchResponse,
     PartitionData,
     encode_fetch_response,
     encode_fetch_response_parts,
 )
-from orderwire.broker.wire.generated.metadata import (
+from orderwire.kafka.generated.metadata import (
     MetadataRequest,
     decode_metadata_request,
     encode_metadata_request,
 )
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,
     decode_produce_request,
     encode_produce_request,
 )
-from orderwire.broker.wire.parts import FileSlice
+from orderwire.kafka.parts import FileSlice
 from orderwire.kernel.errors import LocalProtocolError, RemoteProtocolError
 
 GENERATED = Path(generate.__file__).parent / "generated"

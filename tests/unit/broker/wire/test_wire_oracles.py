@@ -21,13 +21,13 @@ import msgspec
 import pytest
 from kio.serial import entity_reader, entity_writer
 
-from orderwire.broker.wire.apis import APIS, Api
-from orderwire.broker.wire.definitions import snake_case
-from orderwire.broker.wire.generated.api_versions import (
+from orderwire.kafka.apis import APIS, Api
+from orderwire.kafka.definitions import snake_case
+from orderwire.kafka.generated.api_versions import (
     ApiVersionsResponse,
     encode_api_versions_response,
 )
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel.errors import LocalProtocolError, RemoteProtocolError
 
 _KAFKA_PYTHON = (
@@ -48,7 +48,7 @@ CASES = [
 
 
 def message_class(api: Api, direction: str) -> type[msgspec.Struct]:
-    module = importlib.import_module(f"orderwire.broker.wire.generated.{snake_case(api.name)}")
+    module = importlib.import_module(f"orderwire.kafka.generated.{snake_case(api.name)}")
     return getattr(module, f"{api.name}{direction.capitalize()}")
 
 

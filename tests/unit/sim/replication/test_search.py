@@ -3,7 +3,7 @@
 from broker_harness.replication_crude import CrudeReplica
 
 from orderwire.broker.replication.effects import Effects
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import Instant
 from orderwire.research.sim.replication.clients import ProducerSettings
 from orderwire.research.sim.replication.search import SEARCH_SETTINGS, Scope, Search

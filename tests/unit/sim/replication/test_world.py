@@ -4,7 +4,7 @@ import pytest
 from broker_harness.replication_crude import CrudeReplica
 
 from orderwire.broker.replication.effects import Effects
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import Instant
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
 from orderwire.research.sim.replication.run import Faults, RunSettings, run_replication

@@ -23,7 +23,7 @@ from orderwire.broker.wire.batch import (
     crc_matches,
     read_header,
 )
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 
 _FRAME = Struct(">IB")
 """CRC-32C and kind. The CRC covers the kind and a batch's first 21 bytes, or a position."""

@@ -23,7 +23,7 @@ from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.durable_state import DurableState, batch_boundary
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.wire.batch import CONTROL, BatchHeader, place, read_header, walk
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 
 _CHECKPOINT_BYTES = 16 << 20

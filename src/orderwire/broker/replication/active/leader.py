@@ -1,7 +1,6 @@
 """The leader of an active-active partition: assign offsets, forward batches and respond. Its state
 is in memory only; a successor rebuilds it from the ISR. [S004:R1, R6, R7, G16]"""
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Admitted, Appended, Refused
 from orderwire.broker.log.admission import admit
@@ -35,7 +34,8 @@ from orderwire.broker.replication.settings import (
 )
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import BATCH_HEADER, PLACE, BatchHeader, read_header
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 
 _SESSIONS_MAX = 100_000

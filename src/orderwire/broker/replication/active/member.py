@@ -33,7 +33,7 @@ from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import BatchHeader, read_header, walk
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 

@@ -12,7 +12,7 @@ from orderwire.broker.replication.active.batch_store import (
     StoreSync,
 )
 from orderwire.broker.wire.batch import BatchHeader, read_header
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 
 _NAME = "orphans"
 _Identity = tuple[int, int, int]

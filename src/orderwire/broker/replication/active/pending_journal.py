@@ -9,7 +9,6 @@ from collections.abc import Iterator
 
 from crc32c import crc32c
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused, Storage, StorageError
 from orderwire.broker.replication.active.batch_store import (
     FILE_BYTES,
@@ -25,7 +24,8 @@ from orderwire.broker.wire.batch import (
     BatchHeader,
     read_header,
 )
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import Buffer
 
 _NAME = "pending"
 

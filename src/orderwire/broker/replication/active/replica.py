@@ -7,7 +7,6 @@ every member and commits it. This module fences epochs and dispatches to `member
 
 from typing import Any, cast
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import LogConfig, PartitionLog, Refused, Storage, StorageError
 from orderwire.broker.replication.active.files import FilesSync, ReplicaFiles
 from orderwire.broker.replication.active.leader import Leader
@@ -49,7 +48,8 @@ from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.replica import SyncWork
 from orderwire.broker.replication.settings import Coordination, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 

@@ -1,6 +1,5 @@
 """Accept produce requests into the local lane, or forward them to a peer's. [6.2]"""
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Admitted, Appended, Refused
 from orderwire.broker.log.admission import admit
@@ -17,7 +16,8 @@ from orderwire.broker.replication.lanes.ports import LaneReplica
 from orderwire.broker.replication.lanes.producers import Request
 from orderwire.broker.replication.lanes.waiting import Waiting
 from orderwire.broker.replication.view import BrokerId
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 
 _NO_PRODUCERS = ProducerTable()

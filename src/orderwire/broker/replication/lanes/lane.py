@@ -15,7 +15,7 @@ from crc32c import crc32c
 from orderwire.broker.log.storage import BesideDamaged, LogFile, Storage, StorageError
 from orderwire.broker.replication.lanes.messages import LARGE_BYTES, Batches
 from orderwire.broker.wire.batch import CRC_FROM, HEADER_BYTES, LENGTH_OVERHEAD, MAGIC
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 
 STAY_BITS = 40
 """Bits of a position that count bytes, which limits a stay to 1 TiB."""

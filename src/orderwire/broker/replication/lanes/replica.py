@@ -15,7 +15,6 @@ can safely be ordered again from a retry. No successful response has the offset 
 from collections.abc import Callable
 from typing import Any
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import PartitionLog, Storage, StorageError
 from orderwire.broker.replication.aliases import released_names
@@ -61,7 +60,8 @@ from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.replica import SyncWork
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 from orderwire.kernel.time import earliest

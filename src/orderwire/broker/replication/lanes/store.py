@@ -12,7 +12,7 @@ from orderwire.broker.replication.lanes.lane import STAY_BITS, Lane
 from orderwire.broker.replication.lanes.messages import Batches, CutRecord, LaneCut, Stamp
 from orderwire.broker.replication.lanes.order import Placed
 from orderwire.broker.replication.view import BrokerId
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
 
 STAYS_PASSED = 1 << 14

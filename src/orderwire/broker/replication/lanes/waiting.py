@@ -4,11 +4,11 @@ from collections import deque
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.replication.effects import Answer, Effects, Tell
 from orderwire.broker.replication.lanes.messages import LaneForwarded, LaneSlice
 from orderwire.broker.replication.view import BrokerId
+from orderwire.kafka.error_codes import ErrorCode
 
 
 class Waiting(msgspec.Struct, gc=False):

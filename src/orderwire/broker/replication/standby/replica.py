@@ -7,7 +7,6 @@ they are in the page cache with `flush=none`, and otherwise after fsync.
 
 from typing import Any, cast
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import (
     LogConfig,
@@ -52,7 +51,8 @@ from orderwire.broker.replication.standby.recovery import Recovery
 from orderwire.broker.replication.standby.term import Term
 from orderwire.broker.replication.standby.waiting import Waiting
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 from orderwire.kernel.time import earliest

@@ -2,9 +2,9 @@
 
 from heapq import heappop, heappush
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.replication.effects import Answer, Effects
+from orderwire.kafka.error_codes import ErrorCode
 
 
 class Waiting:

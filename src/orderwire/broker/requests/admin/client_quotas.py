@@ -5,7 +5,6 @@ from collections.abc import Sequence
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.dynamic_config import Document, Quota
 from orderwire.broker.metadata.topic_config import INT64_MAX, Refusal, needs_upgrade
 from orderwire.broker.quotas import CLIENT_ID, QUOTA_KEYS, REQUEST, USER
@@ -14,8 +13,9 @@ from orderwire.broker.requests.changes import carried_out
 from orderwire.broker.requests.configs import ALTER_WAIT_MS, outcome
 from orderwire.broker.requests.permission import Operation, may_cluster
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.generated import alter_client_quotas as alter
-from orderwire.broker.wire.generated import describe_client_quotas as describe
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated import alter_client_quotas as alter
+from orderwire.kafka.generated import describe_client_quotas as describe
 from orderwire.kernel import Instant
 
 _EXACT, _DEFAULT, _ANY = range(3)

@@ -1,15 +1,15 @@
 """DescribeLogDirs and AlterReplicaLogDirs, for a broker with one data directory."""
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.permission import Operation, may_cluster
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.generated.alter_replica_log_dirs import (
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.alter_replica_log_dirs import (
     AlterReplicaLogDirPartitionResult,
     AlterReplicaLogDirsResponse,
     AlterReplicaLogDirTopicResult,
 )
-from orderwire.broker.wire.generated.describe_log_dirs import (
+from orderwire.kafka.generated.describe_log_dirs import (
     DescribeLogDirsPartition,
     DescribeLogDirsResponse,
     DescribeLogDirsResult,

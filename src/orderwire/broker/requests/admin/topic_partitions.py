@@ -1,6 +1,5 @@
 """DescribeTopicPartitions: the topics of a Metadata response, in pages."""
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.metadata.topics import name_error
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.cluster import description
@@ -11,14 +10,15 @@ from orderwire.broker.requests.permission import (
     may_topic,
 )
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.generated.describe_topic_partitions import (
+from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.generated.describe_topic_partitions import (
     Cursor,
     DescribeTopicPartitionsResponse,
 )
-from orderwire.broker.wire.generated.describe_topic_partitions import (
+from orderwire.kafka.generated.describe_topic_partitions import (
     DescribeTopicPartitionsResponsePartition as PartitionResult,
 )
-from orderwire.broker.wire.generated.describe_topic_partitions import (
+from orderwire.kafka.generated.describe_topic_partitions import (
     DescribeTopicPartitionsResponseTopic as TopicResult,
 )
 from orderwire.kernel import Instant

@@ -4,11 +4,11 @@ from collections import deque
 
 import msgspec
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import NO_PRODUCER
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.research.sim.replication.disk import message_bytes
 
 RETRIABLE: frozenset[int] = frozenset(

@@ -19,7 +19,7 @@ from orderwire.broker.replication.replica import Replica
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.view import BrokerId
-from orderwire.broker.wire.parts import Buffer
+from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, NS_PER_US, Instant
 from orderwire.kernel.errors import LocalProtocolError
 

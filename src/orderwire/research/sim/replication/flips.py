@@ -7,13 +7,13 @@ corrupt files. Only one log is corrupt at a time, while the other replicas have 
 
 from random import Random
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import BesideDamaged, LogDamaged, Refused
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.storage import StorageError
 from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.replica import Replica
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 from orderwire.research.sim.replication.broker import Broker
 from orderwire.research.sim.replication.cluster import Cluster

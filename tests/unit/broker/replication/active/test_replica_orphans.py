@@ -5,12 +5,12 @@ from collections.abc import Callable
 import pytest
 from broker_harness.replica_group import ReplicaGroup
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.active.messages import Fenced, OrphanOffer, OrphanPlace
 from orderwire.broker.wire.batch import CONTROL
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.error_codes import ErrorCode
 
 
 def error(group: ReplicaGroup, token: int) -> ErrorCode:

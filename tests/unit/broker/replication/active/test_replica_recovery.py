@@ -4,7 +4,6 @@ import pytest
 from broker_harness.logs import placed
 from broker_harness.replica_group import ReplicaGroup
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, LogConfig, MemoryStorage, Refused
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.active.messages import (
@@ -27,6 +26,7 @@ from orderwire.broker.replication.links import Hello
 from orderwire.broker.replication.settings import OrphanPolicy, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.batch import CONTROL
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
 NOON = Instant(1_700_000_000_000_000_000)

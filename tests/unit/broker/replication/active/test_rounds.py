@@ -3,7 +3,6 @@
 import msgspec
 from broker_harness.replica_group import ReplicaGroup
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.replication import effects as asked
@@ -27,6 +26,7 @@ from orderwire.broker.replication.settings import (
 )
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import read_header
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
 
 

@@ -7,7 +7,6 @@ from broker_harness.counting_storage import CountingStorage
 from broker_harness.replication_lanes import Side, batch
 from crc32c import crc32c
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Appended, MemoryStorage
 from orderwire.broker.replication.effects import MemberRemoved
@@ -20,6 +19,7 @@ from orderwire.broker.replication.lanes.messages import (
     LaneFetch,
     LaneForward,
 )
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 

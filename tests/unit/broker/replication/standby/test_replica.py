@@ -7,7 +7,6 @@ import pytest
 from broker_harness.logs import batch
 from broker_harness.standby_group import Group, running
 
-from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Appended, LogConfig, LogDamaged, Refused
 from orderwire.broker.log.epochs import EpochHistory
@@ -39,6 +38,7 @@ from orderwire.broker.replication.standby.term import (
     common_end,
 )
 from orderwire.broker.replication.view import BrokerId, Move, PartitionView
+from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.errors import RemoteProtocolError
 
