@@ -561,6 +561,7 @@ MOVED = {
     "sim.workload": "research.sim.causal.workload",
     "sim.world": "research.sim.engine.world",
     "sim.zookeeper_tree": "research.sim.replication.zookeeper_tree",
+    "trace.locations": "tabular.locations",
     "verify.audit": "verify.batch.audit",
     "verify.causal": "verify.oracles.causal",
     "verify.chain": "verify.oracles.chain",

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 import pyarrow as pa
 
 from orderwire.cli.audit.external import external_logs
-from orderwire.trace.locations import Location, locate
+from orderwire.tabular.locations import Location, locate
 from orderwire.verify.external.reader import LogFile, read_part
 
 

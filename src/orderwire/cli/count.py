@@ -17,7 +17,7 @@ from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit_json, plain_console, progress
 from orderwire.kernel.text import decode_text
 from orderwire.pipeline.analysis.text_count import TextCounts, count_text, total
-from orderwire.trace.locations import locate
+from orderwire.tabular.locations import locate
 
 if TYPE_CHECKING:
     from orderwire.pipeline.analysis.text import TextResult, TextWindow

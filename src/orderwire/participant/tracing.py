@@ -93,8 +93,8 @@ class Trace(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         """
         if self.sink is not None:
             return self.sink
+        from orderwire.tabular.locations import locate
         from orderwire.trace import BackgroundSink, open_sink  # imports Arrow
-        from orderwire.trace.locations import locate
         from orderwire.trace.reader import TRACE_SUFFIXES
 
         if self.brokers is not None:

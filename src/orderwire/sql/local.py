@@ -31,7 +31,7 @@ from orderwire.pipeline.queries.rows import Columns, Rows
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.sql.errors import Code, QueryError, SqlError
 from orderwire.sql.limits import LOGIN_S, STATEMENT_BYTES_MAX
-from orderwire.trace.locations import S3_VARIABLES
+from orderwire.tabular.locations import S3_VARIABLES
 
 _LOG = logging.getLogger(__name__)
 _VERSION = 1

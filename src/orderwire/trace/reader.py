@@ -5,14 +5,14 @@ from collections.abc import Callable, Iterable
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.trace.errors import TraceError
-from orderwire.trace.events import Event, EventKind
-from orderwire.trace.locations import (
+from orderwire.tabular.locations import (
     Location,
     files_under,
     locate,
     open_input,
 )
+from orderwire.trace.errors import TraceError
+from orderwire.trace.events import Event, EventKind
 from orderwire.trace.schema import (
     check_schema,
     sort_trace,

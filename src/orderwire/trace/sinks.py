@@ -9,12 +9,12 @@ from typing import Protocol, Self
 
 import pyarrow as pa
 
-from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import (
+from orderwire.tabular.locations import (
     Location,
     locate,
     open_output,
 )
+from orderwire.trace.errors import TraceError
 from orderwire.trace.schema import arrow_schema, sort_trace
 
 ROW_GROUP_EVENTS = 131_072

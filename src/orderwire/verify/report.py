@@ -7,7 +7,7 @@ import msgspec
 import pyarrow as pa
 
 from orderwire.trace.events import NO_ORDER, RunSettings
-from orderwire.verify.kernels.violations import VIOLATIONS
+from orderwire.trace.violation_schema import VIOLATIONS
 from orderwire.verify.settle import Settled
 from orderwire.verify.verdict import Verdict
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pyarrow.compute as pc
 
+from orderwire.tabular.locations import Location, files_under
 from orderwire.trace.events import EventKind
-from orderwire.trace.locations import Location, files_under
 from orderwire.trace.reader import read_trace
 from orderwire.verify.kernels.lives import LIFE_BITS
 

@@ -10,13 +10,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64
 from orderwire.trace.events import RunSettings
 from orderwire.verify.kernels.columns import (
     DELIVER,
     DISCARD,
     END,
     GONE,
-    I64,
     INSTALL,
     START,
     TIME_MAX,

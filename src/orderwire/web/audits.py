@@ -20,8 +20,8 @@ from orderwire.pipeline.log.offsets import OffsetRange
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.report.audit_page import DRAWN_CHECKS, draw_violation, is_about_message, svg_of
 from orderwire.report.space_time import MessageKey
+from orderwire.tabular.locations import locate, open_input
 from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import locate, open_input
 from orderwire.trace.reader import trace_files
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.replicated.audit import HistoryCheck, audit_table

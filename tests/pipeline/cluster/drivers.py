@@ -23,7 +23,7 @@ from orderwire.pipeline.maintenance import compaction
 from orderwire.pipeline.maintenance.upkeep import Upkeep
 from orderwire.pipeline.spark import jobs, session
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.trace.locations import locate, put
+from orderwire.tabular.locations import locate, put
 
 
 def gated_ingest(master, servers, topic, lake, gates):

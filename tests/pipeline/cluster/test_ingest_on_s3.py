@@ -15,7 +15,7 @@ from orderwire.pipeline.maintenance import compaction
 from orderwire.pipeline.spark.failures import FAILURES
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.pipeline.storage.delta_log import read_commit
-from orderwire.trace.locations import put
+from orderwire.tabular.locations import put
 
 pytestmark = pytest.mark.needs("seaweedfs")
 

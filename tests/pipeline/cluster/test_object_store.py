@@ -22,7 +22,7 @@ from orderwire.pipeline.maintenance.operations import optimize, vacuum
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
 from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
-from orderwire.trace.locations import files_under, put
+from orderwire.tabular.locations import files_under, put
 from orderwire.trace.reader import read_trace
 from orderwire.trace.schema import sort_trace
 

@@ -19,7 +19,7 @@ from orderwire.pipeline.storage.parts import ROW_GROUP_ROWS
 from orderwire.pipeline.storage.reader.database import Reader
 from orderwire.pipeline.storage.reader.scans import Scan
 from orderwire.pipeline.storage.reader.store import object_url
-from orderwire.trace.locations import locate
+from orderwire.tabular.locations import locate
 from orderwire.web.tables import lakes
 from orderwire.web.tables.view import View
 

@@ -42,7 +42,7 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.scans import LOOKUP_ROWS_MIN
 from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.schemas import Schema
-from orderwire.trace.locations import files_under, put
+from orderwire.tabular.locations import files_under, put
 from orderwire.trace.publish import TopicSink
 from orderwire.trace.reader import write_trace
 from orderwire.verify.batch.audit import audit

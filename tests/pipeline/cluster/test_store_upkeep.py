@@ -15,7 +15,7 @@ from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.erasure.search import files_with
 from orderwire.pipeline.maintenance.upkeep import Upkeep
-from orderwire.trace.locations import files_under
+from orderwire.tabular.locations import files_under
 
 pytestmark = pytest.mark.needs("seaweedfs")
 

@@ -9,7 +9,7 @@ from maven import delta_jars, s3a_jars
 from fleet_harness.checker import open_table, read_table
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
 from orderwire.pipeline.storage.hadoop import hadoop_path
-from orderwire.trace.locations import locate
+from orderwire.tabular.locations import locate
 
 
 def optimize(table):

@@ -6,7 +6,7 @@ from lake_harness.recorders import totals
 from orderwire.pipeline import Lake, find_gaps
 from orderwire.pipeline.journal.records import batch_in
 from orderwire.pipeline.storage.delta_log import log_file
-from orderwire.trace.locations import put
+from orderwire.tabular.locations import put
 
 
 def write_both(plant):

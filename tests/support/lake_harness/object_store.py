@@ -11,7 +11,7 @@ from polling import DEADLINE_S
 from pyarrow.fs import S3FileSystem
 
 from orderwire.aio.child_process import reap, spawn
-from orderwire.trace.locations import locate, put
+from orderwire.tabular.locations import locate, put
 
 KEY, SECRET = "test-key", "test-secret"
 BUCKET = "tests"

@@ -22,9 +22,9 @@ from orderwire.cli.options.spark import session
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit_json, plain_console
 from orderwire.kernel import NS_PER_MS, NS_PER_S, OrderwireError
+from orderwire.tabular.locations import S3Path
 from orderwire.trace.errors import TraceError
 from orderwire.trace.events import NO_ORDER
-from orderwire.trace.locations import S3Path
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.logs.report import NOTES, LogReport
 from orderwire.verify.report import DiscoveryReport, Instant, Report, RunReport, combine, worst

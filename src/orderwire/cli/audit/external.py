@@ -17,8 +17,8 @@ from orderwire.cli.shell.output import emit, emit_json, escape_controls
 from orderwire.kernel.paths import UnsupportedLocationError
 from orderwire.pipeline.analysis.audit.log_files import LogFiles, find_log_files
 from orderwire.pipeline.analysis.named_source import named_source
+from orderwire.tabular.locations import Location, S3Path, locate
 from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import Location, S3Path, locate
 from orderwire.verify.external.audit import ORDERS, ExternalReport, describe, named_violations
 from orderwire.verify.external.evidence import audit_with_evidence
 from orderwire.verify.external.log import Log, LogFormat

@@ -42,7 +42,7 @@ class StoragePath(_LocalPath):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return an s3:// URL as text, and anything else as `click.Path` does."""
         if is_url(value):
-            from orderwire.trace.locations import S3Path, locate  # imports Arrow
+            from orderwire.tabular.locations import S3Path, locate  # imports Arrow
 
             try:
                 if isinstance(location := locate(value), S3Path):

@@ -25,7 +25,7 @@ from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.delta_log import data_file_sizes
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.trace.locations import locate
+from orderwire.tabular.locations import locate
 
 _NAMES_MAX = 5
 

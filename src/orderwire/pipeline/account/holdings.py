@@ -25,7 +25,7 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.objects import read_file
 from orderwire.pipeline.storage.staged_files import Extent, find_extents
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 
 class Holdings:

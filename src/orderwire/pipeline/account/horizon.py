@@ -9,7 +9,7 @@ import msgspec
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.sequences.packing import FOLDER
-from orderwire.trace.locations import Location, put
+from orderwire.tabular.locations import Location, put
 
 VERSION = 1
 WHOLE_TABLE = "table"

@@ -46,7 +46,7 @@ from orderwire.pipeline.sequences.packing import CorruptAccountError
 from orderwire.pipeline.sequences.scans import DataFile, scan
 from orderwire.pipeline.sequences.segments import Account, Segments, load_erased
 from orderwire.pipeline.sequences.spans import NO_TIME, Kind, Series, Span
-from orderwire.trace.locations import locate, parquet_dataset
+from orderwire.tabular.locations import locate, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
 _States = Mapping[str, IngestCommit]

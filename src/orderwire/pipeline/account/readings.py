@@ -26,7 +26,7 @@ from orderwire.pipeline.account.evidence import Settled
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.sequences import packing
 from orderwire.pipeline.sequences.spans import has_expired
-from orderwire.trace.locations import Location, put
+from orderwire.tabular.locations import Location, put
 
 LIST_ATTEMPTS_MAX = 20
 SMALL_BYTES = 4_096

@@ -7,8 +7,8 @@ from orderwire.pipeline.ingestion.builtin import TopicSource, decoded_events, ev
 from orderwire.pipeline.ingestion.trace_records import read_trace_files
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake, spark_schema
+from orderwire.tabular.locations import Location
 from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import Location
 from orderwire.trace.reader import trace_files
 from orderwire.trace.schema import IDENTITY_COLUMNS
 

@@ -19,7 +19,7 @@ from orderwire.pipeline.log.topic_probe import TopicProbe
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.hadoop import hadoop_path
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.trace.locations import Location, locate
+from orderwire.tabular.locations import Location, locate
 from orderwire.trace.schema import IDENTITY_COLUMNS
 
 _METRICS = (

@@ -9,8 +9,8 @@ import msgspec
 from orderwire.kernel.paths import UnsupportedLocationError
 from orderwire.persistence.names import any_name
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.tabular.locations import Location, locate
 from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import Location, locate
 
 EVENTS = "events"
 _LOG = "_delta_log"

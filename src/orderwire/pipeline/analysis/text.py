@@ -21,7 +21,7 @@ from orderwire.pipeline.analysis.text_count import (
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.hadoop import hadoop_path
-from orderwire.trace.locations import locate
+from orderwire.tabular.locations import locate
 
 _LATIN = CONTINUATION.decode("latin-1")
 _CHAPTER_COLUMNS = "heading string, bytes bigint, characters bigint, words bigint, encoding string"

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 from orderwire.kernel.names import NAME_BYTES_MAX
 from orderwire.pipeline.decoding.kinds import VALUE_TEXT, Kind, is_stored, split_key
-from orderwire.trace.locations import Location, parquet_dataset
+from orderwire.tabular.locations import Location, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
 UNREADABLE = "unreadable "

@@ -16,7 +16,7 @@ from orderwire.pipeline.sequences.arrivals import Arrivals, union
 from orderwire.pipeline.sequences.packing import CorruptAccountError
 from orderwire.pipeline.sequences.segments import Account, Segments, erased_folder, load_erased
 from orderwire.pipeline.sequences.spans import Series, Span, joined, without
-from orderwire.trace.locations import files_under, put
+from orderwire.tabular.locations import files_under, put
 
 
 class AccountErasure:

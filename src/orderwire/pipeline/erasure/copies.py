@@ -19,7 +19,7 @@ from orderwire.pipeline.journal.journal import Journal
 from orderwire.pipeline.journal.key_order import KEYS
 from orderwire.pipeline.journal.records import RECORDS, Records, decode_record
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.trace.locations import Location, files_under, put, remove_folder
+from orderwire.tabular.locations import Location, files_under, put, remove_folder
 
 _OWN_APPLICATION = re.compile(r"ingest\.(?:json|raw)\.(.+)")
 """Up to 0.4.0, application ids and their folders were named after a topic."""

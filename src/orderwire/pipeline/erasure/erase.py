@@ -39,7 +39,7 @@ from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.masks import as_mask
 from orderwire.pipeline.storage.parts import PartWriter, file_batches
 from orderwire.pipeline.storage.tables import TABLES, UPSERT, is_undecoded
-from orderwire.trace.locations import Location, remove_folder
+from orderwire.tabular.locations import Location, remove_folder
 
 
 def erase(

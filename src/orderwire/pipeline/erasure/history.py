@@ -11,7 +11,7 @@ from orderwire.pipeline.storage.delta_log import log_file
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.retention import LogFiles, delete
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.trace.locations import Location, files_under, put, remove_folder
+from orderwire.tabular.locations import Location, files_under, put, remove_folder
 
 APPLICATION = "erase"
 """The application id of an erasure's own commits."""

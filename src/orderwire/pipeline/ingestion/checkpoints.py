@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from orderwire.pipeline.errors import LakeError, TopicChangedError
 from orderwire.pipeline.log.topic_probe import TopicProbe
 from orderwire.pipeline.storage.lake import COMMIT_KEY, Lake
-from orderwire.trace.locations import Location, put
+from orderwire.tabular.locations import Location, put
 
 if TYPE_CHECKING:
     from pyspark.sql.streaming.query import StreamingQuery

@@ -14,7 +14,7 @@ from orderwire.pipeline.journal.journal import Journal
 from orderwire.pipeline.journal.records import Record, batch_in
 from orderwire.pipeline.storage.batches import takes_files_of
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 _LOG = logging.getLogger(__name__)
 VERSIONS_MAX = 2 * CHECKPOINT_COMMITS

@@ -31,7 +31,7 @@ from orderwire.pipeline.log import names
 from orderwire.pipeline.log.exclusion import Exclusion, Subset
 from orderwire.pipeline.sequences.spans import Series
 from orderwire.pipeline.storage.conditional_put import put_if_absent
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 _LOG = logging.getLogger(__name__)
 NO_MATCH = (

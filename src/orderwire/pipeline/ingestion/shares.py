@@ -13,7 +13,7 @@ from orderwire.pipeline.sequences.numbering import Collector
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.parts import PartWriter
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 
 def make_folder(folder: Location) -> None:

@@ -30,7 +30,7 @@ from orderwire.pipeline.storage.lake import Lake, spark_schema
 from orderwire.pipeline.storage.lake_files import read_parquet, write_parquet
 from orderwire.pipeline.storage.statistics import is_within
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.trace.locations import remove_folder
+from orderwire.tabular.locations import remove_folder
 from orderwire.trace.schema import IDENTITY_COLUMNS
 
 REJECTED = "_rejected"

@@ -14,7 +14,7 @@ from orderwire.pipeline.journal.bag_positions import INDEX_BITS, BlockId
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.parts import file_batches
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.trace.locations import files_under, put
+from orderwire.tabular.locations import files_under, put
 
 FOLDER = "_bags"
 """The plans of a lake, and within a table's folder its removals."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from orderwire.pipeline.journal.records import APPLICATION, FLEET_DATA, FLEET_VERSION, Record
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 
 def folder_of(table: Location) -> Location:

@@ -10,7 +10,7 @@ from orderwire.pipeline.journal.state import IngestCommit, Position, Skipped
 from orderwire.pipeline.log.anchors import Anchor
 from orderwire.pipeline.log.offsets import Offsets, TopicPartition
 from orderwire.pipeline.log.topic_probe import RecordDigest
-from orderwire.trace.locations import Location, put
+from orderwire.tabular.locations import Location, put
 
 APPLICATION = "fleet"
 """Each table's transaction version for it is the last batch that 0.4.0 committed there."""

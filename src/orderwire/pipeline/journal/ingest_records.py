@@ -20,7 +20,7 @@ from orderwire.pipeline.journal.records import (
 )
 from orderwire.pipeline.sequences.segments import Account, Segments
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 
 def own_states(lake: Lake, name: str) -> dict[str, IngestCommit]:

@@ -40,7 +40,7 @@ from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.sequences.segments import Account
 from orderwire.pipeline.storage.batches import Guarded
 from orderwire.pipeline.storage.lake import COMMIT_KEY, Appended, Lake
-from orderwire.trace.locations import Location, remove_folder
+from orderwire.tabular.locations import Location, remove_folder
 
 RAW = "raw_messages"
 EVENTS = "events"

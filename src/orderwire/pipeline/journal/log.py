@@ -24,7 +24,7 @@ from orderwire.pipeline.journal.state import Skipped as Skipped
 from orderwire.pipeline.journal.state import Tally as Tally
 from orderwire.pipeline.journal.state import TypedBatch as TypedBatch
 from orderwire.pipeline.storage.lake import COMMIT_KEY, Lake
-from orderwire.trace.locations import Location, S3Path, put
+from orderwire.tabular.locations import Location, S3Path, put
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _NAME_CHARACTERS_MAX = 242

@@ -25,7 +25,7 @@ from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.pipeline.storage.lake import COMMIT_KEY, Lake
 from orderwire.pipeline.storage.objects import read_file
 from orderwire.pipeline.storage.snapshot import TRANSACTION_RETENTION, Snapshot
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 VERSION = 2
 FLEET_VERSION = 3

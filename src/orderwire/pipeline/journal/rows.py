@@ -11,7 +11,7 @@ from orderwire.pipeline.journal.log import Tally
 from orderwire.pipeline.log.topic_probe import RecordDigest
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.trace.locations import parquet_dataset
+from orderwire.tabular.locations import parquet_dataset
 
 _TABLE = "raw_messages"
 

@@ -8,7 +8,7 @@ offsets descend.
 
 import numpy as np
 
-from orderwire.verify.kernels.columns import I64, Bools
+from orderwire.tabular.arrays import I64, Bools
 
 
 def changes(*columns: I64) -> Bools:

@@ -24,7 +24,7 @@ from orderwire.pipeline.storage.parts import ROW_GROUP_BYTES, UPSERT_FILE_ROWS
 from orderwire.pipeline.storage.snapshot import DELETED, Snapshot
 from orderwire.pipeline.storage.statistics import add_action, listed_columns, removal_action
 from orderwire.pipeline.storage.tables import UPSERT
-from orderwire.trace.locations import locate, open_input
+from orderwire.tabular.locations import locate, open_input
 
 TARGET_BYTES = 128 << 20
 TIER_BYTES = (128 << 10, 1 << 20, 8 << 20)

@@ -7,7 +7,7 @@ import pyarrow.parquet as pq
 
 from orderwire._moved import keep_released_names
 from orderwire.pipeline.storage.snapshot import DELETED, Snapshot
-from orderwire.trace.locations import locate, open_input
+from orderwire.tabular.locations import locate, open_input
 
 _Path = tuple[str, ...]
 

@@ -28,7 +28,7 @@ from orderwire.pipeline.storage.retention import CLOCK_SLACK_S, LogFiles, delete
 from orderwire.pipeline.storage.retention import Retention as Retention
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.tables import UPSERT
-from orderwire.trace.locations import FileInfo, Location, locate, remove_folder, walk_files
+from orderwire.tabular.locations import FileInfo, Location, locate, remove_folder, walk_files
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -30,7 +30,7 @@ from orderwire.pipeline.maintenance.tasks import (
 )
 from orderwire.pipeline.sequences.spans import EARLIEST_MS
 from orderwire.pipeline.storage.parts import FILE_PREFIX, READ_ROWS, PartWriter
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 FILE_ROWS = 4_000_000
 """One core sorts this many rows in a few seconds."""

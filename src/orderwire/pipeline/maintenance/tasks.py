@@ -17,7 +17,7 @@ from orderwire.pipeline.sequences.spans import EARLIEST_MS
 from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
 from orderwire.pipeline.storage.masks import where
 from orderwire.pipeline.storage.parts import PartitionValues, PartWriter, file_batches
-from orderwire.trace.locations import Location, locate
+from orderwire.tabular.locations import Location, locate
 
 NEVER = int(np.iinfo(np.int64).max)
 DAY_MS = 86_400_000

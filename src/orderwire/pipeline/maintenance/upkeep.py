@@ -34,7 +34,7 @@ from orderwire.pipeline.storage.concurrency import TABLES_AT_ONCE, concurrently
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS, Lake
 from orderwire.pipeline.storage.retention import MAINTAINED, WEEK_S
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.trace.locations import S3Path, files_under, put
+from orderwire.tabular.locations import S3Path, files_under, put
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -16,7 +16,7 @@ from orderwire.pipeline.sequences.arrivals import NOTHING, Arrivals, union
 from orderwire.pipeline.sequences.packing import FOLDER, CorruptAccountError
 from orderwire.pipeline.sequences.past_writers import without_past_writers, without_unbroken_writers
 from orderwire.pipeline.sequences.spans import Series
-from orderwire.trace.locations import Location, put
+from orderwire.tabular.locations import Location, put
 
 RECENT_SPANS_MAX = 64
 MERGED_SPANS_MAX = 1_000_000

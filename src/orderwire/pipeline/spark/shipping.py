@@ -26,7 +26,7 @@ from orderwire.kernel.scratch import temporary_folder, until_exit
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.jobs import described
-from orderwire.trace.locations import S3_VARIABLES
+from orderwire.tabular.locations import S3_VARIABLES
 
 SHIPPED = "orderwire-source.zip"
 _REQUIRED = ("numpy", "pandas", "pyarrow")

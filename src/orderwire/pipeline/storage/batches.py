@@ -11,7 +11,7 @@ from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.storage import delta_log, statistics
 from orderwire.pipeline.storage.commits import Action
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.trace.locations import Location, locate
+from orderwire.tabular.locations import Location, locate
 
 Describe = Callable[[Mapping[str, Mapping[str, Any]]], Mapping[str, Any]]
 """Called before a commit with the statistics of each new file; returns metadata for the commit."""

@@ -23,7 +23,7 @@ from orderwire.pipeline.storage.log_segment import (
     read_checkpoint,
     read_hint,
 )
-from orderwire.trace.locations import Location, put
+from orderwire.tabular.locations import Location, put
 
 _LOG = logging.getLogger(__name__)
 

@@ -29,7 +29,7 @@ from orderwire.pipeline.storage.features import check_removable as check_removab
 from orderwire.pipeline.storage.objects import Tag
 from orderwire.pipeline.storage.retention import MAINTAINED, allows_cleanup, respelled
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 Action = AddAction | RemoveAction
 CHECKPOINT_INTERVAL = "delta.checkpointInterval"

@@ -7,7 +7,7 @@ from pathlib import Path
 from orderwire.kernel.files import make_directories, sync_data, sync_directory
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage import objects
-from orderwire.trace.locations import Location, S3Path
+from orderwire.tabular.locations import Location, S3Path
 
 
 def put_if_absent(file: Location, content: bytes) -> bool:

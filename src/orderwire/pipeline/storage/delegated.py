@@ -23,7 +23,7 @@ from orderwire.pipeline.storage.delta_log import LOG, commit_content, log_file, 
 from orderwire.pipeline.storage.lake_files import sync_files
 from orderwire.pipeline.storage.log_segment import temporary_table
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
-from orderwire.trace.locations import Location, put, walk_files
+from orderwire.tabular.locations import Location, put, walk_files
 
 ATTEMPTS_MAX = 15
 Change = Callable[[DeltaTable], object]

@@ -16,7 +16,7 @@ from orderwire.kernel.parsing import UNREADABLE
 from orderwire.kernel.paths import local_path
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.storage.objects import read_file
-from orderwire.trace.locations import Location, locate, walk_files
+from orderwire.tabular.locations import Location, locate, walk_files
 
 COMMIT_KEY = "orderwire"
 """The key of our metadata in a Delta commit's `commitInfo`."""

@@ -5,7 +5,7 @@ from typing import Any
 from orderwire.pipeline.errors import LakeLocationError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.lake_files import spark_path
-from orderwire.trace.locations import Location, S3Access, S3Path
+from orderwire.tabular.locations import Location, S3Access, S3Path
 
 _S3A = "org.apache.hadoop.fs.s3a"
 

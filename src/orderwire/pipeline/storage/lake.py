@@ -45,7 +45,7 @@ from orderwire.pipeline.storage.lease import leased
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.statistics import file_statistics as file_statistics
 from orderwire.pipeline.storage.tables import TABLES, TableSettings
-from orderwire.trace.locations import Location, S3Path, put
+from orderwire.tabular.locations import Location, S3Path, put
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

@@ -26,7 +26,7 @@ from orderwire.pipeline.storage.parts import (
     read_batches,
     write_batches,
 )
-from orderwire.trace.locations import Location, S3Path, locate, remove_folder
+from orderwire.tabular.locations import Location, S3Path, locate, remove_folder
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

@@ -15,7 +15,7 @@ from threading import Event, Thread
 
 from orderwire.pipeline.errors import WriterConflictError
 from orderwire.pipeline.storage.objects import delete_files
-from orderwire.trace.locations import Location, files_under, put
+from orderwire.tabular.locations import Location, files_under, put
 
 LEASE_SECONDS = 15.0
 RENEW_SECONDS = 2.0

@@ -34,7 +34,7 @@ from orderwire.pipeline.storage.delta_log import (
     sidecar_name,
 )
 from orderwire.pipeline.storage.objects import Tag, read_file, tags_under
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 PROBED_VERSIONS = 200
 """The log ends where this many versions are absent. That is two intervals between checkpoints."""

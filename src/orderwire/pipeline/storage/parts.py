@@ -18,7 +18,7 @@ from orderwire.pipeline.spark.sizes import BATCH_BYTES
 from orderwire.pipeline.storage import encodings
 from orderwire.pipeline.storage.encodings import COMPRESSION as COMPRESSION
 from orderwire.pipeline.storage.encodings import DICTIONARY_BYTES as DICTIONARY_BYTES
-from orderwire.trace.locations import (
+from orderwire.tabular.locations import (
     INT96_UNIT,
     Location,
     locate,

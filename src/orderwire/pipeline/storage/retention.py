@@ -36,7 +36,7 @@ from orderwire.pipeline.storage.lake_files import sync_files
 from orderwire.pipeline.storage.log_segment import read_checkpoint
 from orderwire.pipeline.storage.objects import delete_files, read_file
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.trace.locations import Location, walk_files
+from orderwire.tabular.locations import Location, walk_files
 
 FILE_RETENTION = "delta.deletedFileRetentionDuration"
 LOG_RETENTION = "delta.logRetentionDuration"

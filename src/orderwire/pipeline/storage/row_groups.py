@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 
 from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.log.arrow import sliced
-from orderwire.trace.locations import INT96_UNIT, locate, open_input
+from orderwire.tabular.locations import INT96_UNIT, locate, open_input
 
 NAME_COLUMNS = "topic", "tag"
 FOOTERS_MAX = 100

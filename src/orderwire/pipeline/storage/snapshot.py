@@ -35,7 +35,7 @@ from orderwire.pipeline.storage.file_entries import Entry, FileEntries
 from orderwire.pipeline.storage.log_segment import LogSegment, commit_tags, find_segment
 from orderwire.pipeline.storage.objects import Tag
 from orderwire.pipeline.storage.parts import PartitionValues
-from orderwire.trace.locations import Location, S3Access
+from orderwire.tabular.locations import Location, S3Access
 
 _LOG = logging.getLogger(__name__)
 DELETED = "deleted_records"

@@ -17,7 +17,7 @@ import pyarrow as pa
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
-from orderwire.trace.locations import Location, S3Path, open_input, open_output
+from orderwire.tabular.locations import Location, S3Path, open_input, open_output
 
 SUFFIX = ".streams"
 SMALL_BYTES = 1 << 20

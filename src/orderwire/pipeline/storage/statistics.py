@@ -29,7 +29,7 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.delta_log import log_json
 from orderwire.pipeline.storage.objects import open_at_footer
 from orderwire.pipeline.storage.parts import PartitionValues
-from orderwire.trace.locations import INT96_UNIT, Location
+from orderwire.tabular.locations import INT96_UNIT, Location
 
 _LOG = logging.getLogger(__name__)
 PROPERTY = "delta.dataSkippingStatsColumns"

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from orderwire.pipeline.log.arrow import RAW_RECORD
 from orderwire.trace.schema import arrow_schema
-from orderwire.verify.kernels.violations import VIOLATIONS
+from orderwire.trace.violation_schema import VIOLATIONS
 
 DEAD_SUFFIX = "_dead_letters"
 """Ends the name of a typed table's dead-letter table."""

@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from orderwire.research.generators.columns import trace_batch
+from orderwire.tabular.arrays import I64
 from orderwire.trace.discovery_events import LEFT, SILENT
 from orderwire.trace.events import NO_ORDER, DiscoveryRun, RunSettings
 from orderwire.trace.schema import arrow_schema
@@ -23,7 +24,6 @@ from orderwire.verify.kernels.columns import (
     EXPIRE,
     GONE,
     HEAR,
-    I64,
     KINDS,
     LEARN,
     LEAVE,

@@ -12,17 +12,10 @@ import pyarrow as pa
 
 from orderwire.kernel.chance import stream
 from orderwire.research.generators.columns import destination_masks, trace_batch
+from orderwire.tabular.arrays import I64
 from orderwire.trace.events import RunSettings
 from orderwire.trace.schema import arrow_schema
-from orderwire.verify.kernels.columns import (
-    DELIVER,
-    END,
-    I64,
-    INSTALL,
-    RECEIVE,
-    SEND,
-    START,
-)
+from orderwire.verify.kernels.columns import DELIVER, END, INSTALL, RECEIVE, SEND, START
 
 SLOT_NS = 100_000
 CHUNK_EVENTS = 131_072

@@ -12,6 +12,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from orderwire.research.generators.columns import destination_masks, trace_batch
+from orderwire.tabular.arrays import I64
 from orderwire.trace.events import RunSettings
 from orderwire.trace.schema import arrow_schema
 from orderwire.verify.kernels.columns import (
@@ -19,7 +20,6 @@ from orderwire.verify.kernels.columns import (
     DISCARD,
     END,
     EXPIRED,
-    I64,
     LATE,
     LOST,
     OVERTAKEN,

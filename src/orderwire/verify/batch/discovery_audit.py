@@ -12,9 +12,10 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from orderwire.tabular.arrays import I64, integers
 from orderwire.trace.events import NO_ORDER, RunSettings
 from orderwire.verify.batch.source import TraceSource
-from orderwire.verify.kernels.columns import I64, KINDS, integers
+from orderwire.verify.kernels.columns import KINDS
 from orderwire.verify.kernels.discovery_columns import DISCOVERY_NEEDED
 from orderwire.verify.kernels.discovery_cuts import TOLD_KINDS, cuts_of
 from orderwire.verify.kernels.discovery_facts import Facts, discovery_of, facts_of

@@ -10,12 +10,12 @@ import pyarrow.compute as pc
 import pyarrow.dataset as ds
 
 from orderwire.kernel.parsing import UNREADABLE
-from orderwire.trace.errors import TraceError
-from orderwire.trace.events import EventKind, RunSettings
-from orderwire.trace.locations import (
+from orderwire.tabular.locations import (
     Location,
     parquet_dataset,
 )
+from orderwire.trace.errors import TraceError
+from orderwire.trace.events import EventKind, RunSettings
 from orderwire.trace.reader import read_trace, trace_files
 from orderwire.trace.schema import arrow_schema, check_schema, up_to_date
 from orderwire.verify.kernels.columns import NEEDED, TIME_MAX, TIME_MIN

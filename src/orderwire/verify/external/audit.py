@@ -9,9 +9,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64, Bools, integers
 from orderwire.verify.external.causal import CausalCheck
 from orderwire.verify.external.log import Log
-from orderwire.verify.kernels.columns import DELIVER, I64, OTHER, SEND, Bools, Columns, integers
+from orderwire.verify.kernels.columns import DELIVER, OTHER, SEND, Columns
 from orderwire.verify.kernels.matching import Matches, first_of
 from orderwire.verify.kernels.order import fifo_order
 from orderwire.verify.kernels.replay import Steps, replay_order, steps_of

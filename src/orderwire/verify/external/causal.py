@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from orderwire.verify.kernels.columns import I64, Bools, Columns
+from orderwire.tabular.arrays import I64, Bools
+from orderwire.verify.kernels.columns import Columns
 from orderwire.verify.kernels.replay import Steps
 
 CLOCK_BYTES_MAX = 1 << 30

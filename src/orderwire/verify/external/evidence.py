@@ -8,9 +8,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64
 from orderwire.verify.external.audit import ExternalReport, audit_events, describe, named_violations
 from orderwire.verify.external.log import Log
-from orderwire.verify.kernels.columns import DELIVER, I64, SEND, Columns
+from orderwire.verify.kernels.columns import DELIVER, SEND, Columns
 from orderwire.verify.report import example_rows
 
 

@@ -11,8 +11,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire._moved import keep_released_names
+from orderwire.tabular.arrays import I64, Bools, whole
+from orderwire.tabular.locations import Location
 from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import Location
 from orderwire.verify.external.reader import (
     FIELDS,
     LIST_SEPARATOR,
@@ -22,7 +23,7 @@ from orderwire.verify.external.reader import (
     read_part,
 )
 from orderwire.verify.external.times import time_ranks
-from orderwire.verify.kernels.columns import DELIVER, I64, OTHER, SEND, Bools, Columns, whole
+from orderwire.verify.kernels.columns import DELIVER, OTHER, SEND, Columns
 
 SIMILAR_NAMES_MAX = 5
 """Groups of similar names that a note lists."""

@@ -21,8 +21,8 @@ import pyarrow.parquet as pq
 from orderwire._moved import keep_released_names
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.kernel.text import decode_text
+from orderwire.tabular.locations import Location, open_input
 from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import Location, open_input
 
 FIELDS = {
     "process": ("process", "processid", "node"),

@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64
 from orderwire.trace.errors import TraceError
-from orderwire.verify.kernels.columns import I64
 
 _DECIMAL = pa.decimal256(60, 30)
 _NUMBER = (

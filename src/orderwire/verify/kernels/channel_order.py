@@ -8,7 +8,7 @@ the same PDU at the same position.
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import I64
+from orderwire.tabular.arrays import I64
 from orderwire.verify.kernels.total_columns import GroupColumns
 from orderwire.verify.kernels.violations import Witness, no_violations, violations
 

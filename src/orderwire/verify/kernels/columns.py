@@ -12,12 +12,11 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64, Bools, integers, whole
 from orderwire.trace.events import EventKind
 
-I64 = npt.NDArray[np.int64]
 I8 = npt.NDArray[np.int8]
 U8 = npt.NDArray[np.uint8]
-Bools = npt.NDArray[np.bool_]
 
 KINDS = tuple(kind.value for kind in EventKind)
 START, SEND, RECEIVE, DELIVER, DISCARD, LOST, END = range(7)
@@ -157,20 +156,6 @@ def bits_of(masks: pa.Array, members: int) -> tuple[Bools, Bools]:
     bits = np.unpackbits(matrix, axis=1, bitorder="little").view(np.bool_)
     strange = np.asarray(bits[:, members:].any(axis=1))
     return bits[:, :members], strange
-
-
-def whole(table: pa.Table, name: str) -> pa.Array:
-    """Return a column as one contiguous array."""
-    column = table.column(name)
-    if column.num_chunks == 1:
-        return column.chunk(0)
-    return pa.concat_arrays(column.chunks) if column.num_chunks else pa.array([], column.type)
-
-
-def integers(table: pa.Table, name: str) -> I64:
-    """Return a column of integers without nulls."""
-    column: I64 = whole(table, name).to_numpy(zero_copy_only=False).astype(np.int64, copy=False)
-    return column
 
 
 def _lifetimes(table: pa.Table) -> I64 | None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
+from orderwire.tabular.arrays import I64, Bools
 from orderwire.trace.events import RunSettings
 from orderwire.verify.kernels.columns import (
     DELIVER,
@@ -18,13 +19,11 @@ from orderwire.verify.kernels.columns import (
     EXPIRED,
     FULL,
     FUTURE,
-    I64,
     LATE,
     LOST,
     OVERTAKEN,
     RECEIVE,
     START,
-    Bools,
     Columns,
 )
 from orderwire.verify.kernels.lifetime import deadlines

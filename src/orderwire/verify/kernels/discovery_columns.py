@@ -7,16 +7,8 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.verify.kernels.columns import (
-    I8,
-    I64,
-    KINDS,
-    Bools,
-    codes_of,
-    integers,
-    order_of,
-    whole,
-)
+from orderwire.tabular.arrays import I64, Bools, integers, whole
+from orderwire.verify.kernels.columns import I8, KINDS, codes_of, order_of
 
 U64 = npt.NDArray[np.uint64]
 

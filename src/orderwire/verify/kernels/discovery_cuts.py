@@ -8,7 +8,8 @@ from itertools import pairwise
 
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import END, GONE, I64, KINDS, START, TIME_MAX, TIME_MIN
+from orderwire.tabular.arrays import I64
+from orderwire.verify.kernels.columns import END, GONE, KINDS, START, TIME_MAX, TIME_MIN
 from orderwire.verify.kernels.discovery_columns import discovery_columns_of
 from orderwire.verify.kernels.discovery_facts import TRUTH_KINDS
 

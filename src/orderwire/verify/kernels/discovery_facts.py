@@ -24,12 +24,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64
 from orderwire.trace.events import DiscoveryRun, RunSettings
 from orderwire.verify.kernels.columns import (
     ADOPT,
     BOOT,
     GONE,
-    I64,
     KINDS,
     LEAVE,
     TIME_MAX,

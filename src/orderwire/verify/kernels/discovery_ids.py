@@ -3,7 +3,8 @@
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import I64, TIME_MAX, TIME_MIN
+from orderwire.tabular.arrays import I64
+from orderwire.verify.kernels.columns import TIME_MAX, TIME_MIN
 from orderwire.verify.kernels.discovery_facts import Facts, Tenures
 from orderwire.verify.kernels.discovery_views import discovery_violations
 from orderwire.verify.kernels.violations import merge

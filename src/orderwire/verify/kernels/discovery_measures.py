@@ -10,7 +10,8 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import HEAR, I64, POST
+from orderwire.tabular.arrays import I64
+from orderwire.verify.kernels.columns import HEAR, POST
 from orderwire.verify.kernels.discovery_columns import DiscoveryColumns
 from orderwire.verify.kernels.discovery_facts import Facts
 from orderwire.verify.kernels.discovery_views import Spans

@@ -9,8 +9,9 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from orderwire.tabular.arrays import I64
 from orderwire.trace.events import NO_ORDER, RunSettings
-from orderwire.verify.kernels.columns import BOOT, END, HEAR, I64, KINDS, NEEDED, START, columns_of
+from orderwire.verify.kernels.columns import BOOT, END, HEAR, KINDS, NEEDED, START, columns_of
 from orderwire.verify.kernels.discovery_columns import (
     DISCOVERY_NEEDED,
     DiscoveryColumns,

@@ -12,8 +12,9 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
+from orderwire.tabular.arrays import I64, Bools
 from orderwire.trace.events import RunSettings
-from orderwire.verify.kernels.columns import EXPIRE, I64, LEARN, TIME_MAX, TIME_MIN, Bools
+from orderwire.verify.kernels.columns import EXPIRE, LEARN, TIME_MAX, TIME_MIN
 from orderwire.verify.kernels.discovery_columns import U64, DiscoveryColumns
 from orderwire.verify.kernels.discovery_facts import Facts, discovery_of
 from orderwire.verify.kernels.violations import merge, violation_rows

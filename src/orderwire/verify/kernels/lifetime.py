@@ -9,17 +9,16 @@ from typing import TypeVar
 import numpy as np
 import pyarrow as pa
 
+from orderwire.tabular.arrays import I64, Bools
 from orderwire.trace.events import RunSettings
 from orderwire.verify.kernels.columns import (
     DELIVER,
     DISCARD,
     EXPIRED,
-    I64,
     LATE,
     SEND,
     TIME_MAX,
     TIME_MIN,
-    Bools,
     Columns,
 )
 from orderwire.verify.kernels.matching import Matches

@@ -16,8 +16,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64, Bools, integers
 from orderwire.trace.events import EventKind
-from orderwire.verify.kernels.columns import I64, Bools, integers
 
 LIFE_BITS = 32
 """One incarnation has fewer than 2 to this power events and messages."""

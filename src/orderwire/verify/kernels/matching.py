@@ -9,16 +9,8 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import (
-    DELIVER,
-    DISCARD,
-    I64,
-    RECEIVE,
-    SEND,
-    Bools,
-    Columns,
-    bits_of,
-)
+from orderwire.tabular.arrays import I64, Bools
+from orderwire.verify.kernels.columns import DELIVER, DISCARD, RECEIVE, SEND, Columns, bits_of
 
 _SPARSE = 64
 """Keys that are further apart than this on average are sorted, not marked in a table."""

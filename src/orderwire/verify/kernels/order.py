@@ -14,7 +14,8 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import DISCARD, I64, OVERTAKEN, Bools, Columns
+from orderwire.tabular.arrays import I64, Bools
+from orderwire.verify.kernels.columns import DISCARD, OVERTAKEN, Columns
 from orderwire.verify.kernels.matching import Matches
 from orderwire.verify.kernels.replay import Steps, replay_order, steps_of
 from orderwire.verify.kernels.violations import Witness, no_violations, violations

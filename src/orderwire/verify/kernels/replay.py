@@ -10,7 +10,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from orderwire.verify.kernels.columns import DELIVER, I64, Bools, Columns
+from orderwire.tabular.arrays import I64, Bools
+from orderwire.verify.kernels.columns import DELIVER, Columns
 from orderwire.verify.kernels.matching import Matches, first_of
 
 

@@ -8,7 +8,8 @@ so, all clocks are correct, by induction over the causal order.
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import I64, Bools, Columns
+from orderwire.tabular.arrays import I64, Bools
+from orderwire.verify.kernels.columns import Columns
 from orderwire.verify.kernels.matching import Matches
 from orderwire.verify.kernels.replay import steps_of
 from orderwire.verify.kernels.violations import no_violations, violations

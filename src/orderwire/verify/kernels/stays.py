@@ -12,7 +12,8 @@ from itertools import pairwise
 import numpy as np
 
 from orderwire.kernel import members_of
-from orderwire.verify.kernels.columns import END, I64, INSTALL, START, Bools
+from orderwire.tabular.arrays import I64, Bools
+from orderwire.verify.kernels.columns import END, INSTALL, START
 from orderwire.verify.kernels.total_columns import GroupColumns
 
 NO_VIEW = -1

@@ -12,8 +12,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel import GROUP_SIZE_MAX
+from orderwire.tabular.arrays import I64
 from orderwire.trace.events import DISCOVERY_KINDS, EventKind, RunSettings
-from orderwire.verify.kernels.columns import EXPIRED, I64, OVERTAKEN, REASONS, TIME_MAX, TIME_MIN
+from orderwire.verify.kernels.columns import EXPIRED, OVERTAKEN, REASONS, TIME_MAX, TIME_MIN
 from orderwire.verify.kernels.slices import BUCKETS_MAX, Extent
 
 SURVEYED = ("run_id", "kind", "time_ns", "stamp_ns", "process", "reason")

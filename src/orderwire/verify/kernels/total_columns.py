@@ -10,20 +10,17 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64, Bools, integers, whole
 from orderwire.trace.events import EventKind
 from orderwire.verify.kernels.columns import (
     DELIVER,
     I8,
-    I64,
     KINDS,
     RECEIVE,
     SEND,
-    Bools,
     Columns,
     codes_of,
-    integers,
     order_of,
-    whole,
 )
 from orderwire.verify.kernels.matching import first_of
 

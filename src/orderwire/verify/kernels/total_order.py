@@ -16,7 +16,7 @@ from math import inf
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import I64, Bools
+from orderwire.tabular.arrays import I64, Bools
 from orderwire.verify.kernels.total_columns import GroupColumns
 from orderwire.verify.kernels.violations import Witness, no_violations, violation_rows, violations
 

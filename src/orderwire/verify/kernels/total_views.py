@@ -10,7 +10,8 @@ from collections.abc import Iterator, Mapping
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import I64, Bools, bits_of
+from orderwire.tabular.arrays import I64, Bools
+from orderwire.verify.kernels.columns import bits_of
 from orderwire.verify.kernels.stays import NO_VIEW, Views, wrong_views
 from orderwire.verify.kernels.total_columns import GroupColumns
 from orderwire.verify.kernels.violations import Witness, no_violations, violation_rows, violations

@@ -8,25 +8,8 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import I64
-
-VIOLATIONS = pa.schema(
-    [
-        pa.field("run_id", pa.string(), nullable=False),
-        pa.field("check", pa.string(), nullable=False),
-        pa.field("kind", pa.string(), nullable=False),
-        pa.field("process", pa.int32(), nullable=False),
-        pa.field("position", pa.int64(), nullable=False),
-        pa.field("time_ns", pa.int64(), nullable=False),
-        pa.field("source", pa.int32(), nullable=False),
-        pa.field("number", pa.int64(), nullable=False),
-        pa.field("witness_source", pa.int32(), nullable=False),
-        pa.field("witness_number", pa.int64(), nullable=False),
-        pa.field("witness_position", pa.int64(), nullable=False),
-        pa.field("detail", pa.string(), nullable=False),
-    ]
-)
-"""One row per violation. An unset number is −1; `detail` is a JSON object or empty."""
+from orderwire.tabular.arrays import I64
+from orderwire.trace.violation_schema import VIOLATIONS
 
 SORT = ("run_id", "check", "process", "position", "source", "number", "kind")
 """The sort order that makes results independent of the engine and the slicing."""

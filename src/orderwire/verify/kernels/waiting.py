@@ -13,8 +13,9 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
+from orderwire.tabular.arrays import I64
 from orderwire.trace.events import RunSettings
-from orderwire.verify.kernels.columns import I64, TIME_MAX, Columns
+from orderwire.verify.kernels.columns import TIME_MAX, Columns
 from orderwire.verify.kernels.lifetime import deadlines
 from orderwire.verify.kernels.matching import Matches
 from orderwire.verify.kernels.order import replay

@@ -6,15 +6,8 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import (
-    END,
-    I64,
-    SEND,
-    START,
-    TIME_MIN,
-    Bools,
-    Columns,
-)
+from orderwire.tabular.arrays import I64, Bools
+from orderwire.verify.kernels.columns import END, SEND, START, TIME_MIN, Columns
 from orderwire.verify.kernels.lives import LIFE_BITS, life_in, opens_life
 from orderwire.verify.kernels.matching import Matches
 from orderwire.verify.kernels.violations import Witness, no_violations, violations

@@ -11,13 +11,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import (
+from orderwire.tabular.locations import (
     Location,
     files_under,
     locate,
     open_input,
 )
+from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import TRACE_SUFFIXES, read_ipc
 from orderwire.trace.replication_schema import (
     LISTS,

@@ -6,7 +6,8 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import DELIVER, I64, SEND, Bools, Columns, integers
+from orderwire.tabular.arrays import I64, Bools, integers
+from orderwire.verify.kernels.columns import DELIVER, SEND, Columns
 from orderwire.verify.kernels.total_columns import GroupColumns, name_messages
 from orderwire.verify.kernels.total_order import behind, knots_of
 from orderwire.verify.split.slicing import Narrow, View

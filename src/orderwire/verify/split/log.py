@@ -15,11 +15,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64, integers, whole
 from orderwire.trace.errors import TraceError
 from orderwire.verify.external import audit
 from orderwire.verify.external.audit import Example, ExternalReport, Integrity
 from orderwire.verify.external.log import plain_ids, similar_note, split_names
-from orderwire.verify.kernels.columns import DELIVER, I64, OTHER, SEND, integers, whole
+from orderwire.verify.kernels.columns import DELIVER, OTHER, SEND
 from orderwire.verify.kernels.matching import first_of
 from orderwire.verify.kernels.replay import replay_order, steps_of
 from orderwire.verify.kernels.total_columns import as_group

@@ -16,6 +16,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64, integers, whole
 from orderwire.trace.errors import TraceError
 from orderwire.verify.external.log import (
     IN_SEVERAL_FILES,
@@ -29,7 +30,7 @@ from orderwire.verify.external.log import (
 )
 from orderwire.verify.external.reader import REQUIRED, LogFile, Part, read_piece
 from orderwire.verify.external.times import time_readings
-from orderwire.verify.kernels.columns import DELIVER, I64, OTHER, integers, whole
+from orderwire.verify.kernels.columns import DELIVER, OTHER
 from orderwire.verify.split.tasks import (
     Parcel,
     Spread,

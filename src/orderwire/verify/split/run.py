@@ -16,6 +16,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import integers
 from orderwire.trace.events import EventKind, RunSettings
 from orderwire.verify.batch.total_audit import GROUP_PARTS, audit_part
 from orderwire.verify.kernels.columns import (
@@ -25,7 +26,6 @@ from orderwire.verify.kernels.columns import (
     OVERTAKEN,
     Columns,
     columns_of,
-    integers,
 )
 from orderwire.verify.kernels.copies import MISSING, STRAY, audit_copies
 from orderwire.verify.kernels.lifetime import lifetime

@@ -18,14 +18,8 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import (
-    DELIVER,
-    I64,
-    SEND,
-    Bools,
-    integers,
-    order_of,
-)
+from orderwire.tabular.arrays import I64, Bools, integers
+from orderwire.verify.kernels.columns import DELIVER, SEND, order_of
 from orderwire.verify.split.tasks import Parcel, Spread, SummaryT, Tables, opens
 
 STEPS = "steps"

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from orderwire.verify.kernels.columns import I64
+from orderwire.tabular.arrays import I64
 
 VIOLATIONS_TABLE = "violations"
 Tables = Mapping[str, pa.Table]

@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64, Bools, integers
 from orderwire.trace.events import EventKind, RunSettings
 from orderwire.verify.batch.total_audit import audit_part
 from orderwire.verify.kernels.channel_order import places
@@ -20,15 +21,12 @@ from orderwire.verify.kernels.columns import (
     DISCARD,
     END,
     GONE,
-    I64,
     INSTALL,
     RECEIVE,
     SEND,
     START,
-    Bools,
     Columns,
     columns_of,
-    integers,
     order_of,
 )
 from orderwire.verify.kernels.lives import NO_LIVES, Lives, lined_up

@@ -9,9 +9,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64, Bools
 from orderwire.trace.events import EventKind
 from orderwire.verify.kernels.channel_order import channel_order, firsts, places
-from orderwire.verify.kernels.columns import I64, Bools
 from orderwire.verify.kernels.total_columns import GroupColumns
 from orderwire.verify.streaming.parts import KEPT, Closing
 

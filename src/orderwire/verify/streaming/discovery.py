@@ -17,20 +17,18 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64, Bools, integers
 from orderwire.trace.events import NO_ORDER, EventKind, RunSettings
 from orderwire.trace.schema import arrow_schema
 from orderwire.verify.batch.discovery_audit import Domain, conclude_discovery
 from orderwire.verify.kernels.columns import (
     END,
     EXPIRE,
-    I64,
     KINDS,
     LEARN,
     TIME_MAX,
     TIME_MIN,
-    Bools,
     columns_of,
-    integers,
 )
 from orderwire.verify.kernels.discovery_columns import DISCOVERY_NEEDED, discovery_columns_of
 from orderwire.verify.kernels.discovery_cuts import TOLD_KINDS, cuts_of

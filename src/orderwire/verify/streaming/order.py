@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.verify.kernels.columns import I64, integers
+from orderwire.tabular.arrays import I64, integers
 from orderwire.verify.kernels.total_columns import GroupColumns
 from orderwire.verify.kernels.total_order import behind, knots_of, total_order
 from orderwire.verify.kernels.violations import no_violations

@@ -5,8 +5,9 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
+from orderwire.tabular.arrays import I64, integers
 from orderwire.trace.schema import arrow_schema
-from orderwire.verify.kernels.columns import I64, TIME_MAX, TIME_MIN, integers
+from orderwire.verify.kernels.columns import TIME_MAX, TIME_MIN
 from orderwire.verify.kernels.lives import Lives, lined_up
 from orderwire.verify.kernels.total_columns import GROUP_NEEDED, GroupColumns, group_columns_of
 

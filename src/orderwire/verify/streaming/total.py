@@ -10,8 +10,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import integers
 from orderwire.trace.events import EventKind
-from orderwire.verify.kernels.columns import TIME_MIN, integers
+from orderwire.verify.kernels.columns import TIME_MIN
 from orderwire.verify.kernels.lives import Lives
 from orderwire.verify.kernels.total_columns import GROUP_KINDS
 from orderwire.verify.streaming.channel import ChannelState, LiveChannel

@@ -13,8 +13,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.tabular.arrays import I64
 from orderwire.trace.events import EventKind
-from orderwire.verify.kernels.columns import I64
 from orderwire.verify.kernels.lives import Lives, lined_up
 from orderwire.verify.kernels.stays import Views, views_of
 from orderwire.verify.kernels.total_columns import GroupColumns, group_columns_of

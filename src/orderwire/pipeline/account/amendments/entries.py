@@ -12,7 +12,7 @@ import msgspec
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.trace.locations import put
+from orderwire.tabular.locations import put
 
 VERSION = 1
 T = TypeVar("T")

@@ -21,7 +21,7 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.analysis.audit.spread import Engine, SparkSpread
 from orderwire.pipeline.spark.shipping import prepare_executors
-from orderwire.trace.locations import open_input
+from orderwire.tabular.locations import open_input
 from orderwire.verify.external.audit import ExternalReport, audit_events, named_violations
 from orderwire.verify.external.evidence import audit_with_evidence
 from orderwire.verify.external.log import Log, LogFormat

@@ -57,8 +57,8 @@ from orderwire.pipeline.ingestion.builtin import decoded_events
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.tabular.locations import locate, open_input
 from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import locate, open_input
 from orderwire.trace.reader import trace_files
 from orderwire.trace.schema import SINCE
 from orderwire.verify.batch.audit import AuditOptions, plan_run

@@ -31,7 +31,7 @@ from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.hadoop import hadoop_path
-from orderwire.trace.locations import Location, locate, open_input, put, remove_folder
+from orderwire.tabular.locations import Location, locate, open_input, put, remove_folder
 from orderwire.trace.reader import read_record
 from orderwire.verify.batch.audit import AuditOptions
 from orderwire.verify.kernels.violations import merge

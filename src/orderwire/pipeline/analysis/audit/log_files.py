@@ -10,8 +10,8 @@ import pyarrow.parquet as pq
 
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
+from orderwire.tabular.locations import Location, files_under, locate, open_input
 from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import Location, files_under, locate, open_input
 from orderwire.trace.schema import SINCE, arrow_schema
 from orderwire.verify.external.reader import TEXT_SUFFIXES, LogFile
 

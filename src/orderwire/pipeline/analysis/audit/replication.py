@@ -17,8 +17,8 @@ from orderwire.pipeline.analysis.named_source import Named, NamedTopic, named_so
 from orderwire.pipeline.ingestion.builtin import TopicSource
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake_files import read_parquet
+from orderwire.tabular.locations import Location, S3Path
 from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import Location, S3Path
 from orderwire.trace.replication_schema import (
     PARTITION_COLUMNS,
     history_ddl,

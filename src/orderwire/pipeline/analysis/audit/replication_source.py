@@ -10,8 +10,8 @@ from orderwire.pipeline.analysis.named_source import Named, NamedTopic, named_so
 from orderwire.pipeline.log.client import ReadLimits
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange
+from orderwire.tabular.locations import S3Path
 from orderwire.trace.errors import TraceError
-from orderwire.trace.locations import S3Path
 from orderwire.trace.replication_schema import history_schema, is_history, read_history_record
 from orderwire.verify.replicated.history import history_files, read_history_file
 

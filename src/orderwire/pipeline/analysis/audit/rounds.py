@@ -25,6 +25,7 @@ from orderwire.pipeline.analysis.audit.tasks import (
     unpack,
 )
 from orderwire.trace.events import RunSettings
+from orderwire.trace.violation_schema import VIOLATIONS
 from orderwire.verify.batch.audit import AuditOptions, contradictions
 from orderwire.verify.batch.discovery_audit import Domain, conclude_discovery
 from orderwire.verify.batch.total_audit import GROUP_PARTS
@@ -32,7 +33,7 @@ from orderwire.verify.kernels.discovery_ids import judge_ids
 from orderwire.verify.kernels.discovery_share import join_shares
 from orderwire.verify.kernels.lives import NO_LIVES, Lives
 from orderwire.verify.kernels.slices import Extent, Slice
-from orderwire.verify.kernels.violations import VIOLATIONS, merge
+from orderwire.verify.kernels.violations import merge
 from orderwire.verify.report import (
     EXAMPLES_MAX,
     TOTAL_ORDER_CHECKS,

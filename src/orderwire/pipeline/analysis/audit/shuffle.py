@@ -26,13 +26,14 @@ from orderwire.pipeline.analysis.audit.tasks import (
     rows_of,
 )
 from orderwire.pipeline.spark import compat
+from orderwire.tabular.arrays import I64, integers
 from orderwire.trace.events import EventKind, RunSettings
 from orderwire.trace.schema import arrow_schema
 from orderwire.verify.batch.audit import AuditOptions
 from orderwire.verify.batch.discovery_audit import Domain, is_alone
 from orderwire.verify.batch.source import STARTS, settings_of
 from orderwire.verify.batch.total_audit import GROUP_PARTS, has_total_order
-from orderwire.verify.kernels.columns import I64, NEEDED, TIME_MAX, TIME_MIN, integers
+from orderwire.verify.kernels.columns import NEEDED, TIME_MAX, TIME_MIN
 from orderwire.verify.kernels.discovery_columns import DISCOVERY_NEEDED
 from orderwire.verify.kernels.discovery_cuts import TOLD_KINDS, cuts_of
 from orderwire.verify.kernels.discovery_share import ALL_NEEDED, share_kinds

@@ -17,7 +17,7 @@ from orderwire.pipeline.decoding.source_columns import Sourced
 from orderwire.pipeline.log.arrays import repeated
 from orderwire.pipeline.log.client import TopicClient
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 EXPANDED_BYTES = 1 << 20
 """`batch_bytes` of a format with several rows per record. Each row may come from a few bytes."""

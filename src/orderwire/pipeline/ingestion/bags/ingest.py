@@ -52,7 +52,7 @@ from orderwire.pipeline.storage.lake_files import reset_folder
 from orderwire.pipeline.storage.tables import TABLES
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.ros2 import Ros2Types
-from orderwire.trace.locations import Location, files_under, locate, remove_folder
+from orderwire.tabular.locations import Location, files_under, locate, remove_folder
 
 _LOG = logging.getLogger(__name__)
 

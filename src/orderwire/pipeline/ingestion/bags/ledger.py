@@ -19,7 +19,7 @@ from orderwire.pipeline.journal.bag_positions import Expected
 from orderwire.pipeline.journal.bag_removals import FOLDER
 from orderwire.pipeline.spark.steps import Steps
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.trace.locations import Location, files_under, put
+from orderwire.tabular.locations import Location, files_under, put
 
 
 class Plan(msgspec.Struct):

@@ -22,7 +22,7 @@ from orderwire.pipeline.decoding.kinds import FILE_COLUMNS, METADATA, NAME_COLUM
 from orderwire.pipeline.ingestion.bags.tasks import LISTED
 from orderwire.pipeline.journal.bag_positions import INDEX_BITS
 from orderwire.pipeline.storage.parts import PartitionValues, PartWriter, file_batches
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 TOLERANCE_MIN_US = 5_000
 TOLERANCE_MAX_US = 1_000_000

@@ -28,7 +28,7 @@ from orderwire.pipeline.spark.steps import Steps, Tasks
 from orderwire.pipeline.storage.features import check_readable
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 _LOG = logging.getLogger(__name__)
 

@@ -32,7 +32,7 @@ from orderwire.pipeline.spark.steps import TASK_BYTES, Steps, Tasks
 from orderwire.pipeline.storage.features import check_readable
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 BUCKET_ROWS = 400_000
 """The prints that one task holds in memory to pair them."""

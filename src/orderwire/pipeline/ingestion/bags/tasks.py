@@ -23,7 +23,7 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.bag_positions import INDEX_BITS, Expected
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.parts import READ_ROWS, dataset
-from orderwire.trace.locations import Location, locate, open_input, open_output
+from orderwire.tabular.locations import Location, locate, open_input, open_output
 
 _TIME_MAX = 2**63 - 1
 _ROW = struct.Struct("<qqQQ")

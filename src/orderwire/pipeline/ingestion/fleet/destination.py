@@ -57,7 +57,7 @@ from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS, Lake
 from orderwire.pipeline.storage.lake_files import sync_files
 from orderwire.pipeline.storage.staged_files import Extent, StagedSizes, find_extents
-from orderwire.trace.locations import Location, remove_folder
+from orderwire.tabular.locations import Location, remove_folder
 
 _LOG = logging.getLogger(__name__)
 FIRST_ROWS = 500

@@ -37,7 +37,7 @@ from orderwire.pipeline.sequences.scans import DataFile
 from orderwire.pipeline.spark.failures import FAILURES
 from orderwire.pipeline.spark.steps import Steps, run_together
 from orderwire.pipeline.storage.concurrency import concurrently
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 
 class Change(NamedTuple):

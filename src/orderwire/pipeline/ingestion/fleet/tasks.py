@@ -25,7 +25,7 @@ from orderwire.pipeline.sequences.numbering import Collector
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.staged_files import Extent, StagedSizes, StagedWriter, read_extents
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 TABLES_MAX = 500
 """Tables that each enrolled source may add to a fleet, and that all other writers may add."""

@@ -17,7 +17,7 @@ from orderwire.pipeline.ingestion.history.options import DATE_ORDERS, ImportOpti
 from orderwire.pipeline.ingestion.history.templates import TagNames
 from orderwire.pipeline.ingestion.typed.landing import check_table_name
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.trace.locations import Location, files_under, locate, open_input
+from orderwire.tabular.locations import Location, files_under, locate, open_input
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".dat", ".log", ".json", ".jsonl", ".ndjson", ".lp", ".line")
 

@@ -21,7 +21,7 @@ from orderwire.pipeline.ingestion.history.findings import FileError, LineError, 
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.text_files import read_lines
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
-from orderwire.trace.locations import Location, open_input, put
+from orderwire.tabular.locations import Location, open_input, put
 
 BLOCK_CHARACTERS = 4 << 20
 HEAD_LINES = 1_000

@@ -18,7 +18,7 @@ from orderwire.pipeline.ingestion.history.matching import READINGS, Waiting, wri
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.point_reader import PointReader
 from orderwire.pipeline.ingestion.history.reader import Reader, Row, UntimedError
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 FILE_ROWS = 131_072
 READERS: dict[str, Callable[..., Reader]] = {

@@ -46,7 +46,7 @@ from orderwire.pipeline.spark.sizes import groups_of
 from orderwire.pipeline.storage.features import check_readable
 from orderwire.pipeline.storage.lake import FILES_LOCK_SECONDS, Lake
 from orderwire.pipeline.storage.lake_files import reported_files
-from orderwire.trace.locations import Location, remove_folder
+from orderwire.tabular.locations import Location, remove_folder
 
 _LOG = logging.getLogger(__name__)
 APPLICATION = "import"

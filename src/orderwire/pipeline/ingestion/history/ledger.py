@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from orderwire.kernel import parsed
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.history.options import ImportOptions
-from orderwire.trace.locations import Location, files_under, put
+from orderwire.tabular.locations import Location, files_under, put
 
 FOLDER = "_imports"
 

@@ -20,7 +20,7 @@ import pyarrow.parquet as pq
 from orderwire.pipeline.decoding.formats.tags.columns import METADATA, SORT_ORDER, STORED
 from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.storage.parts import PartWriter, dataset
-from orderwire.trace.locations import Location, open_output
+from orderwire.tabular.locations import Location, open_output
 
 READINGS = pa.schema(column for column in STORED if column.name not in METADATA.names)
 PERIOD_BYTES = 24 << 20

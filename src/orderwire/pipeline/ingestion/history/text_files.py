@@ -12,7 +12,7 @@ from typing import Any
 from orderwire.bags.files import is_bag_content
 from orderwire.pipeline.decoding.text_values import is_single_byte
 from orderwire.pipeline.ingestion.history.findings import FileError, LineError
-from orderwire.trace.locations import Location, open_input
+from orderwire.tabular.locations import Location, open_input
 
 LINE_CHARACTERS_MAX = 16 << 20
 _BUFFER_BYTES = 1 << 20

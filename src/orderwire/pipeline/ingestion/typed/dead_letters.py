@@ -25,7 +25,7 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.snapshot import TRANSACTION_RETENTION
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.trace.locations import Location, parquet_dataset
+from orderwire.tabular.locations import Location, parquet_dataset
 
 SUFFIX = DEAD_SUFFIX
 

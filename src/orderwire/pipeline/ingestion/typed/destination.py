@@ -50,7 +50,7 @@ from orderwire.pipeline.spark.steps import Steps
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import arrow_columns, read_parquet, write_parquet
 from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS
-from orderwire.trace.locations import Location, parquet_dataset, remove_folder
+from orderwire.tabular.locations import Location, parquet_dataset, remove_folder
 
 STAGING = "_staging"
 """A folder in the table's, for decoded records that are not yet its rows."""

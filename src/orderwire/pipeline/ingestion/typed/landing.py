@@ -47,7 +47,7 @@ from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.parts import dataset
 from orderwire.pipeline.storage.tables import TABLES
 from orderwire.schemas import Schema
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 _LOG = logging.getLogger(__name__)
 COMMIT_ATTEMPTS_MAX = 10

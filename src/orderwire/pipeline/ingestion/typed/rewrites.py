@@ -22,7 +22,7 @@ from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.values import to_json
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.parts import PartitionValues, PartitionWriter, file_batches
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 StoredFile = tuple[str, PartitionValues]
 

@@ -29,7 +29,7 @@ from orderwire.pipeline.sequences.arrivals import Parcel
 from orderwire.pipeline.sequences.numbering import Collector
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.parts import FILE_PREFIX, PartitionWriter, PartWriter, file_batches
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 DEAD_LETTERS = pa.schema([*RECORD, ("reason", pa.string()), ("batch", pa.int64())])
 

@@ -27,7 +27,7 @@ from orderwire.pipeline.storage.parts import (
     dataset,
     searched,
 )
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 TOMBSTONE_REASON = "a tombstone, kept so that a retry does not restore its key"
 _POSITION = ["_partition", "_offset", "_timestamp_ms", "_tombstone"]

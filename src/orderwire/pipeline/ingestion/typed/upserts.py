@@ -20,7 +20,7 @@ from orderwire.pipeline.ingestion.typed.upsert_tasks import Tombstones, Upsert
 from orderwire.pipeline.storage.lake import Appended
 from orderwire.pipeline.storage.lake_files import reset_folder
 from orderwire.pipeline.storage.parts import dataset
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 
 @dataclass(frozen=True)

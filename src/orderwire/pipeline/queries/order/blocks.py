@@ -22,7 +22,7 @@ import pyarrow.compute as pc
 
 from orderwire.pipeline.log.generations import changes, log_order
 from orderwire.pipeline.queries.order.parts import DRIVER, Keyed, Parts
-from orderwire.verify.kernels.columns import I64, Bools, integers, whole
+from orderwire.tabular.arrays import I64, Bools, integers, whole
 
 _KEYS_PER_BLOCK = 256
 """Samples from which the driver divides the sequence numbers among the tasks that rank them."""

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 from orderwire.pipeline.log.generations import changes
 from orderwire.pipeline.queries.order.parts import DRIVER, Keyed, Parts
 from orderwire.pipeline.queries.order.tasks import follow_edges
-from orderwire.verify.kernels.columns import integers
+from orderwire.tabular.arrays import integers
 
 Frontier: TypeAlias = dict[int, int]
 """Stream → highest sequence number reached. The future is the past with negated numbers."""

@@ -20,7 +20,7 @@ import numpy as np
 import pyarrow as pa
 
 from orderwire.pipeline.queries.order.blocks import Layout, causes_of
-from orderwire.verify.kernels.columns import I64, integers
+from orderwire.tabular.arrays import I64, integers
 
 UNLIMITED = 2**63 - 1
 IDLE = -2

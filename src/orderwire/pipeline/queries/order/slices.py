@@ -32,7 +32,7 @@ from orderwire.pipeline.queries.order.blocks import (
 )
 from orderwire.pipeline.queries.order.parts import DRIVER, Keyed
 from orderwire.pipeline.queries.order.replay import ROUND, UNLIMITED, Box, Replay, State
-from orderwire.verify.kernels.columns import I64, Bools, integers
+from orderwire.tabular.arrays import I64, Bools, integers
 
 _SAMPLES_PER_SLICE = 1_024
 _SAMPLES_PER_STREAM = 64

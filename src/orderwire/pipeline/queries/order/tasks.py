@@ -10,7 +10,7 @@ from orderwire.pipeline.log.generations import changes
 from orderwire.pipeline.queries.order.blocks import Layout, keys_of, prepare, read_block
 from orderwire.pipeline.queries.order.parts import LocalParts
 from orderwire.pipeline.queries.order.replay import Box, Replay, State
-from orderwire.verify.kernels.columns import integers
+from orderwire.tabular.arrays import integers
 
 RECORD_KEY = ("offset", "partition", "topic", "stream", "sequence")
 """Identifies a record, also after its topic was recreated. A plain record's stream is 0.

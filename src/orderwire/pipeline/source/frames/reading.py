@@ -26,7 +26,7 @@ from orderwire.pipeline.source.frames.rows import FixedRows, Projection
 from orderwire.pipeline.source.options import SourceOptions
 from orderwire.pipeline.source.reading import Connect, Reading, Work, connect
 from orderwire.pipeline.spark.compat import arrow_schema
-from orderwire.trace.locations import Location, locate
+from orderwire.tabular.locations import Location, locate
 
 _LOG = logging.getLogger(__name__)
 _KEEP_MISFITS = (

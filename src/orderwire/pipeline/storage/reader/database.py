@@ -21,7 +21,7 @@ from orderwire.pipeline.storage.reader.scans import Scan, key_name
 from orderwire.pipeline.storage.reader.spelling import as_pattern, is_instant, literal, quoted
 from orderwire.pipeline.storage.reader.versions import TIME, Comparison, File, Version, outputs
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.trace.locations import Location, S3Path
+from orderwire.tabular.locations import Location, S3Path
 
 MEMORY_MIB = 1_024
 """For all running statements. One that needs more fails, because nothing is spilled to disk."""

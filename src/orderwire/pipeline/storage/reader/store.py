@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote
 from fsspec import AbstractFileSystem  # type: ignore[import-untyped]
 
 from orderwire.pipeline.storage.objects import read_range
-from orderwire.trace.locations import S3Path
+from orderwire.tabular.locations import S3Path
 
 PREFIX = "lake://objects/"
 

@@ -9,7 +9,7 @@ from orderwire.pipeline.decoding.formats.fixed import Expanded, FixedColumns
 from orderwire.pipeline.decoding.formats.sparkplug.rows import METRIC, MetricRows
 from orderwire.pipeline.decoding.formats.sparkplug.store import read_lifecycle, read_shared
 from orderwire.pipeline.log.client import TopicClient
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 
 class Sparkplug(FixedColumns):

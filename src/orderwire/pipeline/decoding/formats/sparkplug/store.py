@@ -32,7 +32,7 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.client import ReadLimits, TopicClient
 from orderwire.pipeline.log.names import Catalog
 from orderwire.pipeline.log.offsets import OffsetRange, refuse_unanswered
-from orderwire.trace.locations import Location, put
+from orderwire.tabular.locations import Location, put
 
 FOLDER = "_sparkplug"
 EVENTS_MAX = 100_000

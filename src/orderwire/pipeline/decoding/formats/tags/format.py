@@ -32,7 +32,7 @@ from orderwire.pipeline.decoding.name_columns import header_arrays
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.log.client import TopicClient
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 
 @dataclass(kw_only=True)

@@ -25,7 +25,7 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.debezium.key_columns import rows_of
 from orderwire.pipeline.ingestion.typed.rewrites import StoredFile
 from orderwire.pipeline.storage.parts import PartWriter, file_batches
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 _KEY = pc.coalesce(*(pc.field(name).cast(pa.large_binary()) for name in (KEY_JSON.name, "_key")))
 _COLUMNS = {

@@ -40,7 +40,7 @@ from orderwire.pipeline.ingestion.typed.target import Target
 from orderwire.pipeline.ingestion.typed.task import Decoded, DecodeTask
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.parts import dataset
-from orderwire.trace.locations import Location, locate
+from orderwire.tabular.locations import Location, locate
 
 _LOG = logging.getLogger(__name__)
 FOLDER = "_debezium/moved-1"

@@ -38,7 +38,7 @@ from orderwire.pipeline.storage.parts import (
     dataset,
     file_batches,
 )
-from orderwire.trace.locations import Location, locate, open_input, put
+from orderwire.tabular.locations import Location, locate, open_input, put
 
 SMALL_BYTES = 256
 """A smaller array is taken to be stored in its row, so that every update logs it."""

@@ -32,7 +32,7 @@ from orderwire.pipeline.log import offsets
 from orderwire.pipeline.log.offsets import OffsetRange, Offsets, Watermarks
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.parts import dataset
-from orderwire.trace.locations import Location
+from orderwire.tabular.locations import Location
 
 _LOG = logging.getLogger(__name__)
 OPEN_ROWS = 100_000

@@ -10,8 +10,8 @@ import pyarrow.compute as pc
 
 from orderwire.pipeline.journal.key_order import INDEX, RANK
 from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS, PartWriter, dataset, searched
-from orderwire.trace.locations import Location
-from orderwire.verify.kernels.columns import integers
+from orderwire.tabular.arrays import integers
+from orderwire.tabular.locations import Location
 
 FILE_ROWS = UPSERT_FILE_ROWS // 4
 """Smaller files of the index are merged."""

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from orderwire.persistence.merge import Entry, Merge, MergeLimits, Partition
 from orderwire.persistence.records import Cause, Spread
 from orderwire.pipeline.log.generations import changes, running_max
-from orderwire.verify.kernels.columns import I64, integers, whole
+from orderwire.tabular.arrays import I64, integers, whole
 
 _QUEUED_ROWS = 100_000
 """Divided among the partitions."""

@@ -27,8 +27,8 @@ from orderwire.pipeline.journal.key_order import INDEX, RANK, WINDOW, KeyOrder
 from orderwire.pipeline.log.order_columns import order_columns
 from orderwire.pipeline.log.trimmed_headers import REST
 from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS, PartWriter, dataset, file_batches
-from orderwire.trace.locations import Location
-from orderwire.verify.kernels.columns import I64, integers, whole
+from orderwire.tabular.arrays import I64, integers, whole
+from orderwire.tabular.locations import Location
 
 CANDIDATES = INDEX.append(pa.field("row", pa.int64()))
 """`row` counts through the staged files. It is -1 for a record of an earlier batch."""

@@ -1,0 +1,1 @@
+"""The files and arrays that traces, audits and lake tables share."""
