@@ -20,7 +20,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import ZookeeperRefused
 from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.broker.coordination.commands import Znode
+from orderwire.kernel.znodes import Znode
 
 pytestmark = pytest.mark.network
 

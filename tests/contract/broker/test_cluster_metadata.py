@@ -23,7 +23,6 @@ from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.scope import SessionScope
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.coordination import layout
-from orderwire.broker.coordination.commands import Delete
 from orderwire.broker.coordination.directory import MetadataMismatch
 from orderwire.broker.coordination.recovery_plan import DirectorySummary
 from orderwire.broker.log import DiskStorage, LogConfig, PartitionLog
@@ -32,6 +31,7 @@ from orderwire.broker.replication.effects import Elect
 from orderwire.broker.replication.view import BrokerId
 from orderwire.chaos.metadata_loss import back_up, replace_data
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.znodes import Delete
 
 TOPIC = topic_of("t", 1, (1,))
 KEY = TOPIC.topic_id.hex()

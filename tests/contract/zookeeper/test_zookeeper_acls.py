@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from orderwire.aio.zookeeper.acls import AclStore
+from orderwire.aio.cluster.zookeeper_acls import AclStore
 from orderwire.aio.zookeeper.client import ClientSettings, ZookeeperClient
 from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
 from orderwire.aio.zookeeper.folder import ZnodeFolder

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import pytest
 
+from orderwire.aio.cluster.zookeeper_protection import replace_user
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
 from orderwire.aio.zookeeper.errors import ZookeeperRefused
-from orderwire.aio.zookeeper.protection import replace_user
 from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.broker.coordination.commands import Create
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.znodes import Create
 
 pytestmark = pytest.mark.network
 

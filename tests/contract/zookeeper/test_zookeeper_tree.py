@@ -16,7 +16,8 @@ from polling import DEADLINE_S
 from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
 from orderwire.aio.zookeeper.errors import MultiRefused, ZnodeFailure
 from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.broker.coordination.commands import (
+from orderwire.kernel import NS_PER_S
+from orderwire.kernel.znodes import (
     Check,
     Children,
     Command,
@@ -29,7 +30,6 @@ from orderwire.broker.coordination.commands import (
     Set,
     Znode,
 )
-from orderwire.kernel import NS_PER_S
 from orderwire.research.sim.replication.zookeeper_tree import Hint, ZookeeperTree
 
 pytestmark = pytest.mark.network

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orderwire.broker.coordination.commands import Create, Failure, Get, Multi, MultiFailure, Znode
 from orderwire.broker.coordination.layout import PartitionPaths, SyncMark
 from orderwire.broker.coordination.partition import (
     Seen,
@@ -23,6 +22,7 @@ from orderwire.broker.coordination.partition import (
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.effects import ChangeIsr, Elect, Replace, Resign, SetSync
 from orderwire.broker.replication.view import BrokerId, PartitionView
+from orderwire.kernel.znodes import Create, Failure, Get, Multi, MultiFailure, Znode
 from orderwire.research.sim.replication.zookeeper import PartitionZnodes
 from orderwire.research.sim.replication.zookeeper_tree import ZookeeperTree
 

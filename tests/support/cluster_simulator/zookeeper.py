@@ -8,8 +8,8 @@ from cluster_simulator.machines import PROCESS
 from kazoo import exceptions
 from kazoo.protocol.states import KazooState
 
-from orderwire.broker.coordination import commands
-from orderwire.broker.coordination.commands import Failure, MultiFailure
+from orderwire.kernel import znodes as commands
+from orderwire.kernel.znodes import Failure, MultiFailure
 from orderwire.research.sim.replication.zookeeper_tree import Hint, ZookeeperTree
 
 HOST = "zookeeper"

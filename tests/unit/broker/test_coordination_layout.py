@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 
-from orderwire.broker.coordination.commands import Check, Set
 from orderwire.broker.coordination.layout import (
     BrokerData,
     IsrData,
@@ -18,6 +17,7 @@ from orderwire.broker.coordination.partition import Seen, change_isr, create_top
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.effects import ChangeIsr, Lose, Replace
 from orderwire.broker.replication.view import BrokerId, PartitionView
+from orderwire.kernel.znodes import Check, Set
 
 TOPIC = Topic("t", bytes(range(16)), 2, {"a": "b"}, ((2, 0), (0, 1, 2)), 3)
 

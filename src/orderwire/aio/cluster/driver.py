@@ -15,12 +15,11 @@ from orderwire.aio.cluster.security import STARTUP_TIMEOUT_NS, ClusterSecurity
 from orderwire.aio.cluster.session import SessionKeyFile
 from orderwire.aio.cluster.zookeeper import ClusterZookeeper
 from orderwire.aio.cluster.zookeeper_partition import Depose
+from orderwire.aio.cluster.zookeeper_protection import protect_cluster
 from orderwire.aio.cluster.zookeeper_topics import TopicRefused
 from orderwire.aio.net.addresses import join_address, split_address
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ClientSettings, Ensemble
-from orderwire.aio.zookeeper.protection import protect_cluster
-from orderwire.broker.coordination.commands import Failure
 from orderwire.broker.coordination.layout import FEATURE_LEVEL, BrokerData
 from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done
 from orderwire.broker.metadata.topic_config import Refusal
@@ -44,6 +43,7 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.security.guard import Guard
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import LocalProtocolError, OrderwireError
+from orderwire.kernel.znodes import Failure
 
 _LOG = logging.getLogger(__name__)
 

@@ -29,7 +29,6 @@ from orderwire.aio.storage.files import (
     recover_command,
     write_record,
 )
-from orderwire.aio.storage.identity import file_identity
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import (
     MultiRefused,
@@ -39,7 +38,6 @@ from orderwire.aio.zookeeper.errors import (
 )
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE
 from orderwire.broker.coordination import layout
-from orderwire.broker.coordination.commands import Check, Set
 from orderwire.broker.coordination.directory import (
     DELETIONS_MAX,
     RECORD_VERSION,
@@ -53,6 +51,8 @@ from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.view import PartitionView
+from orderwire.kernel.file_identity import file_identity
+from orderwire.kernel.znodes import Check, Set
 
 _LOG = logging.getLogger(__name__)
 CHECKPOINT_S = 30.0

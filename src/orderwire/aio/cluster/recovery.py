@@ -17,14 +17,13 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from orderwire.aio.cluster.metadata import read_number
 from orderwire.aio.cluster.recovery_files import StoppedDirectory
+from orderwire.aio.cluster.zookeeper_acls import AclStore
 from orderwire.aio.cluster.zookeeper_deletion import BATCH_BYTES, descendants, in_batches
-from orderwire.aio.zookeeper.acls import AclStore
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import NoZnode, ZnodeExists
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE, ZnodeFolder
 from orderwire.aio.zookeeper.scope import SessionScope
 from orderwire.broker.coordination import layout
-from orderwire.broker.coordination.commands import Check, Create, Delete, Operation, Set, Znode
 from orderwire.broker.coordination.directory import DirectoryRecord, PartitionState
 from orderwire.broker.coordination.partition import seen
 from orderwire.broker.coordination.recovery import RecoveryRefused
@@ -34,6 +33,7 @@ from orderwire.broker.coordination.recovery_plan import (
     plan_recovery,
 )
 from orderwire.broker.security.acls import decode_rules
+from orderwire.kernel.znodes import Check, Create, Delete, Operation, Set, Znode
 
 _LOG = logging.getLogger(__name__)
 SESSION_WAIT_S = 45.0

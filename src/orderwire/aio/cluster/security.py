@@ -12,7 +12,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from orderwire.aio.zookeeper.acls import AclStore
+from orderwire.aio.cluster.zookeeper_acls import AclStore
 from orderwire.aio.zookeeper.errors import (
     NoZnode,
     RequestTooLarge,

@@ -14,8 +14,8 @@ from orderwire.aio.zookeeper.errors import (
     ZookeeperUnavailable,
 )
 from orderwire.aio.zookeeper.scope import SessionScope, Worker
-from orderwire.broker.coordination.commands import Operation
 from orderwire.broker.replication.effects import SetSync
+from orderwire.kernel.znodes import Operation
 
 BATCH_PARTITIONS_MAX = 64
 """Partitions per transaction. Each adds up to two writes and their leadership checks."""

@@ -22,7 +22,6 @@ from orderwire.aio.zookeeper.errors import (
     ZookeeperUnavailable,
 )
 from orderwire.aio.zookeeper.scope import SessionScope, Worker
-from orderwire.broker.coordination.commands import Operation, Znode
 from orderwire.broker.coordination.layout import PartitionPaths, SyncMark, decode_broker_id
 from orderwire.broker.coordination.partition import (
     Seen,
@@ -51,6 +50,7 @@ from orderwire.broker.replication.effects import (
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.znodes import Operation, Znode
 
 EFFECTS_MAX = 256
 """Limit on queued effects. Further ones are dropped, and the view is reported again."""

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from orderwire.aio.cluster.health import summary, unhealthy
 from orderwire.aio.cluster.status import ask_status
+from orderwire.aio.cluster.zookeeper_protection import replace_user
 from orderwire.aio.launch.host_exchange import (
     ENSEMBLE_DIRECTORY,
     EXCHANGE_OFFSET,
@@ -36,7 +37,6 @@ from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.ensemble import EnsembleMember
 from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
-from orderwire.aio.zookeeper.protection import replace_user
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.files import write_atomically
 

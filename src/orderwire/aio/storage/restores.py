@@ -14,10 +14,10 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire.aio.storage.identity import file_identity
 from orderwire.broker.log import Storage, StorageError
 from orderwire.broker.retention_clock import RetentionClock, Uptime
 from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.kernel.file_identity import file_identity
 from orderwire.kernel.parsing import UNREADABLE
 
 _LOG = logging.getLogger(__name__)

@@ -17,8 +17,8 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from orderwire.aio.net.fork import close_on_fork
-from orderwire.aio.storage.identity import file_identity
 from orderwire.kernel import LocalProtocolError
+from orderwire.kernel.file_identity import file_identity
 from orderwire.kernel.files import make_directories, write_atomically
 from orderwire.ordering.total.voting.service import Memory
 

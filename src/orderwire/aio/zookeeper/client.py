@@ -38,7 +38,9 @@ from orderwire.aio.zookeeper.errors import (
     ZookeeperUnavailable,
 )
 from orderwire.aio.zookeeper.kazoo import Failover, limit_requests, use_poll
-from orderwire.broker.coordination.commands import (
+from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
+from orderwire.kernel.extras import optional_imports
+from orderwire.kernel.znodes import (
     ANY_VERSION,
     Check,
     Create,
@@ -48,8 +50,6 @@ from orderwire.broker.coordination.commands import (
     Set,
     Znode,
 )
-from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
-from orderwire.kernel.extras import optional_imports
 
 with optional_imports():
     from kazoo import exceptions as kazoo_errors

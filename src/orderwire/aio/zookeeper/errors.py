@@ -1,7 +1,7 @@
 """The errors of ZooKeeper requests."""
 
-from orderwire.broker.coordination.commands import Failure, Operation
 from orderwire.kernel import OrderwireError
+from orderwire.kernel.znodes import Failure, Operation
 
 
 class ZookeeperUnavailable(ConnectionError):

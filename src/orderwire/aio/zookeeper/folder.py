@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from orderwire.aio.zookeeper.errors import NoZnode, ZnodeExists
 from orderwire.aio.zookeeper.scope import SessionScope, Worker
-from orderwire.broker.coordination.commands import ANY_VERSION, Znode
 from orderwire.kernel import LocalProtocolError
+from orderwire.kernel.znodes import ANY_VERSION, Znode
 
 NAME_CHARACTERS_MAX = 1_000
 READ_AT_ONCE = 256

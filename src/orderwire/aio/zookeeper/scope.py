@@ -18,9 +18,9 @@ from orderwire.aio.zookeeper.errors import (
     ZookeeperRefused,
     ZookeeperUnavailable,
 )
-from orderwire.broker.coordination.commands import Malformed
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.backoff import Backoff
+from orderwire.kernel.znodes import Malformed
 
 _LOG = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from orderwire.aio.net.certificates import Contents
 from orderwire.aio.net.deployment import LOOPBACK
 from orderwire.aio.net.forwarding import copy_stream
 from orderwire.aio.net.renewal import RenewingContext, TlsFiles, watch_peer
-from orderwire.broker.log import descriptors
+from orderwire.kernel import open_files
 from orderwire.kernel.extras import optional_imports
 
 with optional_imports():
@@ -63,7 +63,7 @@ class TlsProxy:
 
     def start(self, listener: socket.socket) -> None:
         """Listen on a bound socket, and take it over."""
-        descriptors.raise_limit()
+        open_files.raise_limit()
         listener.listen(_BACKLOG)
         loop = asyncio.SelectorEventLoop()
 

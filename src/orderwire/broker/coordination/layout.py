@@ -12,10 +12,10 @@ from typing import TypeVar
 
 import msgspec
 
-from orderwire.broker.coordination.commands import Malformed as Malformed
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.view import BrokerId, Loss, Move
 from orderwire.kernel import parsed
+from orderwire.kernel.znodes import Malformed as Malformed
 
 ROOT = "/orderwire"
 BROKERS = f"{ROOT}/brokers"

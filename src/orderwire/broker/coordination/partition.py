@@ -8,7 +8,6 @@ therefore form a consistent snapshot, unless `original` or the ISR has a later e
 
 import msgspec
 
-from orderwire.broker.coordination.commands import Check, Create, Delete, Operation, Set, Znode
 from orderwire.broker.coordination.layout import (
     NO_SYNC,
     IsrData,
@@ -26,6 +25,7 @@ from orderwire.broker.coordination.layout import (
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.effects import ChangeIsr, Lose, Replace, SetSync, Switch
 from orderwire.broker.replication.view import BrokerId, Loss, Move, PartitionView, with_loss
+from orderwire.kernel.znodes import Check, Create, Delete, Operation, Set, Znode
 
 
 class Seen(msgspec.Struct, frozen=True):

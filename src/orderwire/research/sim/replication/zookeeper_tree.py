@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from orderwire.broker.coordination.commands import (
+from orderwire.kernel.znodes import (
     ANY_VERSION,
     Check,
     Children,

@@ -12,7 +12,7 @@ ANY_VERSION = -1
 
 
 class Malformed(RemoteProtocolError):
-    """A znode has content that no correct broker writes. The message names it and the fault."""
+    """A znode has content that no correct client writes. The message names it and the fault."""
 
 
 class Create(msgspec.Struct, frozen=True):
