@@ -17,6 +17,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 from orderwire.pipeline.analysis.audit.replication_source import read_histories
 from orderwire.trace.errors import TraceError
+from orderwire.trace.kafka_batches import batches_of
 from orderwire.verify.replicated.history import by_partition, parts_from, write_history
 from orderwire.verify.replicated.invariants import (
     Acknowledged,
@@ -27,7 +28,6 @@ from orderwire.verify.replicated.invariants import (
     Held,
     Requested,
 )
-from orderwire.verify.replicated.kafka_batches import batches_of
 
 pytestmark = pytest.mark.network
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from orderwire.verify.replicated.invariants import Batch
-from orderwire.verify.replicated.kafka_batches import HEADER, batches_of, names_in, records_of
+from orderwire.trace.kafka_batches import HEADER, batches_of, names_in, records_of
+from orderwire.trace.replication_events import Batch
 from orderwire.verify.replicated.visibility import record_name
 
 _SEGMENT = re.compile(r"\d{20}\.log")

@@ -22,7 +22,7 @@ from orderwire.chaos.evidence import partition_folder, segments
 from orderwire.chaos.metadata_loss import back_up, recover_once_stopped, replace_data
 from orderwire.chaos.moves import Moves
 from orderwire.chaos.wires import ZOOKEEPER, Wires, wire
-from orderwire.verify.replicated.kafka_batches import batches_of
+from orderwire.trace.kafka_batches import batches_of
 
 SLOW_SYNC_US = 150_000
 """The delay that a slow disk adds to each fdatasync."""

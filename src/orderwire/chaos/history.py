@@ -18,8 +18,7 @@ import msgspec
 
 from orderwire.chaos.clients import NOT_TOLD, Moved, Sent
 from orderwire.chaos.evidence import Found, Note, find, notes_of, partition_folder
-from orderwire.verify.replicated.history import Parts
-from orderwire.verify.replicated.invariants import (
+from orderwire.trace.replication_events import (
     Acknowledged,
     Batch,
     Committed,
@@ -32,6 +31,7 @@ from orderwire.verify.replicated.invariants import (
     Requested,
     Settled,
 )
+from orderwire.verify.replicated.history import Parts
 from orderwire.verify.replicated.merge import Noted, merged
 
 COPY = "+"

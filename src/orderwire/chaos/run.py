@@ -59,9 +59,9 @@ from orderwire.chaos.workloads import (
 from orderwire.kernel import OrderwireError, stream
 from orderwire.pipeline.analysis.audit.replication_source import read_histories
 from orderwire.trace.errors import TraceError
+from orderwire.trace.replication_events import Committed, Event, Stored
 from orderwire.verify.replicated.history import Parts, by_partition, parts_from
-from orderwire.verify.replicated.invariants import Committed, Event
-from orderwire.verify.replicated.visibility import ALL_PARTITIONS, Stored, Visibility
+from orderwire.verify.replicated.visibility import ALL_PARTITIONS, Visibility
 
 TOPIC = "chaos"
 REPLICAS = 3

@@ -28,7 +28,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, Topi
 
 from orderwire.chaos.clients import CLIENT_SETTINGS
 from orderwire.kernel import stream
-from orderwire.verify.replicated.visibility import (
+from orderwire.trace.replication_events import (
     NO_OFFSET,
     OffsetFetched,
     OffsetStaged,
@@ -36,8 +36,8 @@ from orderwire.verify.replicated.visibility import (
     Read,
     TransactionStep,
     VisibilityEvent,
-    record_name,
 )
+from orderwire.verify.replicated.visibility import record_name
 
 COMPACTED = "chaos-compacted"
 TRANSACTIONAL = "chaos-transactional"

@@ -30,9 +30,9 @@ from orderwire.cli.audit.replication import audit_history, print_history
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.kernel import OrderwireError
+from orderwire.trace.replication_events import Event
 from orderwire.verify.replicated.audit import HistoryReport, audit_table
 from orderwire.verify.replicated.history import Key, table_of, write_history
-from orderwire.verify.replicated.invariants import Event
 from orderwire.verify.verdict import Verdict
 
 HISTORY = "history.parquet"

@@ -10,6 +10,7 @@ from orderwire.chaos.clients import Moved, Sent
 from orderwire.chaos.evidence import find, partition_folder
 from orderwire.chaos.history import Life, histories
 from orderwire.chaos.status import is_healthy, is_quiescent
+from orderwire.trace.kafka_batches import batches_of
 from orderwire.verify.replicated.history import Parts
 from orderwire.verify.replicated.invariants import (
     Committed,
@@ -19,7 +20,6 @@ from orderwire.verify.replicated.invariants import (
     by_invariant,
     judge,
 )
-from orderwire.verify.replicated.kafka_batches import batches_of
 from orderwire.verify.replicated.merge import Noted
 
 TOPIC_ID = "00" * 16

@@ -18,7 +18,7 @@ from orderwire.chaos.disks.checker import NO_OFFSET, Observed, ObservedGroup, ch
 from orderwire.chaos.disks.clients import Clients
 from orderwire.chaos.evidence import lost_offsets
 from orderwire.chaos.status import ClusterStatus
-from orderwire.verify.replicated.kafka_batches import HEADER
+from orderwire.trace.kafka_batches import HEADER
 
 RECORDS = [(offset, b"v%d" % offset) for offset in range(10)]
 SERVED = RECORDS[:3] + RECORDS[5:]

@@ -25,7 +25,7 @@ from orderwire.broker.partitions import Partition
 from orderwire.broker.replication import effects
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import walk
-from orderwire.verify.replicated.invariants import Elected, LogStart, Lost, Missing, Republished
+from orderwire.trace.replication_events import Elected, LogStart, Lost, Missing, Republished
 
 _LOG = logging.getLogger(__name__)
 SPOOL = "history"

@@ -15,10 +15,10 @@ from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-def
 
 from orderwire.aio.server.history_spool import Advanced, Row
 from orderwire.trace.errors import TraceError
+from orderwire.trace.kafka_batches import batches_of
 from orderwire.trace.publish import TopicSink
-from orderwire.verify.replicated.history import noted_batches
-from orderwire.verify.replicated.invariants import Committed, Event
-from orderwire.verify.replicated.kafka_batches import batches_of
+from orderwire.trace.replication_events import Committed, Event
+from orderwire.trace.replication_rows import noted_batches
 
 _LOG = logging.getLogger(__name__)
 _POLL_S = 0.02

@@ -14,7 +14,7 @@ import msgspec
 
 from orderwire.kernel.files import write_atomically
 from orderwire.kernel.parsing import UNREADABLE
-from orderwire.verify.replicated.invariants import Elected, LogStart, Lost, Missing, Republished
+from orderwire.trace.replication_events import Elected, LogStart, Lost, Missing, Republished
 
 _LENGTH_BYTES = 4
 

@@ -8,7 +8,7 @@ from random import Random
 from typing import Literal, NamedTuple
 
 from orderwire.chaos.evidence import segments
-from orderwire.verify.replicated.kafka_batches import HEADER, batches_of
+from orderwire.trace.kafka_batches import HEADER, batches_of
 
 Kind = Literal["corrupt", "shorten"]
 Scope = Literal["one", "apart", "same"]

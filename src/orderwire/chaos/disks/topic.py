@@ -14,7 +14,7 @@ from orderwire.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX, Deployme
 from orderwire.chaos.disks.transactions import Transactions
 from orderwire.chaos.evidence import segments
 from orderwire.chaos.status import ChaosFailed
-from orderwire.verify.replicated.kafka_batches import records_of
+from orderwire.trace.kafka_batches import records_of
 
 RECORDS = 20
 SMALL_SEGMENT_BYTES = 16_384

@@ -6,24 +6,25 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 import pyarrow as pa
 
-from orderwire.trace.replication_schema import PARTITION_COLUMNS
-from orderwire.verify.replicated import visibility
-from orderwire.verify.replicated.history import Key, events_from, histories_from
-from orderwire.verify.replicated.invariants import (
+from orderwire.trace.replication_events import (
     Acknowledged,
     Committed,
     Delivered,
     Elected,
     Event,
     Held,
-    Judge,
     Missing,
     OnDisk,
     Requested,
     RoundEnd,
     Settled,
     TookLower,
+    VisibilityEvent,
 )
+from orderwire.trace.replication_schema import PARTITION_COLUMNS
+from orderwire.verify.replicated import visibility
+from orderwire.verify.replicated.history import Key, events_from, histories_from
+from orderwire.verify.replicated.invariants import Judge
 from orderwire.verify.report import EXAMPLES_MAX, NOTHING_TO_CHECK, worst
 from orderwire.verify.report import judge as verdict_of
 from orderwire.verify.verdict import Verdict
@@ -122,9 +123,7 @@ def judge_partition(key: Key, events: Iterable[Event]) -> list[PartitionFindings
 def _check_visibility(key: Key, events: list[Event]) -> list[PartitionFindings]:
     """Check I11 to I14. If events are missing, the history proves no violation either."""
     holes = [event.what for event in events if isinstance(event, Missing)]
-    found = visibility.Visibility(
-        event for event in events if isinstance(event, visibility.VisibilityEvent)
-    )
+    found = visibility.Visibility(event for event in events if isinstance(event, VisibilityEvent))
     return [
         PartitionFindings(
             *key,

@@ -13,7 +13,7 @@ from itertools import pairwise
 
 import msgspec
 
-from orderwire.verify.replicated.invariants import (
+from orderwire.trace.replication_events import (
     Acknowledged,
     Batch,
     Committed,

@@ -9,82 +9,26 @@ retention must not delete anything.
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
-from typing import Literal, TypeAlias
 
-import msgspec
+from orderwire.trace.replication_events import (
+    NO_OFFSET,
+    OffsetFetched,
+    OffsetStaged,
+    Produced,
+    Read,
+    Stored,
+    TransactionStep,
+    VisibilityEvent,
+)
 
 ALL_PARTITIONS = -1
 """The partition number under which such a history is stored."""
-NO_OFFSET = -1
 TITLES: Mapping[str, str] = {
     "I11": "isolation: read_committed returns nothing of an aborted or open transaction",
     "I12": "atomicity: a transaction's records and offsets are all visible, once, or none is",
     "I13": "compaction keeps each key's last value at its offset",
     "I14": "deleted keys do not return",
 }
-
-
-class Produced(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """A producer sends a record with acks=all."""
-
-    partition: str
-    message: str
-    key: str = ""
-    tombstone: bool = False
-    transaction: str = ""
-    offset: int = NO_OFFSET
-    """From the acknowledgement, if one arrived later."""
-
-
-class OffsetStaged(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """The broker accepted a group's offset into a transaction. Offsets are unique in a group."""
-
-    transaction: str
-    group: str
-    offset: int
-
-
-class TransactionStep(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """A commit is requested or confirmed, or the transaction ends without a commit request.
-
-    A transaction that stays `committing` has an unknown outcome.
-    """
-
-    transaction: str
-    step: Literal["committing", "committed", "aborted"]
-
-
-class OffsetFetched(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """A group's stable offset, requested after every earlier `OffsetStaged` of the group."""
-
-    group: str
-    offset: int
-
-
-class Read(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """A read_committed consumer moved from `start` to `end`."""
-
-    reader: str
-    partition: str
-    start: int
-    end: int
-    records: tuple[tuple[int, str], ...]
-    final: bool = False
-    """Whether this is the whole partition, after the last write and with no transaction open."""
-
-
-class Stored(msgspec.Struct, frozen=True, tag=True, gc=False):
-    """The records below `end` in one replica's files at one moment, including aborted ones."""
-
-    broker: int
-    partition: str
-    end: int
-    records: tuple[tuple[int, str], ...]
-
-
-VisibilityEvent: TypeAlias = (
-    Produced | OffsetStaged | TransactionStep | OffsetFetched | Read | Stored
-)
 
 
 def record_name(key: bytes | None, value: bytes | None, headers: Iterable[bytes]) -> str:

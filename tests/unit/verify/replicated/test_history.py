@@ -7,6 +7,7 @@ import pyarrow.parquet as pq
 import pytest
 from broker_harness.replication_histories import broken, history
 
+from orderwire.trace import replication_rows
 from orderwire.trace.errors import TraceError, TraceVersionError
 from orderwire.trace.replication_schema import HISTORY_KEY, history_schema
 from orderwire.verify.replicated import history as written
@@ -33,7 +34,7 @@ def test_every_event_round_trips(seed: int, monkeypatch: pytest.MonkeyPatch) -> 
     draw = Random(seed)
     events = [*history(draw), Republished(3), TookLower(1, 2, 3), Held(0, False, None, ())]
     for most in (1, 3, 4_096):
-        monkeypatch.setattr(written, "PART_ITEMS_MAX", most)
+        monkeypatch.setattr(replication_rows, "PART_ITEMS_MAX", most)
         table = written.table_of({KEY: events})
         order = list(range(table.num_rows))
         draw.shuffle(order)

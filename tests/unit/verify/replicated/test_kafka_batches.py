@@ -4,8 +4,8 @@ import pytest
 
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.records import Record, build_batch
-from orderwire.verify.replicated import kafka_batches
-from orderwire.verify.replicated.kafka_batches import HEADER, batches_of
+from orderwire.trace import kafka_batches
+from orderwire.trace.kafka_batches import HEADER, batches_of
 
 NAMES = tuple(f"c.{number}" for number in range(2_000))
 

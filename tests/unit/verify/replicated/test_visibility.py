@@ -7,10 +7,10 @@ from broker_harness.visibility_histories import BROKEN, history, records
 
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.trace.kafka_batches import records_of
 from orderwire.verify.replicated.audit import audit_table
 from orderwire.verify.replicated.history import histories_from, read_history_file, table_of
 from orderwire.verify.replicated.invariants import Missing
-from orderwire.verify.replicated.kafka_batches import records_of
 from orderwire.verify.replicated.visibility import (
     ALL_PARTITIONS,
     TITLES,

@@ -19,7 +19,7 @@ from orderwire.research.sim.replication.broker import Broker, plain
 from orderwire.research.sim.replication.clients import WorldSettings
 from orderwire.research.sim.replication.disk import batches_of, main_log
 from orderwire.research.sim.replication.zookeeper import PartitionZnodes, Session
-from orderwire.verify.replicated import invariants as told
+from orderwire.trace import replication_events as told
 
 Step: TypeAlias = tuple[str, int, int]
 """(kind, broker or client, peer or other argument). `take` calls the method `_<kind>`."""

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from orderwire.broker.log.faulty import FaultyStorage
-from orderwire.verify.replicated import kafka_batches
-from orderwire.verify.replicated.invariants import Batch
+from orderwire.trace import kafka_batches
+from orderwire.trace.replication_events import Batch
 
 _SEGMENT = re.compile(r"\d{20}\.log")
 

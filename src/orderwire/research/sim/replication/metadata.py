@@ -12,7 +12,7 @@ from orderwire.broker.coordination.recovery import rebuild_partition, summarize_
 from orderwire.broker.replication.view import PartitionView
 from orderwire.research.sim.replication.world import ReplicationWorld
 from orderwire.research.sim.replication.zookeeper import PartitionZnodes
-from orderwire.verify.replicated.invariants import Event, RoundEnd
+from orderwire.trace.replication_events import Event, RoundEnd
 
 _CLUSTER_ID = "simulated"
 

@@ -27,7 +27,7 @@ from orderwire.research.sim.replication.broker import plain
 from orderwire.research.sim.replication.cluster import NOON, MakeReplica
 from orderwire.research.sim.replication.disk import main_log, messages_on
 from orderwire.research.sim.replication.fingerprint import TIMES_NS, Reader, fingerprint
-from orderwire.verify.replicated.invariants import Batch
+from orderwire.trace.replication_events import Batch
 
 
 class Forgetful(Random):

@@ -30,7 +30,8 @@ from orderwire.research.sim.replication.moments import (
     work_at,
 )
 from orderwire.research.sim.replication.world import ReplicationWorld
-from orderwire.verify.replicated.invariants import Breach, Delivered, Event, Judge
+from orderwire.trace.replication_events import Delivered, Event
+from orderwire.verify.replicated.invariants import Breach, Judge
 
 SCRUB_NS = (5 * NS_PER_MS, 60 * NS_PER_MS)
 """Minimum and maximum time from a bit flip to the scrub that detects it."""

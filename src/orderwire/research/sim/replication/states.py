@@ -19,7 +19,7 @@ from orderwire.research.sim.replication.cluster import MakeReplica, Step
 from orderwire.research.sim.replication.fingerprint import Reader, fingerprint
 from orderwire.research.sim.replication.remembered import Book, Facts, Process
 from orderwire.research.sim.replication.world import ReplicationWorld
-from orderwire.verify.replicated import invariants as told
+from orderwire.trace import replication_events as told
 from orderwire.verify.replicated.invariants import Breach, Judge
 
 Frozen: TypeAlias = tuple[Any, ...]

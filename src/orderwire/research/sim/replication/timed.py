@@ -36,7 +36,7 @@ from orderwire.research.sim.replication.costs import (
     make_replica,
 )
 from orderwire.research.sim.replication.world import ReplicationWorld
-from orderwire.verify.replicated.invariants import Event
+from orderwire.trace.replication_events import Event
 
 CLIENT, RELAY, COPY, CONTROL = "client", "relay", "copy", "control"
 """Categories of CPU time: client traffic, relayed requests, replication and coordination."""

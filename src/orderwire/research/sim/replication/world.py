@@ -25,7 +25,7 @@ from orderwire.research.sim.replication.clients import Consumer, Producer, World
 from orderwire.research.sim.replication.cluster import READ_BYTES, MakeReplica
 from orderwire.research.sim.replication.disk import batches_of, before_gap, main_log, messages_on
 from orderwire.research.sim.replication.flips import DamagedCluster
-from orderwire.verify.replicated import invariants as told
+from orderwire.trace import replication_events as told
 
 
 class ReplicationWorld(DamagedCluster):

@@ -1,4 +1,4 @@
-"""Parses Kafka record batches for the replication checker, independently of the broker's code.
+"""Parses Kafka record batches for replication histories, independently of the broker's code.
 
 A message's name is the text between < and > in its record. Compressed records are decompressed
 first. If that fails or exceeds the size limit, the batch yields no names.
@@ -12,7 +12,7 @@ from struct import Struct
 import cramjam
 from crc32c import crc32c
 
-from orderwire.verify.replicated.invariants import Batch
+from orderwire.trace.replication_events import Batch
 
 HEADER = Struct(">qiibIhiqqqhii")
 UNPACKED_BYTES_MAX = 128 << 20
