@@ -39,9 +39,9 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.net.clock import GroupClock
 from orderwire.persistence.records import HEADER, decode_header
 from orderwire.persistence.status.fold import StatusFold, TopicStatus
+from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.records import Heartbeat, decode_status, encode_status
 from orderwire.persistence.status.topics import status_topic
-from orderwire.pipeline.log.status_follower import StatusFollower
 from orderwire.recorder.spool import watch
 from orderwire.recorder.status import reporter
 

@@ -15,15 +15,14 @@ import msgspec
 from orderwire.fleet.access import REQUEST_SECONDS, Access, FleetError, Servers, append_record
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
+from orderwire.persistence.names import spellings
 from orderwire.persistence.requests import Request, requests_topic
 from orderwire.persistence.rights import read_remedy
 from orderwire.persistence.status.clock import BrokerClock
+from orderwire.persistence.status.follower import StatusFollower
+from orderwire.persistence.status.gaps import Gap, window_losses
 from orderwire.persistence.status.runs import Run, Source
 from orderwire.persistence.status.topics import source_of, status_topic
-from orderwire.pipeline.account.filters import spellings
-from orderwire.pipeline.account.kept import window_losses
-from orderwire.pipeline.account.report import Gap
-from orderwire.pipeline.log.status_follower import StatusFollower
 
 NAMES_SHOWN = 10
 """How many robots or topics an error lists."""

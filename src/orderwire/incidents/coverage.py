@@ -6,7 +6,8 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from orderwire.kernel.names import overlap
-from orderwire.pipeline.account.report import AFTER_ACCOUNT, Coverage, Gap, GapReport, unknown
+from orderwire.persistence.status.gaps import Gap
+from orderwire.pipeline.account.report import AFTER_ACCOUNT, Coverage, GapReport, unknown
 
 BEFORE, AFTER = "before_account", AFTER_ACCOUNT
 

@@ -18,13 +18,14 @@ from orderwire.incidents.topics import Selection
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.participant.samples import Sample
 from orderwire.persistence.schemas import SCHEMAS_TOPIC, LogSchemas
+from orderwire.persistence.status.follower import StatusFollower
+from orderwire.persistence.status.gaps import Gap
 from orderwire.persistence.status.runs import Run, Source
-from orderwire.pipeline.account.report import Gap, unknown
+from orderwire.pipeline.account.report import unknown
 from orderwire.pipeline.errors import BrokerUnavailableError, PipelineError, UnknownTopicError
 from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
 from orderwire.pipeline.log.names import Catalog
 from orderwire.pipeline.log.offsets import refuse_unanswered
-from orderwire.pipeline.log.status_follower import StatusFollower
 
 END_WAIT_S = 60
 """A window that ends within this time is awaited. Of a later one, the rest is a gap."""

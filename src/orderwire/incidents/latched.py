@@ -29,9 +29,9 @@ from orderwire.kernel.intervals import Interval, union
 from orderwire.persistence.bridged import latched_writer, records_retained
 from orderwire.persistence.names import parse_shared, split_key
 from orderwire.persistence.records import PARTITION, RecordHeader
+from orderwire.persistence.status.gaps import Gap
 from orderwire.persistence.status.records import StreamStatus
 from orderwire.persistence.status.runs import Run, Source
-from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.log.kafka_client import KafkaClient, Polled
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, TopicPartition
 

@@ -13,7 +13,8 @@ import re
 from collections.abc import Container
 
 from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.names import NAME_BYTES_MAX, is_name
+from orderwire.kernel.names import EMPTY, NAME_BYTES_MAX, escape, is_name
+from orderwire.kernel.names import topic_name as bridged_name
 
 ALIASES_TOPIC = "_orderwire_aliases"
 """Lists the mappings that `topic_name` cannot reverse. Key: topic name; value: Kafka topic."""
@@ -24,6 +25,7 @@ GROUPS_PREFIX = "_orderwire_group_"
 
 _LENGTH_MAX = 249
 _ESCAPED = re.compile(rb"[^A-Za-z0-9/-]|(?<![A-Za-z0-9])-|-(?![A-Za-z0-9])")
+_WILDCARDS = {"+": "*", "#": "**", "*": "*", "**": "**"}
 
 
 def kafka_name(topic: str) -> str:
@@ -51,6 +53,18 @@ def topic_name(kafka_topic: str) -> str | None:
     raw = re.sub(rb"--([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), escaped)
     topic = raw.decode(errors="replace")
     return topic if kafka_name(topic) == kafka_topic else None
+
+
+def spellings(pattern: str) -> set[str]:
+    """Return the Orderwire spellings of a name or pattern in Kafka, Orderwire, MQTT or ROS 2."""
+    levels = [_WILDCARDS.get(level) or escape(level) or EMPTY for level in pattern.split("/")]
+    if pattern.startswith("/"):
+        return {"/".join(levels), "/".join(levels[1:])}
+    if not _WILDCARDS.keys().isdisjoint(pattern.split("/")):
+        return {"/".join(levels)}
+    if is_name(pattern):
+        return {pattern, topic_name(pattern) or pattern}
+    return {"/".join(levels), bridged_name(pattern)}
 
 
 def shared_name(pattern: str, kafka_topic: str, schema_name: str | None) -> str:

@@ -21,8 +21,9 @@ from typing import TYPE_CHECKING, Any
 from orderwire.kernel.extras import optional_imports
 
 if TYPE_CHECKING:
+    from orderwire.persistence.status.gaps import Gap
     from orderwire.pipeline.account.lakes import find_gaps
-    from orderwire.pipeline.account.report import Assumption, Coverage, Gap, GapReport
+    from orderwire.pipeline.account.report import Assumption, Coverage, GapReport
     from orderwire.pipeline.analysis.audit.follow import FollowedAudit, RunUpdate, follow_audit
     from orderwire.pipeline.erasure.erase import erase_readings
     from orderwire.pipeline.errors import (

@@ -16,8 +16,8 @@ from polling import DEADLINE_S, Poller
 
 from orderwire.aio.storage.restores import read_uptime
 from orderwire.cli.main import main
+from orderwire.persistence.status.follower import StatusFollower
 from orderwire.pipeline.log.kafka_client import CLIENTS
-from orderwire.pipeline.log.status_follower import StatusFollower
 from year_harness.clock import DAY_S
 
 until = Poller(interval_s=0.02).blocking

@@ -6,9 +6,9 @@ from web_harness.fleet import status_records
 
 from orderwire.persistence.requests import Request
 from orderwire.persistence.status.fold import StatusFold
+from orderwire.persistence.status.gaps import window_losses
 from orderwire.persistence.status.records import RingStatus, encode_status
 from orderwire.persistence.status.topics import status_topic
-from orderwire.pipeline.account.kept import window_losses
 
 NOW_S = 1_800_000_000
 RING = RingStatus(("r1/camera",), size_bytes=0, bytes_max=1 << 20)

@@ -18,7 +18,7 @@ from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, escape_controls, progress
 from orderwire.incidents.coverage import beyond_account
 from orderwire.kernel import OrderwireError
-from orderwire.pipeline.account.report import Gap
+from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.report.causes import causes_page
 

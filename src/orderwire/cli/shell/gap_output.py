@@ -6,7 +6,7 @@ from typing import Any
 
 from orderwire.cli.options.times import time_text
 from orderwire.cli.shell.output import escape_controls
-from orderwire.pipeline.account.report import Explanation, Gap
+from orderwire.persistence.status.gaps import Explanation, Gap
 from orderwire.pipeline.account.startups import summed, with_summed_startups
 
 LINES_MAX = 200

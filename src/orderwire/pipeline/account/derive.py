@@ -6,12 +6,12 @@ from dataclasses import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
+from orderwire.persistence.status.gaps import Gap, kept_patterns
 from orderwire.persistence.status.runs import Source
 from orderwire.pipeline.account.amendments.backfills import with_backfills
 from orderwire.pipeline.account.evidence import Evidence, announced_streams
-from orderwire.pipeline.account.kept import kept_patterns
 from orderwire.pipeline.account.publishers import refined
-from orderwire.pipeline.account.report import Assumption, Coverage, Gap, GapReport
+from orderwire.pipeline.account.report import Assumption, Coverage, GapReport
 from orderwire.pipeline.account.sources import SourceAccount
 from orderwire.pipeline.account.topics import Ingested, TopicAccount
 from orderwire.pipeline.sequences.spans import NO_TIME, Numbers, Series, Span, has_expired, joined

@@ -10,9 +10,9 @@ import msgspec
 
 from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.names import parse_shared
+from orderwire.persistence.status.gaps import Gap, State
 from orderwire.persistence.status.records import Drop, StreamStatus
 from orderwire.persistence.status.runs import Source
-from orderwire.pipeline.account.report import Gap, State
 from orderwire.pipeline.sequences.spans import Numbers, Series, Span
 
 

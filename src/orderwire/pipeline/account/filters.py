@@ -6,12 +6,10 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from orderwire.kernel.names import EMPTY, escape, is_name, overlap
-from orderwire.kernel.names import topic_name as bridged_name
-from orderwire.persistence.names import topic_name
-from orderwire.pipeline.account.report import Gap, GapReport, Scope
-
-_WILDCARDS = {"+": "*", "#": "**", "*": "*", "**": "**"}
+from orderwire.kernel.names import EMPTY, overlap
+from orderwire.persistence.names import spellings, topic_name
+from orderwire.persistence.status.gaps import Gap, Scope
+from orderwire.pipeline.account.report import GapReport
 
 
 def select(
@@ -79,15 +77,3 @@ def select(
         if each.overlaps(start_ns, end_ns)
     )
     return replace(report, gaps=tuple(gaps), coverage=tuple(coverage), assumptions=assumptions)
-
-
-def spellings(pattern: str) -> set[str]:
-    """Return the Orderwire spellings of a name or pattern in Kafka, Orderwire, MQTT or ROS 2."""
-    levels = [_WILDCARDS.get(level) or escape(level) or EMPTY for level in pattern.split("/")]
-    if pattern.startswith("/"):
-        return {"/".join(levels), "/".join(levels[1:])}
-    if not _WILDCARDS.keys().isdisjoint(pattern.split("/")):
-        return {"/".join(levels)}
-    if is_name(pattern):
-        return {pattern, topic_name(pattern) or pattern}
-    return {"/".join(levels), bridged_name(pattern)}

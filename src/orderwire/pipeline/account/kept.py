@@ -3,25 +3,15 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
-from msgspec.structs import replace
-
 from orderwire.kernel.intervals import Interval, difference
 from orderwire.kernel.names import overlap
-from orderwire.persistence.requests import Request
 from orderwire.persistence.status.records import (
     ENDED_STREAMS_MAX,
     OVERWRITTEN,
-    TRIGGER_STORM,
     KeptInterval,
 )
 from orderwire.persistence.status.runs import Run, Source
 from orderwire.pipeline.account.evidence import shown_topic
-from orderwire.pipeline.account.report import Gap
-
-
-def kept_patterns(source: Source) -> set[str]:
-    """Return the patterns of `--keep` in any run of a source."""
-    return {pattern for run in source.runs if run.ring for pattern in run.ring.patterns}
 
 
 def unrequested(source: Source) -> Iterator[KeptInterval]:
@@ -87,42 +77,3 @@ def _uploads_all(run: Run, topic: str) -> bool:
     if run.ring is not None and any(overlap(each, topic) for each in run.ring.patterns):
         return False
     return any(overlap(each, topic) for each in run.identity.patterns)
-
-
-def window_losses(source: Source, request: Request) -> list[Gap]:
-    """Return the drops and downtimes that may concern a requested window."""
-    kept = kept_patterns(source)
-    gaps = []
-    for run in source.runs:
-        windows = {each.id for each in run.streams() if each.is_window}
-        for drop in run.drops() if run.ring else ():
-            if drop.reason != TRIGGER_STORM and (not drop.stream or drop.stream in windows):
-                gap = Gap(
-                    source=source.name,
-                    topic=drop.topic or "**",
-                    start_ns=drop.start_ns,
-                    end_ns=drop.end_ns,
-                    state="unknown" if drop.count is None else "lost",
-                    count=drop.count,
-                    reason=drop.reason,
-                    is_lower_bound=drop.count is not None and drop.is_lower_bound,
-                )
-                gaps.append(replace(gap, state="startup") if drop.is_startup else gap)
-    for run, start_ns, end_ns, reason, excuse in source.uncovered():
-        if run.ring and end_ns is not None and not excuse:
-            gap = Gap(
-                source=source.name,
-                topic="**",
-                start_ns=start_ns,
-                end_ns=end_ns,
-                state="unknown",
-                count=None,
-                reason=reason,
-            )
-            gaps.append(gap)
-    return [
-        gap
-        for gap in gaps
-        if gap.overlaps(request.start_ns, request.end_ns)
-        and any(overlap(pattern, gap.topic) for pattern in request.topics or kept)
-    ]

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.names import kafka_name
+from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account import horizon
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.contents import Contents
@@ -16,7 +17,7 @@ from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.missing_status import unlisted_streams, unread_sources
 from orderwire.pipeline.account.readings import STOPPED, Reading, Readings, status_folder
-from orderwire.pipeline.account.report import ANY_SOURCE, Coverage, Gap, GapReport, unknown
+from orderwire.pipeline.account.report import ANY_SOURCE, Coverage, GapReport, unknown
 from orderwire.pipeline.account.subsets import restricted
 from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.account.unchecked import unchecked_reports

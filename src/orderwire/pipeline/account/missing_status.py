@@ -8,8 +8,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account.evidence import Evidence, announced_streams, shown_topic
-from orderwire.pipeline.account.report import Coverage, Gap, unknown
+from orderwire.pipeline.account.report import Coverage, unknown
 from orderwire.pipeline.sequences.spans import NO_TIME, Span
 
 STATUS_MISSING = "status_missing"

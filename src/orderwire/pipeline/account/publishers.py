@@ -11,8 +11,8 @@ from math import inf
 from msgspec.structs import replace
 
 from orderwire.kernel.names import overlap
+from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account.evidence import Hole
-from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.sequences.spans import Span, joined, without
 

@@ -1,23 +1,10 @@
 """The gaps and totals of a lake or a log. Times are record times, in nanoseconds since 1970."""
 
-from math import inf
-from typing import Literal
-
 import msgspec
 
-from orderwire.kernel.names import includes, overlap
+from orderwire.persistence.status.gaps import Explanation as Explanation  # for old pickles
+from orderwire.persistence.status.gaps import Gap, Scope, State
 
-State = Literal[
-    "lost",
-    "dead_letter",
-    "pending",
-    "unknown",
-    "stopped",
-    "duplicate",
-    "kept",
-    "overwritten",
-    "startup",
-]
 INTENDED: tuple[State, ...] = "stopped", "kept", "overwritten"
 """The states in which nothing was meant to reach the lake."""
 AFTER_ACCOUNT = "after_account"
@@ -26,75 +13,6 @@ NO_ACCOUNT = "no_account"
 """The reason for a table or a selection that was not checked."""
 ANY_SOURCE = ""
 """The source of a gap that may concern any source of its topic."""
-_FAILURES = "lost", "unknown", "duplicate"
-
-
-class Explanation(msgspec.Struct, frozen=True, kw_only=True):
-    """An operator's reason for the gaps within an interval, from `orderwire lake explain`."""
-
-    id: str
-    source: str
-    """`*` and `?` are wildcards."""
-    start_ns: int
-    end_ns: int
-    reason: str
-    entered_ns: int
-
-
-class Scope(msgspec.Struct, frozen=True):
-    """The part of a shared Kafka topic that a table takes, as Orderwire names and patterns."""
-
-    selected: tuple[str, ...] = ("**",)
-    excluded: tuple[str, ...] = ()
-
-    def may_have(self, pattern: str) -> bool:
-        """Return whether a topic, or one of a pattern's topics, may belong to this scope."""
-        is_selected = any(overlap(each, pattern) for each in self.selected)
-        return is_selected and not any(includes(each, pattern) for each in self.excluded)
-
-
-class Gap(msgspec.Struct, frozen=True, kw_only=True):
-    """Samples without a row, or with several. Their times lie from `start_ns` to `end_ns`."""
-
-    source: str
-    """A bridge's or participant's name. Empty if the gap may concern any source of the topic."""
-    topic: str
-    """A topic, or the pattern of a shared Kafka topic."""
-    start_ns: int | None
-    """None if nothing shows when the gap began."""
-    end_ns: int | None
-    """None if the gap has not ended."""
-    state: State
-    count: int | None
-    """None if the state is `unknown` or `INTENDED`, and for uncounted duplicates and start-ups."""
-    reason: str | None = None
-    table: str = ""
-    """The table that lacks the samples. Empty for the tables of a fleet."""
-    is_lower_bound: bool = False
-    """Whether more than `count` may be missing."""
-    backfilled: tuple[str, ...] = ()
-    """The topics of its pattern that bags have supplied, so that it no longer concerns them."""
-    explanation: Explanation | None = None
-    scope: Scope | None = None
-    """If it concerns only some topics of its pattern: their `selected` and `excluded` patterns."""
-
-    @property
-    def is_failure(self) -> bool:
-        """Whether the gap is `lost`, `unknown` or `duplicate`, and has no explanation."""
-        return self.state in _FAILURES and self.explanation is None
-
-    @property
-    def bounds(self) -> tuple[float, float]:
-        """The start and the end, with infinity for an open one."""
-        return (
-            -inf if self.start_ns is None else self.start_ns,
-            inf if self.end_ns is None else self.end_ns,
-        )
-
-    def overlaps(self, start_ns: int | None, end_ns: int | None) -> bool:
-        """Return whether the gap overlaps this interval, whose ends may be open."""
-        start, end = self.bounds
-        return (start_ns is None or start_ns <= end) and (end_ns is None or start <= end_ns)
 
 
 def unknown(source: str, topic: str, start_ns: int | None, end_ns: int | None, reason: str) -> Gap:

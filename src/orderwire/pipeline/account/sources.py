@@ -8,11 +8,12 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.names import overlap
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.status.assumptions import TRUSTED_SESSION, describe
+from orderwire.persistence.status.gaps import Gap
 from orderwire.persistence.status.records import Drop
 from orderwire.persistence.status.runs import Run, Source, Uncovered
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
 from orderwire.pipeline.account.kept import unrequested
-from orderwire.pipeline.account.report import AFTER_ACCOUNT, Assumption, Gap
+from orderwire.pipeline.account.report import AFTER_ACCOUNT, Assumption
 from orderwire.pipeline.account.topics import Ingested
 from orderwire.pipeline.sequences.spans import has_expired
 

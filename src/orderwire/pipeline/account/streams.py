@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.status.gaps import State
 from orderwire.pipeline.account.evidence import Announced, Hole, TopicLog, shown_topic
-from orderwire.pipeline.account.report import State
 from orderwire.pipeline.sequences.spans import (
     NO_TIME,
     Kind,

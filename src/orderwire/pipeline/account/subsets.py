@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import includes, overlap
-from orderwire.persistence.names import kafka_name
+from orderwire.persistence.names import kafka_name, spellings
+from orderwire.persistence.status.gaps import Gap, Scope
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
-from orderwire.pipeline.account.filters import spellings
-from orderwire.pipeline.account.report import Coverage, Gap, GapReport, Scope, unknown
+from orderwire.pipeline.account.report import Coverage, GapReport, unknown
 from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.log.exclusion import WHOLE, Subset, is_expression
 from orderwire.pipeline.sequences.spans import has_expired

@@ -4,8 +4,9 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
+from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account.holdings import Holdings
-from orderwire.pipeline.account.report import ANY_SOURCE, NO_ACCOUNT, Gap, GapReport, unknown
+from orderwire.pipeline.account.report import ANY_SOURCE, NO_ACCOUNT, GapReport, unknown
 from orderwire.pipeline.decoding.kinds import FILE_COLUMNS
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.journal import fleet_layout

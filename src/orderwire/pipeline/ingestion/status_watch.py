@@ -20,6 +20,7 @@ from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.enrolled import owner_of, samples_topic
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.status.clock import BrokerClock
+from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.records import StreamStatus
 from orderwire.persistence.status.retired import RETIRED_TOPIC
 from orderwire.persistence.status.runs import Run
@@ -48,7 +49,6 @@ from orderwire.pipeline.log import names
 from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient, access_error
 from orderwire.pipeline.log.offsets import TopicPartition
-from orderwire.pipeline.log.status_follower import StatusFollower
 from orderwire.pipeline.sequences.spans import Series
 from orderwire.pipeline.spark.failures import FAILURES, cause_of
 

@@ -12,7 +12,7 @@ from confluent_kafka import KafkaException
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.rights import read_remedy
 from orderwire.persistence.status.clock import BrokerClock
-from orderwire.pipeline.log.status_follower import StatusFollower
+from orderwire.persistence.status.follower import StatusFollower
 from orderwire.web.admin import Requests, kafka_admin
 from orderwire.web.client import REQUEST_S, Brokers, Client
 from orderwire.web.cluster import WARNINGS_MAX

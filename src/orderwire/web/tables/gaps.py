@@ -9,10 +9,11 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.intervals import Interval, union
 from orderwire.kernel.names import decode, topic_name
+from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import combined, ingests_of, table_report
-from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.account.report import GapReport
 from orderwire.pipeline.account.startups import with_summed_startups
 from orderwire.pipeline.account.unchecked import fleet_tables
 from orderwire.pipeline.errors import PipelineError

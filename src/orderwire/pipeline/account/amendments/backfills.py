@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
+from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account.evidence import Backfill, BridgedBackfill, Evidence
-from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.account.topics import Ingested
 
 

@@ -8,8 +8,9 @@ from math import inf
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.status.gaps import Explanation
 from orderwire.pipeline.account.amendments.entries import Entries
-from orderwire.pipeline.account.report import Explanation, GapReport
+from orderwire.pipeline.account.report import GapReport
 
 EXPLANATIONS = Entries("_explanations", Explanation)
 _ROUNDING_NS = NS_PER_MS

@@ -12,9 +12,10 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from orderwire.kernel import NS_PER_S
+from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
-from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.account.report import GapReport
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.queries.causality.findings import (

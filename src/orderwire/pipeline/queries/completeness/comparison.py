@@ -16,11 +16,12 @@ from pyspark.sql import DataFrame
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.names import topic_name
+from orderwire.persistence.status.gaps import Gap
 from orderwire.persistence.status.topics import source_of
 from orderwire.pipeline.account.derive import derive, in_order
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
 from orderwire.pipeline.account.missing_status import STATUS_MISSING, unlisted_streams
-from orderwire.pipeline.account.report import NO_ACCOUNT, Gap, GapReport, unknown
+from orderwire.pipeline.account.report import NO_ACCOUNT, GapReport, unknown
 from orderwire.pipeline.account.subsets import within_subsets
 from orderwire.pipeline.errors import BrokerUnavailableError
 from orderwire.pipeline.log.exclusion import Exclusion

@@ -9,9 +9,10 @@ import msgspec
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
+from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.lakes import combined, table_reports
-from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.account.report import GapReport
 from orderwire.pipeline.account.unchecked import unchecked_gap
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.topic_source import TopicSource

@@ -10,8 +10,8 @@ from pyspark.sql import functions as F
 from orderwire.kernel.names import is_name
 from orderwire.persistence.names import topic_name
 from orderwire.persistence.records import PARTITION
+from orderwire.persistence.status.gaps import State
 from orderwire.pipeline.account.evidence import Fault
-from orderwire.pipeline.account.report import State
 from orderwire.pipeline.account.streams import NOT_INGESTED
 from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.log.offsets import TopicPartition

@@ -16,6 +16,7 @@ from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
 from orderwire.persistence.names import kafka_name, topic_name
 from orderwire.persistence.status.clock import BrokerClock
+from orderwire.persistence.status.follower import StatusFollower
 from orderwire.pipeline.account.evidence import announced_streams, shown_topic
 from orderwire.pipeline.account.subsets import takes_all
 from orderwire.pipeline.errors import BrokerUnavailableError, OptionError
@@ -24,7 +25,6 @@ from orderwire.pipeline.log import names, offsets
 from orderwire.pipeline.log.exclusion import Exclusion, Subset
 from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition, Watermarks
-from orderwire.pipeline.log.status_follower import StatusFollower
 from orderwire.pipeline.sequences.spans import NO_TIME
 from orderwire.pipeline.source.selection import NamedTopics, subset_of
 
