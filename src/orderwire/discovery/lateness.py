@@ -34,7 +34,7 @@ class Lateness:
         self._is_lenient = False
         """Whether the last check extended the timeout."""
         self._stale: Mapping[int, int] = {}
-        """The peers that it spared."""
+        """The heartbeat counters of the peers that it spared, by id."""
 
     def woke(self, due: Instant, now: Instant) -> None:
         """Count the delay of a timer."""

@@ -57,7 +57,17 @@ LEAVE = "leave"
 
 
 class Node(ABC):
-    """One participant: its own MAP and its membership view."""
+    """One participant: its own MAP and its membership view.
+
+    States and transitions:
+
+    - *New*, until `Start`.
+    - *Requesting* an id (`id` is None), until one is granted. Peers' messages wait in `_early`.
+    - *Joined*: it sends heartbeats and expires peers. If it loses its id, it requests another.
+    - *Leaving*, after `End`, until its LEAVE is acknowledged or `leave_ns` has passed. Without an
+      id it does not wait.
+    - *Gone*, for good.
+    """
 
     def __init__(
         self,

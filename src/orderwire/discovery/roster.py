@@ -102,6 +102,7 @@ class Roster:
         self.maps_refused = 0
         """MAPs dropped at that limit."""
         self._rejected: set[int] = set()
+        """The ids whose entries may have `turned_away` set."""
 
     # -- local identity --------------------------------------------------------------------
 

@@ -319,5 +319,8 @@ class _Reported(msgspec.Struct):
 
     trusted: bool
     offset_ns: int = 0
+    """The offset of its clock that was logged last."""
     strikes: int = 0
+    """Its score; see `STRIKES_MAX`."""
     imprecise: bool = False
+    """Whether its skew has been logged since that score was last 0."""

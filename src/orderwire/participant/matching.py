@@ -108,7 +108,18 @@ class Absences(Protocol):
 
 
 class Matching:
-    """A participant's outlets and control protocol. `table` routes topics to its readers."""
+    """A participant's outlets and control protocol. `table` routes topics to its readers.
+
+    Each other member is in one of these states:
+
+    - *Unknown*, at first and after `forget`.
+    - *Connected*, after each handshake, until the last part of its `State` arrives.
+    - *Known* (`is_known`), after that: all its topics and readers are known.
+    - *Refused* instead, if its `State` has another member list. Its `Declare` and `Want` are
+      ignored.
+    - *Disconnected*: its topics stay, but its readers count only in total-order domains, and where
+      `Absences.awaits` it.
+    """
 
     def __init__(
         self,
@@ -126,6 +137,7 @@ class Matching:
         self._refused: set[ProcessId] = set()
         """Members with a different member list."""
         self._outlets: dict[tuple[str, str, int, int, Schema | None], Outlet] = {}
+        """By the arguments of `declare`. `_numbers` has the same outlets by their numbers."""
         self._schemas = SharedSchemas()
         self._numbers: dict[int, Outlet] = {}
         self._next_number = 0
@@ -135,6 +147,7 @@ class Matching:
         """Total-order domain → the participants in its group. Only their readers count."""
         self._outlets_by_name: NameIndex[Outlet] = NameIndex()
         self._partial_states: dict[ProcessId, list[Declare]] = {}
+        """By member, the topics of a `State` whose last part has not arrived."""
         self._subscriptions = {me: Subscriptions(me)}
         self.table = RouteTable(
             me, members, self._connected, self._view_members, self._subscriptions[me], self._want
@@ -173,7 +186,7 @@ class Matching:
         """Called when a member that has connected has sent its topics and readers."""
         self._known = {me}
         """Members whose advertised readers are complete."""
-        self._learnt = asyncio.Event()
+        self._changed = asyncio.Event()
         self.changes = 0
         """Grows whenever there may be a new advertised reader."""
 
@@ -438,15 +451,15 @@ class Matching:
     def wake(self) -> None:
         """Make `wait_until` check its conditions again."""
         self.changes += 1
-        self._learnt.set()
+        self._changed.set()
 
     async def wait_until(self, holds: Callable[[], object], timeout_s: float | None) -> None:
         """Wait until a condition on members and advertisements holds, or the timeout expires."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while not holds():
-                    self._learnt.clear()
-                    await self._learnt.wait()
+                    self._changed.clear()
+                    await self._changed.wait()
 
     async def wait_known(
         self, members: Callable[[], Iterable[ProcessId]], timeout_s: float

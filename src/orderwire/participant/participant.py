@@ -1,4 +1,13 @@
-"""A participant: one member of a group, with its writers and readers."""
+"""A participant: one member of a group, with its writers and readers.
+
+A participant has these states:
+
+- *New* (`_components` is None), until `async with` has opened every component.
+- *Open*. With a spool it may still be alone; see `LateJoin`.
+- *Failed* (`_lost_id` is set), if discovery reports that it cannot stay in its domain. It drops all
+  peers and loses its writers and readers, and can then only be closed.
+- *Closed* for good, from the beginning of `close`.
+"""
 
 import asyncio
 import contextlib
@@ -259,8 +268,9 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         self._impairment = impairment
         self._clock = clock
         self._wall_time: WallTime | None = None
+        """Set by a `Recorder`, whose clock continues across its participants."""
         self._on_failed: Callable[[], None] = lambda: None
-        """A `Recorder` sets these two."""
+        """Set by a `Recorder`, and called when this participant has failed."""
         self._settings = settings
         self._endpoint: Endpoint | None = None
         self._matching: Matching | None = None
@@ -279,10 +289,13 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         self._waits = Waits()
         self._write_queues: dict[WriteQueue, None] = {}
         self._lost_id = ""
-        self._losing: list[asyncio.Future[None]] = []
+        """Why this participant has failed; empty unless it has."""
+        self._loss_waiters: list[asyncio.Future[None]] = []
         self.http = http
         self._components: contextlib.AsyncExitStack | None = None
+        """Closes everything that `__aenter__` has opened."""
         self._linger_s = 0.0
+        """The argument of `close`, for those components; 0 once that call is interrupted."""
 
     # Lifecycle.
 
@@ -789,12 +802,12 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             if domain.lost:
                 raise MembershipLostError(domain.lost)
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._losing.append(waiter)
+        self._loss_waiters.append(waiter)
         try:
             with self._waits:
                 await waiter
         finally:
-            self._losing.remove(waiter)
+            self._loss_waiters.remove(waiter)
 
     # Status.
 
@@ -934,7 +947,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         self._notify_membership_lost(why)
 
     def _notify_membership_lost(self, why: str) -> None:
-        for waiter in self._losing:
+        for waiter in self._loss_waiters:
             if not waiter.done():
                 waiter.set_exception(MembershipLostError(why))
 

@@ -44,12 +44,15 @@ class Quiet:
         self._matching = matching
         self._restarted = restarted
         self._timers: dict[str, asyncio.TimerHandle] = {}
+        """By ordering domain that is held, the timer that ends its wait."""
         self._quiet_ns: dict[str, int] = {}
+        """By ordering domain, its Δ + ε."""
         self._departed: dict[int, int] = {}
         """When each id's last holder left the discovery domain, on the local clock."""
         self.witnesses: Callable[[], Collection[ProcessId]] = lambda: endpoint.peers
         """Returns the members whose handshakes are awaited."""
         self.awaits_sponsor = False
+        """Whether a sponsor's report is outstanding, which leaves a restart possible."""
         self._vacant_since: dict[ProcessId, int] = {}
         """When this member's id became free, according to each peer."""
 

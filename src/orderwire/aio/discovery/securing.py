@@ -44,9 +44,11 @@ class _Gate(asyncio.BufferedProtocol):
     def __init__(self, make: Callable[[], asyncio.Protocol]) -> None:
         self._make = make
         self._stream = asyncio.Protocol()
+        """A placeholder until `open`."""
         self._layer: TlsLayer | None = None
         self._buffer = bytearray()
         self.outcome: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
+        """Done when the handshake has ended: with its error, or with None after a success."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, TlsLayer)

@@ -54,7 +54,16 @@ class StreamOwner(Protocol):
 
 
 class DiscoveryStream(asyncio.Protocol):
-    """One connection.  Its owner decides which of several between two addresses is used."""
+    """One connection.  Its owner decides which of several between two addresses is used.
+
+    States and transitions:
+
+    - *Connecting*, until `connection_made` sets `was_opened`.
+    - *Handshaking*, until the HELLOs are exchanged (`greeted`, `hello`) and the owner chooses it.
+    - *Chosen*: it carries messages, in each direction until the sender's BYE or END.
+    - *Closed* by the owner after `said_bye`, `got_bye` and, if the peer supports it, `got_bye_ack`.
+      An error or the loss of the connection closes it in any state.
+    """
 
     def __init__(
         self,
@@ -93,8 +102,12 @@ class DiscoveryStream(asyncio.Protocol):
         self.paused = False
         """Whether the write buffer is full."""
         self.written_bytes = 0
-        self.opened = self.begun = self.used = now()
-        """Loop times of the opening, of the incomplete message's start, and of the last I/O."""
+        self.opened = now()
+        """The event loop's time when the connection opened."""
+        self.begun = self.opened
+        """When the incomplete incoming message began."""
+        self.used = self.opened
+        """When it was last read or written."""
         self._taken_bytes = 0
         self._progressed = self.opened
         """When `stuck_s` last saw progress or an empty write buffer."""

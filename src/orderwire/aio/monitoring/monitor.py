@@ -69,11 +69,13 @@ class Monitor:
         self.address = address
         """Once it listens, this has the bound port."""
         self._attached: tuple[asyncio.AbstractEventLoop, Source] | None = None
+        """The event loop and the component to report on; None while starting."""
         self._scraping = threading.Lock()
         self._process = ProcessCollector(registry=None)
         self._build = gauge("build_info", "Release.", [({"version": release()}, 1)])
         self._server: _Server | None = None
         self._replacing = threading.Lock()
+        """Guards `_server` against the thread that retries binding."""
         self._closed = threading.Event()
         if waits:
             tried = threading.Event()

@@ -21,6 +21,7 @@ class TcpController:
     def __init__(self, tcp: socket.socket) -> None:
         self._tcp = tcp
         self._replaced = b""
+        """The name of the controller to restore; empty unless it has been replaced."""
 
     def compete(self, competes: bool) -> None:
         """Switch in either direction, if that is needed and the system allows it."""

@@ -98,16 +98,22 @@ class Flow(FlowState):
         """The `Packet.expires` of the latest message."""
         self._lifetime_ns = lifetime_ns or 0
         self._segment = 1_500
-        self._peak_bytes = self._peak_until = 0
+        self._peak_bytes = 0
+        """The most that the path has recently carried in `BURST_NS`."""
+        self._peak_until = 0
+        """When a lower measurement may replace that."""
         self._limited = False
+        """Whether the path has recently queued or dropped. That counts until `_limited_until`."""
         self._limited_until = 0
         self._polls: deque[tuple[int, int, int]] = deque(maxlen=POLLS_MAX)
         """Sends that requested a report, each as (position, time, bytes in flight)."""
         self._pace_ns = 0
         """The time over which a window is spread; 0 if only the acknowledgements pace the flow."""
         self._unpolled = 0
+        """The bytes sent since the last request for a report."""
         self._poll_at = 0
         self._period_base_ns = NEVER
+        """The minimum round-trip time of this period, which is `base_ns` in the next."""
         self._period_ends = 0
         self._jitter_ns = self._samples = 0
         self._queue_ns = 0
@@ -115,6 +121,7 @@ class Flow(FlowState):
         self._standing_ns = 0
         """The same over the last two rounds, which one outage or stall cannot raise."""
         self._drain: _Drain | None = None
+        """The drain in progress, if any."""
         self._drain_at = self._drained_at = 0
         self._drained_rate = 0.0
         self._confirmed = False
@@ -128,13 +135,18 @@ class Flow(FlowState):
         """Bytes in flight per nanosecond of RTT, at each acknowledgement."""
         self._round_began = 0
         self._round_target = 0
+        """The window that this round's acknowledgements suggest, without `alpha`."""
         self._round_rtt_ns = NEVER
         self._reduced_at = 0
         self._cautious_until = 0
+        """After a reduction, the window grows in small steps until then."""
         self._overflowed = False
         """Whether a measured queue explained the last reduction."""
         self._sends = self._losses = 0
-        self._overloaded_until = self._stale_before = 0
+        self._overloaded_until = 0
+        """Until then, the flow counts as overloaded, because it has dropped a message."""
+        self._stale_before = 0
+        """Messages that expire before this instant are skipped."""
 
     def set_segment(self, size: int) -> None:
         """Set the unit of `alpha`: the size of a datagram."""

@@ -138,6 +138,7 @@ class Endpoint:
         self._paths: dict[ProcessId, Path] = {}
         self._channels: dict[int, Channel] = {}
         self._timers: dict[ProcessId, tuple[int, asyncio.TimerHandle]] = {}
+        """By peer, its link's deadline in nanoseconds, and the timer for it."""
         self._pausing = Pausing(
             self._channels,
             clock.now,
@@ -179,9 +180,14 @@ class Endpoint:
         )
         self.connections.on_read = self._on_stream_read
         self._dirty: dict[Lane, None] = {}
+        """The lanes that the next `_flush` sends. `_dirty_groups` has the multicast channels."""
         self._dirty_groups: dict[Channel, None] = {}
-        self._flushing = self._probing = False
+        self._flushing = False
+        """Whether `_flush` is scheduled."""
+        self._probing = False
+        """Whether `_probe_tails` is scheduled."""
         self._touched: dict[Lane, None] = {}
+        """The lanes that have had input in the current batch."""
         self._closing = False
 
     @classmethod

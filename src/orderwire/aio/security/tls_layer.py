@@ -115,8 +115,11 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self._context = credentials.server if server else credentials.client
         self._server = server
         self._identity: Identity | None = None
+        """The peer's identity; None until the handshake has succeeded."""
         self._pending = bytearray()
+        """The plaintext that was written before then."""
         self._first = b""
+        """The peer's first two bytes, which show whether it uses TLS."""
         self._error: HandshakeError | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

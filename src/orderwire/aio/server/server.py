@@ -144,16 +144,22 @@ class BrokerServer:
         self._connections: set[Connection] = set()
         self._by_address: Counter[str] = Counter()
         self._received_bytes = 0
+        """The size of all connections' receive buffers."""
         self._parked: dict[int, Slot] = {}
+        """By token, the slots of the requests that the broker answers later."""
         self._unsynced: list[tuple[Slot, Reply]] = []
+        """The replies that wait for a commit that has not been taken yet."""
         self._commits: list[tuple[Commit, list[tuple[Slot, Reply]]]] = []
+        """The commits that are taken but not started, each with the replies that wait for it."""
         self._committing = False
+        """Whether a commit is scheduled or running. They run one at a time."""
         self._current: list[tuple[Slot, Reply]] | None = None
         """The replies that wait for the running commit."""
         self._running: Commit | None = None
         self._listening: list[int] = []
         """The descriptors of the listeners."""
         self._disconnected_clients = False
+        """Whether the clients have been disconnected since the disk began to hang."""
         self._has_read = False  # whether a late timer has already yielded to pending input
         self._ticker: TimerHandle | None = None
         self._servers: list[Server | TlsListener] = []

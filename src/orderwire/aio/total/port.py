@@ -115,8 +115,9 @@ class _Connection:
             burst_bytes=endpoint.burst_bytes,
         )
         self.repeater = Repeater(loop, settings.repeat_ns, self.up.repeat)
-        self.chance = stream(welcome.seed, f"channel/down/{port.me}")
+        self.rng = stream(welcome.seed, f"channel/down/{port.me}")
         self.lossless = not welcome.loss and not settings.outages
+        """Whether neither loss nor an outage is simulated."""
         self.sees_drops = not welcome.loss
         """Whether the relay returns every PDU or reports that it has dropped one."""
         self.in_flight: deque[Hashable] = deque()
@@ -140,6 +141,14 @@ class ChannelPort:
     `received(source, pdu, csn, arrived)` is called for each received PDU, in channel order, and
     `drained()` after each batch of them. `told()` is called after a roster, a refusal or a relay
     restart.
+
+    States and transitions:
+
+    - *Unused*, until `use` names a relay. A later `use` of another relay makes it join that one.
+    - *Joining* (`_connection` is None): it requests admission, and retries even if it is `refused`.
+    - *Connecting*, from the relay's welcome until its roster sets `started`, or a timeout.
+    - *Connected*, until the connection ends and it joins again. PDUs are sent only in this state.
+    - *Replaced* for good, if the relay of a fixed group responds with another incarnation.
     """
 
     def __init__(
@@ -170,6 +179,7 @@ class ChannelPort:
         self.relay: tuple[Address, int] | None = None
         """The relay and its incarnation, once it has responded."""
         self.last_csn = 0
+        """The channel number of the last PDU that was received from this relay."""
         self._udp = udp
         self._offload = offload
         self._received = received
@@ -186,8 +196,12 @@ class ChannelPort:
         self._connection: _Connection | None = None
         self._task: asyncio.Task[None] | None = None
         self._watch_timer: asyncio.TimerHandle | None = None
-        self._relay_unresponsive = self._plaintext = False
+        self._relay_unresponsive = False
+        """Whether the relay was unresponsive at the last check, which has been logged."""
+        self._plaintext = False
+        """Whether the last admission used no TLS."""
         self._holders: dict[int, dict[int, Identity]] = {}
+        """The certificate of each recent incarnation, by member id and incarnation."""
 
     def identity(self, member: int, incarnation: int) -> Identity | None:
         """Return what a member may do, or None if the relay has not authenticated it."""
@@ -462,7 +476,7 @@ class ChannelPort:
         connection = self._connection
         assert connection is not None
         lost = not connection.lossless and (
-            connection.chance.random() < connection.welcome.loss or self._is_in_outage()
+            connection.rng.random() < connection.welcome.loss or self._is_in_outage()
         )
         try:
             data = bytes(view)

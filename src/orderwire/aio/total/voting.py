@@ -110,23 +110,26 @@ class VotingNode:
         self.on_fenced: Callable[[str], None] = lambda why: None
         """Called when a founding in which this voter had no part has superseded its own."""
         self.membership: VoterViews | None = None
+        """The voter's current membership; None before it enters, and after it leaves."""
         self.disk_failure = ""
         """Why the core's state is not saved. Meanwhile this node neither sends nor receives."""
         self._relay = relay
         self._file = file
         self._indications: deque[object] = deque()
+        """Those that wait until the core's state has been saved."""
         self._hosts: dict[Node, str] = {}
-        """The address of each voter that was heard lately."""
-        self._heard_names: set[str] = set()
+        """The address of each voter that is not suspected, and of the view's host."""
+        self._live_names: set[str] = set()
+        """The voters that were not suspected at the last tick."""
         self._probes: dict[int, RelayProbe] = {}
         """By `Heartbeat.run`."""
         self._changed = asyncio.Event()
         self._has_warned = self._is_closed = False
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.Handle = self._loop.call_soon(self._wake)
-        self.greet(links.voters())
+        self.send_heartbeat(links.voters())
 
-    def greet(self, peers: Iterable[ProcessId]) -> None:
+    def send_heartbeat(self, peers: Iterable[ProcessId]) -> None:
         """Send these voters a heartbeat ahead of the next one."""
         if self._save():
             self.links.send(peers, self.core.heartbeat())
@@ -182,14 +185,14 @@ class VotingNode:
         delay_s = (core.next_deadline() - _now()) / NS_PER_S
         self._timer = self._loop.call_later(delay_s + 0.001, self._wake)  # uvloop rounds down
         self._apply(effects)
-        heard = core.voters_heard()
-        names = {each.name for each in heard}
-        for name in self._heard_names - names:
+        alive = core.voters_heard()
+        names = {each.name for each in alive}
+        for name in self._live_names - names:
             self.links.suspect(name)
-        self._heard_names = names
-        for node in self._hosts.keys() - {*heard, core.view.host}:
+        self._live_names = names
+        for node in self._hosts.keys() - {*alive, core.view.host}:
             del self._hosts[node]
-        for run in self._probes.keys() - {each.run for each in heard.values()}:
+        for run in self._probes.keys() - {each.run for each in alive.values()}:
             self._probes.pop(run).task.cancel()
         is_blocked = core.is_cut_off and core.member is not None
         if is_blocked and not self._has_warned and not self.disk_failure:
@@ -280,6 +283,7 @@ class VoterViews:
         self.id_kept_ns = (QUARANTINE_SESSIONS - 1) * node.settings.session_ns
         self._node = node
         self._removed = ""
+        """Why the membership ended before its owner had set `on_blocked`; otherwise empty."""
 
     def _removed_early(self, why: str) -> None:
         self._removed = why

@@ -54,6 +54,7 @@ class Announcer:
         self.timer: asyncio.TimerHandle | None = None
         """Set while an announcement is scheduled. Once cancelled, it prevents further ones."""
         self._not_before = 0.0
+        """The event loop's time at which the pause after the last announcement ends."""
 
     def changed(self) -> None:
         """Schedule an announcement of changed endpoints."""

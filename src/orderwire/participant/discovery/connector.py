@@ -17,7 +17,17 @@ LINGER_S = 0.5
 
 
 class Connector:
-    """Calls `found` and `lost` alternately for each peer, as a connection is needed or not."""
+    """Calls `found` and `lost` alternately for each peer, as a connection is needed or not.
+
+    Each peer is in one of these states:
+
+    - *Unconnected*, until `connect` calls `found`. `update` does so if either side needs the other.
+    - *Connected*, until `update` finds that neither does.
+    - *Lingering* for `LINGER_S`, and again while the connection is in use or an announcement is
+      scheduled. It is connected again if it is needed meanwhile, and otherwise disconnected.
+
+    `disconnect` calls `lost` in the last two states.
+    """
 
     def __init__(
         self,
@@ -41,6 +51,7 @@ class Connector:
         self.names: set[str] = set()
         """Members with these names are sought even before they start."""
         self._sought: dict[ProcessId, Peer] = {}
+        """The peers for which one of `reasons` held at their last update."""
 
     def update(self, peer: Peer) -> None:
         """Connect to a peer if either side needs it; otherwise start to close the connection."""

@@ -79,7 +79,10 @@ class FirstWrites:
         self._dropped: dict[ProcessId, tuple[str, int]] = {}
         """The name of such a member, and its link's count of drops before those messages."""
         self._closed: dict[tuple[int, int], Outlet] = {}
+        """The closed writers that stay announced, by destinations and number modulo
+        `ANNOUNCED_MAX`."""
         self._withdrawing = False
+        """Whether the task that empties `_closed` is running."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
         matching.on_withdrawn = self._withdrawn

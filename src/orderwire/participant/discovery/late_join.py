@@ -62,7 +62,15 @@ async def offline_settings(settings: DomainSettings) -> DomainSettings:
 
 
 class LateJoin(Discovering):
-    """A member that is alone until it has joined. It records no discovery trace."""
+    """A member that is alone until it has joined. It records no discovery trace.
+
+    States and transitions:
+
+    - *Alone*, with a provisional id. From `offer_tunnels` on, it tries to join as soon as its
+      certificates are valid, and retries after each `OSError`.
+    - *Joined* (`problem` is empty), after which it behaves like any `Discovering`.
+    - *Excluded* for good, if its settings do not fit the domain. `problem` is a `SettingsProblem`.
+    """
 
     def __init__(
         self,
@@ -83,8 +91,9 @@ class LateJoin(Discovering):
         size, wish = settings.group_size, settings.wish
         self.id = ProcessId(secrets.randbelow(size) if wish is None else wish % size)
         self.names[:] = [name if each == self.id else f"#{each}" for each in range(size)]
-        self.problem = self._alone = f"has not joined discovery domain {settings.domain!r} yet"
-        """Empty once it has joined."""
+        self._alone = f"has not joined discovery domain {settings.domain!r} yet"
+        self.problem = self._alone
+        """Why it is not in the domain; empty once it has joined."""
         self._on_located, self._on_excluded, self._renumber = located, excluded, renumber
         self._listen_host = split_address(settings.listen)[0]
         self._joining: asyncio.Task[None] | None = None

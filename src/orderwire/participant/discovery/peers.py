@@ -156,7 +156,9 @@ class AnnouncedReaders:
     def __init__(self, announced: MapRecord | Summary) -> None:
         self.announced = announced
         self._hashes: frozenset[int] = frozenset()
+        """From a summary: the `topic_hash` of each endpoint."""
         self._orders: list[str] = []
+        """From a summary: the checksums in its `ORDERS` property."""
         self._by_topic: PatternIndex[tuple[str | None, int]] = PatternIndex()
         """Each reader's ordering domain, if it is announced, and durability."""
         self._topics: set[str] = set()
@@ -327,26 +329,26 @@ ENTRANCES = ("bootstrap", "seeds", "zookeeper")
 
 def entrance_text(bootstrap: str | None, seeds: Sequence[str], zookeeper: str | None) -> str:
     """Encode the property that `ForeignPeer.entrance` parses. Exactly one argument is set."""
-    told = (bootstrap, ",".join(seeds), zookeeper)
-    return next(f"{kind} {where}" for kind, where in zip(ENTRANCES, told, strict=True) if where)
+    given = (bootstrap, ",".join(seeds), zookeeper)
+    return next(f"{kind} {where}" for kind, where in zip(ENTRANCES, given, strict=True) if where)
 
 
 def address_of(whole: Map) -> Address | None:
     """Return a member's data address, if it has one. Raises RemoteProtocolError."""
-    told = dict(whole.participant.addresses).get(DATA)
-    return None if told is None else _data_address(told)
+    text = dict(whole.participant.addresses).get(DATA)
+    return None if text is None else _data_address(text)
 
 
 @lru_cache(4_096)
-def _data_address(told: str) -> Address:
+def _data_address(text: str) -> Address:
     try:
-        host, port = split_address(told)
+        host, port = split_address(text)
         numeric = str(ipaddress.ip_address(host))
         if not port:
             raise ValueError(port)
     except (ValueError, LocalProtocolError):
         raise RemoteProtocolError(
-            f"data address {told!r}, expected an IP address and a port"
+            f"data address {text!r}, expected an IP address and a port"
         ) from None
     return numeric, port
 

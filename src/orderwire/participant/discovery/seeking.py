@@ -33,7 +33,9 @@ class Seeking:
         self._connector = discovering.connector
         self._matching = matching
         self._topics: set[str] = set()
+        """The topics that were passed to `seek_readers`."""
         self._services: OrderedDict[str, None] = OrderedDict()
+        """The services that were called, with the most recent last."""
         self._responding: dict[ProcessId, int] = {}
         """The incarnation of each member with such a responder. It stays connected, because a
         responder still answers after it has closed."""

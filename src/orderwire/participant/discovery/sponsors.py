@@ -35,7 +35,16 @@ _decode_vacancies = msgspec.msgpack.Decoder(dict[_Id, Annotated[int, msgspec.Met
 
 
 class Sponsors:
-    """Both sides of the exchange."""
+    """Both sides of the exchange.
+
+    States and transitions:
+
+    - *Without a sponsor*, as long as no peer is a candidate. The announcement of one ends that.
+    - *Requesting* (`_timer` is set), until the sponsor responds. After a timeout it tries the next.
+    - *Following* the sponsor, until that departs or a better one appears. It then chooses again.
+
+    In each of these states, it responds to others once it is `informed`.
+    """
 
     def __init__(self, discovering: Discovering, clocks: Clocks, quiet: Quiet) -> None:
         self._discovering = discovering
@@ -44,7 +53,7 @@ class Sponsors:
         self.informed = asyncio.Event()
         """Set once a sponsor has responded, or no member could have anything to report."""
         self._sponsor: Peer | None = None
-        self._asked: set[ProcessId] = set()
+        self._tried: set[ProcessId] = set()
         """The candidates that have not responded yet."""
         self._requests: dict[ProcessId, int] = {}
         """The incarnation of each member that waits for a response."""
@@ -53,24 +62,25 @@ class Sponsors:
         self._retry_s = RETRY_S
         wall_time = clocks.wall_time
         self._quality = 2 if clocks.is_trusted else int(wall_time.is_set(wall_time.origin_ns()))
+        """That of this member's wall clock, as an index of `_QUALITIES`."""
         discovering.add_properties((CLOCK, _QUALITIES[self._quality]))
         discovering.on_note = self._receive
         clocks.send_indirectly = discovering.send_note
 
     def start(self) -> None:
         """Ask the first sponsor, once this member has joined."""
-        self._ask()
+        self._choose_sponsor()
 
     def announced(self, peer: Peer) -> None:
         """Take a peer's announcement, which its request may have overtaken."""
         if self._timer is None and self._is_better(peer):
-            self._ask()
+            self._choose_sponsor()
         self._respond()
 
     def departed(self, peer: Peer) -> None:
         """Replace the sponsor if it has gone."""
         if self._sponsor is not None and peer.id == self._sponsor.id:
-            self._ask()
+            self._choose_sponsor()
 
     def close(self) -> None:
         """Stop asking and responding."""
@@ -91,7 +101,7 @@ class Sponsors:
         quality = max(self._quality, _quality_of(self._sponsor))
         return _quality_of(peer) > quality and self._is_candidate(peer)
 
-    def _ask(self) -> None:
+    def _choose_sponsor(self) -> None:
         self._stop_timer()
         self._clocks.set_sponsor(None)
         self._sponsor = None
@@ -99,23 +109,23 @@ class Sponsors:
         if not candidates:
             if not self.informed.is_set():
                 self._set_informed()
-                self._ask()  # younger members qualify now
+                self._choose_sponsor()  # younger members qualify now
             return
-        if self._asked.issuperset(peer.id for peer in candidates):
-            self._asked.clear()
+        if self._tried.issuperset(peer.id for peer in candidates):
+            self._tried.clear()
             self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
         neighbours = self._discovering.neighbours
         own, size = self._discovering.id or 0, len(self._discovering.names)
 
         def rank(peer: Peer) -> tuple[bool, int, bool, int]:
             is_far = peer.id not in neighbours
-            return peer.id in self._asked, -_quality_of(peer), is_far, (own - peer.id) % size
+            return peer.id in self._tried, -_quality_of(peer), is_far, (own - peer.id) % size
 
         self._sponsor = sponsor = min(candidates, key=rank)
-        self._asked.add(sponsor.id)
+        self._tried.add(sponsor.id)
         self._clocks.set_sponsor(sponsor.id)
         self._discovering.send_note(sponsor.id, _REQUEST)
-        self._timer = self._loop.call_later(self._retry_s, self._ask)
+        self._timer = self._loop.call_later(self._retry_s, self._choose_sponsor)
 
     def _receive(self, note: Note) -> None:
         member, data = ProcessId(note.frm), memoryview(note.data)
@@ -136,10 +146,10 @@ class Sponsors:
             self._set_informed()
         if self._sponsor is not None and member == self._sponsor.id:
             self._stop_timer()
-            self._asked.clear()
+            self._tried.clear()
             self._retry_s = RETRY_S
             if any(map(self._is_better, self._discovering.peers.values())):
-                self._timer = self._loop.call_later(RETRY_S, self._ask)
+                self._timer = self._loop.call_later(RETRY_S, self._choose_sponsor)
 
     def _set_informed(self) -> None:
         self.informed.set()

@@ -39,6 +39,7 @@ class _Skipped:
     flushed: dict[Outlet, int] = field(default_factory=dict)
     """`Outlet.samples` when a flush last reported that absence."""
     left_at: float = 0.0
+    """The event loop's time when the member last became unreachable."""
     name: str = ""
     replaced_at: Instant | None = None
     """When a new member of the same name connected. It is a restart unless this one responds."""

@@ -71,11 +71,16 @@ class PositionStore:
         """What this reader last read or wrote."""
         self._writing = asyncio.Lock()
         self._is_idle = True
+        """Whether nothing has been committed in this interval of `RENEW_S`."""
         self._may_use_pages = True
+        """False once the brokers have denied writing pages."""
         self.id = 1 + secrets.randbits(31)
+        """Identifies this reader in its commits, so that they differ from another reader's."""
         self.is_in_use = True
+        """False once the reader is closed, and another may use the position without a warning."""
         self._commits = 0
         self._check_at = 0.0
+        """The monotonic time, in seconds, from which a commit first looks for another reader's."""
         self._is_in_doubt = False
         """Whether a commit that failed may have taken effect."""
         self._has_warned = False

@@ -88,15 +88,21 @@ class PersistentReader(Reader):
         self._ignored = ignored
         self._past = domain.past if domain.causal else None
         self._issued = Unread() if tail.group else None
+        """The entries that a commit must not include yet; None without a `Position`."""
         if self._issued is not None:
             tail.on_diverged = self._issued.diverge
         tail.on_incomplete_start = self._report_incomplete_start
         self._waiting: dict[int, tuple[int, bool]] = {}
         """Stream → its first waiting live sample at the last check, and whether it was reported."""
         self._bounds: dict[int, int] | None = None
-        self._lost_reported = self._lost_before_page = 0
+        """With a `Position`, the result of `Merge.bounds` at the last release."""
+        self._lost_reported = 0
+        """The part of `Merge.lost` that has been reported in the queue."""
+        self._lost_before_page = 0
+        """`Merge.lost` when a loss last ended a page of the journal."""
         self._committing = asyncio.Lock()
         self._released = False
+        """Whether `_run` has ended, which closes the consumer."""
         self.running = self._loop.create_task(self._run())
 
     @property

@@ -21,7 +21,9 @@ class Resumption:
     ) -> None:
         self.token = token
         self.starts = {(each.kafka_topic, each.number): each for each in token.partitions}
+        """The token's entries by Kafka topic and partition."""
         self.marks = token.marks
+        """By stream, the last sample that was consumed before the token."""
         self.verifiable = token.marks
         """Those whose records retention cannot have deleted."""
         self._matches = matches

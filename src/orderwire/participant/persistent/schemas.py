@@ -31,9 +31,11 @@ class SchemaResolver:
     def __init__(self, brokers: Brokers, call: Callable[..., "asyncio.Future[Any]"]) -> None:
         """`call` runs a function in a worker thread."""
         self.pending: dict[str, list[Sample]] = {}
+        """By schema id, the samples that wait for that schema."""
         self._log = LogSchemas(lambda fixed: brokers.client(kafka().Consumer, {}, fixed))
         self._call = call
         self._header = b""
+        """The last schema header that was resolved. `_schema` is its result."""
         self._schema: Schema | None = None
         self._warned = False
 

@@ -84,6 +84,15 @@ class Tail:
 
     confluent-kafka runs one call on a consumer at a time. The event loop therefore makes none while
     the worker is busy, which lasts for seconds if a broker does not respond.
+
+    A partition has these states:
+
+    - *Paused* when it is found, when it is rewound, and when its queue exceeds the limit.
+    - *Assigned* to the consumer by `_steer`, once its queue is below half of that limit.
+    - *Out of range*, after the broker has refused its offset, until `_reset` rewinds it.
+    - *Diverged*, if the log has lost records that were fetched. It stays paused until its queue is
+      empty, and then continues at the offset in `_diverged`.
+    - *Deleted*, as long as the brokers do not list it. The merge does not wait for it.
     """
 
     def __init__(
@@ -101,13 +110,17 @@ class Tail:
         self.brokers = brokers
         self._merge = merge
         self._total = merge if isinstance(merge, OneHistoryMerge) else None
+        """The same merge if it is a `OneHistoryMerge`; otherwise None."""
         self.batch_records = TOTAL_FETCH_RECORDS if merge.agreed else FETCH_RECORDS
         self._matches = matches
         self._only = None if only is None else only[1]
+        """The Kafka topic of a reader of `only` one topic; otherwise None."""
         self.finds_shared = True
         """Whether a reader of `only` one topic also looks for it in shared Kafka topics."""
         self._since = since
+        """The time in nanoseconds from which to read; None for the oldest record."""
         self.group = group
+        """The consumer group of the reader's `Position`; None if it has none."""
         self.journal = journal
         self._resumption = (
             None if token is None else Resumption(token, brokers, merge.agreed, matches)
@@ -116,8 +129,11 @@ class Tail:
         self._aliases = {} if only is None else dict([only])
         """Topic → Kafka topic, where the one cannot be derived from the other."""
         self._aliases_offset: int | None = None
+        """The next offset of `ALIASES_TOPIC`; None until that is assigned."""
         self._aliases_read = 0
+        """The number of its records that were read. Fewer than its offsets may mean a loss."""
         self._aliases_checked = False
+        """Whether the brokers have been asked about such a loss."""
         self._names: dict[str, str] = {}
         """Kafka topic → the topic under which its plain records appear."""
         self._partitions: dict[_Key, Partition] = {}
@@ -132,6 +148,7 @@ class Tail:
         self._topic_ids = journal.topic_ids
         self._admin: Any = None
         self._searches = 0
+        """Counts the searches for topics and partitions."""
         self._awaited: dict[str, int] = {}
         """Topic without a Kafka topic → the search until which commits wait for it."""
         self._active: set[_Key] = set()

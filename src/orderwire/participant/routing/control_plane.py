@@ -37,12 +37,14 @@ class ControlPlane:
         self._on_member = on_member
         self._permissions: Permissions | None = None
         self.first_writes: FirstWrites | None = None
+        """None with a static member list, as is `sponsors`."""
         self.sponsors: Sponsors | None = None
         self._reached: dict[ProcessId, str] = {}
         """The names of the members that were last reported as reachable."""
         self._opening: dict[ProcessId, asyncio.TimerHandle] = {}
         """With discovery: the timeout of each member's first handshake."""
         self.malformed = 0
+        """The number of invalid control messages."""
 
     def open(
         self, endpoint: Endpoint, members: Members | Discovering, matching: Matching, clocks: Clocks

@@ -97,6 +97,7 @@ class Exchange:
         self.courier = Courier(me, domain)
         self.caller = Caller(me, domain, self.courier, self._loop.time)
         self.ended: LocalProtocolError | None = None
+        """The error that later requests raise; None until `end`."""
         self._me = me
         self._domain = domain
         self._matching = domain.matching
@@ -111,7 +112,9 @@ class Exchange:
         self._found = lru_cache(_NAMES_MAX)(self._search)
         self._arrived: list[_Job] = []
         self._early: dict[ProcessId, tuple[list[_Job], asyncio.Task[None]]] = {}
+        """By member, the requests that wait for its handshake, and the task that awaits it."""
         self._accepted = 0
+        """The number of unfinished requests. `_idle` is set when it falls to 0."""
         self._idle = asyncio.Event()
         self._matching.table.inboxes[domain.key] = self
         self._matching.on_reset += self.caller.reset, self.courier.reset

@@ -80,6 +80,7 @@ class TotalDomain(Founding):
         """See `GroupDomain`."""
         super().__init__(order, me, members, clock, matching, place, out, log)
         self._split = OpenBodies()
+        """The durable messages whose bodies go to fewer members than their headers."""
         self.log = GroupLog(
             order, self._log_access, self._write_report, self._connection, self._uses_log
         )

@@ -40,19 +40,33 @@ _POLL_S = 0.02
 
 
 class Founding(GroupDomain):
-    """The part of `TotalDomain` that continues the order of persistent samples."""
+    """The part of `TotalDomain` that continues the order of persistent samples.
+
+    States and transitions:
+
+    - *Greeting*, until every member of the view has greeted this one or has been rejected.
+    - *Founding*, as long as no member knows the past and some have yet to send theirs. A member
+      that `_owes_past` searches the log, and then sends it. A joiner of a running group skips this.
+    - *Complete* (`agreed.complete`): the `_early` deliveries have run, and later ones run at once.
+
+    Each membership begins in the first state.
+    """
 
     log: GroupLog
     _former_past: tuple[Cause, ...] = ()
     """The past at the end of the last membership."""
     _former_names: frozenset[str] = frozenset()
+    """The names of the members at that time."""
     _former_unlogged: tuple[Cause, ...] = ()
     """The part of the former past that the log was not known to have."""
 
     def _begin_term(self) -> None:
         self._early: list[Callable[[], None]] = []
         """The deliveries that wait for the handover."""
-        self._is_searching = self._owes_past = False
+        self._is_searching = False
+        """Whether this membership has started `_search_past`."""
+        self._owes_past = False
+        """Whether this member greets with `SENDS_PAST`, and has not sent its past yet."""
         self.agreed = AgreedOrder()
         super()._begin_term()
 

@@ -7,6 +7,14 @@ async with await TotalGroup.join("127.0.0.1:7500", me=0, members=3) as group:
         ...
 
 Membership is fixed (`join`), or is kept by a view service so that members may join and fail.
+
+A member has these states:
+
+- *Joining*, until all members are at the relay (`join`), or a view includes it (`enter`).
+- *Member*: it sends and receives.
+- *Excluded* (`_excluded` is set), by a view without it, by its view service, or because it cannot
+  use its relay. The messages that were delivered can still be read.
+- *Closed*, after `close` or a failed join.
 """
 
 import asyncio
@@ -99,8 +107,10 @@ class TotalGroup:
         self._port = port
         self._settings = settings
         self._inbox: deque[Told] = deque()
+        """The packs and views that have not been read. `_inbox_packs` counts the packs."""
         self._inbox_packs = 0
         self._ready: deque[TotalMessage] = deque()
+        """The unread messages of the pack that was unpacked last."""
         self._tallies: defaultdict[ProcessId, MemberTally] = defaultdict(MemberTally)
         self._arrived = asyncio.Event()
         self._state_changed = asyncio.Event()
@@ -108,19 +118,22 @@ class TotalGroup:
         self._excluded: str | None = None
         """Why this member was excluded."""
         self._views: ViewService | None = None
+        """None in a fixed group, as is `_own`."""
         self._seen = 0
         """Bit mask of all present and former members."""
         self._view_number = 0
         """The number of the latest stored view that was processed."""
         self._own: Member | None = None
-        self._was_in = False
+        self._was_in_view = False
         self._last_received_ns = 0
         self._tracing: GroupTracing | None = None
         self.malformed_packs = 0
         self.name_of: Callable[[ProcessId], str] = str
         """Internal: returns a member's name for warnings."""
         self._full: set[int] = set()
+        """The members whose buffers blocked the next message at the last check."""
         self._full_reported: set[int] = set()
+        """Those that did so at the last two checks, and have been logged."""
         self._watch_buffers()
 
     @classmethod
@@ -350,7 +363,11 @@ class TotalGroup:
         )
         clock = GroupClock(origin_ns=shared_origin_ns())
         member = TotalMember(
-            core, TachikawaSTCodec(), clock, limits, lambda told: group._on_indication(told)
+            core,
+            TachikawaSTCodec(),
+            clock,
+            limits,
+            lambda indication: group._on_indication(indication),
         )
         port = ChannelPort.open(
             (host, 0),
@@ -625,37 +642,37 @@ class TotalGroup:
                 self._arrived.clear()
                 await self._arrived.wait()
                 continue
-            told = self._inbox.popleft()
-            if isinstance(told, Installed) and views:
-                yield told
-            elif isinstance(told, Delivered):
+            indication = self._inbox.popleft()
+            if isinstance(indication, Installed) and views:
+                yield indication
+            elif isinstance(indication, Delivered):
                 self._inbox_packs -= 1
                 self._member.unread(self._inbox_packs)
                 try:
-                    ready.extend(unpack(told))
+                    ready.extend(unpack(indication))
                 except RemoteProtocolError:
                     self.malformed_packs += 1
-                tally = self._tallies[told.source]
+                tally = self._tallies[indication.source]
                 first = ready[0].number if ready else tally.next_number
-                tally.add_pack(told.number, first, len(ready) or 1)
+                tally.add_pack(indication.number, first, len(ready) or 1)
 
-    def _on_indication(self, told: Told) -> None:
-        if isinstance(told, Delivered):
-            self._inbox.append(told)
+    def _on_indication(self, indication: Told) -> None:
+        if isinstance(indication, Delivered):
+            self._inbox.append(indication)
             self._inbox_packs += 1
             self._member.core.unread = self._inbox_packs
-        elif isinstance(told, Installed):
-            self._inbox.append(told)
-            for member in told.members:
+        elif isinstance(indication, Installed):
+            self._inbox.append(indication)
+            for member in indication.members:
                 self._seen |= 1 << member.process
             if self._views is not None:
-                self._views.installed(told.number)
+                self._views.installed(indication.number)
             self._state_changed.set()
-        elif isinstance(told, Suspected):
+        elif isinstance(indication, Suspected):
             if self._views is not None:
                 self._views.look_again()
         else:
-            self._exclude(f"view {told.number} excludes this member")
+            self._exclude(f"view {indication.number} excludes this member")
         self._arrived.set()
 
     # ------------------------------------------------------------------ views
@@ -668,7 +685,7 @@ class TotalGroup:
                 continue
             self._view_number = view.number
             if self._own in view.members:
-                self._was_in = True
+                self._was_in_view = True
                 if relay is not None:
                     address = split_address(relay.address)
                     if is_wildcard(address[0]):  # it shares ZooKeeper's host, as in `orderwire up`
@@ -682,7 +699,7 @@ class TotalGroup:
                         )
                         return
                     self._port.use(address, relay.incarnation)
-            elif self._was_in:
+            elif self._was_in_view:
                 others = tuple(m for m in view.members if m.process != self.me)
                 view = ChangeView(view.number, others)
             else:
@@ -751,7 +768,7 @@ class TotalGroup:
             return
         self._owner.check()
         linger_ns = self._settings.linger_ns
-        rested = False
+        is_quiescent = False
         try:
             async with asyncio.timeout(wait_s):
                 await self.settled()
@@ -760,15 +777,15 @@ class TotalGroup:
                     and (left_ns := self._last_received_ns + linger_ns - self._member.now()) > 0
                 ):
                     await asyncio.sleep(left_ns / NS_PER_S)
-            rested = self._member.core.is_at_rest
+            is_quiescent = self._member.core.is_at_rest
         except (TimeoutError, LocalProtocolError):
             pass
         finally:
-            await self._leave(rested=rested)
+            await self._leave(is_quiescent=is_quiescent)
 
-    async def _leave(self, *, rested: bool) -> None:
+    async def _leave(self, *, is_quiescent: bool) -> None:
         """Stop, and leave the views even if cancelled: a session left open blocks the group."""
-        self._end(rested=rested)
+        self._end(is_quiescent=is_quiescent)
         try:
             await self._port.closed()
         finally:
@@ -785,15 +802,15 @@ class TotalGroup:
             with contextlib.suppress(TraceError, OSError):
                 await self._tracing.close()
 
-    def _end(self, *, rested: bool = False) -> None:
-        """Stop the protocol. `rested`: no message from or to this member is in flight."""
+    def _end(self, *, is_quiescent: bool = False) -> None:
+        """Stop the protocol. `is_quiescent`: no message from or to this member is in flight."""
         self._closed = True
         self._watch_timer.cancel()
         self._member.close()
         self._port.close()
         self._arrived.set()
         if self._tracing is not None:
-            self._tracing.finish(whole=rested)
+            self._tracing.finish(whole=is_quiescent)
 
     def identity(self, member: Member) -> Identity | None:
         """Return the name and permissions in a member's certificate, or `None` if unknown.

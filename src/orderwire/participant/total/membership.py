@@ -68,6 +68,7 @@ class Queued(NamedTuple):
 
     payload: bytes
     is_durable: bool
+    """Whether it also goes to the members that join after the first view."""
     samples: Samples | None
 
 
@@ -82,8 +83,10 @@ class Term:
     """Why some of its writes may not have been delivered."""
     backlog: list[Queued] = field(default_factory=list)
     backlog_writes: int = 0
+    """The number of messages with samples that were put in the backlog."""
     backlog_bytes: int = 0
     backlog_parts: int = 0
+    """The number of fragments, which is also the number of the backlog's last message."""
 
 
 class Membership(TopicDomain):
@@ -106,9 +109,11 @@ class Membership(TopicDomain):
         self._digest = digest(self.key, place.participants)
         self._trace: Trace | None = None
         self._announced: dict[Reader, Subscribe] = {}
+        """In a dynamic group, the open readers as the first greeting lists them."""
         self._unannounced: dict[int, Subscribe | None] = {}
         """By token, the readers that were opened or (`None`) closed since the last announcement."""
         self._routes: dict[tuple[str, bool], tuple[Reader, ...]] = {}
+        """A cache of the local readers, by topic and by whether this member wrote the sample."""
         self._tasks: set[asyncio.Task[None]] = set()
         """They end with the membership."""
         self._leaving = False
@@ -121,6 +126,7 @@ class Membership(TopicDomain):
         self._term = Term()
         self._group: Group | None = None
         self._view: tuple[Member, ...] = ()
+        """The members as of the last event that was read; `_group.view` may be newer."""
         self._seats = Seats()
         self._interests = Interests()
         self._rejected_members: set[ProcessId] = set()
@@ -132,7 +138,9 @@ class Membership(TopicDomain):
         self._defragmenter = Defragmenter()
         self._schemas = GroupSchemas()
         self._full = FullReaders(self._send_to_greeted)
+        """Reports this member's full readers to the writers."""
         self._held = HeldTopics(self.order.group)
+        """The topics that must not be written, because members have reported full readers."""
         self._last_number = -1
         """That of the last message with samples."""
         self._starts = self.matching.starts.groups[self.key] = GroupStarts(

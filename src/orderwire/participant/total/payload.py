@@ -66,7 +66,7 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     """The `digest` of the order and the set of participants. It must be equal at all members."""
     opened: tuple[Subscribe, ...] = ()
     closed: tuple[int, ...] = ()
-    """The tokens of readers that were closed."""
+    """The tokens of readers that were closed. In a first greeting, the sender's feature flags."""
 
 
 class Entry(NamedTuple):

@@ -31,7 +31,7 @@ _LOG = logging.getLogger(__name__)
 
 VOTING_PREFIX = b"\xc2"
 _VERSION = 2
-_HEAD_BYTES = 9
+_HEADER_BYTES = 9
 _OLDER_HEARTBEAT = b"\x9c\x06\x92", b"\x00\x92\x00\x00\x00\xc2\x90\xc2\xc0\x00\xc0\xff\x90"
 """A heartbeat of release 0.7.0 around its sender's name, with the unused incarnation 0."""
 
@@ -42,10 +42,10 @@ class _Links:
     def __init__(self, endpoint: Endpoint, members: Members | Discovering, order: SelectiveTotal):
         self.host = endpoint.address[0]
         self.credentials = endpoint.connections.credentials
-        self.head = VOTING_PREFIX + digest(f"{_VERSION}\n{order.key}", members.group)
-        self.older_head = VOTING_PREFIX + digest(order.key, members.group)
+        self.header = VOTING_PREFIX + digest(f"{_VERSION}\n{order.key}", members.group)
+        self.older_header = VOTING_PREFIX + digest(order.key, members.group)
         self.older: set[ProcessId] = set()
-        """The connected peers that have sent a message with `older_head`."""
+        """The connected peers that have sent a message with `older_header`."""
         self._endpoint = endpoint
         self._members = members
         self._order = order
@@ -59,7 +59,7 @@ class _Links:
         return self._endpoint._listed[peer][0]
 
     def send(self, peers: Iterable[ProcessId], message: Message) -> None:
-        self._send(peers, self.head + encode(message))
+        self._send(peers, self.header + encode(message))
 
     def _send(self, peers: Iterable[ProcessId], data: bytes) -> None:
         endpoint = self._endpoint
@@ -72,15 +72,15 @@ class _Links:
             if self._members.names[peer] == name:
                 self._endpoint.connections.leave_tunnel(peer)
 
-    def inquire(self, peers: Iterable[ProcessId]) -> None:
+    def probe_older(self, peers: Iterable[ProcessId]) -> None:
         """Make the voters of release 0.7.0 among these respond, as they do to an idle client."""
         own = msgspec.msgpack.encode(self._members.names[self._endpoint.me])
         heartbeat = _OLDER_HEARTBEAT[0] + own + _OLDER_HEARTBEAT[1]
-        self._send(set(peers).intersection(self.voters()), self.older_head + heartbeat)
+        self._send(set(peers).intersection(self.voters()), self.older_header + heartbeat)
 
-    def note_older(self, peer: ProcessId, message: memoryview) -> None:
-        """Take a message with `older_head`."""
-        if bytes(message).endswith(_OLDER_HEARTBEAT[1]):  # another member's `inquire`
+    def receive_older(self, peer: ProcessId, message: memoryview) -> None:
+        """Take a message with `older_header`."""
+        if bytes(message).endswith(_OLDER_HEARTBEAT[1]):  # another member's `probe_older`
             return
         self.older.add(peer)
         if not self._has_logged:
@@ -104,13 +104,15 @@ class VotingGroups:
 
     def __init__(self, endpoint: Endpoint, members: Members | Discovering) -> None:
         self.directory: Path | None = None
-        """Where the nodes keep their state."""
+        """Where the nodes keep their state; None if they keep it only in memory."""
         self._endpoint = endpoint
         self._members = members
         self._links: dict[str, _Links] = {}
         """By `SelectiveTotal.key`, also of the groups in which it is a client."""
         self._files: dict[str, VoterFile] = {}
+        """By `SelectiveTotal.key`."""
         self._nodes: dict[bytes, VotingNode] = {}
+        """By the header of their messages."""
 
     @property
     def nodes(self) -> list[VotingNode]:
@@ -138,20 +140,20 @@ class VotingGroups:
             self._files[order.key] = VoterFile(self.directory, order.group, (name, order.voters))
         if order.key not in self._links:
             links = self._links[order.key] = _Links(self._endpoint, members, order)
-            links.inquire(links.voters())
+            links.probe_older(links.voters())
             if isinstance(members, Discovering):  # it may share no topic with them
                 members.seek_names(order.voters)
 
     def older_release(self, order: SelectiveTotal) -> str:
         """Describe the group's voters of release 0.7.0, or return an empty string."""
         links = self._links[order.key]
-        links.inquire(links.voters())  # they ignore it until they have joined
+        links.probe_older(links.voters())  # they ignore it until they have joined
         return links.older_release()
 
     async def node(self, order: SelectiveTotal, name: str) -> VotingNode:
         """Return a voter's node, started if need be. Call `check` first. Raises OSError."""
         links = self._links[order.key]
-        if links.head not in self._nodes:
+        if links.header not in self._nodes:
             address = links.host, order.relay_port
             relay = await ChannelRelay.open(address, credentials=links.credentials)
             relay.reuses_ids = True
@@ -162,16 +164,16 @@ class VotingGroups:
                 relay=join_address(*relay.address),
             )
             file = self._files.get(order.key)
-            self._nodes[links.head] = VotingNode(order.group, settings, links, relay, file)
-        return self._nodes[links.head]
+            self._nodes[links.header] = VotingNode(order.group, settings, links, relay, file)
+        return self._nodes[links.header]
 
     def connected(self, peer: ProcessId) -> None:
         """Send a voter that has connected the state of each node, ahead of the next heartbeat."""
         for links in self._links.values():
-            links.inquire([peer])
+            links.probe_older([peer])
         for node in self._nodes.values():
             if self._members.names[peer] in node.settings.voters:
-                node.greet([peer])
+                node.send_heartbeat([peer])
 
     def disconnected(self, peer: ProcessId) -> None:
         """Suspect a peer soon, because its process has probably ended."""
@@ -182,14 +184,14 @@ class VotingGroups:
 
     def receive(self, peer: ProcessId, data: memoryview) -> None:
         """Take a control message with `VOTING_PREFIX`. Raises RemoteProtocolError."""
-        head = bytes(data[:_HEAD_BYTES])
+        header = bytes(data[:_HEADER_BYTES])
         for links in self._links.values():
-            if head == links.older_head:
-                links.note_older(peer, data)
-        node = self._nodes.get(head)
+            if header == links.older_header:
+                links.receive_older(peer, data)
+        node = self._nodes.get(header)
         if node is None or peer not in self._endpoint._listed:
             return  # this participant has not joined that group yet, or the peer was removed
-        message = decode(data[_HEAD_BYTES:])
+        message = decode(data[_HEADER_BYTES:])
         name = message.sender.name
         identity = self._endpoint.connections.identities.get(peer, Identity())
         if name != self._members.names[peer] or not identity.allows_name(name):

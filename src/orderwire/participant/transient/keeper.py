@@ -23,6 +23,7 @@ class Ended(NamedTuple):
 
     histories: list[Snapshot]
     evicted: int
+    """The writer's `evicted` count so far."""
 
 
 class Keeper:
@@ -38,6 +39,7 @@ class Keeper:
         self.ranks = transfers.sequences
         """The values of `Kept.rank`."""
         self._served: set[tuple[ProcessId, int]] = set()
+        """The member and token of each reader that has been offered the history."""
         self._absent: set[tuple[ProcessId, int]] = set()
         """Served readers whose member is unreachable."""
         self._early = self._readers()
@@ -53,6 +55,7 @@ class Keeper:
         """The histories of the writer's earlier memberships of a group, the oldest first."""
         self._former_evicted = 0
         self._announcing = False
+        """Whether an announcement of the history's end is scheduled."""
         transfers.repairers[history.id] = self._repair
         outlet.on_change = self._serve
         self._serve()

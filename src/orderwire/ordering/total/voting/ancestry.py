@@ -51,9 +51,9 @@ class Ancestry(msgspec.Struct, frozen=True):
         if mine is None or theirs is None:
             return False
         outranks = (theirs.number, theirs.lineage) > (mine.number, mine.lineage)
-        return mine.lineage in theirs.ancestors or (outranks and self.has_rival(other))
+        return mine.lineage in theirs.ancestors or (outranks and self.conflicts_with(other))
 
-    def has_rival(self, other: Heartbeat) -> bool:
+    def conflicts_with(self, other: Heartbeat) -> bool:
         """Whether another voter is in another valid lineage, which has had a majority."""
         lineage, version = other.slot
         is_other = self.founding is not None and self.founding.lineage != lineage

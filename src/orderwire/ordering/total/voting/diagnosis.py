@@ -8,15 +8,15 @@ _FOUND = "stop one surviving voter, and run `orderwire group found --state DIR` 
 def diagnosis(service: VotingService, group: str) -> str:
     """Describe what this voter waits for, with the remedy."""
     name = service.settings.name
-    heard = service.voters_heard()
-    names = {each.name for each in heard}
+    alive = service.voters_heard()
+    names = {each.name for each in alive}
     if name in names:
         return f"another voter is named {name!r}; stop it, or use another name"
     own = service.heartbeat()
     if service.has_majority():
         if own.supports is not None and name in service.on_probation:
             return f"{name!r} has failed repeatedly, so group {group!r} delays its readmission"
-        if unreached := [it.sender.name for it in heard.values() if it.run not in own.reaches]:
+        if unreached := [it.sender.name for it in alive.values() if it.run not in own.reaches]:
             return (
                 f"{name!r} has no response from the relay of {_listed(unreached)}; give the voters "
                 "a relay_port= that the firewall passes"
@@ -25,7 +25,7 @@ def diagnosis(service: VotingService, group: str) -> str:
             f"the voters of group {group!r} have formed no view with this member; check that it "
             "can reach all of them"
         )
-    states = (own, *heard.values())
+    states = (own, *alive.values())
     is_new = not any(each.founding for each in states) and not service.ancestry.is_told_to_found
     is_durable = any(each.sender.is_durable for each in states)
     if missing := [each for each in service.settings.voters if each not in (*names, name)]:

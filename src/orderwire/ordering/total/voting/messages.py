@@ -113,6 +113,7 @@ class Promise(_Message, frozen=True, tag=2):
     ballot: Ballot
     accepted_in: Ballot
     accepted: Decision | None
+    """The sender's last accepted proposal, of the ballot `accepted_in`; None if it has none."""
 
 
 class Accept(_Message, frozen=True, tag=3):
@@ -144,6 +145,7 @@ class Heartbeat(_Message, frozen=True, tag=6):
     relay: str
     """The address of that relay."""
     slot: Slot
+    """That of the newest decision that the sender knows; `NO_SLOT` if it knows none."""
     view_number: _Number
     is_bound: bool
     """See `Register.is_bound`."""
@@ -151,7 +153,7 @@ class Heartbeat(_Message, frozen=True, tag=6):
     fenced: _Lineages
     is_told_to_found: bool
     may_found: bool
-    """See `Ancestry`."""
+    """See `Ancestry` for this field and the three before it."""
     hears: tuple[_Number, ...]
     """The incarnations of the voters that the sender does not suspect."""
     reaches: tuple[_Number, ...]
@@ -163,9 +165,9 @@ class Heartbeat(_Message, frozen=True, tag=6):
     request: _Number
     """Identifies the sender's request for membership; 0 if it has none."""
     member: Member | None
-    """The member id that the sender uses."""
+    """The member id that the sender uses; None until a view admits its request."""
     installed: int
-    """The last view that this member has installed."""
+    """The last view that this member has installed; -1 before the first."""
     unresponsive: tuple[Member, ...]
     """The members that ignore this member's requests on the relay's channel."""
 

@@ -47,6 +47,14 @@ class Register:
 
     A method returns the message to send, if any. A `Promise` or an `Accepted` goes to the sender of
     the request, and the others go to all voters. Messages may be lost, repeated and reordered.
+
+    In each instance, the proposer has three states:
+
+    - *Idle* (`_request` is None), until `compare_and_set` sends a `Prepare`.
+    - *Preparing*, until a majority has promised. It then sends an `Accept`.
+    - *Accepting*, until a majority has accepted. It then sends `Decided`.
+
+    A higher ballot makes it idle again. So does a newer decision, which begins the next instance.
     """
 
     def __init__(self, votes: Votes) -> None:
@@ -57,8 +65,10 @@ class Register:
         """Whether a version has listed this node, which then never changes its lineage."""
         self._start_instance()
         self._promised = votes.promised
+        """The highest ballot that this node has seen in this instance."""
         self._accepted_in = votes.accepted_in
         self._accepted = votes.accepted
+        """The last proposal that it has accepted, in the ballot `_accepted_in`; None if none."""
 
     def votes(self) -> Votes:
         """Return the state from which this acceptor can resume."""
@@ -74,6 +84,7 @@ class Register:
         # The proposer.
         self._request: Prepare | Accept | None = None
         self._responders: frozenset[Node] = frozenset()
+        """The acceptors that have granted `_request`, including this one."""
         self._proposal: Decision | None = None
         self._proposal_from = NO_BALLOT
         """The highest ballot in which a responder has accepted a value, which is the proposal."""

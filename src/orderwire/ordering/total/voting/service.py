@@ -69,7 +69,7 @@ class VotingSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     voters: tuple[str, ...]
     """The voters' names, in the same order at every voter. The first founds the group."""
     session_ns: int
-    """A voter that is silent for this long is suspected."""
+    """A voter that is unresponsive for this long is suspected."""
     relay: str
     """The address of this voter's relay."""
 
@@ -154,11 +154,13 @@ Command: TypeAlias = (
 @dataclass
 class _Peer:
     state: Heartbeat
+    """Its last heartbeat."""
     suspected_at: int
     """The tick from which it counts as failed."""
     awaited_until: int
     """The tick up to which it may stay in the view without a path to this voter's relay."""
     is_closed: bool = False
+    """Whether its connection has closed since then."""
 
 
 class VotingService:
@@ -167,41 +169,65 @@ class VotingService:
     Its `Broadcast` goes to the other voters, and it indicates `VotedView`, `Removed` and `Fenced`.
 
     The ids of peers are addresses of the transport, and unrelated to the member ids of a view.
+
+    As an acceptor, a voter has two states:
+
+    - *Unbound*, without a vote, until it founds the group or learns of a version that lists it.
+    - *Bound* to that lineage. It becomes a new, unbound incarnation if it is fenced, another
+      process uses its directory, a concurrent founding wins, or the lineage has lost its majority
+      for good.
+
+    As a member, it has four. In any of them, `Join` makes it joining, and `Leave` makes it idle.
+
+    - *Idle*: neither `_request` nor `member` is set.
+    - *Joining*: only `_request` is set, until a view admits that request.
+    - *Member*: both are set. It is removed by a view without it, by becoming a new incarnation, or
+      after `GIVE_UP_SESSIONS` without a majority.
+    - *Removed*: only `member` is set, and `Removed` has been indicated.
     """
 
     def __init__(
-        self, settings: VotingSettings, chance: Random, now: Instant, memory: Memory | None = None
+        self, settings: VotingSettings, rng: Random, now: Instant, memory: Memory | None = None
     ) -> None:
         """`memory` is None for a voter without a disk."""
         self.settings = settings
-        self._chance = chance
+        self._rng = rng
         self._is_durable = memory is not None
         memory = memory or Memory()
         self.register = Register(memory.votes) if memory.votes else self._new_register()
         self.ancestry = memory.ancestry
-        self._run = self._draw()
+        self._run = self._random_id()
+        """See `Heartbeat` for this, and for `_request` and `_installed`."""
         self.view = VotedView()
         self.member: Member | None = None
-        """Set from the first view that admits this node until `Leave`."""
+        """Set from the first view that admits this node until the next `Join` or `Leave`."""
         self._request = 0
         self._installed = -1
         self._unresponsive: dict[Member, int] = {}
+        """By member, the tick at which its last `Unresponsive` expires."""
         self._reached: dict[int, int] = {}
-        """The tick at which each report expires."""
+        """By run, the tick at which its last `Reached` expires."""
         self._peers: dict[ProcessId, _Peer] = {}
         self._met: set[str] = set()
+        """The names of the voters from which this process has ever had a heartbeat."""
         self._sent: Heartbeat | None = None
+        """The last heartbeat that was broadcast; None if the next is due even without a change."""
         self._session = -(-settings.session_ns // TICK_NS)
+        """The session timeout in ticks."""
         self._probation = Probation(self._session)
         self._tick = 0
         self._tick_at = Instant(now + TICK_NS)
-        self._ticks_with_majority = self._ticks_without_majority = self._ticks_doomed = 0
+        self._ticks_with_majority = 0
+        """For how long `is_served` has been true without a break."""
+        self._ticks_without_majority = 0
+        self._ticks_doomed = 0
+        """For how long `_is_doomed` has been true without a break."""
 
-    def _draw(self) -> int:
-        return self._chance.randrange(1, 1 << INCARNATION_BITS)
+    def _random_id(self) -> int:
+        return self._rng.randrange(1, 1 << INCARNATION_BITS)
 
     def _new_register(self) -> Register:
-        return Register(Votes(Node(self.settings.name, self._draw(), self._is_durable)))
+        return Register(Votes(Node(self.settings.name, self._random_id(), self._is_durable)))
 
     def memory(self) -> Memory:
         """Return the state from which this voter can resume."""
@@ -214,7 +240,7 @@ class VotingService:
         effects: Effects = []
         match command:
             case Join() | Leave():
-                self._request = self._draw() if isinstance(command, Join) else 0
+                self._request = self._random_id() if isinstance(command, Join) else 0
                 self.member = None
                 self._installed = -1
                 self._unresponsive.clear()
@@ -308,7 +334,7 @@ class VotingService:
             self.ancestry = self.ancestry.following(state.founding)
         elif lineage in state.fenced:
             self._fence(effects, f"its founding is superseded, as voter {name!r} reports")
-        elif version == 0 and self.ancestry.has_rival(state):  # it may never get a majority
+        elif version == 0 and self.ancestry.conflicts_with(state):  # it may never get a majority
             self._renounce(effects, f"voter {name!r} has founded the group at the same time")
 
     def _step(self, effects: Effects, *, retries: bool = False) -> Effects:
@@ -344,7 +370,7 @@ class VotingService:
             self._unresponsive.clear()
         self.view = decision.view
         for name in self.view.failed:
-            self._probation.note_failure(name, self._tick)
+            self._probation.record_failure(name, self._tick)
         if self._request:
             members = {each.request: each.member for each in self.view.admissions}
             if self.member is None:
@@ -484,10 +510,10 @@ class VotingService:
         own = self.heartbeat()
         me = own.sender
         voters = self.settings.voters
-        heard = self.voters_heard().values()
-        if any(each.is_bound for each in heard):
+        alive = self.voters_heard().values()
+        if any(each.is_bound for each in alive):
             return None
-        confirmed = [each for each in heard if me.incarnation in each.hears]
+        confirmed = [each for each in alive if me.incarnation in each.hears]
         founders = {each.sender.name: each for each in (*confirmed, own)}
         if self.ancestry.is_told_to_found:
             is_due = self._is_majority(len(founders))
@@ -496,10 +522,10 @@ class VotingService:
             is_due = me.name == voters[0] and agreed == len(voters)
         if not is_due:
             return None
-        absent = [Node(name, self._draw()) for name in voters if name not in founders]
+        absent = [Node(name, self._random_id()) for name in voters if name not in founders]
         present = [founders[name].sender for name in voters if name in founders]
-        view = VotedView(number=max(each.view_number for each in (*heard, own)))
-        founding = next_founding(me.incarnation, (*heard, own))
+        view = VotedView(number=max(each.view_number for each in (*alive, own)))
+        founding = next_founding(me.incarnation, (*alive, own))
         return self.register.found(founding, (*present, *absent), view)
 
     def _is_doomed(self) -> bool:

@@ -46,14 +46,19 @@ class HeldStream:
     messages: deque[HeldMessage] = field(default_factory=deque)
     """They have gaps where this member has received only headers."""
     logged: int = 0
+    """The sequence number up to which the log is known to have its samples."""
     offsets: dict[int, int] = field(default_factory=dict)
+    """See `Progress`."""
     progress_at: float = 0.0
+    """The monotonic time, in seconds, at which `logged` grew or `messages` ceased to be empty."""
     is_orphan: bool = False
     """Whether its writer no longer appends it."""
     is_refused: bool = False
     """Whether that is because the writer's append has failed."""
     retry_at: float = 0.0
+    """No takeover starts before this time."""
     stops_at_gap: int = 0
+    """Counts the takeovers that ended before the last held sample."""
     refusals: int = 0
     refusal: str = ""
     """Why this member's last takeover was refused."""
@@ -72,6 +77,7 @@ class HeldStreams:
         self.active: dict[HeldStream, None] = {}
         """Those that have messages."""
         self.size = 0
+        """The size of all held messages, in bytes."""
         self._has_warned = False
 
     def describe(self, info: StreamInfo, writer: Seat, connection: int, *, is_own: bool) -> None:

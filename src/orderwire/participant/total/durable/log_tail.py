@@ -25,9 +25,11 @@ class _Tail:
     def __init__(self, group: bytes) -> None:
         self._group = group
         self._last: dict[int, Cause] = {}
+        """By stream, its last sample in the log."""
         self._follows: defaultdict[int, dict[int, int]] = defaultdict(dict)
         """By stream, the last sample of each other stream that it has named as a cause."""
         self._related: set[str] = set()
+        """The topics that records name in their causes. They are searched too."""
 
     async def read(self, brokers: Brokers, is_used: Callable[[str], bool]) -> None:
         async with header_reader(brokers, "read_committed") as reader:

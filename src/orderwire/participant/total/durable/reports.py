@@ -103,8 +103,12 @@ class ReportChannel:
     def __init__(self, write: Callable[[Report], bool]) -> None:
         """Send through `write`, which returns False while this participant is not a member."""
         self._write = write
-        self._sent = self._returned = 0
+        self._sent = 0
+        """The `Report.serial` of the last report sent."""
+        self._returned = 0
+        """That of the last one delivered here."""
         self._waiting_since: float | None = None
+        """The monotonic time from which `unconfirmed_s` counts; None while that is 0."""
 
     @property
     def is_idle(self) -> bool:

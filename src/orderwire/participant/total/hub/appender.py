@@ -64,6 +64,7 @@ class Appointment(NamedTuple):
     view: int
     """The voters' view in which it began."""
     order: Callable[[Change], None]
+    """Submits an operation to the hubs."""
 
 
 class Appending:
@@ -84,7 +85,9 @@ class Appending:
         self.node = node
         self.is_used = is_used
         self.changed = asyncio.Event()
+        """Set after each change of the hubs' state."""
         self._running: tuple[Appointment, asyncio.Task[None]] | None = None
+        """The present term and its task; None unless this voter is the appender."""
         self._preloading: asyncio.Task[Any] | None = None
         self._last_problem = ""
 
@@ -112,18 +115,31 @@ class Appending:
 
 
 class _Appender:
+    """Runs one term, and is cancelled when that ends.
+
+    States and transitions:
+
+    - *Claiming*: it fences the earlier producers and reads the register. Unless there is an
+      `_objection`, it commits its own register and appends.
+    - *Appending* one batch in each transaction. After a Kafka error it claims again. If the log has
+      refused a batch, it then appends those messages singly, to find the stream at fault.
+    - *Resigned*, after an objection, a denied claim, any other error, or too long without progress.
+    """
+
     def __init__(self, appending: Appending, appointment: Appointment) -> None:
         self._appending = appending
         self._brokers = appending.log.brokers
         self._state, self._term, view, self._order = appointment
         self._appointed = view, self._term
         self._name = GROUPS_PREFIX + appending.log_id
-        self._careful_through = 0
-        """The last ticket of a batch that the log has refused. Its messages are tried singly."""
+        self._singly_through = 0
+        """The last ticket of a refused batch, until it has been passed; otherwise 0."""
         self._is_timed = True
+        """False once the brokers have refused a record's timestamp."""
         self._batch: list[Unlogged] = []
-        self._searched: set[str] = set()
+        """The latest batch of this producer; empty before its first."""
         self._counted_at = 0.0
+        """The event loop's time of the last request for a topic's partition count."""
         self._loop = asyncio.get_running_loop()
 
     async def run(self) -> None:
@@ -134,10 +150,10 @@ class _Appender:
         except TimeoutError:
             problem = f"no transaction on {self._brokers} has succeeded in time"
         except (LocalProtocolError, PersistenceError) as error:
-            problem = await self._give_up(str(error), is_denied=False)
+            problem = await self._fail_writers(str(error), is_denied=False)
         except Exception as error:
             _LOG.exception("the appender of group %r has failed", self._appending.node.group)
-            problem = await self._give_up(repr(error), is_denied=False)
+            problem = await self._fail_writers(repr(error), is_denied=False)
         self._appending.report(problem)
         self._order(Resigned(self._term, problem))
 
@@ -156,7 +172,7 @@ class _Appender:
         while True:
             self._begin_work()
             self._batch = []
-            transactions = Transactions(brokers, self._name, is_careful=self._careful_through > 0)
+            transactions = Transactions(brokers, self._name, sends_singly=self._singly_through > 0)
             try:
                 register = await transactions.claim()
                 if problem := await self._objection(register):
@@ -166,7 +182,7 @@ class _Appender:
             except kafka().KafkaException as failure:
                 error = failure.args[0]
                 if not self._batch and _is_forbidden(cause := brokers.rejection or error):
-                    return await self._give_up(self._advice(cause), is_denied=True)
+                    return await self._fail_writers(self._advice(cause), is_denied=True)
                 await self._handle(error)
                 await asyncio.sleep(backoff.next())
             finally:
@@ -208,7 +224,7 @@ class _Appender:
         recording = Recording(register, self._appending.log_id.encode())
         if register.ticket > self._state.logged or not self._state.waiting:
             self._order(Logged(self._term, register.ticket, {}))
-        while not 0 < self._careful_through <= register.ticket:
+        while not 0 < self._singly_through <= register.ticket:
             batch = self._batch = await self._next_batch(register.ticket)
             self._begin_work()
             await self._prepare(batch, recording, transactions)
@@ -227,7 +243,7 @@ class _Appender:
             self._brokers.recovered()
             self._appending.report("")
             self._deadline.reschedule(None)
-        self._careful_through = 0
+        self._singly_through = 0
 
     async def _next_batch(self, logged: int) -> list[Unlogged]:
         while True:
@@ -246,7 +262,7 @@ class _Appender:
                     break
                 size += sum([len(each.payload) for each in message.parts])
                 samples += len(batch[-1].entry.envelopes)
-                if self._careful_through or size >= BATCH_BYTES or samples >= BATCH_SAMPLES:
+                if self._singly_through or size >= BATCH_BYTES or samples >= BATCH_SAMPLES:
                     break
             if batch:
                 return batch
@@ -307,8 +323,8 @@ class _Appender:
             _LOG.warning("the brokers refuse the samples' times, so later records have none")
             self._is_timed = False
         elif batch and name in _RECORD_REFUSALS:
-            if not self._careful_through:
-                self._careful_through = batch[-1].ticket
+            if not self._singly_through:
+                self._singly_through = batch[-1].ticket
                 return
             why = error.str()
             if name == _NO_TRANSACTIONS:
@@ -334,7 +350,7 @@ class _Appender:
             f"{self._name!r}, and Write on the transactional id of that name"
         )
 
-    async def _give_up(self, why: str, *, is_denied: bool) -> str:
+    async def _fail_writers(self, why: str, *, is_denied: bool) -> str:
         """Fail the waiting writers if no other voter has been able to append either."""
         state = self._state
         if state.resignations + 1 >= len(state.loggers):

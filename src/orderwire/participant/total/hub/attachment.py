@@ -42,6 +42,17 @@ def ticks_of(session_ns: int) -> int:
 class Attachment:
     """Receives a session's items once and in order, whichever hubs send them.
 
+    States and transitions:
+
+    - *Detached* (`_peer` is None). After a pause, it sends `Attach` to its own hub if it has one,
+      or else to a random connected voter.
+    - *Attaching*, until that hub responds with `Items`.
+    - *Attached*. Here and while attaching, it fails over after `Busy`, a gap in the items, a lost
+      connection, or half a session timeout without a response. It then attaches to the next
+      voter, or is detached if it has tried them all.
+    - *Closed*. The owner closes it in `on_gone`, which follows `Gone`, or `GIVE_UP_SESSIONS`
+      timeouts without a hub once the session has begun.
+
     Args:
         links: The group's connections.
         session_ns: The group's session timeout.
@@ -60,7 +71,9 @@ class Attachment:
     ) -> None:
         self.session = secrets.randbelow((1 << SESSION_BITS) - 1) + 1
         self.start: Start | None = None
+        """Set by the session from its `Welcome`."""
         self.processed = 0
+        """The number of items that the session has processed."""
         self.is_attached = False
         self.is_waiting = False
         """Set by the session while it has sent parts that no hub has confirmed."""
@@ -75,9 +88,18 @@ class Attachment:
         self._on_gone = on_gone
         self._peer: ProcessId | None = None
         self._tried: set[ProcessId] = set()
-        self._turn = self._received = 0
-        self._owed_ticks: int | None = None
-        self._silent_ticks = self._unsent_ticks = self._detached_ticks = 0
+        """The hubs that have failed since the last attachment or pause."""
+        self._turn = 0
+        """Counts the attempts to attach."""
+        self._received = 0
+        """The number of items that have arrived."""
+        self._unanswered_ticks: int | None = None
+        """The time since a request that needs a response; None if there is none."""
+        self._silent_ticks = 0
+        """The time since the last `Items`."""
+        self._unsent_ticks = 0
+        """The time since the last `Ack`."""
+        self._detached_ticks = 0
         self._backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(TICK_S, self._tick)
@@ -114,11 +136,11 @@ class Attachment:
         if isinstance(response, Gone):
             self._on_gone(response)
         elif isinstance(response, Busy):
-            self._leave(response.why)
+            self._fail_over(response.why)
         elif response.first != self._received:
-            self._leave("it has skipped items")
+            self._fail_over("it has skipped items")
         else:
-            self._take(response)
+            self._receive_items(response)
 
     def reset(self, peer: ProcessId) -> None:
         """See `ClientSide`. `LOCAL` means that this voter's own hub has begun to serve."""
@@ -126,11 +148,11 @@ class Attachment:
             if self._peer != LOCAL or not self.is_attached:
                 self._attach(LOCAL)
         elif peer == self._peer:
-            self._leave("the connection has ended")
+            self._fail_over("the connection has ended")
 
-    def _take(self, items: Items) -> None:
+    def _receive_items(self, items: Items) -> None:
         self._received += len(items.items)
-        self._owed_ticks = None
+        self._unanswered_ticks = None
         self._silent_ticks = self._detached_ticks = 0
         self.problem = items.problem
         if not self.is_attached:
@@ -142,7 +164,7 @@ class Attachment:
         if items.items:
             self._on_items(items.items)
 
-    def _leave(self, why: str) -> None:
+    def _fail_over(self, why: str) -> None:
         assert self._peer is not None
         self.obstacles[self._links.name_of(self._peer)] = why
         self._tried.add(self._peer)
@@ -156,7 +178,7 @@ class Attachment:
         elif untried:
             self._attach(random.choice(untried))
         else:
-            self._peer = self._owed_ticks = None
+            self._peer = self._unanswered_ticks = None
             self.is_attached = False
             self._tried.clear()
             self._retry = self._loop.call_later(self._backoff.next(), self._try_next)
@@ -165,7 +187,7 @@ class Attachment:
         self._retry.cancel()
         self._peer = peer
         self._turn += 1
-        self._owed_ticks = 0
+        self._unanswered_ticks = 0
         self.is_attached = False
         self._links.send(peer, Attach(self.session, self._turn, self.start, self._received))
 
@@ -173,14 +195,14 @@ class Attachment:
         self._timer = self._loop.call_later(TICK_S, self._tick)
         self._silent_ticks += 1
         self._unsent_ticks += 1
-        if self._owed_ticks is not None:
-            self._owed_ticks += 1
-            if self._owed_ticks >= self._session_ticks // 2:
+        if self._unanswered_ticks is not None:
+            self._unanswered_ticks += 1
+            if self._unanswered_ticks >= self._session_ticks // 2:
                 assert self._peer is not None
                 self._links.suspect(self._peer)
-                self._leave("it does not respond")
+                self._fail_over("it does not respond")
         elif self._unsent_ticks >= IDLE_TICKS or (self.is_waiting and self._silent_ticks > 1):
-            self._owed_ticks = 0 if self.is_attached else None
+            self._unanswered_ticks = 0 if self.is_attached else None
             self.acknowledge(wants_response=True)
         if not self.is_attached and self.start is not None:
             self._detached_ticks += 1

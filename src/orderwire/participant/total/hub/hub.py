@@ -1,8 +1,18 @@
 """A voter's hub: its membership of the view, and its copy of the sessions.
 
-After a change of view, every hub says whether it has the state. At the last of these statements,
-one that has it sends it to the others. They keep the later operations until it arrives. If none
-has it, a new era begins without sessions.
+In each new view, every hub sends a `Status` with whether it has the state. When the last one is
+delivered, a hub that has the state sends a `Snapshot` to those that lack it.
+
+A hub has these states:
+
+- *Joining* (`_group` is None), until a view admits this voter.
+- *Collecting* the statuses, without a state. If no hub has one, all begin to serve a new era
+  without sessions. Otherwise this hub awaits the snapshot.
+- *Awaiting* the snapshot (`_early` is a list). It serves once that arrives, or collects again if a
+  new view comes first.
+- *Serving* (`_sessions` is set), also across changes of view.
+
+An exclusion or an error discards the state, and the hub joins again until it is closed.
 """
 
 import asyncio
@@ -72,10 +82,11 @@ class Hub:
         self._group: TotalGroup | None = None
         self._sessions: Sessions | None = None
         self._view: dict[ProcessId, Member] = {}
-        self._number = 0
+        self._view_number = 0
         self._statuses: dict[Member, Status] = {}
+        """Those that have been delivered in this view."""
         self._early: list[Callable[[], None]] | None = None
-        """What has happened since the position of the awaited snapshot."""
+        """The operations that follow the awaited snapshot; None unless one is awaited."""
         self._is_closing = False
         self.serving = Serving(links, order.session_ns, self.submit, self.obstacle)
         self._running = asyncio.create_task(self._run())
@@ -138,14 +149,14 @@ class Hub:
                     defragmenter.abandon(process)
                 self._install(event)
             elif (payload := defragmenter.add(event.source, event.payload)) is not None:
-                self._take(group, event, decode_operation(payload))
+                self._on_operation(group, event, decode_operation(payload))
             if loop.time() > turn_ends:
                 await asyncio.sleep(0)
                 turn_ends = loop.time() + TURN_S
 
     def _install(self, view: Installed) -> None:
         self._view = {each.process: each for each in view.members}
-        self._number = view.number
+        self._view_number = view.number
         self._statuses = {}
         self._early = None
         status = Status(
@@ -159,37 +170,37 @@ class Hub:
         )
         self.submit(status)
 
-    def _take(self, group: TotalGroup, message: TotalMessage, operation: Operation) -> None:
+    def _on_operation(self, group: TotalGroup, message: TotalMessage, operation: Operation) -> None:
         hub = self._view[message.source]
         me = self._view[group.me]
         if isinstance(operation, Status):
-            if operation.view == self._number:
+            if operation.view == self._view_number:
                 self._statuses[hub] = operation
                 if len(self._statuses) == len(self._view):
-                    self._agree(me)
+                    self._share_state(me)
         elif isinstance(operation, Snapshot):
-            if operation.view == self._number and self._early is not None:
+            if operation.view == self._view_number and self._early is not None:
                 self._begin(msgspec.msgpack.decode(operation.state, type=State), me)
         elif self._sessions is not None:
             self._apply(hub, operation, message.stamp, me)
         elif self._early is not None:
             self._early.append(lambda: self._apply(hub, operation, message.stamp, me))
 
-    def _agree(self, me: Member) -> None:
+    def _share_state(self, me: Member) -> None:
         """Give every hub of the view the state."""
         hubs = sorted(self._statuses)
         lacking = [each for each in hubs if not self._statuses[each].has_state]
         if self._sessions is not None:
             self._sessions.install(self._statuses)
             if lacking and me == min(set(hubs).difference(lacking)):
-                snapshot = Snapshot(self._number, encode(self._sessions.state))
+                snapshot = Snapshot(self._view_number, encode(self._sessions.state))
                 self.submit(snapshot, [each.process for each in lacking])
             self._changed(me, None, me)
         elif lacking == hubs:
             first = self._statuses[hubs[0]]
             state = State(
                 era=first.era,
-                view=self._number * VIEWS_PER_ERA,
+                view=self._view_number * VIEWS_PER_ERA,
                 least=first.least,
                 quarantine_ns=first.quarantine_ns,
             )
@@ -217,7 +228,7 @@ class Hub:
         state = self._sessions.state
         self.serving.applied(hub, change)
         if state.uses_log:
-            appointment = Appointment(state, state.term, self._number, self.submit)
+            appointment = Appointment(state, state.term, self._view_number, self.submit)
             self._appending.follow(appointment if state.appender == me else None)
 
     async def close(self, linger_s: float) -> None:

@@ -27,7 +27,7 @@ from orderwire.participant.total.hub.messages import (
 HUB_PREFIX = b"\xc3"
 LOCAL = ProcessId(-1)
 """The peer that is this participant itself."""
-_HEAD_BYTES = 9
+_HEADER_BYTES = 9
 
 
 class HubSide(Protocol):
@@ -54,14 +54,16 @@ class GroupLinks:
     """The connections of one group."""
 
     def __init__(
-        self, endpoint: Endpoint, names: Sequence[str], voters: Sequence[str], head: bytes
+        self, endpoint: Endpoint, names: Sequence[str], voters: Sequence[str], header: bytes
     ) -> None:
         self.hub: HubSide | None = None
+        """None unless this participant runs a hub of the group."""
         self.client: ClientSide | None = None
+        """None while this participant has no session."""
         self._endpoint = endpoint
         self._names = names
         self._voters = voters
-        self._head = head
+        self._header = header
         self._loop = asyncio.get_running_loop()
 
     def voters(self) -> list[ProcessId]:
@@ -85,7 +87,7 @@ class GroupLinks:
         if peer == LOCAL:
             self._loop.call_soon(self._dispatch, peer, frame)
         elif self._endpoint.is_connected(peer) and peer in self._endpoint._listed:
-            self._endpoint.send_control(peer, self._head + encode(frame))
+            self._endpoint.send_control(peer, self._header + encode(frame))
 
     def suspect(self, peer: ProcessId) -> None:
         """Leave all tunnels if a silent voter is behind one, since they may share a host."""
@@ -123,10 +125,10 @@ class HubLinks:
 
     def of(self, digest: bytes, voters: Sequence[str]) -> GroupLinks:
         """Return the connections of the group with this digest."""
-        head = HUB_PREFIX + digest
-        if head not in self._groups:
-            self._groups[head] = GroupLinks(self._endpoint, self._names, voters, head)
-        return self._groups[head]
+        header = HUB_PREFIX + digest
+        if header not in self._groups:
+            self._groups[header] = GroupLinks(self._endpoint, self._names, voters, header)
+        return self._groups[header]
 
     def reset(self, peer: ProcessId) -> None:
         """Handle the beginning or end of a connection."""
@@ -137,11 +139,11 @@ class HubLinks:
 
     def receive(self, peer: ProcessId, data: memoryview) -> None:
         """Take a control message with `HUB_PREFIX`. Raises RemoteProtocolError."""
-        head = bytes(data[:_HEAD_BYTES])
-        frame = decode_frame(data[_HEAD_BYTES:])
-        if (links := self._groups.get(head)) is not None:
+        header = bytes(data[:_HEADER_BYTES])
+        frame = decode_frame(data[_HEADER_BYTES:])
+        if (links := self._groups.get(header)) is not None:
             links.receive(peer, frame)
         elif isinstance(frame, Attach):
             why = "it has no writer or reader in this order"
-            unused = GroupLinks(self._endpoint, self._names, (), head)
+            unused = GroupLinks(self._endpoint, self._names, (), header)
             unused.send(peer, Busy(frame.session, frame.turn, why))

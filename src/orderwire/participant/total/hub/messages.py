@@ -38,7 +38,9 @@ class Part(_Compact):
     view: _Count
     """The view that gives the member ids in `destinations` their meaning."""
     stamp: int
+    """The client's group time of the write, in nanoseconds."""
     has_more: bool = False
+    """Whether another fragment of the message follows."""
     is_greeting: bool = False
     stream: _Count = 0
     """If set, the message has that stream's samples, and is delivered once they are logged."""
@@ -54,6 +56,7 @@ class Newcomer(_Compact, tag=1):
     """A session has begun."""
 
     view: int
+    """The clients' view in which it began."""
     member: Member
     identity: Identity
     greeting: bytes = b""
@@ -83,8 +86,10 @@ class Delivery(_Compact, tag=4):
     numbers: int
     payload: bytes
     destinations: bytes
+    """The bit mask of the members that get it; see `encode_mask`."""
     stamp: int
     position: int
+    """`State.position` after its message."""
     causes: bytes | None
     """Those of a logged message, encoded. None if only the log has them."""
 
@@ -107,6 +112,7 @@ class Refusal(_Compact, tag=7):
     stream: int
     why: str
     is_denied: bool
+    """Whether the reason is a missing permission or an invalid message."""
     is_certain: bool = True
     """False if an earlier appender may have logged some of them."""
 
@@ -133,6 +139,7 @@ class Attach(_Frame, tag=1):
     """Asks a hub to begin a session, or to continue it after `received` items."""
 
     start: Start | None
+    """None until the client has had its `Welcome`."""
     received: _Count
 
 
@@ -158,6 +165,7 @@ class Items(_Frame, tag=5):
     """Encoded items. Without any, it shows that the hub works."""
 
     first: _Count
+    """The index of the first of `items` in the session."""
     items: list[bytes]
     problem: str = ""
     """Why persistent messages are not delivered."""
@@ -212,6 +220,7 @@ class Logged(_Compact, tag=5):
     term: int
     ticket: int
     causes: dict[int, bytes]
+    """By ticket, the encoded causes of the messages in the last transaction."""
 
 
 class Refused(_Compact, tag=6):

@@ -40,6 +40,7 @@ class Unlogged(NamedTuple):
     client: Client
     info: StreamInfo
     number: int
+    """The `Part.number` of its last part."""
     entry: Entry
     first: int
     """The sequence number of its first sample."""
@@ -74,10 +75,11 @@ class Recording:
 
     def __init__(self, register: Register, log_id: bytes) -> None:
         self.partitions: dict[str, int] = {}
-        """By Kafka topic. The caller keeps it up to date."""
+        """The partition count of each Kafka topic. The caller keeps it up to date."""
         self._log_id = log_id
         self._routers: dict[int, Router] = {}
         self._committed = register.routers
+        """By stream id, the routers' states in the last register."""
         self._continue_from(register.past)
 
     @property

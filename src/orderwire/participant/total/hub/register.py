@@ -23,17 +23,20 @@ class Register(msgspec.Struct, frozen=True, kw_only=True):
 
     version: Literal[1] = 1
     founding: int = 0
+    """The `Founding.number` of `lineage`. Both are 0 if the log has no register."""
     lineage: int = 0
     superseded: tuple[int, ...] = ()
     """The lineages of earlier foundings, newest last."""
     appointed: tuple[int, int] = (0, 0)
     """The voters' view and the term of the appender."""
     era: int = 0
+    """The `State.era` to which `ticket` belongs."""
     ticket: int = 0
     """That of the era's last logged message."""
     past: tuple[Cause, ...] = ()
+    """The last logged sample of each recent stream, oldest first."""
     routers: dict[int, RouterState] = {}
-    """Those of the streams that are spread over partitions."""
+    """By stream id, for the streams that are spread over partitions."""
 
     def fences(self, founding: Founding) -> bool:
         """Return whether a later founding has used the log."""

@@ -1,4 +1,4 @@
-"""A hub's side of the sessions: it forwards requests, sends items and notices silent clients.
+"""A hub's side of the sessions: it forwards requests, sends items and detects failed clients.
 
 Time is counted in ticks of the hub's own timer, and only while its group works. So no client is
 blamed for an outage of the voters.
@@ -32,7 +32,7 @@ from orderwire.participant.total.hub.messages import (
 from orderwire.participant.total.hub.sessions import Sessions
 from orderwire.participant.total.hub.state import Client
 
-SILENT_SESSIONS = 3
+UNRESPONSIVE_SESSIONS = 3
 """A client that sends nothing for this many session timeouts is excluded."""
 CLOSED_SESSIONS = 1
 ORPHAN_SESSIONS = 2
@@ -45,18 +45,30 @@ REPORT_BYTES = 4 * ACK_BYTES
 
 @dataclass
 class _Link:
-    """A client's attachment to this hub."""
+    """A client's attachment to this hub.
+
+    States and transitions:
+
+    - *Deferred*, if a new session's `Attach` arrives before the hub has a state. `Serving.begin`
+      orders it, unless it has expired after `IDLE_TICKS`.
+    - *Ordered*, once `Attached` is submitted to the group.
+    - *Confirmed*, once the group has delivered that. Only then is the client sent items.
+
+    It is removed by the client's `Close`, the end of the connection, or a `Busy` or `Gone`.
+    """
 
     peer: ProcessId
     request: Attach
     start: Start | None
+    """The session's era and first view; None while it is in no view."""
     is_ordered: bool = False
-    """Whether the request was passed to the group."""
     is_confirmed: bool = False
     sent: int = 0
+    """The index of the next item to send."""
     sizes: deque[int] = field(default_factory=deque)
     """Those of the last items sent, which the client has not processed."""
     size: int = 0
+    """The sum of `sizes`, in bytes."""
     age_ticks: int = 0
 
 
@@ -81,14 +93,19 @@ class Serving:
         self._order = order
         self._obstacle = obstacle
         self._sessions: Sessions | None = None
+        """None while the hub has no state."""
         self._me = Member(ProcessId(0))
         self._attached: dict[int, _Link] = {}
+        """By session id."""
         self._ticks_left: dict[int, int] = {}
-        """By session that this hub answers for, the time until its exclusion."""
+        """The time until each session's exclusion, if this hub serves it. The first hub of the view
+        also counts for the sessions whose hub has left."""
         self._processed: dict[int, int] = {}
+        """The counts for the next `Processed`, which frees `_processed_bytes`."""
         self._processed_bytes = 0
         self._is_sending = False
-        self._session = ticks_of(session_ns)
+        """Whether `_send_items` is scheduled."""
+        self._session_ticks = ticks_of(session_ns)
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(TICK_S, self._tick)
         links.hub = self
@@ -117,7 +134,7 @@ class Serving:
         self._send_items()
         self._sessions = None
         self._processed.clear()
-        self._turn_away(why)
+        self._redirect_clients(why)
 
     def dismiss(self, why: str) -> None:
         """Tell the clients that their sessions have ended with this voter's founding."""
@@ -131,7 +148,7 @@ class Serving:
         self._timer.cancel()
         self.end("it is closing")
 
-    def _turn_away(self, why: str) -> None:
+    def _redirect_clients(self, why: str) -> None:
         for session, link in list(self._attached.items()):
             if link.is_ordered:
                 del self._attached[session]
@@ -149,7 +166,7 @@ class Serving:
         link = self._attached.get(session)
         if link is None or (link.peer, link.request.turn) != (peer, request.turn):
             return
-        self._ticks_left[session] = SILENT_SESSIONS * self._session
+        self._ticks_left[session] = UNRESPONSIVE_SESSIONS * self._session_ticks
         if isinstance(request, Submit):
             self._order(request)
         elif isinstance(request, Ack):
@@ -162,7 +179,7 @@ class Serving:
         """See `HubSide`."""
         for session in [key for key, link in self._attached.items() if link.peer == peer]:
             del self._attached[session]
-            self._ticks_left[session] = CLOSED_SESSIONS * self._session
+            self._ticks_left[session] = CLOSED_SESSIONS * self._session_ticks
 
     def _attach(self, peer: ProcessId, request: Attach) -> None:
         link = _Link(peer, request, request.start, sent=request.received)
@@ -177,7 +194,7 @@ class Serving:
 
     def _order_attach(self, link: _Link) -> None:
         link.is_ordered = True
-        self._ticks_left[link.request.session] = SILENT_SESSIONS * self._session
+        self._ticks_left[link.request.session] = UNRESPONSIVE_SESSIONS * self._session_ticks
         links = self._links
         self._order(Attached(link.request, links.name_of(link.peer), links.identity_of(link.peer)))
 
@@ -252,7 +269,7 @@ class Serving:
             if not link.is_ordered and link.age_ticks > IDLE_TICKS:
                 del self._attached[session]
         if (why := self._obstacle()) or self._sessions is None:
-            self._turn_away(why)
+            self._redirect_clients(why)
             return
         self._report_processed()
         state = self._sessions.state
@@ -261,9 +278,9 @@ class Serving:
         self._ticks_left = {}
         for session, client in state.clients.items():
             if client.host == self._me:
-                left = before.get(session, SILENT_SESSIONS * self._session) - 1
+                left = before.get(session, UNRESPONSIVE_SESSIONS * self._session_ticks) - 1
             elif is_first and client.host not in state.hubs:
-                left = before.get(session, ORPHAN_SESSIONS * self._session) - 1
+                left = before.get(session, ORPHAN_SESSIONS * self._session_ticks) - 1
             else:
                 continue
             self._ticks_left[session] = left

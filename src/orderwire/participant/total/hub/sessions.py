@@ -66,7 +66,9 @@ class Sessions:
         self._done: dict[int, int] = {}
         """By session, a `Done` that may still be extended."""
         self._overfull: set[int] = set()
+        """The sessions that have exceeded `BEHIND_BYTES_MAX`. They end after the operation."""
         self._now = 0
+        """The timestamp of the last operation, in nanoseconds."""
 
     def apply(self, hub: Member, change: Change, stamp: int) -> None:
         """Apply a hub's operation, which has this timestamp."""
@@ -86,7 +88,7 @@ class Sessions:
                 client.is_clean = change.is_clean
                 self._end(client)
         elif change.term == self.state.term:
-            self._hear_appender(change)
+            self._on_appender_report(change)
         self._finish()
 
     def install(self, statuses: Mapping[Member, Status]) -> None:
@@ -308,7 +310,7 @@ class Sessions:
         self.state.appender = appender
         self.state.term += 1
 
-    def _hear_appender(self, report: Logged | Refused | Resigned | Diverged) -> None:
+    def _on_appender_report(self, report: Logged | Refused | Resigned | Diverged) -> None:
         state = self.state
         if isinstance(report, Logged):
             state.logged = max(state.logged, report.ticket)

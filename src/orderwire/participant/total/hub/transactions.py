@@ -39,19 +39,19 @@ class Transactions:
     Args:
         brokers: The log.
         name: The transactional id, and the Kafka topic of the register.
-        is_careful: Whether to send records one by one, so that a refusal concerns only its own.
+        sends_singly: Whether to send records one by one, so that a refusal concerns only its own.
     """
 
-    def __init__(self, brokers: Brokers, name: str, *, is_careful: bool) -> None:
+    def __init__(self, brokers: Brokers, name: str, *, sends_singly: bool) -> None:
         self._brokers = brokers
         self._name = name
-        self._is_careful = is_careful
+        self._sends_singly = sends_singly
         self._worker = Worker()
         self._producer: Any = None
         self._is_closed = False
         self._errors: list[Any] = []
-        self._offset = 0
-        """That of the last acknowledged record."""
+        """The `KafkaError` of each record whose delivery has failed."""
+        self._claim_offset = 0
 
     async def claim(self) -> Register:
         """Fence all earlier producers, and return their last register. Raises PersistenceError."""
@@ -62,7 +62,7 @@ class Transactions:
         # Once this record is visible, so are all that were committed before it.
         claim = LogRecord(self._name, PARTITION, _CLAIM, b"", [], NO_TIMESTAMP)
         await self._worker.call(self._commit, [claim])
-        register: Register = await self._worker.call(self._read_register, self._offset)
+        register: Register = await self._worker.call(self._read_register, self._claim_offset)
         return register
 
     async def commit(self, records: Sequence[LogRecord], register: Register) -> None:
@@ -111,8 +111,8 @@ class Transactions:
             {
                 "transactional.id": self._name,
                 "queue.buffering.max.messages": 0,
-                "on_delivery": partial(_note_delivery, self._errors),
-                **({"batch.num.messages": 1} if self._is_careful else {}),
+                "on_delivery": partial(_on_delivery, self._errors),
+                **({"batch.num.messages": 1} if self._sends_singly else {}),
             },
         )
 
@@ -132,16 +132,16 @@ class Transactions:
         producer.begin_transaction()
         try:
             for topic, partition, key, value, headers, timestamp_ms in records:
-                report = self._note_claim if topic == self._name and key == _CLAIM else None
+                report = self._on_claim_delivery if topic == self._name and key == _CLAIM else None
                 producer.produce(topic, value, key, partition, report, None, timestamp_ms, headers)
         except kafka().KafkaException as failure:
             if failure.args[0].name() != "_STATE":  # else the commit tells what has failed
                 raise
         self._repeat(producer.commit_transaction)
 
-    def _note_claim(self, error: Any, message: Any) -> None:
-        _note_delivery(self._errors, error, message)
-        self._offset = message.offset()
+    def _on_claim_delivery(self, error: Any, message: Any) -> None:
+        _on_delivery(self._errors, error, message)
+        self._claim_offset = message.offset()
 
     def _read_register(self, end: int) -> Register:
         consumer = self._brokers.client(
@@ -181,6 +181,6 @@ class Transactions:
         raise kafka().KafkaException(kafka().KafkaError(kafka().KafkaError._DESTROY))
 
 
-def _note_delivery(errors: list[Any], error: Any, message: Any) -> None:
+def _on_delivery(errors: list[Any], error: Any, message: Any) -> None:
     if error is not None and not error.name().startswith("_PURGE"):
         errors.append(error)
