@@ -1,7 +1,4 @@
-"""Counts the problems that tasks notice while they decode, and logs them as driver warnings.
-
-A task counts notes. Each is one of the prefixes below, followed by the name of a field or topic.
-"""
+"""Turns the notes of a batch's tasks, and its dead letters, into the driver's warnings."""
 
 import logging
 import time
@@ -14,47 +11,52 @@ import pyarrow.compute as pc
 
 from orderwire.kernel.names import NAME_BYTES_MAX
 from orderwire.pipeline.decoding.kinds import VALUE_TEXT, Kind, is_stored, split_key
+from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes, of_kind
 from orderwire.tabular.locations import Location, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
-UNREADABLE = "unreadable "
-AMBIGUOUS = "ambiguous "
-OVERSIZED = "oversized "
-STRAY = "stray "
-LONE_HEADER = "lone header "
 INVALID_JSON = "invalid JSON: "
 """Begins the stored reason of a dead letter that is not JSON."""
-NO_TIME = "no time "
-WRONG_TIME = "wrong time "
-UNSURE_TIME = "unsure time "
-_NUMBERS = "numbers "
-_WORDS = "words "
 REPEAT_S = 600
 """The least time between two warnings of one kind for a table."""
 _NAMES_MAX = 10
 _NUMBER = r"(?i)^\s*[-+]?((0|[1-9]\d{0,17})([.,]\d+(e[-+]?\d+)?)?|nan|inf|infinity)\s*$"
 """Digits with a leading zero, or too many for a `long`, are probably an identifier."""
 _WARNINGS = {
-    UNREADABLE: "{count} values of {names} are unreadable, and are stored as null. Their rows have "
-    "the other fields, and the record in _raw",
-    AMBIGUOUS: "{count} local times in {names} were repeated or skipped by a change of the clocks. "
-    "They have the offset from before the change, and their rows have the record in _raw",
-    OVERSIZED: "{count} records have more fields than the table has room for, or names or arrays "
-    "that are too long, and are kept in _raw. Their topics are {names}. Declare the fields that "
-    "you need with --schema, or store each reading as a row, in a new table with --format tags",
-    STRAY: "{count} values are placeholders, or have another type than their field's column, and "
-    "are stored beside it in {names}. If a column has the wrong type, declare it with --schema and "
-    "--bad-fields null. If devices use one name for different types, ingest them into a new table "
-    "with --format tags instead",
-    LONE_HEADER: "{count} records are a CSV header that differs from --schema: {names}. A header "
-    "applies only within its record, so the values of later records may be in the wrong columns. "
-    "Ingest into a new table with --schema in the header's order, or import the file with --file",
-    NO_TIME: "{count} rows have no time in {names}, so their _time is the record's time",
-    WRONG_TIME: "{count} times in {names} are unreadable, before 2001 or more than a day after "
-    "their record's time, so their rows' _time is the record's time. Check the devices' clocks",
-    UNSURE_TIME: "{count} local times in {names} were repeated or skipped by a change of the "
-    "clocks. The record's time decided each repeated one; a skipped one has the offset from before "
-    "the change",
+    NoteKind.UNREADABLE: (
+        "{count} values of {names} are unreadable, and are stored as null. Their rows have the "
+        "other fields, and the record in _raw"
+    ),
+    NoteKind.AMBIGUOUS: (
+        "{count} local times in {names} were repeated or skipped by a change of the clocks. They "
+        "have the offset from before the change, and their rows have the record in _raw"
+    ),
+    NoteKind.OVERSIZED: (
+        "{count} records have more fields than the table has room for, or names or arrays that are "
+        "too long, and are kept in _raw. Their topics are {names}. Declare the fields that you "
+        "need with --schema, or store each reading as a row, in a new table with --format tags"
+    ),
+    NoteKind.STRAY: (
+        "{count} values are placeholders, or have another type than their field's column, and are "
+        "stored beside it in {names}. If a column has the wrong type, declare it with --schema and "
+        "--bad-fields null. If devices use one name for different types, ingest them into a new "
+        "table with --format tags instead"
+    ),
+    NoteKind.LONE_HEADER: (
+        "{count} records are a CSV header that differs from --schema: {names}. A header applies "
+        "only within its record, so the values of later records may be in the wrong columns. "
+        "Ingest into a new table with --schema in the header's order, or import the file with --file"
+    ),
+    NoteKind.NO_TIME: "{count} rows have no time in {names}, so their _time is the record's time",
+    NoteKind.WRONG_TIME: (
+        "{count} times in {names} are unreadable, before 2001 or more than a day after their "
+        "record's time, so their rows' _time is the record's time. Check the devices' clocks"
+    ),
+    NoteKind.UNSURE_TIME: (
+        "{count} local times in {names} were repeated or skipped by a change of the clocks. The "
+        "record's time decided each repeated one; a skipped one has the offset from before the "
+        "change"
+    ),
 }
 NO_KEY = (
     "the event has no key. Give the source table a primary key, or set the connector's "
@@ -64,20 +66,20 @@ NO_KEY = (
 """The reason of a change event's dead letter that no retry can decode."""
 
 
-def oversized(topic: bytes) -> str:
+def oversized(topic: bytes) -> Note:
     """Return the note for a record of which some fields get no column."""
-    return OVERSIZED + (topic[:NAME_BYTES_MAX].decode(errors="replace") or "unknown")
+    return Note(NoteKind.OVERSIZED, topic[:NAME_BYTES_MAX].decode(errors="replace") or "unknown")
 
 
-def note_text_columns(rows: pa.Table, record: Kind, notes: Counter[str]) -> None:
+def note_text_columns(rows: pa.Table, record: Kind, notes: Notes) -> None:
     """Note for each inferred text column whether it has only numbers."""
     if not len(rows):
         return
     for name, texts in _text_columns(rows.columns[:-1], record, prefix=""):
-        if _WORDS + name in notes or texts.null_count == len(texts):
+        if Note(NoteKind.WORDS, name) in notes or texts.null_count == len(texts):
             continue
         only_numbers = _are_numbers(texts[:16]) and _are_numbers(texts)
-        notes[(_NUMBERS if only_numbers else _WORDS) + name] += 1
+        notes[Note(NoteKind.NUMBERS if only_numbers else NoteKind.WORDS, name)] += 1
 
 
 def _are_numbers(texts: pa.ChunkedArray) -> bool:
@@ -106,16 +108,16 @@ class Advice:
 
     _text_columns: set[str] = field(default_factory=set)
     """Those that were reported, or that have held other text than numbers."""
-    _totals: Counter[str] = field(default_factory=Counter)
-    _warned_at: dict[str, float] = field(default_factory=dict)
+    _totals: Counter[NoteKind] = field(default_factory=Counter)
+    _warned_at: dict[NoteKind, float] = field(default_factory=dict)
 
-    def report(self, table: str, of_tasks: Iterable[Counter[str]]) -> None:
+    def report(self, table: str, of_tasks: Iterable[Notes]) -> None:
         """Log the warnings that are due, given the notes of a batch's tasks."""
-        notes = Counter[str]()
+        notes = Notes()
         for each in of_tasks:
             notes.update(each)
-        self._text_columns.update(with_prefix(notes, _WORDS))
-        if numeric := with_prefix(notes, _NUMBERS).keys() - self._text_columns:
+        self._text_columns.update(of_kind(notes, NoteKind.WORDS))
+        if numeric := of_kind(notes, NoteKind.NUMBERS).keys() - self._text_columns:
             self._text_columns |= numeric
             _LOG.warning(
                 "table %s: the text in %s has only numbers, but it is compared as text, in which "
@@ -124,19 +126,14 @@ class Advice:
                 *(table, _listed(numeric)),
             )
         now = time.monotonic()
-        for prefix, warning in _WARNINGS.items():
-            counts = with_prefix(notes, prefix)
-            self._totals[prefix] += sum(counts.values())
-            is_due = prefix not in self._warned_at or now - self._warned_at[prefix] >= REPEAT_S
+        for kind, warning in _WARNINGS.items():
+            counts = of_kind(notes, kind)
+            self._totals[kind] += sum(counts.values())
+            is_due = kind not in self._warned_at or now - self._warned_at[kind] >= REPEAT_S
             if counts and is_due:
-                self._warned_at[prefix] = now
-                text = warning.format(count=self._totals[prefix], names=_listed(counts))
+                self._warned_at[kind] = now
+                text = warning.format(count=self._totals[kind], names=_listed(counts))
                 _LOG.warning("table %s: so far, %s", table, text)
-
-
-def with_prefix(notes: Counter[str], prefix: str) -> dict[str, int]:
-    """Return the counts of the notes that have this prefix, by the rest of each note."""
-    return {note.removeprefix(prefix): n for note, n in notes.items() if note.startswith(prefix)}
 
 
 def _listed(fields: Iterable[str]) -> str:

@@ -2,7 +2,6 @@
 
 import re
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
@@ -16,7 +15,7 @@ import pyarrow.json
 
 from orderwire.persistence.names import split_key
 from orderwire.pipeline.decoding import column_limit, kinds, unexpected
-from orderwire.pipeline.decoding.advice import STRAY, UNREADABLE, oversized
+from orderwire.pipeline.decoding.advice import oversized
 from orderwire.pipeline.decoding.evolution import Writer, with_writer
 from orderwire.pipeline.decoding.inference import bare_payloads, screening
 from orderwire.pipeline.decoding.inference.layouts import count_new_fields
@@ -34,6 +33,7 @@ from orderwire.pipeline.decoding.kinds import (
     struct_of,
     widen,
 )
+from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
 from orderwire.pipeline.decoding.numbers import joined_lines, rounded_records
 from orderwire.pipeline.decoding.text_values import parse_text
 from orderwire.pipeline.decoding.time_zones import zone_of_key
@@ -94,7 +94,7 @@ class Decoder:
         self._declared_only = declared_only
         self.writers: list[Writer] = []
         """The writers' types that were declared, in order."""
-        self.notes = Counter[str]()
+        self.notes = Notes()
         """What the driver should warn about; see `advice`."""
         self.problems: dict[int, str] = {}
         """The rows of the last result that lack a value, and why. No reason means no room."""
@@ -283,7 +283,9 @@ class Decoder:
         if self._is_provisional and screening.has_earlier(columns, self.kind, batch.places):
             return None
         if self._has_strays:
-            self.notes.update({STRAY + c: n for c, n in screening.counted(columns, self.kind)})
+            self.notes.update(
+                {Note(NoteKind.STRAY, c): n for c, n in screening.counted(columns, self.kind)}
+            )
         return pa.table([*columns, pc.if_else(lossy, whole, None)], self._schema)
 
     def _check_cells(self, values: pa.Array) -> None:
@@ -321,7 +323,7 @@ class Decoder:
             self._configure_parser()
         return _table_of(rows, self._schema)
 
-    def _parse(self, value: bytes, notes: list[str], *, words: bool) -> tuple[Any, bool]:
+    def _parse(self, value: bytes, notes: list[Note], *, words: bool) -> tuple[Any, bool]:
         """Return a record, and whether it is exact. A declared `VALUE` also takes plain text."""
         try:
             record = parse(value)
@@ -342,7 +344,7 @@ class Decoder:
         return record, True
 
     def _row(self, index: int, value: bytes, topic: bytes, batch: _Batch) -> dict[str, Any]:
-        notes: list[str] = []
+        notes: list[Note] = []
         if batch.text:
             record, exact = parse_text(value, of_value(self.kind))
             record = {kinds.VALUE: record} if of_value(self.kind).declared else record
@@ -366,7 +368,7 @@ class Decoder:
                 raise
             row, complete, converter = self._widen_for(record, owner, error)
         if notes or converter.problems or converter.lacked_room:
-            repaired = [f"{each.removeprefix(UNREADABLE)}: invalid JSON value" for each in notes]
+            repaired = [f"{each.subject}: invalid JSON value" for each in notes]
             batch.problems[index] = "; ".join([*repaired[:1], *converter.problems])
         notes += converter.notes
         if converter.lacked_room:

@@ -3,21 +3,20 @@
 What depends only on the record is computed once, and then repeated for each of its rows.
 """
 
-from collections import Counter
-
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.pipeline.decoding.formats.base import Rows
 from orderwire.pipeline.decoding.kinds import DATE, NAME_COLUMNS, SOURCE_COLUMNS, Kind
 from orderwire.pipeline.decoding.name_columns import name_columns
+from orderwire.pipeline.decoding.notes import Notes
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import KEPT, RECORD
 from orderwire.pipeline.decoding.source_columns import row_days, source_columns
 from orderwire.pipeline.log.order_columns import order_columns
 
 
-def with_metadata(decoding: Decoding, kind: Kind, decoded: Rows, notes: Counter[str]) -> pa.Table:
+def with_metadata(decoding: Decoding, kind: Kind, decoded: Rows, notes: Notes) -> pa.Table:
     """Return whole rows, given their fields of type `kind`. Unusable times are added to `notes`."""
     fields = decoded.fields
     of_records = _record_columns(decoding, decoded.records)

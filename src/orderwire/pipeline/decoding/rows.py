@@ -1,6 +1,5 @@
 """Turns batches of records into Arrow tables of rows, for an ingest or a DataFrame."""
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
@@ -19,6 +18,7 @@ from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder
 from orderwire.pipeline.decoding.formats.base import Refused, Rows
 from orderwire.pipeline.decoding.metadata import with_metadata
 from orderwire.pipeline.decoding.name_columns import forbidden_names, header_arrays, topic_keys
+from orderwire.pipeline.decoding.notes import Notes
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD, REFUSAL, header_values, with_values
 from orderwire.pipeline.log.arrow import sliced
@@ -46,7 +46,7 @@ class RowMaker:
         )
         self.kinds = [decoding.kind]
         self.declared = False
-        self._notes = Counter[str]()
+        self._notes = Notes()
 
     def sliced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Cut batches to the size that `decode` takes."""
@@ -74,7 +74,7 @@ class RowMaker:
                 yield from _joined(group)
 
     @property
-    def notes(self) -> Counter[str]:
+    def notes(self) -> Notes:
         """The notes that the decoder and the format have counted so far."""
         return self._notes + self.decoder.notes
 

@@ -4,7 +4,6 @@
 Times are arrays of microseconds since 1970, in which a missing time is negative.
 """
 
-from collections import Counter
 from collections.abc import Sequence
 from functools import reduce
 from typing import NamedTuple
@@ -25,6 +24,7 @@ from orderwire.persistence.bridged import (
 )
 from orderwire.pipeline.decoding.kinds import DATE, TIME, Kind
 from orderwire.pipeline.decoding.name_columns import header_arrays, topic_keys
+from orderwire.pipeline.decoding.notes import Notes
 from orderwire.pipeline.decoding.time_fields import (
     MISSING,
     SECOND,
@@ -61,7 +61,7 @@ def source_columns(
     timestamps_ms: pa.Array,
     sourced: Sourced | None,
     kind: Kind,
-    notes: Counter[str],
+    notes: Notes,
     record_of_row: np.ndarray | None = None,
     *,
     shared: bool = False,

@@ -6,7 +6,6 @@ value as it was sent. Times are arrays of microseconds since 1970.
 """
 
 import re
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -20,7 +19,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel.parsing import UNREADABLE
-from orderwire.pipeline.decoding.advice import NO_TIME, UNSURE_TIME, WRONG_TIME
 from orderwire.pipeline.decoding.kinds import (
     EPOCH_MICROSECONDS,
     SCALARS,
@@ -29,6 +27,7 @@ from orderwire.pipeline.decoding.kinds import (
     Notation,
     is_stored,
 )
+from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
 from orderwire.pipeline.decoding.spellings import parse_moment, zone_named
 from orderwire.pipeline.decoding.text_values import normalized
 from orderwire.pipeline.decoding.values import UndecodableError, parse_leniently
@@ -75,7 +74,7 @@ def stated_times(
     fields: pa.Table,
     record: Kind,
     recorded: np.ndarray,
-    notes: Counter[str],
+    notes: Notes,
     zones: np.ndarray | None,
 ) -> np.ndarray:
     """Return the first plausible time in each row's time fields, or `MISSING`.
@@ -87,7 +86,7 @@ def stated_times(
         fields: Its decoded fields, and `_raw`.
         record: Their type, whose notation names the time fields.
         recorded: The time of each record.
-        notes: See `advice`.
+        notes: The task's counts.
         zones: The zone that a pattern gives to each row's topic, or "".
     """
     notation = record.notation or Notation()
@@ -105,11 +104,12 @@ def stated_times(
         is_usable = are_plausible(times, recorded[rows])
         chosen[rows[is_usable]] = times[is_usable]
         wrong_in[rows[~is_usable]] = index
-        _count(notes, UNSURE_TIME + name, is_unsure & is_usable)
+        _count(notes, Note(NoteKind.UNSURE_TIME, name), is_unsure & is_usable)
         left = left[chosen[left] == MISSING]
     for index, name in enumerate(notation.time_fields):
-        _count(notes, WRONG_TIME + name, wrong_in[left] == index)
-    _count(notes, NO_TIME + " or ".join(notation.time_fields), wrong_in[left] == MISSING)
+        _count(notes, Note(NoteKind.WRONG_TIME, name), wrong_in[left] == index)
+    no_time = Note(NoteKind.NO_TIME, " or ".join(notation.time_fields))
+    _count(notes, no_time, wrong_in[left] == MISSING)
     return chosen
 
 
@@ -161,7 +161,7 @@ def _occurrences(text: str, zone: str, unit: str) -> tuple[int, int]:
     return first, second
 
 
-def _count(notes: Counter[str], note: str, mask: np.ndarray) -> None:
+def _count(notes: Notes, note: Note, mask: np.ndarray) -> None:
     if mask.any():
         notes[note] += int(mask.sum())
 

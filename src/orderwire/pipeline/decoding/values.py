@@ -14,7 +14,7 @@ from typing import Any, Literal
 import numpy as np
 
 from orderwire._moved import keep_released_names
-from orderwire.pipeline.decoding.advice import AMBIGUOUS, INVALID_JSON, STRAY, UNREADABLE
+from orderwire.pipeline.decoding.advice import INVALID_JSON
 from orderwire.pipeline.decoding.inference.layouts import Layout
 from orderwire.pipeline.decoding.inference.places import is_earlier
 from orderwire.pipeline.decoding.inference.rules import NOT_TEXT, Inference
@@ -35,6 +35,7 @@ from orderwire.pipeline.decoding.kinds import (
     takes_strays,
     type_name,
 )
+from orderwire.pipeline.decoding.notes import Note, NoteKind
 from orderwire.pipeline.decoding.numbers import (
     exact_integer,
     nearest_float,
@@ -118,7 +119,7 @@ def parse(value: bytes) -> Any:
         raise UndecodableError(f"{INVALID_JSON}{error}{advice}") from None
 
 
-def parse_leniently(value: bytes, *, comma: bool = False, notes: list[str] | None = None) -> Any:
+def parse_leniently(value: bytes, *, comma: bool = False, notes: list[Note] | None = None) -> Any:
     """Also accept duplicate fields, and what `json_repair` corrects. Raises ValueError.
 
     It adds to `notes` for each value that it cannot read.
@@ -130,7 +131,7 @@ def parse_leniently(value: bytes, *, comma: bool = False, notes: list[str] | Non
     except (ArithmeticError, RecursionError) as error:
         raise ValueError(error) from None
     if notes is not None:
-        notes += [UNREADABLE + name[:_SHOWN_MAX] for name in unreadable]
+        notes += [Note(NoteKind.UNREADABLE, name[:_SHOWN_MAX]) for name in unreadable]
     return record
 
 
@@ -152,8 +153,8 @@ class Converter:
         self._cells = 0
         self.lacked_room = False
         """Whether a limit has kept a value of the last record out of the columns."""
-        self.notes: list[str] = []
-        """What the last record's columns do not hold as it was meant; see `advice`."""
+        self.notes: list[Note] = []
+        """What the last record's columns do not hold as it was meant."""
         self.problems: list[str] = []
         """Why columns of the last record are null although it has values for them."""
         self.respelled: dict[str, str] = {}
@@ -193,16 +194,16 @@ class Converter:
                 is_word = type(value) not in accepted and not is_number(value, comma=kind.comma)
                 problem = "is not of type" if is_word else "does not fit type"
             if becomes_null:
-                self._note(UNREADABLE, path)
+                self._note(NoteKind.UNREADABLE, path)
                 self._explain(_misfit(path, value, problem, kind))
                 return None
             raise _misfit(path, value, problem, kind)
 
         return checked
 
-    def _note(self, prefix: str, path: str) -> None:
+    def _note(self, kind: NoteKind, path: str) -> None:
         self._complete = False
-        self.notes.append(prefix + path.removeprefix("$."))
+        self.notes.append(Note(kind, path.removeprefix("$.")))
 
     def _explain(self, problem: UndecodableError | str) -> None:
         if len(self.problems) < _PROBLEMS_MAX:
@@ -314,7 +315,7 @@ class Converter:
                 if field.since and inference.overrules(value, field):
                     raise UndecodableError(f"{path}.{name} has an earlier value")
                 row[column] = convert_field(value)
-                self.notes.append(STRAY + prefix + column)
+                self.notes.append(Note(NoteKind.STRAY, prefix + column))
 
         def convert(record: dict[str, Any]) -> dict[str, Any]:
             row: dict[str, Any] = {}
@@ -412,7 +413,7 @@ class Converter:
         if is_rounded:
             self._complete = False
         if is_ambiguous:
-            self._note(AMBIGUOUS, path)
+            self._note(NoteKind.AMBIGUOUS, path)
         return value
 
 

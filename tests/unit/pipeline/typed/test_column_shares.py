@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 from orderwire.pipeline.decoding import column_limit, evolution, kinds, values
+from orderwire.pipeline.decoding.notes import Note, NoteKind
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.rows import RowMaker
@@ -55,7 +56,7 @@ class Table:
         (self.rows,) = maker.decode(batch_of(topic, texts))
         self.kind, raw = kinds.settled(maker.decoder.kind), self.rows["_raw"].to_pylist()
         assert all(kept in (None, text) for kept, text in zip(raw, texts, strict=True))
-        assert maker.notes[f"oversized {topic}"] == sum(map(bool, raw))
+        assert maker.notes[Note(NoteKind.OVERSIZED, topic)] == sum(map(bool, raw))
         return [each is None for each in raw]
 
     @property

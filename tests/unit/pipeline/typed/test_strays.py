@@ -14,10 +14,10 @@ from lake_harness.inline_spark import inline_spark
 from registry_harness.tables import declared
 
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.advice import STRAY
 from orderwire.pipeline.decoding.decoder import Decoder
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.decoding.inference.ownership import column_types
+from orderwire.pipeline.decoding.notes import Note, NoteKind, of_kind
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.ingestion.typed.landing import Landing
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
@@ -129,7 +129,7 @@ def test_strays_and_words_leave_the_other_records_to_the_bulk_parser(odd, monkey
     monkeypatch.setattr(Decoder, "_row", lambda *given: singly.update("n") or row(*given))
     table, _ = (decoder := Decoder(kinds.EMPTY)).decode(values)
     assert table["t"].is_valid().to_pylist() == [n % 50 != 49 for n in range(5_000)]
-    assert decoder.notes[f"{STRAY}note__text"] == 4_900
+    assert decoder.notes[Note(NoteKind.STRAY, "note__text")] == 4_900
     assert singly["n"] < 700
     singly.clear()
     Decoder(kinds.settled(decoder.kind)).decode(values)
@@ -159,7 +159,7 @@ def landed(folder, batches):
             kind = kinds.as_inferred(kinds.from_arrow(pa.struct(columns)))
             for report in reports:
                 assert report.dead_letters == {}
-                strays += sum(n for note, n in report.notes.items() if note.startswith(STRAY))
+                strays += sum(of_kind(report.notes, NoteKind.STRAY).values())
                 for row in (
                     row for n in report.files for row in pq.read_table(folder / n).to_pylist()
                 ):

@@ -13,12 +13,12 @@ import pytest
 from pyspark.sql import types
 
 from orderwire.pipeline.decoding import assembly
-from orderwire.pipeline.decoding.advice import NO_TIME, UNSURE_TIME, WRONG_TIME
 from orderwire.pipeline.decoding.encodings.framing import Reference
 from orderwire.pipeline.decoding.encodings.payloads import Group, PayloadDecoder
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.formats.csv import Csv
 from orderwire.pipeline.decoding.kinds import Kind
+from orderwire.pipeline.decoding.notes import Note, NoteKind
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
@@ -78,8 +78,8 @@ def decode(payloads, kind, recorded=RECORDED, **options):
     maker = RowMaker(Decoding(client=(), kind=kind, **options))
     (rows,) = maker.decode(pa.RecordBatch.from_pylist(records, RECORD))
     notes = maker.notes
-    ours = (NO_TIME, WRONG_TIME, UNSURE_TIME)
-    return rows, Counter({note: n for note, n in notes.items() if note.startswith(ours)})
+    ours = (NoteKind.NO_TIME, NoteKind.WRONG_TIME, NoteKind.UNSURE_TIME)
+    return rows, Counter({note: n for note, n in notes.items() if note.kind in ours})
 
 
 def times(*arguments, **options):
@@ -97,12 +97,15 @@ def test_each_spelling(value, expected):
 def test_an_absurd_value_is_counted_and_leaves_the_records_time(value):
     payloads = [f'{{"ts":{value}}}', '{"ts":"2024-07-01T12:00:00Z"}']
     kind = declared(time_field="ts", time_zone=BERLIN)
-    assert times(payloads, kind) == ([RECORDED, NOON], {WRONG_TIME + "ts": 1})
+    assert times(payloads, kind) == ([RECORDED, NOON], {Note(NoteKind.WRONG_TIME, "ts"): 1})
 
 
 def test_a_missing_value_is_counted_but_not_a_tombstone():
     payloads = ['{"ts":null}', '{"ts":""}', '{"a":{"ts":1719835200}}', "21.5", None]
-    assert times(payloads, declared(time_field="ts")) == ([RECORDED] * 5, {NO_TIME + "ts": 4})
+    assert times(payloads, declared(time_field="ts")) == (
+        [RECORDED] * 5,
+        {Note(NoteKind.NO_TIME, "ts"): 4},
+    )
 
 
 @pytest.mark.parametrize(
@@ -115,7 +118,7 @@ def test_neither_the_column_nor_other_records_matter(fields, step):
     payloads = [f'{{"ts":{value}}}' for value, _ in cases]
     found, notes = times(payloads, kind, declared_only="other" in (fields or ()))
     assert found == [expected for _, expected in cases]
-    assert notes == {WRONG_TIME + "ts": len(ABSURD)}
+    assert notes == {Note(NoteKind.WRONG_TIME, "ts"): len(ABSURD)}
 
 
 def test_mixed_devices_have_their_own_fields():
@@ -133,7 +136,7 @@ def test_mixed_devices_have_their_own_fields():
     names = ["Time", "last_seen", "received_at", "params.ts"]
     found, notes = times(map(json.dumps, payloads), declared(time_field=names, time_zone=BERLIN))
     assert found == [NOON] * 8 + [RECORDED]
-    assert notes == {NO_TIME + " or ".join(names): 1}
+    assert notes == {Note(NoteKind.NO_TIME, " or ".join(names)): 1}
 
 
 @pytest.mark.parametrize("fields", [None, {"ts": TIMESTAMP}])
@@ -151,7 +154,7 @@ def test_mixed_devices_have_their_own_fields():
 def test_the_records_time_decides_the_repeated_hour(fields, local, recorded, expected):
     kind = declared(fields, time_field="ts", time_zone=BERLIN)
     found = times([json.dumps({"ts": local})], kind, utc(recorded))
-    assert found == ([utc(expected)], {UNSURE_TIME + "ts": 1})
+    assert found == ([utc(expected)], {Note(NoteKind.UNSURE_TIME, "ts"): 1})
 
 
 def test_a_recorder_whose_clock_is_unset_does_not_overrule_the_payload():

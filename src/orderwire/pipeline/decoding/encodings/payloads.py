@@ -17,6 +17,7 @@ from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.inference import screening
 from orderwire.pipeline.decoding.inference.places import Places
 from orderwire.pipeline.decoding.kinds import EPOCH_MICROSECONDS, Kind, Notation
+from orderwire.pipeline.decoding.notes import Note, NoteKind
 from orderwire.pipeline.decoding.text_values import normalized
 from orderwire.pipeline.decoding.values import UndecodableError, to_json
 from orderwire.pipeline.errors import OptionError
@@ -172,7 +173,7 @@ class PayloadDecoder(Decoder):
         else:
             if self._has_strays:
                 for column, count in screening.counted(fields, self.kind):
-                    self.notes[advice.STRAY + column] += count
+                    self.notes[Note(NoteKind.STRAY, column)] += count
             yield pa.table([*fields, pc.if_else(found.lossy, whole, None)], self._schema), rows
 
     def _loosen(self, column: ColumnPath, name: str) -> bool:

@@ -12,6 +12,7 @@ import pyarrow as pa
 from orderwire.pipeline.decoding.encodings.framing import Framing, Grouper
 from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder
 from orderwire.pipeline.decoding.kinds import Kind
+from orderwire.pipeline.decoding.notes import Notes
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.source_columns import Sourced
 from orderwire.pipeline.log.arrays import repeated
@@ -21,8 +22,6 @@ from orderwire.tabular.locations import Location
 
 EXPANDED_BYTES = 1 << 20
 """`batch_bytes` of a format with several rows per record. Each row may come from a few bytes."""
-NO_CONTEXT = "no context"
-"""The note of a task that must run again with contexts; see `PayloadFormat.expects_context`."""
 
 
 class Refused(NamedTuple):
@@ -55,7 +54,7 @@ class Rows:
     """Whether a writer's schema or the format gave types."""
     refused: Refused | None = None
     sourced: Sourced | None = None
-    notes: Counter[str] = field(default_factory=Counter)
+    notes: Notes = field(default_factory=Counter)
     """Counts for the driver."""
 
     def by_row(self, of_records: pa.Array) -> pa.Array:

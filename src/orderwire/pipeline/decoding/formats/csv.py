@@ -6,12 +6,12 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from orderwire.persistence.records import SCHEMA_HEADER
-from orderwire.pipeline.decoding.advice import LONE_HEADER
 from orderwire.pipeline.decoding.csv_header import CSV_HEADER
 from orderwire.pipeline.decoding.csv_lines import REORDERED
 from orderwire.pipeline.decoding.formats.base import EXPANDED_BYTES, Refused, Rows
 from orderwire.pipeline.decoding.formats.by_schema import BySchema
 from orderwire.pipeline.decoding.kinds import Kind, Notation
+from orderwire.pipeline.decoding.notes import Note, NoteKind
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.records import header_values, with_values
 from orderwire.pipeline.decoding.text_values import csv_payloads, with_first_line
@@ -45,7 +45,9 @@ class Csv(BySchema):
             records = _one_per_line(records, notation)
         rows = super().decode(records)
         if rows is not None and rows.refused is not None:
-            rows.notes.update(LONE_HEADER + each for each in _lone_headers(rows.refused))
+            rows.notes.update(
+                Note(NoteKind.LONE_HEADER, each) for each in _lone_headers(rows.refused)
+            )
         return rows
 
 

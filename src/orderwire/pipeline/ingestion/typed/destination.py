@@ -1,7 +1,7 @@
 """Commits the batches of any number of topics to one typed table."""
 
 import uuid
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -15,8 +15,8 @@ from pyspark.sql import DataFrame
 from orderwire.pipeline.decoding import assembly, evolution, kinds
 from orderwire.pipeline.decoding.conversion import ColumnPath
 from orderwire.pipeline.decoding.declarations import with_partition_columns
-from orderwire.pipeline.decoding.formats.base import NO_CONTEXT
 from orderwire.pipeline.decoding.kinds import Kind
+from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
 from orderwire.pipeline.errors import DeadLetterLimitError, LakeError, OptionError
 from orderwire.pipeline.ingestion.brokers import NativeBrokers
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination, admit_per_topic
@@ -69,7 +69,7 @@ class _Rows:
     upserts: list[Upserts] = field(default_factory=list)
     keys: dict[str, KeyOrder] = field(default_factory=dict)
     arrivals: list[Parcel] = field(default_factory=list)
-    notes: list[Counter[str]] = field(default_factory=list)
+    notes: list[Notes] = field(default_factory=list)
 
 
 @dataclass(kw_only=True)
@@ -367,12 +367,12 @@ class TypedTable(Landing, Destination):
     ) -> StagedRows:
         """Decode again if the batch has the first record that needs a context."""
         staged = self.stage(task, parts)
-        if any(NO_CONTEXT in notes for notes in staged.notes):
+        if any(Note(NoteKind.NO_CONTEXT) in notes for notes in staged.notes):
             task.discard(staged.reports)
             self._begin_contexts()
             self.options.stop.wait(self.delay_s)
             staged = self.stage(replace(task, contexts=self._contexts(topics)), parts)
-        assert not any(NO_CONTEXT in notes for notes in staged.notes)
+        assert not any(Note(NoteKind.NO_CONTEXT) in notes for notes in staged.notes)
         return staged
 
     def _begin_contexts(self) -> None:

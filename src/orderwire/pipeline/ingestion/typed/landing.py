@@ -11,7 +11,6 @@ The methods that return `Steps` leave their tasks to the caller, so that many ta
 """
 
 import logging
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -24,12 +23,13 @@ from pyspark.sql import SparkSession
 
 from orderwire._moved import keep_released_names
 from orderwire.pipeline.decoding import column_limit, evolution, kinds
-from orderwire.pipeline.decoding.advice import NO_TIME, STRAY, WRONG_TIME, Advice, with_prefix
+from orderwire.pipeline.decoding.advice import Advice
 from orderwire.pipeline.decoding.conversion import ColumnPath
 from orderwire.pipeline.decoding.encodings.readers import LIBRARIES
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
 from orderwire.pipeline.decoding.kinds import Kind
+from orderwire.pipeline.decoding.notes import NoteKind, Notes, of_kind
 from orderwire.pipeline.decoding.remembered import KeyDecoding
 from orderwire.pipeline.errors import InterferenceError, OptionError
 from orderwire.pipeline.ingestion.progress import Totals
@@ -143,8 +143,8 @@ class StagedRows(NamedTuple):
     """Rows per name of the files in `letters`."""
 
     @property
-    def notes(self) -> list[Counter[str]]:
-        """The counters of each task; see `decoding.advice`."""
+    def notes(self) -> list[Notes]:
+        """The notes of each task."""
         return [report.notes for report in self.reports]
 
 
@@ -405,12 +405,16 @@ def _is_overruled(report: Decoded, typed: Kind) -> bool:
     )
 
 
-def add_to_totals(totals: Totals, table: str, of_tasks: Iterable[Counter[str]]) -> None:
+def add_to_totals(totals: Totals, table: str, of_tasks: Iterable[Notes]) -> None:
     """Count the stray values and the unusable times of a committed batch."""
-    counters = {STRAY: totals.strays, NO_TIME: totals.untimed, WRONG_TIME: totals.untimed}
+    counters = {
+        NoteKind.STRAY: totals.strays,
+        NoteKind.NO_TIME: totals.untimed,
+        NoteKind.WRONG_TIME: totals.untimed,
+    }
     for notes in of_tasks:
-        for prefix, counter in counters.items():
-            counter[table] += sum(with_prefix(notes, prefix).values())
+        for kind, counter in counters.items():
+            counter[table] += sum(of_kind(notes, kind).values())
 
 
 keep_released_names(__name__)

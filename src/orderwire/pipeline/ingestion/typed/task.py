@@ -16,6 +16,7 @@ from orderwire.pipeline.decoding.encodings.framing import Reference
 from orderwire.pipeline.decoding.evolution import Writer
 from orderwire.pipeline.decoding.formats.base import Refused
 from orderwire.pipeline.decoding.kinds import Kind
+from orderwire.pipeline.decoding.notes import Notes
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.rows import RowMaker
@@ -71,7 +72,7 @@ class Decoded:
     """The types in the writers' schemas."""
     inexact: frozenset[tuple[tuple[str, ...], str]] = frozenset()
     """The columns, with their types, that would have changed a value of such a writer."""
-    notes: Counter[str] = field(default_factory=Counter)
+    notes: Notes = field(default_factory=Counter)
     """What the decoder and the format have counted."""
     arrivals: list[Parcel] = field(default_factory=list)
     """The numbers of its records, if the part has a true attribute `is_new`."""

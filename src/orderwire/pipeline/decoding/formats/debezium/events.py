@@ -40,23 +40,13 @@ from orderwire.pipeline.decoding.formats.debezium.values import (
 from orderwire.pipeline.decoding.json_text import to_sorted_json
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.name_columns import header_arrays
+from orderwire.pipeline.decoding.notes import Note, NoteKind
 from orderwire.pipeline.decoding.source_columns import Sourced
 from orderwire.pipeline.decoding.values import UndecodableError, to_json
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.arrow import UNREADABLE_HEADERS
 from orderwire.schemas import Schema
 
-INCOMPLETE = "incomplete"
-"""The note under which a task counts the rows that a mirror must complete."""
-SCHEMALESS = "schemaless"
-"""The note for rows that had no schema."""
-ALTERED = "altered"
-"""The note for rows with a value that its column cannot hold."""
-ABSENT = "absent "
-"""Followed by a column that some events lack."""
-KEYED_BY = "keyed by "
-"""Followed by the columns of some events' keys, as a sorted JSON array."""
-KEYLESS = "keyless"
 _SHOWN_MAX = 80
 _KEY_CHANGE = ("__debezium.newkey", "__debezium.oldkey")
 """The headers of its delete and its insert."""
@@ -466,12 +456,14 @@ def _changed(
     reasons |= rejected
     columns = {name.lower(): column for name, (column, _) in decoder.kind.fields.items()}
     columns |= {name: column for name, (column, _) in decoder.kind.fields.items()}
-    notes = Counter(KEYED_BY + to_json(sorted(each)).decode() for each in batch.key_columns)
-    notes[KEYLESS] = sum(reason == NO_KEY for reason in reasons.values())
+    notes = Counter(
+        Note(NoteKind.KEYED_BY, to_json(sorted(each)).decode()) for each in batch.key_columns
+    )
+    notes[Note(NoteKind.KEYLESS)] = sum(reason == NO_KEY for reason in reasons.values())
     for layout, listed in ((each, at) for each, at in batch.layouts.items() if each):
-        notes[SCHEMALESS] += 0 if layout.schema else len(listed)
+        notes[Note(NoteKind.SCHEMALESS)] += 0 if layout.schema else len(listed)
         present = {columns.get(name, columns.get(name.lower())) for name in layout.converts}
-        notes.update(ABSENT + each for each in {*columns.values()} - present)
+        notes.update(Note(NoteKind.ABSENT, each) for each in {*columns.values()} - present)
     columns[WHOLE_ROW] = WHOLE_ROW
     marks: list[Any] = [None] * len(records)
     altered = np.zeros(len(records), bool)
@@ -480,9 +472,9 @@ def _changed(
         if at not in reasons and (known := [each for each in named if each[0] is not None]):
             marks[at] = known
             unavailable = sum(why.startswith(UNAVAILABLE) for _, why in known)
-            notes[INCOMPLETE] += unavailable > 0
+            notes[Note(NoteKind.INCOMPLETE)] += unavailable > 0
             altered[at] = unavailable < len(known)
-    notes[ALTERED] = int(altered.sum())
+    notes[Note(NoteKind.ALTERED)] = int(altered.sum())
     kept = np.delete(np.arange(len(records)), list(reasons))
     lossy = fields["_raw"].is_valid().to_numpy() | altered[kept]
     raw = records["value"].take(pa.array(kept, mask=~lossy))

@@ -1,6 +1,5 @@
 """Gathers the readings of a batch of records, in whatever order they are read, as Arrow columns."""
 
-from collections import Counter
 from collections.abc import Callable
 from operator import attrgetter
 
@@ -10,13 +9,13 @@ import pyarrow.compute as pc
 
 from orderwire.persistence import bridged
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.advice import WRONG_TIME
 from orderwire.pipeline.decoding.formats.fixed import Expanded
 from orderwire.pipeline.decoding.formats.tags.bulk import Leaves
 from orderwire.pipeline.decoding.formats.tags.columns import READING
 from orderwire.pipeline.decoding.formats.tags.readings import REPLAYED, Message, Reading
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.topics import spelt_topics
+from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
 from orderwire.pipeline.decoding.source_columns import Sourced, has_replay_mark, recorded_times
 
 _ATTRIBUTES = {
@@ -36,7 +35,7 @@ class Batch:
     Each record must be added or refused once.
     """
 
-    def __init__(self, records: pa.RecordBatch, settings: TagSettings, notes: Counter[str]) -> None:
+    def __init__(self, records: pa.RecordBatch, settings: TagSettings, notes: Notes) -> None:
         self.records = records
         self.notes = notes
         self.topics = spelt_topics(records)
@@ -66,7 +65,7 @@ class Batch:
         self._readings += message.readings
         self._record_of_reading += [row] * len(message.readings)
         for name in message.wrong_times:
-            self.notes[WRONG_TIME + name] += 1
+            self.notes[Note(NoteKind.WRONG_TIME, name)] += 1
 
     def add_leaves(self, leaves: Leaves) -> None:
         """Take the readings of all records that were read in bulk."""

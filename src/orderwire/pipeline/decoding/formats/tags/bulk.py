@@ -6,7 +6,6 @@ code that reads whole payloads. A payload is left to that code unless each of it
 one reading with a tag of its own.
 """
 
-from collections import Counter
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -15,7 +14,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.decoding.advice import WRONG_TIME
 from orderwire.pipeline.decoding.formats.tags import documents
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.decoding.formats.tags.payloads import named_reader
@@ -26,6 +24,7 @@ from orderwire.pipeline.decoding.formats.tags.values import (
     NUMERAL,
     number_and_text,
 )
+from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
 from orderwire.pipeline.decoding.time_fields import (
     MISSING,
     Zones,
@@ -75,7 +74,7 @@ class BulkReader:
         payloads: pa.Array,
         wanted: np.ndarray,
         recorded_us: np.ndarray,
-        notes: Counter[str],
+        notes: Notes,
         zones: np.ndarray | None = None,
     ) -> Leaves | None:
         """Return the readings of the ordinary payloads among those that a mask selects.
@@ -127,7 +126,7 @@ class BulkReader:
         return tags if len(set(tags)) == len(message.readings) else None
 
     def _times(
-        self, tag: str, tokens: pa.Array, zones: Zones, recorded_us: np.ndarray, notes: Counter[str]
+        self, tag: str, tokens: pa.Array, zones: Zones, recorded_us: np.ndarray, notes: Notes
     ) -> np.ndarray:
         name = self._settings.time_tags[tag]
         texts = pc.ascii_trim(tokens, '"')
@@ -140,7 +139,7 @@ class BulkReader:
             times_us[row] = read_time(text, zone, unit, int(recorded_us[row]))
         is_usable = are_plausible(times_us, recorded_us)
         if wrong := int((is_stated & ~is_usable).sum()):
-            notes[WRONG_TIME + name] += wrong
+            notes[Note(NoteKind.WRONG_TIME, name)] += wrong
         return np.where(is_usable, times_us, MISSING)
 
     def _values(self, tokens: pa.Array) -> tuple[pa.Array, pa.Array]:

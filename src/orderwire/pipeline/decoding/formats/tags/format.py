@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from orderwire.persistence.names import topic_name
 from orderwire.persistence.records import SCHEMA_HEADER
-from orderwire.pipeline.decoding.formats.base import NO_CONTEXT, Rows
+from orderwire.pipeline.decoding.formats.base import Rows
 from orderwire.pipeline.decoding.formats.by_schema import value_groups
 from orderwire.pipeline.decoding.formats.fixed import Expanded, FixedColumns
 from orderwire.pipeline.decoding.formats.sparkplug import store
@@ -29,6 +29,7 @@ from orderwire.pipeline.decoding.formats.tags.topics import with_names
 from orderwire.pipeline.decoding.formats.tags.typed import read_typed
 from orderwire.pipeline.decoding.kinds import Kind, Notation
 from orderwire.pipeline.decoding.name_columns import header_arrays
+from orderwire.pipeline.decoding.notes import Note, NoteKind
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.log.client import TopicClient
@@ -88,7 +89,7 @@ class Tags(FixedColumns):
         batch = Batch(records, self._settings, self.decoder.notes)
         is_sparkplug = batch.by_topic(lambda topic: NAMESPACE in topic and bool(origin_of(topic)))
         if is_sparkplug.any() and not self.contexts:
-            self.decoder.notes[NO_CONTEXT] += 1
+            self.decoder.notes[Note(NoteKind.NO_CONTEXT)] += 1
             return None
         self._read_sparkplug(batch, np.flatnonzero(is_sparkplug))
         self._read_typed(batch)

@@ -10,7 +10,6 @@ cannot be restored only causes a warning, and is marked in the column `_inexact`
 """
 
 import logging
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
@@ -20,17 +19,10 @@ import pyarrow.compute as pc
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.formats.base import PayloadFormat
 from orderwire.pipeline.decoding.formats.by_schema import BySchema
-from orderwire.pipeline.decoding.formats.debezium.events import (
-    ABSENT,
-    ALTERED,
-    INCOMPLETE,
-    KEYED_BY,
-    KEYLESS,
-    SCHEMALESS,
-)
 from orderwire.pipeline.decoding.formats.debezium.format import Debezium
 from orderwire.pipeline.decoding.formats.debezium.marks import CHANGE, INEXACT
 from orderwire.pipeline.decoding.kinds import Kind
+from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes, of_kind
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
 from orderwire.pipeline.ingestion.typed.debezium import duplicate_keys, key_columns
@@ -98,7 +90,7 @@ class Mirror:
     """A table with the rows of a source table."""
 
     target: Target
-    _warned: set[str] = field(default_factory=set)
+    _warned: set[Note] = field(default_factory=set)
     """The notes of earlier batches, so that a lasting condition is reported only once."""
     _key_columns: dict[str, set[key_columns.KeyColumns]] = field(default_factory=dict)
     """By topic, those that the last batch had."""
@@ -131,20 +123,20 @@ class Mirror:
 
         Raises LakeError if the events' keys do not identify their rows.
         """
-        notes = sum((each.notes for each in done), Counter[str]())
+        notes = sum((each.notes for each in done), Notes())
         target = self.target
         lake = self.target.lake
         name = self.target.name
         dead = [str(task.dead_letter_folder / file) for each in done for file in each.dead_letters]
         with lake.files_lock(name):
             self._check_key_columns(topic, notes)
-            if notes[KEYLESS] and not retried:
+            if notes[Note(NoteKind.KEYLESS)] and not retried:
                 keyed = self._stored_files() + [(str(file), {}) for file in files]
                 key_columns.check_not_dropped(name, topic, dead, keyed)
             if files and not retried:
                 files = self._check_duplicate_keys(task, kind, topic, files)
         self._report(topic, notes, task.kind, kind)
-        if not notes[INCOMPLETE]:
+        if not notes[Note(NoteKind.INCOMPLETE)]:
             return files
         staged = tuple(map(str, files))
         folder = task.folder / "unchanged"
@@ -172,12 +164,12 @@ class Mirror:
     def _stored_files(self) -> list[StoredFile]:
         return sorted(self.target.lake.partitions(self.target.name).items())
 
-    def _check_key_columns(self, topic: str, notes: Counter[str]) -> None:
+    def _check_key_columns(self, topic: str, notes: Notes) -> None:
         """Check that a topic's events have the same key columns as its stored rows.
 
         The stored keys are read only for a run's first events, and when the columns change.
         """
-        listed = (each.removeprefix(KEYED_BY) for each in notes if each.startswith(KEYED_BY))
+        listed = of_kind(notes, NoteKind.KEYED_BY)
         found = {tuple(msgspec.json.decode(each)) for each in listed}
         if found and found != self._key_columns.get(topic):
             stored = self.target.run(key_columns.StoredKeyColumns(topic), self._stored_files())
@@ -205,27 +197,31 @@ class Mirror:
         reports = run(duplicate_keys.Mark(folder, task.schema(kind), positions), staged)
         return reported_files(folder, {name: n for each in reports for name, n in each.items()})
 
-    def _report(self, topic: str, notes: Counter[str], before: Kind, after: Kind) -> None:
+    def _report(self, topic: str, notes: Notes, before: Kind, after: Kind) -> None:
         table = self.target.name
-        if notes[SCHEMALESS] and SCHEMALESS not in self._warned:
+        if notes[Note(NoteKind.SCHEMALESS)] and Note(NoteKind.SCHEMALESS) not in self._warned:
             _LOG.warning(
                 "the events of %s have no schemas. Dates, times and decimals that --schema does "
                 "not declare stay as Debezium encodes them, and a change of a column's scale or "
                 "time unit cannot be detected. Set schemas.enable=true, or use Avro",
                 topic,
             )
-        if notes[ALTERED]:
+        if notes[Note(NoteKind.ALTERED)]:
             _LOG.warning(
                 "%d events of %s have a value that its column cannot hold, such as infinity; see "
                 "columns %s and _raw of table %s",
-                *(notes[ALTERED], topic, INEXACT.name, table),
+                *(notes[Note(NoteKind.ALTERED)], topic, INEXACT.name, table),
             )
-        absent = {each for each in notes if each.startswith(ABSENT)}
-        added = {ABSENT + c for name, (c, _) in after.fields.items() if name not in before.fields}
+        absent = {each for each in notes if each.kind is NoteKind.ABSENT}
+        added = {
+            Note(NoteKind.ABSENT, c)
+            for name, (c, _) in after.fields.items()
+            if name not in before.fields
+        }
         # Without schemas, a column that was always null is not remembered.
-        if added and not notes[SCHEMALESS] and self.target.lake.rows(table):
+        if added and not notes[Note(NoteKind.SCHEMALESS)] and self.target.lake.rows(table):
             absent |= added
-        if changed := sorted(each.removeprefix(ABSENT) for each in absent - self._warned):
+        if changed := sorted(each.subject for each in absent - self._warned):
             _LOG.warning(
                 "the source of table %s has gained or lost the columns %s. That sends no "
                 "events, so rows keep what they had, without a new column's default, until they "
