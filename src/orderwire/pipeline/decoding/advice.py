@@ -45,7 +45,8 @@ _WARNINGS = {
     NoteKind.LONE_HEADER: (
         "{count} records are a CSV header that differs from --schema: {names}. A header applies "
         "only within its record, so the values of later records may be in the wrong columns. "
-        "Ingest into a new table with --schema in the header's order, or import the file with --file"
+        "Ingest into a new table with --schema in the header's order, or import the file with "
+        "--file"
     ),
     NoteKind.NO_TIME: "{count} rows have no time in {names}, so their _time is the record's time",
     NoteKind.WRONG_TIME: (
