@@ -86,6 +86,7 @@ class TriggerState:
             *states,
         ]
         self.held = [each for each in states if each.hold_ns]
+        """The rules with a hold time, which can fire without a message."""
         self.waiting = Waiting(report)
         self.now_ns = GroupClock().monotonic_ns
         self.storms = Storms(triggers.before_ns + triggers.after_ns, STORM_NS)
@@ -116,19 +117,24 @@ class BlackBox:
         self._before_ns = triggers.before_ns
         self._after_ns = triggers.after_ns
         self._topics: dict[str, dict[Schema | None, KeptTopic]] = {}
+        """By name and schema."""
         self._loop = asyncio.get_running_loop()
         self._window: Window | None = None
-        """That of the last trigger that was accepted."""
+        """That of the last accepted trigger; `None` before the first, and after a clock step."""
         self._last_accepted: Accepted | None = None
+        """The accepted trigger whose window ends last; `None` once `open_trigger` finds it
+        ended."""
         self._open_until_ns = 0
         """When its window ends, as a `Moment.running_ns`."""
         self._refused: list[Interval] = []
         """The stamps that refused triggers asked for, while another window may still get them."""
         self._refused_timeline = ring.now().timeline
+        """The timeline of the stamps in `_refused` and `_window`."""
         ring.on_loss = self._count_loss
         ring.on_checkpoint = self._follow_ring
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_ns = math.inf
+        """When `_timer` fires. Infinite without a timer, and negative once the ring is closing."""
         self._set_timer()
 
     def kept_topic(self, name: str, topic: Topic) -> KeptTopic | None:
@@ -204,7 +210,7 @@ class BlackBox:
         return accepted
 
     def evaluate_waiting(self, identity: str, schema: Schema) -> None:
-        """Judge the messages that have awaited the definition with this type hash or ticket."""
+        """Evaluate the messages that have awaited the definition with this type hash or ticket."""
         self._fire(self._state.waiting.evaluate(identity, schema), self._state.now_ns())
         self._advance()
 

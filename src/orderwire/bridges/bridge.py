@@ -68,7 +68,17 @@ class BridgeSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Bridge:
-    """Carries messages between an adapter and Orderwire."""
+    """Carries messages between an adapter and Orderwire.
+
+    Each attempt of `_keep_running` passes through these states:
+
+    1. *Joining:* it opens the recorder or the participant. `_inbound` is `None`.
+    2. *Serving:* the adapter and the output run. An error in `_REJOINED` ends the attempt, and the
+       next one follows after a pause.
+    3. *Stopping:* after `stop`, the input ends and is flushed, for at most `STOP_S`.
+
+    An `OSError` ends the bridge, unless it occurs while joining again.
+    """
 
     def __init__(self, settings: BridgeSettings, adapter: Adapter, stop: asyncio.Event) -> None:
         self._settings = settings
@@ -79,7 +89,10 @@ class Bridge:
         self.report.stores_first = settings.stores_first
         self._output = Output(adapter, settings.prefix, settings.position, stop)
         self._inbound: Inbound | None = None
-        self._has_joined = self._is_serving = False
+        self._has_joined = False
+        """Whether any attempt has begun to serve."""
+        self._is_serving = False
+        """Whether the present attempt has."""
         self._has_stored_input = False
         """Whether the bridge has stopped with all its input confirmed by the disk or the log."""
 

@@ -42,6 +42,9 @@ def log_failure(what: str, error: Exception) -> None:
 class Membership:
     """Attaches one participant after another to a recorder.
 
+    It alternates between *joining* and being a *member*, for which `joined` is set. A failure or an
+    exclusion closes the participant, and another one joins after a pause. `leave` ends both states.
+
     Attributes:
         joined (asyncio.Event): Set while `recorder.participant` knows the running members.
     """
@@ -56,6 +59,7 @@ class Membership:
         self.joined = asyncio.Event()
         self._leave = asyncio.Event()
         self._is_starting = True
+        """True until `wait_started` returns. Until then, a wrong option is raised, not retried."""
         self._running = asyncio.create_task(self._run())
 
     async def wait_started(self) -> None:

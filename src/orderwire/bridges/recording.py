@@ -26,31 +26,50 @@ class Recording:
     """Reports a bridge's drops and interruptions to the status of its present run.
 
     It lasts as long as the process. With a total order, each participant is a run.
+
+    | State | Meaning | Transitions |
+    |---|---|---|
+    | No run | `_run` is `None`, and nothing is reported. | `begin`: Starting |
+    | Starting | The run covers no time. | `connected`: Receiving; after `START_S`: Interrupted |
+    | Receiving | `stored_s` advances the run. | `disconnected`, `interrupt`: Interrupted |
+    | Interrupted | `_outages` has an ongoing drop. | The end of the last outage: Receiving |
+    | Ended | `ended_s` is set, and no outage begins. | `begin`: Starting |
+
+    `end` leads to Ended from any state. `connected` ends the outages of a disconnection, and
+    `resume` ends any other. A connection in the state Starting moves the run's start to that time.
     """
 
     def __init__(self) -> None:
         self.prefix = ""
-        """Ends in a slash, unless it is empty."""
+        """Precedes the bridge's topics. It ends in a slash, unless it is empty."""
         self.delay_s = _DELAY_S
         """How long a message, or the fact of its loss, may take from the source to a writer."""
         self._run: RunStatus | None = None
-        self._began_s = self.unread_since_s = time.monotonic()
+        self._began_s = time.monotonic()
+        """When the present run began."""
+        self.unread_since_s = self._began_s
         """When the process started, or the previous run last stored its input."""
         self.ended_s: float | None = None
+        """When the run stopped accepting input; `None` until then."""
         self.interrupted_s = -math.inf
         """When the latest interruption began."""
         self.is_resumable = True
         """False if the end of the run may have lost messages in flight."""
         self._disconnection_reason = DISCONNECTED
+        """`AWAY` if the source is assumed to keep its messages during a disconnection."""
         self._assumptions: tuple[str, ...] = ()
+        """The names from `assume`, which each later run states too."""
         self._handover: Handover | None = None
+        """Links the run to the previous one; `None` without a spool."""
         self._outages: dict[str, Drop] = {}
         """The ongoing interruptions by reason."""
         self._has_connected = False
+        """Whether the source has been connected at any time in this run."""
         self.stored_s = self._began_s
         """The messages that were written before this time are stored, or reported as dropped."""
         self.doubted_s = math.inf
-        """Since when the source may have been out of reach. The run covers no later time yet."""
+        """Since when the source may have been out of reach, or infinity. The run covers no later
+        time yet."""
 
     @property
     def run(self) -> RunStatus | None:

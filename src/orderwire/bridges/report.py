@@ -53,12 +53,18 @@ class Report:
         self.recording = Recording()
         self.stores_first = False
         """Whether the bridge receives even while it is not connected to `orderwire`."""
-        self._incompatible = self._gaps = 0
+        self._incompatible = 0
+        """The number of QoS or type mismatches."""
+        self._gaps = 0
+        """The number of losses of unknown size."""
         self._stalls: Counter[str] = Counter()
+        """By what is awaited, the number of callers that are stalled."""
         self._connected: dict[str, bool] = {"orderwire": False}
         self._connections: Counter[str] = Counter()
+        """By side, how often it has connected."""
         self._warned: set[str] = set()
         self._problems: dict[str, _Problem] = {}
+        """By name, the present reasons for which /readyz fails."""
 
     def warn(self, text: str) -> None:
         """Log a warning unless it has been logged before."""

@@ -25,7 +25,7 @@ def test_samples_that_the_next_participant_holds_are_not_missing(held_writer, co
     profile = SimpleNamespace(reliable=True, exclusive=False)
     endpoint = SimpleNamespace(profile=profile, bridge="", guid=WRITER.hex())
     source = mock.Mock(sequence=0, writer=WRITER, endpoint=endpoint, early=False, left_at=None)
-    node.presence.heard_s.return_value = {}
+    node.presence.seen_s.return_value = {}
     unreceived = Unreceived(node, losses)
 
     for now_s in 0, 2 * RETRANSMISSION_S:

@@ -56,6 +56,12 @@ class DdsAdapter(Adapter):
     """The adapter for a DDS domain.
 
     It finds topics by DDS discovery, which also restores them after a restart or an outage.
+
+    - *Closed:* `_incoming` and `_outgoing` are `None`. `run` joins the domain, and serves it.
+    - *Serving.* `stop_input` leads to Stopping. If `run` ends otherwise, a recording with a spool
+      is Suspended, and any other bridge is Closed.
+    - *Suspended:* the DDS readers keep what arrives, until the next `run` or `close`.
+    - *Stopping* (`_stopping`): nothing more is read, and the end of `run` closes the adapter.
     """
 
     def __init__(
@@ -90,6 +96,7 @@ class DdsAdapter(Adapter):
         self._outgoing: Outgoing | None = None
         self._from_log = from_log
         self._discovered_at = 0.0
+        """When the initial discovery counts as complete, even if it has found nothing."""
         reads = (position, *topics_out.patterns) if position else ()
         self._origins = Origins(domain_id, origin, reads)
         self._receiver = Receiver()
@@ -100,11 +107,15 @@ class DdsAdapter(Adapter):
         self._max_age_s = max_age_s
         self.holds_writers = not max_age_s
         self._held: deque[Sample] = deque()
+        """Outgoing samples of other bridges that wait for the initial discovery."""
         self._draining: asyncio.Task[None] | None = None
+        """The task that writes the backlog of `Inbound`, while there is one."""
         self._stopping = False
         self._quiet_at = 0.0
+        """When the input counts as quiet, unless another sample is taken before then."""
         self._peers_seen_s = time.monotonic()
         self._unacknowledged = 0
+        """The outgoing samples that were unacknowledged at `close`, and not counted as dropped."""
         self.report.set_connected("dds", False)
         self.report.recording.delay_s += merge_s
 
@@ -335,7 +346,7 @@ class DdsAdapter(Adapter):
             if report_peers(
                 self.report,
                 self._domain_id,
-                self._silence.last_heard_s if have_vanished else self._peers_seen_s,
+                self._silence.last_seen_s if have_vanished else self._peers_seen_s,
                 has_peers=has_peers,
                 has_topics=has_topics,
                 have_vanished=have_vanished,

@@ -28,9 +28,10 @@ class Channels:
         self._inbound = inbound
         self._by_topic: dict[str, dict[Schema, Channel]] = {}
         self._keys: dict[Channel, tuple[str, Schema]] = {}
+        """Where each channel is in `_by_topic`."""
         self._writers: Counter[Channel] = Counter()
         self._idle: dict[Channel, None] = {}
-        """Longest first."""
+        """The channels without a writer. The one that has been idle longest is first."""
         self._replaced: set[Channel] = set()
         """These are closed when their last writer goes."""
 

@@ -64,6 +64,7 @@ class Local:
         self.entity = entity
         """The package's object, which belongs to the present participant."""
         self._filtered_before = self._rejected_before = 0
+        """What the entities of earlier participants add to the present one's counts."""
 
     def __getattr__(self, name: str) -> Any:
         """Offer the methods of the package's object."""
@@ -115,12 +116,15 @@ class Node:
         self._domain = Domain(self._settings, network or Network(), self._identity, self.receiver)
         self._library = self._domain.library
         self.successor: Successor | None = None
+        """Set from `begin_rejoin` until `finish_rejoin` or `cancel_rejoin`."""
         self._closing: threading.Thread | None = None
+        """The thread that deletes the last participant which was replaced or closed."""
         self._numbers = itertools.count(max(BUILTIN_IDS) + 1)
         self._plans: dict[int, Plan] = {}
+        """By `Local.id`, as are the next three fields."""
         self._locals: dict[int, Local] = {}
         self._last_values: dict[int, bytes] = {}
-        """Of the durable writers."""
+        """The last sample of each durable writer, which a successor sends again."""
         self._held: dict[int, list[Taken]] = {}
         """What the participant had received before it took over, by reader."""
         self.peers: set[int] = set()
@@ -133,7 +137,7 @@ class Node:
         self.on_ros_process: Callable[[str, float], None] = lambda *_: None
         """Receives the prefix of a ROS 2 process's participant, and when it was discovered."""
         self.on_departure: Callable[[str, float], None] = lambda *_: None
-        """Receives the prefix of any participant that has left, and when it was last heard."""
+        """Receives the prefix of any participant that has left, and its last packet's time."""
 
     def close(self) -> None:
         """Leave the domain."""
@@ -224,7 +228,7 @@ class Node:
         if self._held:
             samples[:0] = self._held.pop(reader, ())
         if self.successor is not None and self._plans[reader].is_watched:
-            self.successor.note_taken(reader, samples)
+            self.successor.on_taken(reader, samples)
         return samples
 
     def write(self, writer: int, data: bytes) -> int:
@@ -280,7 +284,7 @@ class Node:
                 yield change.guid, found.get(BRIDGE, ""), found.get(ORIGINS, "").encode().split()
             if not change.is_alive:
                 self.peers.discard(change.handle)
-                self.on_departure(prefix, self.presence.heard_s().get(prefix, time.monotonic()))
+                self.on_departure(prefix, self.presence.seen_s().get(prefix, time.monotonic()))
                 self.presence.leave(prefix, is_unreachable=change.is_unreachable)
 
     def discovered(

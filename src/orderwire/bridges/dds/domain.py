@@ -101,6 +101,7 @@ class Domain:
         self.entities: dict[int, Any] = {}
         """The package's readers and writers, by the ids that `create` was given."""
         self._topic_users: Counter[tuple[str, str]] = Counter()
+        """By topic and type name, the number of readers and writers."""
         self._waitset = library.dds_create_waitset(self._participant._ref)
         library.dds_waitset_attach(self._waitset, self._waitset, ctypes.c_ssize_t(0))
         self.prefix = participant_of(self._participant.guid.hex)

@@ -22,6 +22,8 @@ ORIGINS = "orderwireorigins"
 """Key in a participant's USER_DATA whose value lists a bridge's names for the domain."""
 TYPE_HASH = "typehash"
 INFINITE_NS = 2**63 - 1
+FAST_DDS = "010f"
+"""The vendor id with which the GUIDs of Fast DDS begin."""
 REDISCOVERY_S = 10.0
 """How long a participant that has taken over may need to find what its predecessor knew."""
 
@@ -142,16 +144,17 @@ class BuiltinReader:
         self._topic = topic
         self._ignored = ignored
         self.handles: dict[int, int] = {}
-        """By Cyclone's own handles, for the present entities."""
+        """Cyclone's instance handle → the bridge's handle, for the present entities."""
         self.present: dict[int, str] = {}
         """The GUID of each present entity that is not ignored, by its handle."""
         self.queue: deque[Change] = deque()
         """Changes that have been read, but not taken."""
         self._known: set[int] | None = None
-        """The entities that have been present since `begin_overlap`."""
+        """The entities that have been present since `begin_overlap`; `None` before it."""
         self._unconfirmed: dict[int, str] = {}
         """Those of the predecessor that have not been found yet."""
         self._confirm_by_s = 0.0
+        """When the `_unconfirmed` entities are reported as unreachable."""
         self.on_read: Callable[[Change], None] = lambda _: None
         """Receives each change that this participant has found itself, before it is taken."""
 

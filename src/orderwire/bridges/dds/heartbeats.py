@@ -19,13 +19,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv4Address
 
-from orderwire.bridges.dds.endpoints import Change, Profile
+from orderwire.bridges.dds.endpoints import FAST_DDS, Change, Profile
 from orderwire.persistence.node_graph import participant_of
 
 DELAYS_S = (0.0, 0.3, 1.0, 2.0)
 """After a writer's discovery. A node's socket can overflow while it discovers the bridge."""
-_FAST_DDS = "010f"
-"""The vendor id, with which its GUIDs begin."""
 _ADDRESS = re.compile(r"udp/([\d.]+):(\d+)")
 _DATA_PORT_OFFSET = 1
 """Cyclone lists a participant's discovery ports. Its writers use the next one (RTPS 9.6.1)."""
@@ -75,7 +73,7 @@ class Heartbeats:
     def follow_writer(self, change: Change) -> None:
         """Schedule the requests for a writer that has appeared."""
         writer = change.endpoint
-        if writer is None or not (writer.profile.reliable and writer.guid.startswith(_FAST_DDS)):
+        if writer is None or not (writer.profile.reliable and writer.guid.startswith(FAST_DDS)):
             return
         # Cyclone may be about to request a durable writer's history, which must not come second.
         delays_s = DELAYS_S[1:] if writer.profile.durable else DELAYS_S

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from orderwire.bridges.dds.cyclone import Local, Node, Profile
+from orderwire.bridges.dds.endpoints import FAST_DDS
 from orderwire.bridges.dds.source import Source
 from orderwire.persistence.bridged import LATCHED_DEPTH_MAX
 from orderwire.persistence.node_graph import participant_of
@@ -24,38 +25,48 @@ _LOG = logging.getLogger(__name__)
 
 READERS_MAX = 32
 """Topics that are examined at once."""
-ANSWER_S = 2.0
+RESPONSE_S = 2.0
 """A writer with a successor that has sent nothing for this long counts as gone, until it does."""
 PATIENCE_S = 30.0
-"""How long a reader waits for the last answer."""
+"""How long a reader waits for the last response."""
 EXACT_DEPTH_MAX = 10
 """Beyond this, a history is counted again only once the writer's samples have doubled."""
 _RENEWAL_S = 1.0
 """The least time between two readers of one topic."""
 _READER_SAMPLES_MAX = 4 * LATCHED_DEPTH_MAX
-_FAST_DDS = "010f"
-"""The vendor id with which its GUIDs begin."""
 _TRANSFORMS = "tf2_msgs::msg::dds_::TFMessage_"
 
 
 @dataclass
 class _Writer:
+    """What is known about a durable writer. Times are values of `time.monotonic()`.
+
+    - *Idle.* It becomes Due when a successor appears, or its samples reach `count_at`.
+    - *Due.* It is Probed as soon as its topic can get a further reader.
+    - *Probed* (`probed_at` is finite). A sample on that reader makes it Idle. If it has a successor
+      and sends none within `RESPONSE_S`, it is Unresponsive.
+    - *Unresponsive.* It counts as replaced, until it sends a sample or is discovered again.
+    """
+
     depth: int
     count_at: float = math.inf
     """The sequence number from which its history is to be counted."""
     successor_at: float | None = None
-    """When another writer of its topic appeared, if it has not been heard from since."""
+    """When another writer of its topic appeared, if it has not responded since."""
     is_due: bool = False
-    asked_at: float = math.inf
-    """Since when it has owed an answer."""
+    """Whether a new successor requires a probe."""
+    probed_at: float = math.inf
+    """Since when it has owed a response."""
     last: int = 0
-    """Its sequence number when it was last asked."""
-    is_silent: bool = False
+    """Its sequence number when it was last probed."""
+    is_unresponsive: bool = False
     has_left: bool = False
 
 
 @dataclass
 class _Probe:
+    """A temporary reader of one topic, and the writers whose histories it still awaits."""
+
     reader: Local
     opened_at: float
     awaited: set[Source]
@@ -76,9 +87,9 @@ class Histories:
         return min(self._writers[source].depth, LATCHED_DEPTH_MAX)
 
     def replaced_at(self, source: Source) -> float | None:
-        """Return when a writer's successor appeared, if the writer has not answered since."""
+        """Return when a writer's successor appeared, if the writer has not responded since."""
         writer = self._writers[source]
-        return writer.successor_at if writer.is_silent else None
+        return writer.successor_at if writer.is_unresponsive else None
 
     def update(self, sources: Sequence[Source]) -> None:
         """Examine these writers, and forget all others."""
@@ -89,23 +100,23 @@ class Histories:
                 new[source.name].append(source)
         self._writers = {each: self._writers.get(each) or _advertised(each) for each in sources}
         for profile, probe in list(self._probes.items()):
-            self._take_answers(probe, now_s)
+            self._take_responses(probe, now_s)
             if not probe.awaited or now_s > probe.opened_at + PATIENCE_S:
                 self._node.delete(self._probes.pop(profile).reader)
         due: dict[Profile, set[Source]] = defaultdict(set)
         for source, writer in self._writers.items():
             is_back = writer.has_left and source.left_at is None
             writer.has_left = source.left_at is not None
-            if is_back or (writer.is_silent and source.sequence > writer.last):
-                _mark_as_heard(writer)
-            if source.left_at is None and _answers(source):
+            if is_back or (writer.is_unresponsive and source.sequence > writer.last):
+                _mark_as_responsive(writer)
+            if source.left_at is None and _must_respond(source):
                 _notice_successors(source, writer, new.get(source.name, ()))
                 if writer.is_due or source.sequence >= writer.count_at:
                     due[source.endpoint.profile].add(source)
-        for profile, asked in due.items():
-            self._ask(profile, asked, now_s)
+        for profile, awaited in due.items():
+            self._probe(profile, awaited, now_s)
 
-    def _ask(self, profile: Profile, sources: set[Source], now_s: float) -> None:
+    def _probe(self, profile: Profile, sources: set[Source], now_s: float) -> None:
         if (earlier := self._probes.get(profile)) is not None:
             if now_s < earlier.opened_at + _RENEWAL_S:
                 return
@@ -117,7 +128,7 @@ class Histories:
             writer = self._writers[source]
             received = self._node.receiver.writer(source.writer)
             writer.last = source.sequence if received is None else received.sequence
-            writer.asked_at = min(writer.asked_at, now_s)
+            writer.probed_at = min(writer.probed_at, now_s)
             writer.is_due = False
             writer.count_at = math.inf
         try:
@@ -128,7 +139,7 @@ class Histories:
         numbers: dict[bytes, set[int]] = {each.writer: set() for each in sources}
         self._probes[profile] = _Probe(reader, now_s, sources, numbers)
 
-    def _take_answers(self, probe: _Probe, now_s: float) -> None:
+    def _take_responses(self, probe: _Probe, now_s: float) -> None:
         for *_, (writer_id, _, number, _, _) in self._node.take_labelled(probe.reader.id):
             if writer_id in probe.numbers:
                 probe.numbers[writer_id].add(number)
@@ -138,13 +149,13 @@ class Histories:
             if writer is None or source.left_at is not None:
                 is_settled = True
             elif numbers:
-                _mark_as_heard(writer)
+                _mark_as_responsive(writer)
                 if (is_settled := max(numbers) >= writer.last) and _hides_depth(source):
                     _count(writer, sum(number <= writer.last for number in numbers))
             else:
                 is_settled = False
-                is_late = now_s >= writer.asked_at + ANSWER_S
-                writer.is_silent = is_late and writer.successor_at is not None
+                is_late = now_s >= writer.probed_at + RESPONSE_S
+                writer.is_unresponsive = is_late and writer.successor_at is not None
             if is_settled:
                 probe.awaited.remove(source)
                 del probe.numbers[source.writer]
@@ -160,11 +171,11 @@ def _advertised(source: Source) -> _Writer:
 
 def _hides_depth(source: Source) -> bool:
     endpoint = source.endpoint
-    is_fast_dds = endpoint.depth == 1 and endpoint.guid.startswith(_FAST_DDS)
+    is_fast_dds = endpoint.depth == 1 and endpoint.guid.startswith(FAST_DDS)
     return is_fast_dds and endpoint.profile.type_name != _TRANSFORMS
 
 
-def _answers(source: Source) -> bool:
+def _must_respond(source: Source) -> bool:
     """Return whether a writer is certain to send a new reader something while it lives."""
     profile = source.endpoint.profile
     may_lack_samples = profile.keyed or profile.exclusive or source.endpoint.has_lifespan
@@ -178,16 +189,16 @@ def _notice_successors(source: Source, writer: _Writer, new: Sequence[Source]) -
         for each in new
         if each.found_at > source.found_at and participant_of(each.endpoint.guid) != participant
     ]
-    if times_s and not writer.is_silent:
+    if times_s and not writer.is_unresponsive:
         writer.successor_at = writer.successor_at or min(times_s)
         writer.is_due = True
 
 
-def _mark_as_heard(writer: _Writer) -> None:
-    if not writer.is_due:  # otherwise it may have answered before its latest successor appeared
+def _mark_as_responsive(writer: _Writer) -> None:
+    if not writer.is_due:  # otherwise it may have responded before its latest successor appeared
         writer.successor_at = None
-    writer.asked_at = math.inf
-    writer.is_silent = False
+    writer.probed_at = math.inf
+    writer.is_unresponsive = False
 
 
 def _count(writer: _Writer, held: int) -> None:

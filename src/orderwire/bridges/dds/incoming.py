@@ -35,7 +35,7 @@ from orderwire.bridges.dds.progress import Progress, Writers
 from orderwire.bridges.dds.readers import READER_LARGE_SAMPLES_MAX as READER_LARGE_SAMPLES_MAX
 from orderwire.bridges.dds.readers import READER_SAMPLES_MAX as READER_SAMPLES_MAX
 from orderwire.bridges.dds.readers import Readers
-from orderwire.bridges.dds.receiver import Taken
+from orderwire.bridges.dds.receiver import Taken, sequence_of
 from orderwire.bridges.dds.ros_nodes import RosNodes
 from orderwire.bridges.dds.source import Merged, Source
 from orderwire.bridges.dds.topic_limit import TopicLimit
@@ -148,8 +148,8 @@ class Incoming:
             if self._inbound.persistent:
                 self._ros_nodes.notice(endpoint.profile)
 
-    def _notice_departure(self, participant: str, heard_s: float) -> None:
-        arrived_s = self._starts.leave(participant, heard_s)
+    def _notice_departure(self, participant: str, seen_s: float) -> None:
+        arrived_s = self._starts.leave(participant, seen_s)
         if arrived_s is not None and self._topics:
             self.losses.list_undiscovered(arrived_s)
 
@@ -294,7 +294,7 @@ class Incoming:
                 f"a writer of {topic!r} sends no key hashes, so exclusive ownership is not "
                 "applied to it; its samples are forwarded even if a stronger writer owns their key"
             )
-        return sorted(samples, key=_sequence)
+        return sorted(samples, key=sequence_of)
 
     def _admit(self, reader_id: int, sample: Taken) -> Source | None:
         """Return the sample's writer, unless the sample is a duplicate or a bridge's."""
@@ -316,7 +316,7 @@ class Incoming:
         elif source.started or not is_new:
             return None
         elif source.key:  # another reader has matched first, and its own will get the history
-            is_copy = source.early and sequence <= _sequence(source.early[-1])
+            is_copy = source.early and sequence <= sequence_of(source.early[-1])
             if len(source.early) < EARLY_SAMPLES_MAX and not is_copy:
                 source.early.append(sample)
             return None
@@ -539,8 +539,3 @@ class Incoming:
         self._close_live_copy(source)
         self._channels.release(source.channel)
         self._readers.release(source.reader)
-
-
-def _sequence(sample: Taken) -> int:
-    _, _, _, (_, _, sequence, _, _) = sample
-    return sequence

@@ -55,7 +55,7 @@ _PIPE_BYTES = 4_096
 class Lease(NamedTuple):
     """When a participant's last packet arrived, by `time.monotonic()`, and how long that lasts."""
 
-    heard_s: float
+    seen_s: float
     duration_s: float
 
 
@@ -70,6 +70,7 @@ class Internals:
         self._library = library
         self._domain_at = domain_at
         self._number_at = 0
+        """The offset of the last sequence number in a remote writer; 0 until it is found."""
         library.ddsi_lookup_thread_state.restype = c_void_p
         index_slot, self._factory_slot, self._mutex_bytes = self._layout(own_id)
         self._queue_at = _word(index_slot + _WORD.size)

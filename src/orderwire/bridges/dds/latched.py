@@ -1,4 +1,4 @@
-"""Tells the run's status which transient-local writers are present, and how much they hold.
+"""Reports to the run's status which transient-local writers are present, and how much they hold.
 
 The ring and `record` decide from it which earlier samples a window needs. A killed writer
 without a successor counts as present until its lease expires, because it may have lived until then.

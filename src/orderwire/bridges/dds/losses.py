@@ -39,8 +39,9 @@ class Losses:
         self._report = report
         self._is_recording = is_recording
         self._departed_s: OrderedDict[bytes, float] = OrderedDict()
+        """By the id of a forgotten writer, the time of its last sample. The oldest is first."""
         self.checked_s = deque([time.monotonic()], maxlen=2)
-        """The last checks. It takes two to find that a sample has expired."""
+        """The times of the last two checks. It takes two to find that a sample has expired."""
 
     def add_writer(self, source: Source) -> None:
         """Add a writer that the bridge has begun to read to the boot evidence, if it is new."""

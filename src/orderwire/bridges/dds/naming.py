@@ -107,6 +107,7 @@ class Naming:
         self.types = Ros2Types(paths)
         self.types.schema("std_msgs/msg/Header")  # loads the standard types before samples arrive
         self._verified: dict[TypeId, Schema] = {}
+        """The definitions whose type hash has been confirmed, oldest first."""
         self.learned = Learned(report)
         self.missing: dict[TypeId, None] = {}
         """The type hashes that writers have had, and that have no definition yet. Oldest first."""

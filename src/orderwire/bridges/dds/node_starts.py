@@ -29,6 +29,7 @@ class NodeStarts:
 
     def __init__(self) -> None:
         self._started_ns: OrderedDict[str, int] = OrderedDict()
+        """By the participant's prefix. The one that has started a node longest ago is first."""
         self._arrived_s: dict[str, float] = {}
         """When each present process was discovered, by its participant's prefix."""
 
@@ -36,12 +37,12 @@ class NodeStarts:
         """Record that a ROS 2 process has been discovered."""
         self._arrived_s.setdefault(participant, now_s)
 
-    def leave(self, participant: str, heard_s: float) -> float | None:
+    def leave(self, participant: str, seen_s: float) -> float | None:
         """Return a departed process's arrival, if it has ended before its nodes were discovered."""
         arrived_s = self._arrived_s.pop(participant, None)
         if arrived_s is None or participant in self._started_ns:
             return None
-        return arrived_s if heard_s <= arrived_s + DISCOVERY_S else None
+        return arrived_s if seen_s <= arrived_s + DISCOVERY_S else None
 
     def notice(self, writer: Endpoint) -> None:
         """Record the start of a node, if a new writer is one that every node creates."""

@@ -39,6 +39,7 @@ class _Target:
         self.profile = profile
         self.schema_name = schema_name(profile.type_name)
         self.writers: dict[bytes | None, Sender] = {}
+        """By the key of a last value, or `None`. It is empty until the topic is opened."""
         self.readers = 0
 
 
@@ -70,6 +71,7 @@ class Outgoing:
         self._freshness = Freshness(max_age_s, now_ns, report, self._offer) if max_age_s else None
         self._threads = ThreadPoolExecutor(WAITING_THREADS_MAX, "orderwire-dds-acks")
         self._readers: dict[int, _Target] = {}
+        """The target of each discovered reader, by its handle."""
         self.has_found = False
         """Whether a selected topic has had a DDS reader."""
         self._origins = origins
@@ -82,6 +84,7 @@ class Outgoing:
         self._deserted: dict[_Target, None] = {}
         """Those whose readers have all left or are out of reach, longest first."""
         self._last: dict[str, dict[bytes | None, Sample]] = {}
+        """By topic and key, the last values with which a new durable writer begins."""
         self._unchecked: dict[int, tuple[_Target, float, bool]] = {}
         """By a new reader's handle: its target, when to check it, and whether it was unmatched."""
         self.bridges: set[str] = set()

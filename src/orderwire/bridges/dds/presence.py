@@ -1,4 +1,4 @@
-"""Tells a participant whose lease has expired from one that has said goodbye.
+"""Distinguishes a participant whose lease has expired from one that has said goodbye.
 
 DDS reports both departures alike. Only the time of the participant's last packet differs.
 """
@@ -21,7 +21,9 @@ class Presence:
         """`read` is `Internals.leases` of the present participant."""
         self._read = read
         self._present: dict[bytes, str] = {}
+        """By a participant's id for `read`, its prefix."""
         self._leases: dict[str, Lease] = {}
+        """As last read. One stays after Cyclone has deleted it, until `leave`."""
         self.unfound: set[str] = set()
         """The present ones that Cyclone lacks: a new participant has not found them yet."""
         self.on_vanish: Callable[[str, float, bool], None] = lambda *_: None
@@ -40,8 +42,8 @@ class Presence:
         self._present.pop(writer_id(prefix + _PARTICIPANT_ENTITY), None)
         if (lease := self._leases.pop(prefix, None)) is None:
             return
-        if is_unreachable or time.monotonic() > lease.heard_s + lease.duration_s - _EARLY_S:
-            self.on_vanish(prefix, lease.heard_s, is_unreachable)
+        if is_unreachable or time.monotonic() > lease.seen_s + lease.duration_s - _EARLY_S:
+            self.on_vanish(prefix, lease.seen_s, is_unreachable)
 
     def refresh(self) -> None:
         """Read the leases again. This must happen more often than any of them ends."""
@@ -52,6 +54,6 @@ class Presence:
         self._leases |= found
         return set(found)
 
-    def heard_s(self) -> dict[str, float]:
-        """Return when each present participant was last heard."""
-        return {prefix: lease.heard_s for prefix, lease in self._leases.items()}
+    def seen_s(self) -> dict[str, float]:
+        """Return the time of each present participant's last packet."""
+        return {prefix: lease.seen_s for prefix, lease in self._leases.items()}

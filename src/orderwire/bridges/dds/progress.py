@@ -74,19 +74,27 @@ class Progress:
         self._report = report
         self.boot = BootEvidence(report.recording)
         self._path: Path | None = None
+        """`None` without a spool, in which case nothing is saved."""
         self._seen: set[str] = set()
+        """The GUIDs of the writers whose first sample this process has accounted for."""
         self._stored: Writers = {}
         self._inherited: set[str] = set()
         """Writers of the previous run from which no sample has come."""
         self._exact_since: dict[str, Moment] = {}
+        """`Saved.exact_since` of the previous run."""
         self._unconfirmed: set[str] = set()
         """The previous run's writers that have not continued exactly where it stopped."""
         self._has_missed = False
+        """Whether any writer's first sample has shown a jump in its numbers."""
         self._was_killed = False
+        """Whether the previous run was killed. It is cleared once its absent writers are
+        reported."""
         self._is_unreadable = False
         """If so, the earlier samples of a writer may well have been stored."""
         self._gone_at = 0.0
+        """When the inherited writers that have not been discovered count as gone."""
         self._saved: Saved | None = None
+        """The content of the last write; `None` before the first."""
         self._disk = ThreadPoolExecutor(1, "orderwire-dds-progress")
 
     def open(self, directory: Path, is_selected: Callable[[str], bool]) -> None:

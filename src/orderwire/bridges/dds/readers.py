@@ -34,9 +34,11 @@ class Reader:
         """Higher for a newer reader."""
         self.id = local.id
         self.writers = 0
+        """The number of discovered writers that it serves."""
         self.not_taken = 0
         """Samples with a lifespan that have arrived and were never taken."""
         self._not_owner = self._rejected = self._expired = 0
+        """The totals that `count_losses` has already accounted for."""
 
     @property
     def entity(self) -> Any:
@@ -87,6 +89,7 @@ class Readers:
         self._expected: dict[str, set[str]] = {}
         """By DDS topic, the participants whose writers are about to be discovered."""
         self._postponed: dict[Profile, None] = {}
+        """The profiles whose `open_ahead` waits for those writers."""
 
     def expect(self, topics: Mapping[str, str]) -> None:
         """Postpone `open_ahead` for the topics of writers, by GUID, that may still be running.
@@ -101,7 +104,7 @@ class Readers:
         age_s = time.monotonic() - self._began_s
         if not self._expected or age_s < PARTICIPANTS_S:
             return
-        present = self._node.presence.heard_s() if age_s < WRITERS_S else {}
+        present = self._node.presence.seen_s() if age_s < WRITERS_S else {}
         self._expected = {
             topic: owners for topic, owners in self._expected.items() if owners & present.keys()
         }

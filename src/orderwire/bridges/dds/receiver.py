@@ -84,6 +84,12 @@ _OTHER_LAYOUT = (
 _EMPTY_KEY = ctypes.create_string_buffer(b"\0\1\0\0", 8)
 
 
+def sequence_of(sample: Taken) -> int:
+    """Return a sample's sequence number."""
+    _, _, _, (_, _, sequence, _, _) = sample
+    return sequence
+
+
 class RemoteWriter(ctypes.Structure):
     """The counters of one DDS writer's received samples. The receive thread updates them."""
 
@@ -92,7 +98,7 @@ class RemoteWriter(ctypes.Structure):
         ("sequence", c_int64),  # the highest so far
         ("with_data", c_int64),  # the same, without disposals
         ("arrived", c_int64),  # samples with data
-        ("missing", c_int64),
+        ("missing", c_int64),  # skipped numbers that no disposal explains
         ("disposals", c_int64),  # those of its topic, at `sequence`
     )
 
@@ -106,6 +112,7 @@ class RemoteWriter(ctypes.Structure):
         """How many of `arrived` have been taken or have expired."""
         self._first = sequence
         self._reported = 0
+        """How many of `missing` have been reported as lost, or excused."""
         self._first_ns = time.time_ns()
         self._history_until_s = time.monotonic() + history_s
 
@@ -132,6 +139,7 @@ class Counters:
     def __init__(self) -> None:
         self.writers: dict[bytes, RemoteWriter] = {}
         self.slots = (c_void_p * (2 * _SLOT_PAIRS))()
+        """The fast path's table of writers' addresses, with two entries per hash value."""
         self._spare: list[RemoteWriter] = []
         """Those of forgotten writers. They are reused, because a slot may still point to them."""
 
@@ -200,14 +208,18 @@ class Receiver:
         """For writers whose counters do not show it: the last number that is accounted for."""
         self._present: set[str] = set()
         self._departed: OrderedDict[str, None] = OrderedDict()
+        """The GUIDs of the writers that have left, oldest first."""
         self._serdata = (c_void_p * TAKE_MAX)()
         self._infos = ctypes.create_string_buffer(_INFO.size * TAKE_MAX)
         self.layout_problem = ""
+        """Set by the receive thread if Cyclone's structures differ. `_take` then raises it."""
         self._memory = memoryview((ctypes.c_char * sys.maxsize).from_address(0)).cast("B")
         """The address space. `struct` reads it several times faster than ctypes."""
         self._thread = threading.local()
         self._arrived = False
+        """Set by the receive thread for each sample, so that a yield can tell when it is idle."""
         self._cpu_s = 0.0
+        """The event loop's CPU time at the last `yield_if_busy`."""
 
     def install(
         self,

@@ -19,16 +19,30 @@ _PROBLEM = "rejoin"
 
 
 class Rejoining:
-    """Decides when the node needs a new participant. It lasts for the process."""
+    """Decides when the node needs a new participant. It lasts for the process.
+
+    A rejoin passes through these states. `check` begins one, and `advance` does the rest.
+
+    1. *Idle.* A changed interface or a due retry leads to Resolving, and `renew` to Requested.
+    2. *Resolving* (`_resolving`): a thread looks up the static peers. If the network is the same as
+       before, and no renewal was requested, the state is Idle again.
+    3. *Requested* (`_is_renewing`): the next step creates the node's successor.
+    4. *Overlapping* (`Node.successor`): both participants run, until `Node.finish_rejoin`.
+
+    An `OSError` in any step leads to Idle, with a retry after `RETRY_S`.
+    """
 
     def __init__(self, settings: Settings, report: Report) -> None:
         self._report = report
         self._interfaces = settings.interfaces()
+        """`None` if the network is not followed, as with another transport than UDP over IPv4."""
         self._network = Network()
         """That of the node's latest participant."""
         self._seen = self._network.interfaces
+        """The interfaces that were chosen at the last check."""
         self._resolving: asyncio.Task[Network] | None = None
         self._retry_at = math.inf
+        """When to try again, by `time.monotonic()`; infinite if nothing has failed."""
         self._is_renewing = False
         self._settings = settings
 

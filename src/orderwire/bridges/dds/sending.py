@@ -80,7 +80,14 @@ class Sender(ABC):
 
 
 class LosslessSender(Sender):
-    """Follows the pace of a slow reliable reader, and queues samples for an unresponsive one."""
+    """Follows the pace of a slow reliable reader, and queues samples for an unresponsive one.
+
+    - *Direct:* `waiting` is empty. A write that times out leads to Slow.
+    - *Slow:* `_task` retries, and the caller must wait. At `_stalls_at` this becomes Unresponsive.
+    - *Unresponsive:* the caller waits only if the queue is full. An accepted sample leads to Slow.
+
+    The state is Direct again as soon as the queue is empty.
+    """
 
     def __init__(self, node: Node, profile: Profile, report: Report, threads: Executor) -> None:
         super().__init__(node, node.writer(profile), threads)

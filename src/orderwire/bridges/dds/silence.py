@@ -46,10 +46,27 @@ class _Return(NamedTuple):
     absence: Absence
     due_s: float
     has_rejoined: bool = False
+    """Whether a new participant of the bridge has been requested for it."""
 
 
 class Silence:
-    """Lists the topics of the participants that have vanished."""
+    """Lists the topics of the participants that have vanished.
+
+    Each remote participant is in one of these states:
+
+    - *Present.* If the network changes, it is Doubted until its next packet.
+    - *Doubted* (`_doubted`), which applies only if it has writers. The run covers no time after its
+      last packet. It has Vanished when `Presence` reports that, or when the bridge stops.
+    - *Vanished* (`_absent`). Its topics have been listed once. It is also Cut off if it had
+      published, and has sent nothing since an interface went down.
+    - *Cut off* (`_cut_off`). Each check lists its topics again, except those with a newer writer.
+      It is only Vanished again once no topic is left, or all interfaces work.
+    - *Returning* (`_returning`), when it is discovered after it has vanished. Its topics are listed
+      until it has an endpoint, and then it is Present. After `RETURN_S` without one the bridge
+      rejoins, and after that the participant counts as Present in any case.
+
+    Participants are keyed by their GUID's prefix, and times are values of `time.monotonic()`.
+    """
 
     def __init__(
         self,
@@ -66,41 +83,43 @@ class Silence:
         self._sources = sources
         self._report = report
         self._absent = OrderedDict(file.absences)
-        """The participants that have vanished."""
+        """The participants that have vanished, oldest first."""
         self._cut_off = {
             prefix: dict.fromkeys(each.topics, now_s) for prefix, each in file.absences.items()
         }
         """Those that may be behind an outage: their topics, and until when each is listed."""
         self._outages = dict.fromkeys(file.interfaces, _Outage(-math.inf, -math.inf))
-        """By the interface's name."""
+        """The interfaces that are down, by name."""
         self._linked: frozenset[str] = frozenset()
+        """The names of the interfaces that worked at the last check."""
         self._changed: _Outage | None = None
-        """Spans the changes of the network after which some participant has not been heard."""
+        """Spans the changes of the network after which some participant has sent nothing."""
         self._returning: dict[str, _Return] = {}
         """Those that are back, but whose endpoints are not."""
         self._is_rejoining = False
-        self.last_heard_s = -math.inf
-        """Of the participant that has vanished last."""
+        self.last_seen_s = -math.inf
+        """The time of the last packet of the participant that has vanished last."""
         self.vanished_at_s = -math.inf
+        """When its departure was noticed."""
         presence.on_vanish = self._vanish
         presence.on_arrival = self._return
 
-    def _vanish(self, prefix: str, heard_s: float, is_unreachable: bool) -> None:
+    def _vanish(self, prefix: str, seen_s: float, is_unreachable: bool) -> None:
         if is_unreachable and self._changed is not None:  # multicast may have outlasted its data
-            heard_s = min(heard_s, self._changed.after_s)
-        self.last_heard_s = heard_s
+            seen_s = min(seen_s, self._changed.after_s)
+        self.last_seen_s = seen_s
         self.vanished_at_s = now_s = time.monotonic()
         sources = [each for each in self._sources() if _prefix(each) == prefix]
         topics = {each.channel.name for each in sources}
         if (again := self._returning.pop(prefix, None)) is not None:
             topics |= again.absence.topics
-            heard_s = min(heard_s, again.absence.since_s)
-        self._absent[prefix] = Absence(frozenset(topics), heard_s)
+            seen_s = min(seen_s, again.absence.since_s)
+        self._absent[prefix] = Absence(frozenset(topics), seen_s)
         if len(self._absent) > ABSENT_MAX:
             self._cut_off.pop(self._absent.popitem(last=False)[0], None)
-        self._list(topics, heard_s)
+        self._list(topics, seen_s)
         active = {each.channel.name: now_s for each in sources if _is_active(each)}
-        if active and any(heard_s <= each.before_s for each in self._outages.values()):
+        if active and any(seen_s <= each.before_s for each in self._outages.values()):
             self._cut_off[prefix] = active
 
     def _return(self, prefix: str) -> None:
@@ -144,8 +163,8 @@ class Silence:
             self._cut_off.clear()
         doubted = self._doubted()
         if is_stopping:
-            for prefix, heard_s in doubted.items():
-                self._vanish(prefix, heard_s, is_unreachable=True)
+            for prefix, seen_s in doubted.items():
+                self._vanish(prefix, seen_s, is_unreachable=True)
             doubted = {}
         self._save(doubted)
         since_s = list(doubted.values())
@@ -174,8 +193,8 @@ class Silence:
             return
         present = [each for each in self._sources() if each.left_at is None]
         for prefix, topics in list(self._cut_off.items()):
-            _, heard_s = self._absent[prefix]
-            replaced = {each.channel.name for each in present if each.found_at > heard_s}
+            _, seen_s = self._absent[prefix]
+            replaced = {each.channel.name for each in present if each.found_at > seen_s}
             for topic, until_s in list(topics.items()):
                 self._report.recording.add(topic, VANISHED, None, until_s)
                 topics[topic] = now_s
@@ -188,13 +207,13 @@ class Silence:
         """Return the writers' participants that a change of the network may have cut off."""
         if (changed := self._changed) is None:
             return {}
-        heard_s = self._presence.heard_s()
-        silent = {prefix for prefix, at_s in heard_s.items() if at_s <= changed.before_s}
-        silent |= self._presence.unfound & heard_s.keys()
+        seen_s = self._presence.seen_s()
+        silent = {prefix for prefix, at_s in seen_s.items() if at_s <= changed.before_s}
+        silent |= self._presence.unfound & seen_s.keys()
         if not (silent or self._is_rejoining):
             self._changed = None
         silent &= {_prefix(each) for each in self._sources() if each.left_at is None}
-        return {prefix: min(heard_s[prefix], changed.after_s) for prefix in silent}
+        return {prefix: min(seen_s[prefix], changed.after_s) for prefix in silent}
 
 
 def _is_active(source: Source) -> bool:

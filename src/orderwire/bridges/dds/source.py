@@ -15,7 +15,18 @@ _WAIT_NS = 10 * NS_PER_S
 
 
 class Source:
-    """The state of one remote DDS writer that the bridge reads."""
+    """The state of one remote DDS writer that the bridge reads.
+
+    `Incoming` leads it through these states:
+
+    1. *Discovered.* Its own reader has not delivered yet. Samples from other readers are forwarded,
+       or wait in `early` if it is durable. A rejoin returns it to this state.
+    2. *Started*, with the first new sample from its own reader. Other readers' copies are skipped.
+    3. *Left* (`left_at`), when discovery reports that. Its last samples may still arrive.
+    4. *Accounted* (`is_accounted`), `MATCH_S` later. It is forgotten after `FORGET_S`.
+
+    A writer that is discovered again before it is forgotten continues where it was.
+    """
 
     __slots__ = (
         "arrived",
@@ -61,12 +72,15 @@ class Source:
         via: bytes,
     ) -> None:
         self.name = name
+        """Its topic in Orderwire, without the prefix."""
         self.definition = definition
         self.endpoint = endpoint
         self.reader = reader
         self.channel = channel
         self.via = via
+        """The value of the `VIA` header of its samples."""
         self.waits = endpoint.profile.reliable and endpoint.depth < 1 and not endpoint.has_lifespan
+        """Whether it blocks for a full reader, instead of overwriting or dropping samples."""
         self.shortcut: Shortcut | None = None
         """For `Inbound.write_directly` to its channel, if that is possible."""
         self.reader_id = reader.id
@@ -91,17 +105,20 @@ class Source:
         """A durable writer's samples from a volatile reader, in case it never matches its own."""
         self.timestamp = -1
         """The highest so far. The merge uses it, so that a clock step cannot reorder a writer."""
-        self.plain = self.started = False
-        """`plain`: its samples need none of the checks of `Incoming._admit`."""
+        self.plain = False
+        """Whether its samples need none of the checks of `Incoming._admit`."""
+        self.started = False
         self.found_at = time.monotonic()
         self.was_found_late = False
         """Whether the bridge had finished starting by then."""
         self.is_of_starting_node = False
+        """Whether it was created together with a ROS 2 node; see `node_starts`."""
         self.start_ends_at: float | None = None
         """When such a writer must have matched. `None` once that has been checked."""
         self.live_copy: Channel | None = None
         """Has its logged last values with their late definition, until it sends another."""
         self.check_at = self.found_at + MATCH_S
+        """When to check that its reader matches it; infinite once that is decided."""
         self.was_unmatched = False
         """Whether a check has found that its reader does not match it."""
         self.is_accounted = False

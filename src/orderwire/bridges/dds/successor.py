@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 from collections.abc import Mapping
 
 from orderwire.bridges.dds.domain import PARTICIPANTS, WRITERS, Domain, Plan
-from orderwire.bridges.dds.receiver import Taken
+from orderwire.bridges.dds.receiver import Taken, sequence_of
 from orderwire.persistence.node_graph import participant_of
 
 DISCOVERY_MAX_S = 2.0
@@ -26,12 +26,23 @@ _SAMPLE_BYTES = 256
 
 
 class Successor:
-    """Prepares a `Domain` to take over from another one."""
+    """Prepares a `Domain` to take over from another one.
+
+    `advance` leads through these states:
+
+    1. *Discovering*, until it knows the present participant's writers, or for `DISCOVERY_MAX_S`.
+    2. *Creating* (`_has_waited`), until it has all readers and writers.
+    3. *Matching* (`_is_complete`), until it has missed no sample for `QUIET_S` and knows the
+       writers of each participant that it has found, or until `OVERLAP_MAX_S` or `HELD_BYTES_MAX`.
+    4. *Ready* (`is_ready`) for `Node.finish_rejoin`.
+    """
 
     def __init__(self, domain: Domain, present: Domain) -> None:
         self.domain = domain
         self._present = present
-        self._began_s = self._completed_s = time.monotonic()
+        self._began_s = time.monotonic()
+        self._completed_s = self._began_s
+        """When it created the last of its initial endpoints."""
         self._taken: dict[tuple[int, int], int] = {}
         """The last number that the present participant has delivered, by reader and writer."""
         self._received: set[tuple[int, int]] = set()
@@ -39,12 +50,13 @@ class Successor:
         self._lacking_s: dict[tuple[int, int], float] = {}
         """When the present participant has last delivered a sample of the others."""
         self._held: dict[tuple[int, int], deque[Taken]] = defaultdict(deque)
+        """By reader and writer, the samples that the present participant has not delivered yet."""
         self._held_bytes = 0
         self._has_waited = self._is_complete = False
         for builtin in present.builtins.values():
             builtin.begin_overlap()
 
-    def note_taken(self, reader: int, samples: list[Taken]) -> None:
+    def on_taken(self, reader: int, samples: list[Taken]) -> None:
         """Record that the present participant has delivered these samples."""
         for _, writer, _, (_, _, sequence, _, _) in samples:
             self._taken[reader, writer] = sequence
@@ -87,7 +99,7 @@ class Successor:
                     self._lacking_s.pop((reader, sample[1]), None)
                     self._held_bytes += _size(sample)
         for key, held in list(self._held.items()):
-            while held and _sequence(held[0]) <= self._taken.get(key, 0):
+            while held and sequence_of(held[0]) <= self._taken.get(key, 0):
                 self._held_bytes -= _size(held.popleft())
             if not held:
                 del self._held[key]
@@ -122,11 +134,6 @@ class Successor:
             if reader in self.domain.entities:
                 by_reader[reader] += samples
         return dict(by_reader)
-
-
-def _sequence(sample: Taken) -> int:
-    _, _, _, (_, _, sequence, _, _) = sample
-    return sequence
 
 
 def _size(sample: Taken) -> int:

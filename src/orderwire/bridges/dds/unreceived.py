@@ -20,7 +20,7 @@ WATCH_S = 0.05
 FRAGMENTS_S = 0.5
 """How long a best-effort sample may take to arrive."""
 RETRANSMISSION_S = 5.0
-"""The same for a reliable one, while its participant is heard."""
+"""The same for a reliable one, while packets of its participant arrive."""
 
 
 class _Awaited(NamedTuple):
@@ -79,7 +79,7 @@ class Unreceived:
         idle = [each for each in sources if before.get(each, 0) == each.sequence]
         idle = [each for each in idle if self._numbers_are_samples(each)]
         numbers = self._node.last_numbers([each.writer for each in idle])
-        heard_s = self._node.presence.heard_s()
+        seen_s = self._node.presence.seen_s()
         successor = None if is_stopping else self._node.successor
         held = set() if successor is None else successor.held_writers()
         awaited, self._awaited = self._awaited, {}
@@ -98,7 +98,7 @@ class Unreceived:
             waits_until_s = earlier.since_s + FRAGMENTS_S
             if source.endpoint.profile.reliable and source.left_at is None and not is_stopping:
                 waits_until_s = earlier.since_s + RETRANSMISSION_S
-                if heard_s.get(participant_of(source.endpoint.guid), now_s) <= earlier.since_s:
+                if seen_s.get(participant_of(source.endpoint.guid), now_s) <= earlier.since_s:
                     waits_until_s = math.inf  # it can repeat them when the link is back
             if now_s >= waits_until_s:
                 first = self._first_known.get(source, 0)

@@ -71,10 +71,13 @@ class Sessions:
         self._server, self._patterns = server, tuple(sorted(patterns))
         self._owner = "" if client_id else owner
         self._lock: IO[bytes] | None = None
+        """The locked file that shows that `current` is in use."""
         self._saved = False
         recorded = list(self._read())
         self._known = {each.client_id: each for each in recorded if each.server == server}
+        """By client id, the recorded sessions on this server."""
         self._mine = [each for each in recorded if each.owner == owner]
+        """The recorded sessions of this owner, on any server."""
         self._alternatives: list[Session] = []
         """The sessions to try if the server does not have `current`. `choose` clears it."""
         same = (
@@ -91,6 +94,7 @@ class Sessions:
             if others := list(self._related()):
                 self._alternatives = [*others, self.current]
         self._own = self.current
+        """The first choice for these patterns. Any other value of `current` is a guess."""
         self._take(self.current)
 
     @property

@@ -5,7 +5,7 @@ equal names, or with none, are numbered among those that match, so one more of t
 
 A publisher may send its whole list each time, or only some items. An absent item therefore keeps
 its state, unless the message is evidently the whole list: it is empty, or it has another item of
-the previous message. Diagnostics are not judged by the second sign, because nodes send any subset.
+the previous message. Diagnostics are exempt from the second sign, because nodes send any subset.
 """
 
 import math
@@ -46,7 +46,9 @@ class ItemId(NamedTuple):
     outer: int
     """The name in the outermost list."""
     names: int
+    """The names of the item and of those that contain it."""
     rank: int
+    """Its number among the matching items with these names."""
 
 
 @dataclass
@@ -79,9 +81,19 @@ class Span(NamedTuple):
 
 @dataclass(slots=True)
 class _State:
-    """An item that matches, or that has fired and has not been false for long enough."""
+    """An item that matches, or that has fired and has not been false for long enough.
+
+    | State | `is_true` | `has_fired` | After the hold time | If the condition changes |
+    |---|---|---|---|---|
+    | Holding | True | False | It fires: Fired | It is forgotten |
+    | Fired | True | True | | Clearing |
+    | Clearing | False | True | It is forgotten | Fired, without firing again |
+
+    An unknown item that matches begins as Holding.
+    """
 
     since_ns: int
+    """When the hold time began."""
     is_true: bool = True
     has_fired: bool = False
 
@@ -94,10 +106,13 @@ class Items:
     def __init__(self, hold_ns: int) -> None:
         self._hold_ns = hold_ns
         self._states: dict[ItemId, _State] = {}
+        """The item that has matched longest ago is first."""
         self._listed: Collection[int] = ()
+        """`Reading.listed` of the previous message. The next two fields are from it too."""
         self._places: frozenset[int] = frozenset()
         self._length = 0
         self._last: Reading | None = None
+        """The previous reading if it was `TRUE` or `FALSE`, and otherwise `None`."""
 
     @property
     def size(self) -> int:

@@ -1,4 +1,4 @@
-"""Keeps copies of the messages that a condition cannot judge before their definition arrives."""
+"""Keeps copies of the messages that a condition cannot evaluate before their definition arrives."""
 
 import math
 from collections import Counter, deque
@@ -54,7 +54,7 @@ class Waiting:
         while self._total_bytes > BYTES_MAX:
             self._drop_oldest(max(self._bytes, key=self._bytes.__getitem__))
         while len(self._due_ns) > TYPES_MAX:
-            self._give_up(next(iter(self._due_ns))[0])
+            self._drop_all(next(iter(self._due_ns))[0])
         return is_new
 
     def advance(self, now_ns: int) -> None:
@@ -65,7 +65,7 @@ class Waiting:
                 check.report()
 
     def evaluate(self, identity: str, schema: Schema) -> list[Firing]:
-        """Judge the messages that have awaited this definition, each at its time of arrival."""
+        """Evaluate the messages that have awaited this definition, each at its time of arrival."""
         checks: dict[Undefined, Check] = {}
         firings: list[Firing] = []
         for check, publisher, payload, arrival_ns in self._take(identity):
@@ -77,9 +77,9 @@ class Waiting:
     def close(self) -> None:
         """Count the messages that still wait as unevaluated."""
         for identity in list(self._messages):
-            self._give_up(identity)
+            self._drop_all(identity)
 
-    def _give_up(self, identity: str) -> None:
+    def _drop_all(self, identity: str) -> None:
         for check, publisher, payload, _ in self._take(identity):
             check(publisher, payload)
 

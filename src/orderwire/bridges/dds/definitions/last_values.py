@@ -30,6 +30,7 @@ class LastValues:
 
     def __init__(self) -> None:
         self._values: dict[Source, dict[bytes, deque[Value]]] = {}
+        """By writer and key, oldest first."""
         self._bytes: dict[Source, int] = defaultdict(int)
         self._total_bytes = 0
         self._numbers = count()

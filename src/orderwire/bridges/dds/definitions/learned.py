@@ -27,6 +27,7 @@ class Saved(Checked, frozen=True):
     definitions: dict[str, Schema]
     """By type hash or ticket, oldest first."""
     unlogged: list[str]
+    """The keys of the definitions that the log lacks."""
 
 
 class Learned:
@@ -36,7 +37,8 @@ class Learned:
         self._report = report
         self._definitions: dict[str, Schema] = {}
         self._unlogged: dict[str, asyncio.Task[str] | None] = {}
-        """With the task that is logging it."""
+        """Those that the log lacks, each with its task. It is `None` until `store` starts one. A
+        refused definition keeps its finished task, so it is not tried again."""
         self._file = StateFile(
             Saved,
             report.warn,

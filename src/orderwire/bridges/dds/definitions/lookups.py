@@ -38,6 +38,7 @@ class Lookups:
         self._files = FileSearch(naming)
         self._naming = naming
         self._unknown: dict[Source, TypeId] = {}
+        """The writers without a definition, and the type that each needs."""
         self.expected: set[Source] = set()
         """The writers whose definitions may arrive soon. The bridge has warned of the others."""
 

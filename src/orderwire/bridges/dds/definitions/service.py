@@ -95,6 +95,7 @@ class TypeService:
         self._users: dict[int, tuple[TypeId, str]] = {}
         """The type and participant of each endpoint with a type hash, by its handle."""
         self._request_readers: dict[int, Endpoint] = {}
+        """The services' own endpoints by handle, as in the next field."""
         self._response_writers: dict[int, Endpoint] = {}
         self._clients: dict[int, _Client] = {}
         """By the handle of the service's reader."""
