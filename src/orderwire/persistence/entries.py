@@ -100,8 +100,10 @@ class Partition:
         self.rewound = False
         """Asks the runtime to continue fetching at `fetched`, and to reset this flag."""
         self.queue: deque[Entry] = deque()
+        """The fetched entries that the merge has yet to examine. `size` has their bytes."""
         self.size = 0
         self.streams: list[int] = []
+        """The streams whose first examined record was in this partition."""
         self.partial = False
         """Whether streams that the reader has no marks for may have ended before `start`."""
         self.first_stamp: int | None = None

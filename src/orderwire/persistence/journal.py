@@ -128,7 +128,9 @@ class Journal:
         self.space = 0
         """Samples until `turn_page` is due."""
         self._run = _Run(stream=0, first=0, last=0)
+        """The last run of `page`, which the next consecutive sample of its stream extends."""
         self._inherited: dict[int, Mark] = {}
+        """Stream → what an earlier reader has consumed, until the next snapshot includes it."""
         self._ends: dict[int, dict[Partition, int]] = {}
         """Stream → offsets that all its consumed records precede."""
 

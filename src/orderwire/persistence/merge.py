@@ -53,7 +53,15 @@ _NOT_OVERDUE = False
 
 
 class Merge:
-    """The ordering state of one persistent reader."""
+    """The ordering state of one persistent reader.
+
+    A reader is in one of two phases:
+
+    - *Replaying:* only records of the log are released. It begins here if it `replays`, or after
+      `restore_token`. It is `behind` while more than `BEHIND_RECORDS` of the replay remain.
+    - *Live:* live samples are released too. This begins once it is `attached`, and has released
+      each partition's records up to `Partition.history`.
+    """
 
     def __init__(
         self,
@@ -72,6 +80,7 @@ class Merge:
         self.delivered: dict[int, int] = {}
         """Stream → last sequence number released."""
         self.topics: dict[int, str] = {}
+        """Stream → its topic."""
         self.partitions: list[Partition] = []
         self.homes: dict[str, Partition] = {}
         """Topic → partition 0 of its Kafka topic. Filled by the runtime."""
@@ -87,6 +96,7 @@ class Merge:
         self.missing = 0
         """Samples that a `TotalMerge` has reported as holes instead."""
         self.out_of_order = 0
+        """Samples that were released although their order was unknown or contradictory."""
         self._latest = 0, 0, 0, 0
         """In a total order: the last release's stream, sequence number, time and correction."""
         self._reads = reads
@@ -111,11 +121,13 @@ class Merge:
         self._incarnations: dict[tuple[str, str], int] = {}
         """Source and topic → newest stream."""
         self._predecessors: dict[int, Cause] = {}
+        """Stream → a sample of its writer's previous incarnation, which must be released first."""
         self._replaced: dict[int, int] = {}
         """Stream → first timestamp of its writer's next incarnation."""
         self._skewed: set[int] = set()
         """Streams whose timestamps may contradict their causes."""
         self._old = now - limits.cause_timeout_ns
+        """The time one cause timeout before the reader's start."""
         self._held: dict[int | tuple[int, int], Held] = {}
         """By stream; for the streams in `_spread`, by stream and `Partition.plain`."""
         self._spread: dict[int, SpreadStream] = {}
@@ -123,6 +135,7 @@ class Merge:
         self._waiting: dict[str, dict[int, SpreadStream]] = {}
         """Topic → those of them that have held records."""
         self._at_gap = False
+        """Whether the last pass over the held records has stopped at a gap in a spread stream."""
         self._successors: dict[int, int] = {}
         """Stream → its writer's next incarnation, while that waits for it in other partitions."""
         self._claims: dict[SpreadStream, int] = {}
@@ -131,13 +144,18 @@ class Merge:
         """The same, with the end offsets of the next probe."""
         self._probed_at = -inf
         self._live: dict[int, deque[Entry]] = {}
+        """Stream → its live samples that wait to be released. `_live_size` has their bytes."""
         self._held_size = self._live_size = 0
         self._watch: tuple[int, Mapping[Partition, int]] | None = None
         """Time and end offsets at which the cause timeout started."""
         self._verdict: tuple[Mapping[Partition, int], Mapping[Partition, int]] | None = None
         """End offsets at its start and expiry. Scanning to the latter makes the former overdue."""
         self._out: list[Entry] = []
-        self._count = self._size = 0
+        """The result of the running `take`."""
+        self._count = 0
+        """The limit for the length of `_out`."""
+        self._size = 0
+        """The bytes that may still be added to `_out`."""
 
     @property
     def blocked(self) -> bool:
@@ -330,7 +348,7 @@ class Merge:
         sequence = entry.sequence
         last = self.delivered.get(stream)
         if stream in self._spread:
-            self._spread[stream].heard_at = self._probed_at
+            self._spread[stream].seen_live_at = self._probed_at
         if last is None:
             since = self._since - self._correction_ns
             if self.replays and entry.stamp < since:
@@ -917,7 +935,7 @@ class Merge:
         if not state.lacks_predecessors(entry):
             abandons = entry.sequence - 1 > state.settled
             if abandons and not (
-                (overdue and state.heard_at <= self._probed_at - self._limits.cause_timeout_ns)
+                (overdue and state.seen_live_at <= self._probed_at - self._limits.cause_timeout_ns)
                 or (
                     entry.stream in self._replaced
                     and entry.stamp < min(self._old, self._replaced[entry.stream])

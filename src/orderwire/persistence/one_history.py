@@ -37,7 +37,22 @@ class Stop(NamedTuple):
 
 
 class OneHistoryMerge(Merge):
-    """Releases a `Stop` for a foreign record, an unknown order, or a start ahead of the log."""
+    """Releases a `Stop` for a foreign record, an unknown order, or a start ahead of the log.
+
+    A reader has two states that are independent of each other. The first concerns its start:
+
+    - *Verifying:* `verify` has found consumed samples whose records are still to be seen, and no
+      sample is released. A sample is verified by its record, or excused by a gap in the log.
+    - *Verified:* none is left. If the rest prove to be absent, `take` releases `Stop("ahead")` and
+      then accepts their absence.
+
+    The second concerns the records:
+
+    - *Prehistory:* an unmarked sample is released if it is before its partition's
+      `_prehistory_ends`.
+    - *Marked:* `_marked_by` is this group's checksum, and every unmarked record is foreign. This
+      begins with the first marked sample, or with a token or a position from after it.
+    """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -51,14 +66,16 @@ class OneHistoryMerge(Merge):
         self.on_absent: Callable[[int, int], None] = lambda stream, sequence: None
         """Called with a sample that counts as consumed although the log lacks it."""
         self._prehistory_ends: dict[Partition, int] = {}
+        """By partition, the offset from which a record without the mark is foreign."""
         self._prehistory_last = 0, 0
         """The stream and the sequence number of the last sample before the marked ones."""
         self._marked_by = 0
-        """The `_checksum` of the group of which a marked sample has been released."""
+        """The `_checksum` of the group of which a marked sample has been released, or 0."""
         self._has_new_sample = False
         """Whether a sample has been released after the replay."""
         self._unverified = Unverified(self._limits.cause_timeout_ns)
         self._is_ahead = False
+        """Whether the log has diverged before the reader's start, until `take` reports that."""
 
     @property
     def blocked(self) -> bool:

@@ -24,13 +24,18 @@ class Route(msgspec.Struct, gc=False):
 
     partition: int
     causes: tuple[Cause, ...]
+    """Those that its record lists, including any that its partition has missed."""
     spread: Spread | None
     """None while the topic has one partition."""
     logged: bool = False
+    """Whether the log has acknowledged its record."""
 
 
 class RouterState(msgspec.Struct, frozen=True, array_like=True):
-    """What determines the partitions and the `Spread` of a stream's further samples."""
+    """What determines the partitions and the `Spread` of a stream's further samples.
+
+    The fields are those of `Router`.
+    """
 
     partitions: int
     turn: int
@@ -47,13 +52,18 @@ class Router:
     def __init__(self, partition_of: Callable[[bytes, int], int], turn: int) -> None:
         """`partition_of` takes a key and the partition count. `turn` should be random."""
         self.partitions = 1
-        """May only grow."""
+        """The number of partitions in use. It may only grow."""
         self._partition_of = partition_of
         self._turn = turn
         """Modulo `partitions`, the partition of the samples without a key."""
-        self._sticky_bytes = self._sequence = self._stamp = self._changed_at = 0
-        """The bytes without a key in this turn; the number and timestamp of the last sample; and
-        the last sample that had a new cause."""
+        self._sticky_bytes = 0
+        """The size of the samples without a key since `_turn` last advanced."""
+        self._sequence = 0
+        """The sequence number of the last sample, or 0."""
+        self._stamp = 0
+        """The timestamp of the last sample, in nanoseconds."""
+        self._changed_at = 0
+        """The sequence number of the last sample that had a new cause, or 0."""
         self._indexes: Counter[int] = Counter()
         """Partition → the number of the stream's records in it."""
         self._last: dict[int, int] = {}
@@ -61,6 +71,7 @@ class Router:
         self._past: dict[int, tuple[int, Cause]] = {}
         """Stream → the first sample that had its latest cause, and that cause; in that order."""
         self._included: tuple[Cause, ...] = ()
+        """The last causes that were added to `_past`. The same tuple is not examined again."""
 
     def state(self) -> RouterState:
         """Return a snapshot for `restore`."""

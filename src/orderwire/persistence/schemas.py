@@ -98,15 +98,19 @@ class LogSchemas:
     def __init__(self, settings: Mapping[str, Any] | Callable[[dict[str, Any]], Any]) -> None:
         self._settings = settings if callable(settings) else dict(settings)
         self.known: dict[str, Schema] = {}
+        """By `Schema.id`."""
         self.missing: set[str] = set()
         """Writers store a schema before its records, so these are not looked up again."""
         self.denied: set[str] = set()
         """The topics that may have `missing` schemas, and that this client may not read."""
         self.late: dict[Awaited, Schema] = {}
+        """The definitions that have been found for records which lack one."""
         self.undefined: set[Awaited] = set()
         """These are not looked up again until the caller removes them."""
         self._unrequested_bytes = 0
+        """The size of the schemas read outside `SCHEMAS_TOPIC` that no caller had requested."""
         self._unlisted: set[str] = set()
+        """The topics that the brokers did not list, and whose access has been checked already."""
 
     def of(self, headers: Iterable[tuple[str, bytes | None]] | None) -> Schema | None:
         """Return the schema of a record with these headers. Raises `SchemaError`."""

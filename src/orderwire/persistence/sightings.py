@@ -20,6 +20,7 @@ class Sightings:
         self.live: set[int] = set()
         """The streams of which a sample may have been consumed before its record was fetched."""
         self._highest: dict[int, int] = {}
+        """Stream → the highest sequence number that has been fetched or waived."""
         self._ends: dict[Partition, dict[int, int]] = {}
         """Partition → stream → an offset after its last fetched record."""
         self._counts: dict[int, dict[Partition, int]] = {}

@@ -32,7 +32,7 @@ class SpreadStream:
         """Like `acknowledged`, but every partition has been scanned since."""
         self.awaits_former = False
         """Whether a partition may have unexamined records of its writer's previous incarnation."""
-        self.heard_at = -inf
+        self.seen_live_at = -inf
         """When a live sample last showed that its writer is running."""
         self._heads: list[tuple[int, int, Held]] = []
         self._indexes: dict[Partition, int] = {}

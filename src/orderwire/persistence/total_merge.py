@@ -45,14 +45,19 @@ class TotalMerge(OneHistoryMerge):
         self._resumed_at: int | None = None
         """The time of the token or position from which reading began, if it may omit streams."""
         self._resumed_marks: dict[int, int] = {}
+        """Stream → its last consumed sample at the point from which the reader has resumed."""
         self._before_start: dict[int, int] = {}
         """Stream → its last record that was skipped because it precedes the start."""
         self._awaited: dict[int, int] = {}
         """Stream → the last of its absent samples that a held record waits for."""
-        self._is_partial = self._has_forgotten = False
+        self._is_partial = False
+        """Whether any partition is `partial`."""
+        self._has_forgotten = False
+        """Whether idle streams have been forgotten, so that an unknown stream may not be new."""
         self._earlier_marks: dict[int, int] = {}
         """`delivered` at the last search for idle streams."""
         self.on_forget: Callable[[Set[int]], None] = lambda streams: None
+        """Called with the idle streams that have been forgotten."""
 
     def restore(self, marks: Mapping[Partition, Mapping[int, int]], topic: str) -> None:
         """See `Merge.restore`."""

@@ -6,7 +6,14 @@ from orderwire.persistence.entries import Partition
 
 
 class Unverified:
-    """The consumed samples whose records a resumed reader has yet to find."""
+    """The consumed samples whose records a resumed reader has yet to find.
+
+    Probes lead through three states. One that fails, or finds a sample still pending, starts again.
+
+    1. *Waiting:* `_overdue_at` is `None`. The first probe without a pending sample sets it.
+    2. *Timing:* the first probe after `_overdue_at` sets `_ends`.
+    3. *Scanning:* the remaining `marks` are absent once every partition is scanned up to `_ends`.
+    """
 
     def __init__(self, timeout_ns: int) -> None:
         self.marks: dict[int, int] = {}
@@ -14,7 +21,7 @@ class Unverified:
         self._timeout_ns = timeout_ns
         self._overdue_at: int | None = None
         self._ends: Mapping[Partition, int] | None = None
-        """The end offsets when nobody had been about to append them for the timeout."""
+        """The end offsets after no member had been about to append them for the timeout."""
 
     def probed(
         self, now: int, ends: Mapping[Partition, int] | None, is_pending: Callable[[int, int], bool]

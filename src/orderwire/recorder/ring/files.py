@@ -209,11 +209,16 @@ class RingFiles:
         """`capacity` also respects the free space of the file system."""
         self._directory = Directory(directory)
         self._sealed: dict[FrameSegment, None] = {}
+        """An ordered set, oldest first."""
         self._sealed_bytes = 0
         self._surplus_number = 0
         """The segments up to this number are beyond `NAMES_MAX`."""
         self._active: FrameSegment | None = None
-        self._number = self._commits = 0
+        """The segment that is being appended to; `None` until a commit needs one."""
+        self._number = 0
+        """The number of the newest segment."""
+        self._commits = 0
+        """The commits in the active segment."""
 
     @property
     def used_bytes(self) -> int:

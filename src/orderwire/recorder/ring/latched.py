@@ -14,7 +14,7 @@ from orderwire.kernel.intervals import difference
 from orderwire.persistence.bridged import RETAINED
 from orderwire.persistence.status.records import WriterPresence
 from orderwire.recorder.ring.files import KeptStream, Part, RingFiles
-from orderwire.recorder.ring.ledger import History, Latch, Ledger, offset_ns
+from orderwire.recorder.ring.ledger import History, Latch, RingLedger, offset_ns
 from orderwire.recorder.spool.segment import FrameSegment
 
 SHARE_MAX = 0.25
@@ -37,11 +37,11 @@ class Spared(NamedTuple):
 class LatchedStreams:
     """Tracks the validity of latched samples, by changing a ledger's `latches` in memory."""
 
-    def __init__(self, ledger: Ledger, files: RingFiles) -> None:
+    def __init__(self, ledger: RingLedger, files: RingFiles) -> None:
         self._ledger = ledger
         self._files = files
         self._departed: set[str] = set()
-        """As of the last call of `follow_writers`. They may come back."""
+        """The writers that had left at the last call of `follow_writers`. They may come back."""
 
     def follow(self, stream_ids: Sequence[int]) -> None:
         """Account for new samples."""

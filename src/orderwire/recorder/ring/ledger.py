@@ -1,6 +1,6 @@
 """The ledger, format 1: a ring's windows, transfers, losses and stream histories.
 
-A file has `MAGIC` and then a `Ledger` as MessagePack in a zlib stream, which includes a checksum.
+A file has `MAGIC` and then a `RingLedger` as MessagePack in a zlib stream, which has a checksum.
 There are two equal files, so that one bad block loses no window.
 
 A *stamp* is a group time. Adding the `offset_ns` of its timeline gives the record time.
@@ -35,6 +35,7 @@ class History(msgspec.Struct, array_like=True):
     timeline: TimelineState
     first_stamp: int
     last: int = 0
+    """The sequence number of its last sample, whose stamp is `last_stamp`."""
     last_stamp: int = 0
     longest_pause_ns: int = 0
     """Between two samples. It gives a lower bound for the samples in an overwritten interval."""
@@ -52,7 +53,8 @@ class Latch(msgspec.Struct, array_like=True):
     writer: str
     session: int
     end: int | None = None
-    """The stamp after which the stream's last samples are no longer valid."""
+    """The stamp after which the stream's last samples are no longer valid; `None` while they
+    are."""
     depth: int = 1
     """How many of its samples are valid at once."""
 
@@ -110,7 +112,7 @@ class RequestPosition(msgspec.Struct, frozen=True, array_like=True):
     offset: int = 0
 
 
-class Ledger(msgspec.Struct):
+class RingLedger(msgspec.Struct):
     """All that a ring stores besides its samples.
 
     Each dictionary is keyed by id, oldest first.
@@ -134,14 +136,14 @@ def offset_ns(timeline: TimelineState) -> int:
     return Timeline(timeline).record_ns(sequence=1, stamp=0)
 
 
-def write_ledger(directory: Path, ledger: Ledger) -> None:
+def write_ledger(directory: Path, ledger: RingLedger) -> None:
     """Replace both ledger files, and wait for the disk. Raises OSError."""
     content = MAGIC + zlib.compress(msgspec.msgpack.encode(ledger), 1)
     for name in FILES:
         write_atomically(directory / name, content, sync=True)
 
 
-def read_ledger(directory: Path) -> Ledger | None:
+def read_ledger(directory: Path) -> RingLedger | None:
     """Return the first intact copy of the ledger, if any. Raises OSError for a later format."""
     first_lines = []
     for path in (directory / name for name in FILES):
@@ -149,7 +151,7 @@ def read_ledger(directory: Path) -> Ledger | None:
             first_line, _, packed = path.read_bytes().partition(b"\n")
             content = zlib.decompress(packed)
             if first_line + b"\n" == MAGIC:
-                return msgspec.msgpack.decode(content, type=Ledger)
+                return msgspec.msgpack.decode(content, type=RingLedger)
             first_lines.append(first_line)
         except FileNotFoundError:
             pass

@@ -81,8 +81,10 @@ class KeptTopic:
         self.group_origin_ns: int | None = None
         """That of the template's timeline. A step of the group time starts a new stream."""
         self.stamp = 0
+        """That of its last sample. The next one gets a higher stamp."""
         self._overhead = _FRAMING_BYTES + len(encode_header(stream.header) + stream.schema_header)
         self._writers: dict[str, KeptTopic] = {}
+        """By latched writer; see `of_latched`. The least recently used is first."""
 
     def of_latched(self, writer: str) -> "KeptTopic":
         """Return the topic for one latched writer's samples, which get a stream of their own."""
@@ -112,6 +114,13 @@ class Ring(Storage):
     """Queues kept samples and windows, and passes them to a `RingStore` in rounds.
 
     Each round stores the queued samples. Some rounds end with a checkpoint.
+
+    Checkpoints lead each transfer through these states:
+
+    1. *Stored* (`_backlogs`): the ledger on disk has it, and it waits for its topic's earlier ones.
+    2. *Started* (`_started`): the appender uploads it.
+    3. *Finished* (`_end_serials`), unless it grows again. It is forgotten once the log has a status
+       with its end.
     """
 
     def __init__(
@@ -145,8 +154,12 @@ class Ring(Storage):
         """Clear while an urgent window waits for the disk."""
         self._pinned.set()
         self._pin_timer: asyncio.TimerHandle | None = None
-        self.unstored = self.waiting_bytes = 0
+        self.unstored = 0
+        """The number of samples that are queued or being stored."""
+        self.waiting_bytes = 0
+        """The size of the stored samples that wait for their upload."""
         self.is_busy = False
+        """Whether the unfinished windows or transfers have reached their limit."""
         self.load = 0.0
         """The share of the ring or of its queue, whichever is higher, that waits for an upload."""
         self.unfinished: set[int] = set()
@@ -154,14 +167,22 @@ class Ring(Storage):
         self._entries: list[Entry] = []
         self._unstored_bytes = 0
         self._windows: dict[int, Window] = {}
+        """By id, the new or extended windows for the next round."""
         self._writers_revision = 0
+        """The `WriterTable.revision` that the store has been given."""
         self._backlogs: dict[int, Backlog] = {}
         self._started: set[int] = set()
         self._end_serials: dict[int, int] = {}
         """By finished upload, the serial number of the first heartbeat that has its end."""
         self._problems: dict[str, str] = {}
+        """By step, its last error; empty once the step has succeeded."""
         self._losses_serial = 0
-        self._store_at = self._checkpoint_at = self._load_at = 0.0
+        """The serial number of the first heartbeat that has all reported losses, or 0."""
+        self._store_at = 0.0
+        """The event-loop time at which queued samples are next stored."""
+        self._checkpoint_at = 0.0
+        self._load_at = 0.0
+        """When reads may resume after an error."""
         self._task: asyncio.Task[None] | None = None
         self._is_closing = False
 

@@ -27,9 +27,9 @@ from orderwire.recorder.ring.files import KeptState, RingFiles
 from orderwire.recorder.ring.latched import LatchedStreams, Spared
 from orderwire.recorder.ring.ledger import (
     History,
-    Ledger,
     Progress,
     RequestPosition,
+    RingLedger,
     Window,
     offset_ns,
     read_ledger,
@@ -109,24 +109,30 @@ class RingStore:
         self.directory = directory
         self._patterns = patterns
         self._files = RingFiles(directory, bytes_max)
-        self._ledger = Ledger()
+        self._ledger = RingLedger()
         self._windows = Windows(self._ledger, self._files, patterns)
         self._latched = LatchedStreams(self._ledger, self._files)
         self._current: dict[int, int] = {}
         """By the id of a template, the stream that its samples continue."""
         self._uploads: dict[int, Upload] = {}
+        """By transfer id, those that the ledger on disk has."""
         self._session = 0
+        """The `KeptState.session` of this process."""
         self._writers: dict[str, WriterPresence] = {}
+        """By GUID, the last period of each of this process's latched writers."""
         self._unlisted = frozenset[int]()
+        """The transfers whose end no logged status had at the last checkpoint."""
         self._shown_losses = 0
+        """How many of the ledger's losses have been in a `View`."""
         self._is_changed = True
+        """Whether the next checkpoint has to save the ledger."""
 
     def open(self, now_ns: int, session: int = 0) -> RequestPosition:
         """Lock the ring, and read the ledger and the segments that earlier processes have left."""
         self._session = session
         stored = read_ledger(self.directory)
         is_whole = self._files.open()
-        ledger = self._ledger = stored or Ledger()
+        ledger = self._ledger = stored or RingLedger()
         self._windows = Windows(ledger, self._files, self._patterns)
         self._latched = LatchedStreams(ledger, self._files)
         # An earlier run may have reported them, and no sample may be counted twice.

@@ -18,8 +18,8 @@ from orderwire.persistence.status.records import OVERWRITTEN, Drop, KeptInterval
 from orderwire.recorder.ring.files import Extent, RingFiles
 from orderwire.recorder.ring.ledger import (
     History,
-    Ledger,
     Progress,
+    RingLedger,
     Transfer,
     Window,
     offset_ns,
@@ -55,10 +55,18 @@ class _Waiting(NamedTuple):
 class Windows:
     """Schedules the uploads of windows, by changing a ledger in memory.
 
+    A window is in one of three states:
+
+    1. *Open* (`is_open`): it gets further samples, until `LINGER_NS` after its end.
+    2. *Waiting:* it has closed, but the log lacks samples of a transfer that overlaps it.
+    3. *Finished:* the status still lists it, until `trim` forgets it.
+
+    `add` with a later end opens it again.
+
     Its methods may read segments, and raise OSError.
     """
 
-    def __init__(self, ledger: Ledger, files: RingFiles, patterns: tuple[str, ...]) -> None:
+    def __init__(self, ledger: RingLedger, files: RingFiles, patterns: tuple[str, ...]) -> None:
         self._ledger = ledger
         self._files = files
         self._patterns = patterns

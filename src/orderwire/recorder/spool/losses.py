@@ -22,7 +22,11 @@ class Losses:
         self.count = 0
         self._directory, self._status = directory, status
         self._raised = 0
-        self._latest = self._unreadable = ""
+        """How many of the `count` lost samples have been raised."""
+        self._latest = ""
+        """Describes the last loss."""
+        self._unreadable = ""
+        """Describes the unreadable files, until that has been raised."""
         self._warned: set[str] = set()
 
     def add(self, source: Stream, loss: Loss) -> None:

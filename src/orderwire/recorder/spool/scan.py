@@ -81,10 +81,14 @@ class _Scan:
         self._worker = worker
         self._search = search
         self._found: dict[int, dict[int, int]] = {stream: {} for stream in search.streams}
+        """Stream → partition → the highest sequence number found there."""
         self._unfinished = set(search.offsets)
+        """The partitions whose end has not been reached."""
         self._until_ms = search.until_ms
         self._later_bytes: Counter[int] = Counter()
+        """By partition, the size of the latest consecutive records from after `until_ms`."""
         self._quiet_at = 0.0
+        """The search lasts at least until this time; see `Search.quiet_s`."""
 
     async def run(self) -> dict[int, dict[int, int]]:
         self._consumer.assign([self._position(*each) for each in self._search.offsets.items()])

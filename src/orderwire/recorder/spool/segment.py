@@ -138,8 +138,10 @@ class FrameSegment(Segment):
         super().__init__(name, path)
         self._index_path = name.path(path.parent, ".index")
         self._data: FrameWriter | None = None
+        """Open from `create` until the segment is closed, as is `_index`."""
         self._index: FrameWriter | None = None
         self._index_due: float | None = None
+        """When the index must be synced; `None` while it has no unsynced summary."""
         self._states: States = {}
         self._committed: dict[int, StreamState] = {}
         """The same states as objects, which are cheaper to compare."""

@@ -66,7 +66,9 @@ class _Entries:
         self.size = 0
         self._series_max = series_max
         self._series: dict[_Series, list[int]] = {}
+        """The slots of each series, oldest first."""
         self._series_counts: Counter[bool] = Counter()
+        """The number of series, by whether they are holes in a stream."""
         self._ongoing_since_ns: dict[_Series, int] = {}
         """The start of each ongoing drop. Its entry may begin earlier."""
 

@@ -21,6 +21,7 @@ class Slots(Generic[_T]):
         self._entries: dict[int, _T] = {}
         self._free: list[int] = []
         self._changed: set[int] = set()
+        """The numbers of the pages that have changed since `take_changes`."""
 
     def __len__(self) -> int:
         return len(self._entries)

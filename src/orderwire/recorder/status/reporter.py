@@ -54,6 +54,7 @@ class StatusReporter:
         self._earlier: list[Snapshot] = []
         """The last status of each earlier run that is still to be sent, oldest first."""
         self._tasks: tuple[asyncio.Task[None], asyncio.Task[None]] | None = None
+        """Set from `start` until `stop`. A reporter that has stopped does not start again."""
         self._has_stopped = False
 
     @property

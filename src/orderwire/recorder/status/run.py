@@ -65,9 +65,11 @@ class RunStatus:
         self._wall = wall
         self.id = secrets.randbits(63)
         self._serial = 0
+        """That of the last heartbeat."""
         self.logged_serial = 0
         """The log has the heartbeat with this serial number, and its pages."""
         self._origin_ns = self._present_origin_ns()
+        """Record time minus monotonic time. It follows only changes above `_ORIGIN_STEP_NS`."""
         self._totals = Totals(
             written=0, waiting=0, oldest_waiting_ns=None, oldest_unannounced_ns=None
         )

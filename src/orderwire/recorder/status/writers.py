@@ -24,7 +24,12 @@ class Seen(NamedTuple):
 
 
 class WriterTable:
-    """Maintains a status entry for each period in which a latched writer was present."""
+    """Maintains a status entry for each period in which a latched writer was present.
+
+    A period is *open* until `update` gives it an end. That end is *provisional*, and can be
+    withdrawn, until it `is_certain` or the writer is omitted. The period is then *closed*, and a
+    writer that returns begins another.
+    """
 
     def __init__(self) -> None:
         self.slots: Slots[WriterPresence] = Slots()
@@ -33,8 +38,11 @@ class WriterTable:
         self._latest: dict[str, int] = {}
         """By writer, the slot of its last period."""
         self._present: set[str] = set()
+        """The writers whose last period is not closed."""
         self._departed: deque[int] = deque()
+        """The slots of the closed periods, oldest first."""
         self._forgotten: int | None = None
+        """The slot of the entry `FORGOTTEN_WRITERS`, once there is one."""
 
     def update(self, writers: Mapping[str, Seen], now_ns: int) -> None:
         """Compare the entries with the writers that are present or have just left."""

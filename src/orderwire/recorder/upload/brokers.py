@@ -103,7 +103,9 @@ class Brokers:
         self.disconnections = 0
         """Counts how often a client has lost its connections to all brokers."""
         self._problem = ""
+        """The last connection error; empty after `recovered`."""
         self._warned: set[int] = set()
+        """The error codes that have been logged since then."""
 
     def __str__(self) -> str:
         return f"brokers {self.servers}" + (f" ({self._problem})" if self._problem else "")
