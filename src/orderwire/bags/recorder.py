@@ -67,9 +67,11 @@ class McapWriter:
         self._writer = create(file, chunk_size=2**62)  # `flush` ends the chunks
         self._file = file
         self._ros2 = True
+        """Whether the file still has the profile `ros2`."""
         self._writer.start("ros2", "orderwire")
         self._writer.flush()
         self._schemas: dict[Schema, int] = {}
+        """The id of each schema in the file."""
         self.stored: dict[Schema, Schema] = {}
         """What the file has for each given schema."""
         self._ros2_types: Any = None
@@ -78,8 +80,10 @@ class McapWriter:
         """By id, what removes the spare bytes of its payloads."""
         self._details: dict[int, Details] = {}
         """Those of the buffered messages, by log time, which is unique in the file."""
-        self._bytes = self._time_ns = 0
-        """The approximate size of the buffered messages, and the last log time."""
+        self._bytes = 0
+        """The approximate size of the buffered messages."""
+        self._time_ns = 0
+        """The last log time."""
 
     def add_channel(self, topic: str, schema: Schema | None, metadata: Mapping[str, str]) -> int:
         """Return the id of a new channel. A CDR topic gets its ROS 2 name. Raises BagError."""

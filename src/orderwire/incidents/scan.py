@@ -61,6 +61,7 @@ class _Schemas:
         self._log = log
         self._span = span
         self.lacking: set[str] = set()
+        """The topics with a sample whose schema was not found."""
 
     def attach(self, sample: Sample, header: bytes) -> None:
         if self._span.has(sample.stamp) or self._is_earlier_value(sample):
@@ -100,6 +101,7 @@ class Scan:
         self._from_rings: set[int] = set()
         """The streams that upload windows of kept topics."""
         self._edges: dict[str, dict[int, Edges]] = {log: {} for log in self._names}
+        """By Kafka topic and stream id."""
         self._ranges: dict[TopicPartition, _Range] = {}
         self._fresh_merge = Merge(lambda cause: True, MergeLimits())
 

@@ -70,11 +70,13 @@ class Stage:
 
     def __init__(self, partitions: Iterable[TopicPartition]) -> None:
         self._numbers = {where: number for number, where in enumerate(sorted(partitions))}
+        """The number of each partition in the database."""
         self._schema_numbers: dict[Schema | None, int] = {}
         self._schemas: dict[int, Schema | None] = {}
         self._firsts: dict[int, tuple[int, str]] = {}
         """Stream → its lowest sequence number here, and its topic."""
         self._lasts: dict[int, int] = {}
+        """Stream → its highest sequence number here."""
         self._database = sqlite3.connect("")
         self._database.executescript(_TABLES)
 

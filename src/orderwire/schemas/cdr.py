@@ -133,7 +133,9 @@ class _Builder:
         self.store: Any = get_typestore(Stores.EMPTY)
         self._types = {name: each[1] for name, each in self.store.fielddefs.items()} | parsed.types
         self._built: dict[str, _Type | None] = {}
+        """By name. The value is `None` while a type is being built, which reveals recursion."""
         self._unrolled = 0
+        """The size of the generated code in fields and array items, up to `UNROLLED_MAX`."""
         self.root = self.message(parsed.root)
         bounded(self.root.field_type)
 

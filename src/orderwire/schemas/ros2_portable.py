@@ -43,6 +43,7 @@ class PortableTypes:
 
     def __init__(self) -> None:
         self._fields: dict[str, Fields] = {}
+        """By the name that a type has in the file."""
 
     def schema(self, schema: Schema) -> Schema:
         """Return what the file stores for a `ros2msg` or `ros2idl` schema.

@@ -309,8 +309,8 @@ def viewer_loss(site: Site) -> Iterator[str]:
     """A viewer catches up, or is notified of how many messages it has missed."""
     for slow in site.of["slow-viewer"]:
         name = slow["viewer"]
-        viewed = _viewed_numbers(site, name)
-        if any(numbers != sorted(set(numbers)) for numbers in viewed.values()):
+        received = _received_numbers(site, name)
+        if any(numbers != sorted(set(numbers)) for numbers in received.values()):
             yield f"{name} got messages twice or out of order"
         if any(each["viewer"] == name for each in site.of["viewer-excluded"]):
             if not slow["is_frozen"] or slow["at"] - slow["began"] < EXCLUSION_S:
@@ -318,7 +318,7 @@ def viewer_loss(site: Site) -> Iterator[str]:
             continue
         skipped = [
             key
-            for topic, numbers in viewed.items()
+            for topic, numbers in received.items()
             for earlier, later in pairwise(numbers)
             for number in range(earlier + 1, later)
             if (key := f"{topic} {number}") in site.logged
@@ -330,7 +330,7 @@ def viewer_loss(site: Site) -> Iterator[str]:
             yield f"{name} was notified of {counted} losses, but lacks {_some(skipped)}"
 
 
-def _viewed_numbers(site: Site, viewer: str) -> dict[str, list[int]]:
+def _received_numbers(site: Site, viewer: str) -> dict[str, list[int]]:
     """Return the numbers of a viewer's messages, by the rest of their ids."""
     numbers: dict[str, list[int]] = {}
     for each in site.of["viewed"]:

@@ -30,12 +30,17 @@ class Deployment:
         self.killed_at = 0.0
         """When the broker or the ingest was last killed."""
         self.ingest_restart: asyncio.Task[None] | None = None
+        """The task of the last `restart_ingest`."""
         self._earlier_commits: set[Path] = set()
+        """The lake's commit files when the present ingest was started."""
         self.tables = Tables(servers.folder / "lake")
         self.reports = Reports(servers, trigger_s)
         self._log = servers.folder / "ingest.log"
         self._ingest: subprocess.Popen[bytes] | None = None
-        self._has_failed = self._is_restored = False
+        self._has_failed = False
+        """Whether an ingest has ended by itself. Later ones skip gaps."""
+        self._is_restored = False
+        """Whether the log has been restored. Later ingests accept its changed topics."""
         self._outage: asyncio.Task[None] | None = None
         self._stopping = 0
         """The number of rounds within `without_outage`."""

@@ -80,6 +80,7 @@ class Publisher:
         self.journal = Journal(folder, site)
         self.round_name = folder.name
         self.numbers: Counter[str] = Counter()
+        """By topic, the number of its next message."""
 
     def message(self, topic: str, filling: str, fate: str = "row") -> tuple[str, str]:
         """Return the id and the text of a topic's next message."""
@@ -183,10 +184,10 @@ class Robot(Device):
         subject = topic.Topic(self._node, f"rt/{EVENTS}", kind)
         writer = pub.DataWriter(self._node, subject, self._writers["odom"].get_qos())
         self._writers[EVENTS] = writer
-        heard = 0
-        while heard < _MATCHED_EVENTS:
+        matched = 0
+        while matched < _MATCHED_EVENTS:
             self.publish(EVENTS, "")
-            heard += is_matched(writer)
+            matched += is_matched(writer)
             time.sleep(TICK_S)
 
     def _write(self, topic: str, sample: object) -> None:

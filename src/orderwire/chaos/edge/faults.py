@@ -247,11 +247,11 @@ async def _poison(sites: Sites, fault: Fault) -> None:
         await asyncio.sleep(1)  # a kill at once would lose the sample
         return
     # Kafka takes "_" and "." for the same character, so the log refuses that topic.
-    rival = ["_".join([*sites.plan.prefix(PLANT).split("/"), *REFUSED.split("/")])]
-    await sites.servers.admin("create", rival)
+    colliding = ["_".join([*sites.plan.prefix(PLANT).split("/"), *REFUSED.split("/")])]
+    await sites.servers.admin("create", colliding)
     await sites.command(PLANT, "poison")
     await asyncio.sleep(fault.seconds / 2 + 1)
-    await sites.servers.admin("delete", rival)
+    await sites.servers.admin("delete", colliding)
 
 
 _FAULTS: dict[str, Callable[[Sites, Fault], Awaitable[None]]] = {

@@ -50,6 +50,7 @@ class Round:
             for site, fault in plan.having("remove-records").items()
         }
         self._stopped_at = 0.0
+        """When the sites were stopped, in seconds since 1970."""
         self.checked_rows = 0
         self.diagnosis = ""
 

@@ -80,9 +80,11 @@ class Sites:
         }
         self._commanding: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.changed: set[str] = set()
+        """The sites whose bridges start with their second set of patterns."""
         self.pythons: dict[str, str] = {}
         """The interpreters of the bridges that have not been upgraded yet."""
         self._running: dict[tuple[str, str], tuple[Process, Path]] = {}
+        """By site and program, its process and its log file."""
         self._starts: Counter[tuple[str, str]] = Counter()
         self._started: list[Process] = []
 

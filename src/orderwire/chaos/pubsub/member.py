@@ -427,11 +427,13 @@ class _Member:
         """The durabilities that are being written."""
         self.probing = False
         self.read_from = 0.0
+        """Its readers pause until this `time.monotonic()`."""
         self.patterns: dict[str | None, dict[str, str]] = {}
         """The channel and durability of each reader."""
         self._flows = [_Flow(self, channel) for channel in spec.plan.channels]
         self._service = f"r{spec.plan.number}/echo"
         self._wall_ns, self._monotonic_ns = round(spec.wall_offset_s * 1e9), 0
+        """The offsets of the participant's two clocks."""
         self._tasks: list[asyncio.Task[None]] = []
         self._done: asyncio.Future[None] = self.loop.create_future()
 

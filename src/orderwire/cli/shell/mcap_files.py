@@ -55,6 +55,7 @@ class McapRecorder(Closing):
         self._robot = robot
         self._channels: dict[_ChannelKey, int] = {}
         self._failure: Exception | None = None
+        """The first error of `add`, which `flush` and `close` raise."""
         self._file = path.open("wb" if overwrite else "xb")
         self._writer = McapWriter(self._file)
 

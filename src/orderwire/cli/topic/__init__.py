@@ -292,8 +292,8 @@ def describe(topic: str, servers: Servers, as_json: bool) -> None:
     sizes = _sizes(admin, servers)
     rows = []
     for index in indexes:
-        told = found.partitions[index]
-        where = {"leader": told.leader, "replicas": told.replicas, "in_sync": told.isrs}
+        state = found.partitions[index]
+        where = {"leader": state.leader, "replicas": state.replicas, "in_sync": state.isrs}
         held = {"start": starts[index], "end": ends[index], "bytes": sizes.get((topic, index))}
         rows.append({"partition": index, **where, **held})
     values = _configs(admin, topic)

@@ -86,9 +86,12 @@ class _Churn:
             literal=literal,
         )
         self.last_ns = 0
+        """The time of the last scheduled event."""
         self.named = 0
+        """The number of addresses that joining participants have been given."""
         self.versions = 0
         self.steady: set[str] = set()
+        """The seeds that never crash, leave or restart."""
 
     def run(self) -> ChurnResult:
         """Run all events, then wait until the views converge."""

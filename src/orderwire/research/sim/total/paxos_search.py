@@ -66,6 +66,7 @@ class _Model:
         self._votes = 0
         """A bit for each message that shows a vote."""
         self._responses = dict.fromkeys(VOTERS, 0)
+        """By voter, a bit for each response that is addressed to it."""
         self._ignored = cache(self._spent)
         self._delivery = cache(self._deliver)
         self._proposal = cache(self._propose)

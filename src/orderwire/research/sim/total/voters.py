@@ -80,14 +80,18 @@ class Process:
         memory = None if group.disks is None else group.disks.get(name, Memory())
         self.service = group.make_service(settings, group.chance, self._world.now_ns, memory)
         self._hosted: RelayAt | None = None
+        """The relay that it has last hosted, if any."""
         self._probed: set[int] = set()
+        """The runs of other voters whose relays it is probing."""
         self.core: TachikawaST | None = None
+        """`None` while it is outside the view, as is `relay`."""
         self.relay: RelayAt | None = None
         self.exclusions = self.fencings = 0
         self.delivered_ns: list[int] = []
         self.backlog: list[Callable[[], None]] | None = None
-        """What has happened to it since it was frozen."""
+        """Its inputs since it was frozen; `None` unless it is frozen."""
         self._armed: set[int] = set()
+        """The times for which a wake-up is scheduled."""
         self.after(0, partial(self.submit, Join()))
         self.after(group.chance.randrange(WRITE_NS), self._write)
 
@@ -201,13 +205,13 @@ class Process:
             if not isinstance(effect, Indicate):
                 for host in self._group.over_relay(self.name, relay.address, relay.address):
                     host.after(HOP_NS, partial(host._forward, relay, own, effect.pdu))
-            elif isinstance(told := effect.indication, Delivered):
+            elif isinstance(indication := effect.indication, Delivered):
                 self.delivered_ns.append(self._world.now_ns)
-                self._group.note_delivered(own, told.payload)
-            elif isinstance(told, Installed):
-                self.after(0, partial(self.submit, HasInstalled(told.number)))
+                self._group.note_delivered(own, indication.payload)
+            elif isinstance(indication, Installed):
+                self.after(0, partial(self.submit, HasInstalled(indication.number)))
             else:
-                wants_turn |= isinstance(told, Turn)
+                wants_turn |= isinstance(indication, Turn)
         if wants_turn:
             self._apply_st(core.turn(self._world.now_ns))
 
@@ -242,20 +246,27 @@ class VoterGroup:
         self.voters = tuple(voters)
         self.names = tuple(voters + voters.upper())
         self.disks: dict[str, Memory] | None = {} if has_disks else None
+        """By process, what outlasts a restart; `None` if the voters have no disks."""
         self.make_service = make_service
         self.make_core = make_core
         self.loss = 0.0
+        """The probability that a message is lost."""
         self.delay_max_ns = ms(2)
         """That of the view service's messages, which may overtake each other."""
         self.running: dict[str, Process] = {}
         self.decisions: dict[Slot, Decision] = {}
         self.logs: dict[Member, list[bytes]] = {}
+        """The payloads that each member has delivered."""
         self.violations: list[str] = []
         self._cuts: set[tuple[str, str]] = set()
+        """The sources and targets between which messages are dropped."""
         self._walls: set[tuple[str, str]] = set()
+        """The members and hosts between which only the relay is unreachable."""
         self._foundings_allowed = 1
+        """The foundings that may still occur without violating V7."""
         self._destinations: dict[bytes, set[Member]] = {}
         self._in_minority: set[bytes] = set()
+        """The payloads that were written without a majority, and must not be delivered yet."""
 
     def run(self, duration_ns: int) -> None:
         """Let time pass."""
