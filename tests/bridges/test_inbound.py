@@ -13,7 +13,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.refusals import HELD_MESSAGES_MAX, Refusal
 from orderwire.bridges.report import Report
-from orderwire.recorder.failures import Failure, in_context, kind_of
+from orderwire.recorder.failures import Failure
 
 
 @pytest.fixture(scope="module")
@@ -114,8 +114,8 @@ async def test_a_warning_precedes_thousands_of_kafka_topics(brokers, monkeypatch
     ],
 )
 def test_a_refusal_that_may_affect_every_topic_drops_nothing(code, alone, beside_others):
-    failure = in_context("cannot write the schema", Failure.of(KafkaError(code, "any wording")))
-    error = kind_of(failure)(failure)
+    failure = Failure.of(KafkaError(code, "any wording")).in_context("cannot write the schema")
+    error = failure.kind(failure.text)
     refusal = Refusal()
     refusal.fail(error, [(b"", None, None)] * HELD_MESSAGES_MAX)
     assert not refusal.delays_others(True)

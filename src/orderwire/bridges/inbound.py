@@ -52,6 +52,7 @@ from orderwire.persistence.durability import (
 from orderwire.persistence.names import split_key
 from orderwire.persistence.records import PREFIX_HEADER
 from orderwire.persistence.samples import Envelope
+from orderwire.recorder.failures import Failure
 from orderwire.recorder.ring.recorder import KeptTopic
 from orderwire.schemas import Schema
 
@@ -202,7 +203,7 @@ class Inbound:
         """Closed channels whose waiting messages may open a writer again."""
         self._dequeued = 0
         self._extensions: deque[_Extension] = deque()
-        self._definitions: set[asyncio.Task[str]] = set()
+        self._definitions: set[asyncio.Task[Failure | None]] = set()
         self._flushed_at = 0.0
         self._log_accepts = False
         """Whether any message has been stored, so that a refusal is specific to its topic."""
@@ -354,7 +355,7 @@ class Inbound:
         if self.backlog or not self._write(channel, data, key, headers, keep=True, again=True):
             self.backlog.append((channel, data, key, headers, True))
 
-    def log_definition(self, identity: str, schema: Schema) -> asyncio.Task[str]:
+    def log_definition(self, identity: str, schema: Schema) -> asyncio.Task[Failure | None]:
         """Log a definition that earlier messages await. The task returns any refusal."""
         assert isinstance(self.durability, Persistent)
         task = self.participant._persistent.log_schema(self.durability, identity, schema)

@@ -2,6 +2,8 @@
 
 from typing import Any, Self
 
+import msgspec
+
 from orderwire.kernel import PersistenceError
 
 
@@ -13,32 +15,32 @@ class LoginRejectedError(PersistenceError):
     """The brokers reject the login, so no topic can be appended."""
 
 
-class Failure(str):
-    """A stream's `failure` that comes from Kafka."""
+class Failure(msgspec.Struct, frozen=True):
+    """Why a stream has stopped."""
 
+    text: str
     kind: type[PersistenceError] = PersistenceError
     """The class of the error that the stream's writers raise."""
+
+    def __str__(self) -> str:
+        return self.text
 
     @classmethod
     def of(cls, error: Any) -> Self:
         """Describe a `KafkaError`."""
-        failure = cls(error.str())
-        if error.name().endswith("AUTHORIZATION_FAILED"):
-            if not error.name().startswith("TRANSACTIONAL_ID"):
-                failure = cls(f"{failure}; allow Write on that topic, and Create unless it exists")
-            failure.kind = AppendDeniedError
-        elif error.name() in ("_AUTHENTICATION", "SASL_AUTHENTICATION_FAILED"):
-            failure.kind = LoginRejectedError
-        return failure
+        name, text = error.name(), error.str()
+        if name.endswith("AUTHORIZATION_FAILED"):
+            if not name.startswith("TRANSACTIONAL_ID"):
+                text += "; allow Write on that topic, and Create unless it exists"
+            return cls(text, AppendDeniedError)
+        if name in ("_AUTHENTICATION", "SASL_AUTHENTICATION_FAILED"):
+            return cls(text, LoginRejectedError)
+        return cls(text)
+
+    def in_context(self, context: str) -> Self:
+        """Prefix the text with what was attempted."""
+        return msgspec.structs.replace(self, text=f"{context}: {self.text}")
 
 
-def kind_of(failure: str) -> type[PersistenceError]:
-    """Return the class of the error that reports a stream's failure."""
-    return failure.kind if isinstance(failure, Failure) else PersistenceError
-
-
-def in_context(context: str, failure: str) -> Failure:
-    """Prefix a failure with what was attempted, and keep its kind."""
-    described = Failure(f"{context}: {failure}")
-    described.kind = kind_of(failure)
-    return described
+class Superseded(Failure, frozen=True):
+    """A stream has ended with its writer's membership of a group."""

@@ -32,7 +32,7 @@ from orderwire.persistence.records import (
 from orderwire.persistence.routing import Route, Router
 from orderwire.persistence.samples import Kept
 from orderwire.persistence.schemas import reference
-from orderwire.recorder.failures import kind_of
+from orderwire.recorder.failures import Failure
 from orderwire.recorder.record import Numbered, Record
 from orderwire.recorder.timeline import Timeline, TimelineState
 from orderwire.recorder.upload.brokers import kafka
@@ -51,7 +51,7 @@ batch and append the next.
 
 _RECORD_BYTES = 100
 """About the size of a record without its value."""
-_OVERTAKES = (
+_OVERTAKES = Failure(
     "it is compacted, and a sample follows one of another writer, which may be logged later. "
     "Compaction would then keep the older value. Set cleanup.policy=delete, or let the log's order "
     "decide with Fifo() or Persistent(record_causes=False)"
@@ -156,13 +156,13 @@ class Stream:
         self.written = self.ordered = self.acknowledged = 0
         """Sample counts. With total order, a sample is ordered when the group delivers it."""
         self.stamp = Instant(0)
-        self.ending: tuple[int, str] | None = None
+        self.ending: tuple[int, Failure] | None = None
         """The last sample that can be appended, and why the next one cannot."""
         self.errors: list[Any] = []
         """The `KafkaError` of each record that the current producer has not appended."""
         self.offsets: dict[int, int] | None = None
         """If set, it is given the offset of each partition's last acknowledged record."""
-        self.failure = ""
+        self.failure: Failure | None = None
         self.failure_raised = False
         self.doubtful = 0
         """After a failure: unacknowledged samples that may be in the log."""
@@ -282,7 +282,7 @@ class Stream:
                 largest = record.data
         return largest
 
-    def end_after(self, sequence: int, reason: str) -> None:
+    def end_after(self, sequence: int, reason: Failure) -> None:
         """Make the stream fail with `reason` once the samples up to `sequence` are appended."""
         if self.ending is None or sequence < self.ending[0]:
             self.ending = sequence, reason
@@ -295,8 +295,10 @@ class Stream:
             if size > record_bytes_max:
                 self.end_after(
                     before,
-                    f"a record of {size} bytes with its headers is too large, at most "
-                    f"{record_bytes_max} (max.message.bytes)",
+                    Failure(
+                        f"a record of {size} bytes with its headers is too large, at most "
+                        f"{record_bytes_max} (max.message.bytes)"
+                    ),
                 )
                 break
 
@@ -346,7 +348,7 @@ class Stream:
             record.timestamp_ms = min(max(timestamp, earliest_ms), latest_ms)
             causes = record.causes
             if self.compacted and record.key is None:
-                self.end_after(sequence - 1, "a compacted topic requires key=")
+                self.end_after(sequence - 1, Failure("a compacted topic requires key="))
                 break
             if self.compacted and any(map(self.may_overtake, causes)):
                 self.end_after(sequence - 1, _OVERTAKES)
@@ -511,7 +513,7 @@ class Stream:
             self.failure_raised = True
             count = self.written - self.acknowledged
             logged = f"the first {self.doubtful} of them may be" if self.doubtful else "none is"
-            error = kind_of(self.failure)(
+            error = self.failure.kind(
                 f"cannot append {self.topic!r} to Kafka topic {self.kafka_topic!r}: "
                 f"{self.failure}; the last {count} samples are unacknowledged, and {logged} in "
                 "the log. Fix the cause and create a new writer"

@@ -31,6 +31,7 @@ from orderwire.persistence.names import kafka_name, parse_shared, shared_name
 from orderwire.persistence.records import Cause
 from orderwire.persistence.tokens import decode_token, is_token
 from orderwire.persistence.total_merge import TotalMerge
+from orderwire.recorder.failures import Failure
 from orderwire.recorder.status.reporter import StatusReporter
 from orderwire.recorder.status.run import BridgeRole, RunStatus
 from orderwire.recorder.stream import Stream
@@ -191,7 +192,9 @@ class PersistentEndpoints:
             writer.store_first()
         return writer
 
-    def log_schema(self, durability: Persistent, key: str, schema: Schema) -> "asyncio.Task[str]":
+    def log_schema(
+        self, durability: Persistent, key: str, schema: Schema
+    ) -> "asyncio.Task[Failure | None]":
         """See `Appender.log_schema`. `start_status` must have been called."""
         assert self._appender is not None
         return self._appender.log_schema(durability, key, schema)

@@ -21,8 +21,9 @@ from orderwire.participant.topics import Topic
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.participant.writer import Writer
 from orderwire.persistence.samples import Envelope
+from orderwire.recorder.failures import Failure, Superseded
 from orderwire.recorder.stream import Stream
-from orderwire.recorder.upload.appender import Appender, Superseded
+from orderwire.recorder.upload.appender import Appender
 
 PREPARE_S = 2.0
 """How long `wait_matched` also waits to learn the Kafka topic's size limit."""
@@ -261,6 +262,6 @@ class PersistentWriter(Writer):
         super().lose(why)
         stream = self._stream
         if stream.ordered < stream.written:
-            stream.end_after(stream.ordered, why)
+            stream.end_after(stream.ordered, Failure(why))
         if self._is_in_doubt:
             self._log_waits.end(why, MembershipLostError)

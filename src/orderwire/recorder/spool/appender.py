@@ -25,7 +25,7 @@ from orderwire.persistence.durability import SpoolSettings, SpoolStatus
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import Cause
 from orderwire.recorder.earlier_boots import end_ns, move_out_of_future
-from orderwire.recorder.failures import AppendDeniedError, kind_of
+from orderwire.recorder.failures import AppendDeniedError, Failure, Superseded
 from orderwire.recorder.ring.recorder import FOLDER, Ring
 from orderwire.recorder.ring.requests import Requests
 from orderwire.recorder.series import Interleaver
@@ -49,7 +49,6 @@ from orderwire.recorder.upload.appender import (
     LINGER_S,
     POLL_S,
     Appender,
-    Superseded,
     raise_failures,
 )
 from orderwire.recorder.upload.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
@@ -70,10 +69,12 @@ ARRIVAL_MS = 5_000
 REFUSED_MIN_S = 1.0
 REFUSED_MAX_S = 30.0
 """Limits of the pause before a refused stream is tried again."""
-_DELETED = "it was deleted; creating it again"
-_CLOCK_SET = "the clock was set during an outage; sending its records again with the new time"
-_TIMED_OUT = "a request was still being transmitted at its time limit; retrying"
-_RENEWED = "the TLS files were renewed; connecting again"
+_DELETED = Failure("it was deleted; creating it again")
+_CLOCK_SET = Failure(
+    "the clock was set during an outage; sending its records again with the new time"
+)
+_TIMED_OUT = Failure("a request was still being transmitted at its time limit; retrying")
+_RENEWED = Failure("the TLS files were renewed; connecting again")
 _RESTARTS = {_DELETED, _CLOCK_SET, _TIMED_OUT, _RENEWED}
 """Reasons for a new upload that are no refusal by the log."""
 
@@ -418,7 +419,7 @@ class SpoolAppender(Appender):
                 if self.ring is not None:
                     await self.ring.finish()
             finally:
-                reason = self._disk.failure or "the participant closed"
+                reason = Failure(self._disk.failure or "the participant closed")
                 for stream in list(self.incoming.active):
                     self.fail(stream, reason)
                 self.warn_of_backlog()
@@ -672,17 +673,18 @@ class SpoolAppender(Appender):
                     await self._resume(backlog, upload)
             except kafka().KafkaException as failure:
                 if is_denied(failure.args[0]):
-                    self.fail(upload, failure.args[0].str())
+                    self.fail(upload, Failure(failure.args[0].str()))
                 await asyncio.sleep(RETRY_S)
             finally:
                 self.streams.remove(upload)
-            if upload.needs_authorisation and kind_of(upload.failure) is AppendDeniedError:
-                self.fail(source, upload.failure)
-            elif upload.failure and not isinstance(upload.failure, Superseded):
-                if self._is_verified.is_set() and upload.failure not in _RESTARTS:
+            reason = upload.failure
+            if upload.needs_authorisation and reason and reason.kind is AppendDeniedError:
+                self.fail(source, reason)
+            elif reason and not isinstance(reason, Superseded):
+                if self._is_verified.is_set() and reason not in _RESTARTS:
                     self._refusals[source.kafka_topic] = (
                         f"cannot append {source.topic!r} to Kafka topic {source.kafka_topic!r}: "
-                        f"{upload.failure}"
+                        f"{reason}"
                     )
                 await asyncio.sleep(backoff.next())
         backlog.previous.clear()
@@ -808,7 +810,7 @@ class SpoolAppender(Appender):
                     self._restart_uploads(_TIMED_OUT, [size_class])
             await asyncio.sleep(WATCH_S)
 
-    def _restart_uploads(self, reason: str, size_classes: Iterable[SizeClass]) -> None:
+    def _restart_uploads(self, reason: Failure, size_classes: Iterable[SizeClass]) -> None:
         """Discard the producers of the given size classes, with their records in flight.
 
         A search of the log then looks for those records.
@@ -848,7 +850,9 @@ class SpoolAppender(Appender):
 
     def _leave_cluster(self) -> None:
         for upload in self.streams:
-            self.fail(upload, f"brokers {self._brokers.servers} now belong to another cluster")
+            self.fail(
+                upload, Failure(f"brokers {self._brokers.servers} now belong to another cluster")
+            )
         for backlog in self._backlogs.values():
             backlog.stop()
         for producer in self._producers:

@@ -20,7 +20,7 @@ from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.records import PARTITION, Cause
 from orderwire.persistence.schemas import encode_schema, schemas_topic
-from orderwire.recorder.failures import Failure, in_context
+from orderwire.recorder.failures import Failure, Superseded
 from orderwire.recorder.stream import STEP_RECORDS_MAX, Buffer, Stream
 from orderwire.recorder.upload.brokers import RETRY_S, Brokers, is_denied, kafka
 from orderwire.recorder.upload.kafka_topics import REFUSALS, KafkaTopics, request
@@ -82,10 +82,6 @@ _PARTITION_ERRORS = {"_GAPLESS_GUARANTEE", *_SEQUENCE_ERRORS}
 """Fatal errors that one partition causes."""
 
 
-class Superseded(str):
-    """The `Stream.failure` of a stream that has ended with its writer's membership of a group."""
-
-
 class InDoubtError(PersistenceError, MembershipLostError):
     """An exclusion has left it unknown whether the last samples were delivered and logged."""
 
@@ -100,7 +96,7 @@ class _Producer:
         self.client_id = client_id
         self.config = config
         self.stopped = False
-        self.refusal = ""
+        self.refusal: Failure | None = None
         """Why no other producer would succeed either."""
         self.disconnected = asyncio.Event()
         """Set when the client has lost its connections to all brokers."""
@@ -146,18 +142,20 @@ def _report(brokers: Brokers, disconnected: asyncio.Event, error: Any) -> None:
     brokers.report(error)
 
 
-def _refusal(errors: Iterable[Any]) -> str:
+def _refusal(errors: Iterable[Any]) -> Failure | None:
     """Describe the first delivery error that a retry would not cure, if there is one."""
     for error in errors:
         if (name := error.name()) in ("INVALID_RECORD", "_INVALID_DIFFERENT_RECORD"):
-            return f"{error.str()} (a compacted topic requires key=)"
+            return Failure(f"{error.str()} (a compacted topic requires key=)")
         if name in _SEQUENCE_ERRORS:
-            return f"{error.str()} (the log may have lost acknowledged samples)"
+            return Failure(f"{error.str()} (the log may have lost acknowledged samples)")
         if name == _FENCED:
-            return f"{error.str()} (another member of its group may have appended the samples)"
+            return Failure(
+                f"{error.str()} (another member of its group may have appended the samples)"
+            )
         if name not in _INTERRUPTIONS:
             return Failure.of(error)
-    return ""
+    return None
 
 
 def _is_new_partition(stream: Stream, error: Any) -> bool:
@@ -208,7 +206,7 @@ class Appender:
         self._latest: dict[str, Stream] = {}
         """By topic. A topic gets another stream when its schema changes."""
         self._guards: dict[int, Callable[[], bool]] = {}
-        self._stored_schemas: dict[tuple[str, Schema], asyncio.Task[str]] = {}
+        self._stored_schemas: dict[tuple[str, Schema], asyncio.Task[Failure | None]] = {}
         if brokers.files.uses_tls or len(brokers.certificates) > 1:
             self._spawn(self._watch_certificates())
 
@@ -229,7 +227,9 @@ class Appender:
         task.add_done_callback(self._preparing.discard)
         return task
 
-    def log_schema(self, durability: Persistent, key: str, schema: Schema) -> "asyncio.Task[str]":
+    def log_schema(
+        self, durability: Persistent, key: str, schema: Schema
+    ) -> "asyncio.Task[Failure | None]":
         """Append a schema that no stream needs. The task returns why that is impossible, if it is.
 
         Closing cancels the task.
@@ -258,7 +258,7 @@ class Appender:
         for producer in self._producers:
             producer.stopped = True
 
-    def fail(self, stream: Stream, reason: str) -> None:
+    def fail(self, stream: Stream, reason: Failure) -> None:
         """Stop a stream. Its writers raise from now on."""
         if not stream.failure:
             if not isinstance(reason, Superseded):
@@ -374,7 +374,9 @@ class Appender:
         finally:
             self._has_abandoned = bool(self.buffer.samples)
             for stream in list(self.buffer.active):
-                self.fail(stream, f"the participant closed while waiting for {self._brokers}")
+                self.fail(
+                    stream, Failure(f"the participant closed while waiting for {self._brokers}")
+                )
             self._release_clients()
         raise_failures(
             [s for s in self.streams if s.acknowledged < s.written and not s.failure_raised]
@@ -648,7 +650,9 @@ class Appender:
                     _LOG.warning("partitions were added to Kafka topic %r: %s", name, _COMPACTED)
                 router.partitions = max(router.partitions, counts[name])
                 if shrunk[name] >= _SHRUNK_CHECKS and counts[name] < router.partitions:
-                    self.fail(stream, f"it was recreated with only {counts[name]} partitions")
+                    self.fail(
+                        stream, Failure(f"it was recreated with only {counts[name]} partitions")
+                    )
 
     async def _register(self, stream: Stream) -> None:
         """Publish an irregular topic mapping, so that pattern readers find the topic."""
@@ -658,7 +662,7 @@ class Appender:
             return
         refusal = await self._publish(ALIASES_TOPIC, Persistent(retention_ms=-1), *record)
         if refusal and not is_enrolled:
-            self.fail(stream, in_context(f"cannot write to {ALIASES_TOPIC!r}", refusal))
+            self.fail(stream, refusal.in_context(f"cannot write to {ALIASES_TOPIC!r}"))
 
     async def _is_hidden(self, name: str) -> bool:
         """Return whether the ACLs deny all access to a Kafka topic."""
@@ -681,18 +685,20 @@ class Appender:
             )
         if refusal := await task:
             self._stored_schemas.pop((topic, schema), None)
-            problem = in_context(
-                f"cannot write the schema of {stream.topic!r} to {topic!r}", refusal
+            problem = refusal.in_context(
+                f"cannot write the schema of {stream.topic!r} to {topic!r}"
             )
             if stream.has_inline_schema:  # such topics worked without that permission before
                 _LOG.warning("%s; readers of the log will lack it", problem)
             else:
                 self.fail(stream, problem)
 
-    async def _publish(self, topic: str, durability: Persistent, key: str, value: bytes) -> str:
+    async def _publish(
+        self, topic: str, durability: Persistent, key: str, value: bytes
+    ) -> Failure | None:
         """Append one record to an internal topic; return why that is impossible, if it is."""
         results: list[Any] = []
-        refusal = ""
+        refusal = None
         while not refusal and not (results and results[0] is None):  # KafkaError cannot be compared
             results.clear()
             try:

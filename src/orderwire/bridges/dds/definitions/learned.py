@@ -13,6 +13,7 @@ from typing import Literal
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
 from orderwire.bridges.state_files import Checked, StateFile
+from orderwire.recorder.failures import Failure
 from orderwire.schemas import Schema
 
 FILE = "dds-definitions.json"
@@ -36,7 +37,7 @@ class Learned:
     def __init__(self, report: Report) -> None:
         self._report = report
         self._definitions: dict[str, Schema] = {}
-        self._unlogged: dict[str, asyncio.Task[str] | None] = {}
+        self._unlogged: dict[str, asyncio.Task[Failure | None] | None] = {}
         """Those that the log lacks, each with its task. It is `None` until `store` starts one. A
         refused definition keeps its finished task, so it is not tried again."""
         self._file = StateFile(
@@ -81,7 +82,7 @@ class Learned:
                 task.add_done_callback(partial(self._finish, identity))
                 self._unlogged[identity] = task
 
-    def _finish(self, identity: str, task: asyncio.Task[str]) -> None:
+    def _finish(self, identity: str, task: asyncio.Task[Failure | None]) -> None:
         if identity not in self._unlogged:
             return
         if task.cancelled():  # with its participant

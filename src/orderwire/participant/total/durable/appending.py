@@ -260,7 +260,7 @@ class Takeover:
             appended = samples[: upload.acknowledged - remainder.appended]
             remainder.found.update(kept.sequence for kept in appended)
             remainder.appended = upload.acknowledged
-        remainder.refusal = upload.failure
+        remainder.refusal = upload.failure.text if upload.failure else ""
 
     async def _flush(self, appender: Appender, upload: Stream) -> None:
         progress_at = time.monotonic()

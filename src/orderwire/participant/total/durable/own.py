@@ -16,8 +16,9 @@ from orderwire.participant.total.durable.reports import Progress, Report, Report
 from orderwire.participant.total.payload import Entry
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import NO_RANK, Kept
+from orderwire.recorder.failures import Superseded
 from orderwire.recorder.stream import Stream
-from orderwire.recorder.upload.appender import Appender, Superseded
+from orderwire.recorder.upload.appender import Appender
 
 UNCONFIRMED_S = 3.0
 """A member that has neither proof nor an exclusion after this long appends anyway."""

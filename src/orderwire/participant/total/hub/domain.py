@@ -31,9 +31,9 @@ from orderwire.participant.total.receiving import with_causes
 from orderwire.participant.total.sending import BATCH_BYTES
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import Envelope
-from orderwire.recorder.failures import AppendDeniedError, Failure
+from orderwire.recorder.failures import AppendDeniedError, Failure, Superseded
 from orderwire.recorder.stream import Stream
-from orderwire.recorder.upload.appender import Appender, Superseded
+from orderwire.recorder.upload.appender import Appender
 from orderwire.schemas import Schema
 
 _NAME_CHARACTERS_MAX = 64
@@ -211,11 +211,10 @@ class VoterDomain(GroupDomain):
 
     def _refused(self, refusal: Refusal) -> None:
         if (stream := self._streams.pop(refusal.stream, None)) is not None:
-            failure = Failure(refusal.why)
-            failure.kind = AppendDeniedError if refusal.is_denied else PersistenceError
-            self._fail(stream, failure, is_certain=refusal.is_certain)
+            kind = AppendDeniedError if refusal.is_denied else PersistenceError
+            self._fail(stream, Failure(refusal.why, kind), is_certain=refusal.is_certain)
 
-    def _fail(self, stream: Stream, reason: str, *, is_certain: bool) -> None:
+    def _fail(self, stream: Stream, reason: Failure, *, is_certain: bool) -> None:
         self._appender.fail(stream, reason)
         if not is_certain:
             stream.doubtful = stream.written - stream.acknowledged
