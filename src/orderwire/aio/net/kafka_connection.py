@@ -83,6 +83,7 @@ class Connection:
         """Connect and log in."""
         protocol = settings.get("security.protocol", "").lower()
         self._served: set[int] = set()
+        """The broker's API keys; empty until `serves` has requested them."""
         with ExitStack() as held:
             self._socket = held.enter_context(socket.create_connection((host, port), timeout_s))
             if protocol.endswith("ssl"):

@@ -94,7 +94,9 @@ class Groups:
         self._patience_s = patience_s
         self._brokers: list[Address] = []
         self._failed: Address | None = None
+        """The broker whose connection failed last. It is tried after the others."""
         self._coordinators: dict[str, Address] = {}
+        """By group. A request that fails removes its entry."""
         self._open: dict[Address, Connection] = {}
         weakref.finalize(self, _close_all, self._open)
 
@@ -151,7 +153,7 @@ class Groups:
     def uses_kraft(self) -> bool:
         """Return whether the brokers keep their metadata as Apache Kafka does, or do not say."""
         try:
-            (response,) = self._ask_any(ApiKey.API_VERSIONS, 0, [ApiVersionsRequest()])
+            (response,) = self._request_any(ApiKey.API_VERSIONS, 0, [ApiVersionsRequest()])
         except RequestError:
             return True
         return any(each.api_key == _DESCRIBE_QUORUM for each in response.api_keys)
@@ -203,7 +205,7 @@ class Groups:
     def _leaders(self) -> dict[int, Address | None]:
         """Update the list of brokers, and return those that lead the partitions of offsets."""
         request = MetadataRequest([MetadataRequestTopic(name=_OFFSETS_TOPIC)], False)
-        (response,) = self._ask_any(ApiKey.METADATA, 4, [request])
+        (response,) = self._request_any(ApiKey.METADATA, 4, [request])
         brokers = {each.node_id: (each.host, each.port) for each in response.brokers}
         if not brokers:
             raise RequestError("the brokers are starting")
@@ -213,13 +215,13 @@ class Groups:
 
     def _find(self, names: Sequence[str], outcome: Outcome[Any]) -> None:
         requests = [FindCoordinatorRequest(name) for name in names]
-        responses = self._ask_any(ApiKey.FIND_COORDINATOR, 1, requests) if names else []
+        responses = self._request_any(ApiKey.FIND_COORDINATOR, 1, requests) if names else []
         for name, response in zip(names, responses, strict=True):
             with _collecting(outcome):
                 check(response.error_code, f"group {name!r}")
                 self._coordinators[name] = response.host, response.port
 
-    def _ask_any(self, key: ApiKey, version: int, requests: Sequence[Any]) -> list[Any]:
+    def _request_any(self, key: ApiKey, version: int, requests: Sequence[Any]) -> list[Any]:
         """Return the responses of the first broker that gives any."""
         if not self._brokers and key != ApiKey.METADATA:
             self._leaders()  # the only bootstrap server may be the next to stop

@@ -26,7 +26,7 @@ _LOG = logging.getLogger(__name__)
 
 _MAGIC = b"OWVT"
 _VERSION = 1
-_HEAD = struct.Struct("<4sBI")
+_HEADER = struct.Struct("<4sBI")
 _SUFFIX = ".voter"
 
 
@@ -35,6 +35,7 @@ class _Stored(msgspec.Struct, frozen=True):
     name: str
     voters: tuple[str, ...]
     lock: str
+    """The `file_identity` of the lock file. It differs in a copy of the directory."""
     memory: Memory
 
 
@@ -53,6 +54,7 @@ class VoterFile:
         """
         self.path = directory / (quote(group, safe="") + _SUFFIX)
         self._lock: int | None = None
+        """The descriptor of the lock file; None once closed."""
         try:
             make_directories(directory)
             lock = self._acquire()
@@ -88,7 +90,7 @@ class VoterFile:
         stored = msgspec.structs.replace(self._stored, memory=memory)
         body = msgspec.msgpack.encode(stored)
         write_atomically(
-            self.path, _HEAD.pack(_MAGIC, _VERSION, zlib.crc32(body)) + body, sync=True
+            self.path, _HEADER.pack(_MAGIC, _VERSION, zlib.crc32(body)) + body, sync=True
         )
         self._stored = stored
 
@@ -122,8 +124,8 @@ class VoterFile:
 
     def _read(self) -> _Stored:
         data = self.path.read_bytes()
-        body = data[_HEAD.size :]
-        magic, version, checksum = _HEAD.unpack(data[: _HEAD.size].ljust(_HEAD.size, b"\0"))
+        body = data[_HEADER.size :]
+        magic, version, checksum = _HEADER.unpack(data[: _HEADER.size].ljust(_HEADER.size, b"\0"))
         if magic == _MAGIC and version > _VERSION:
             raise LocalProtocolError(
                 f"{self.path} has format {version}, which needs a newer release of Orderwire"

@@ -97,6 +97,15 @@ class Discovering:
     `found(peer)` is called when a peer needs a data connection, and `lost(id)` when it has gone or
     no longer needs one; a peer that moves causes both. `failed(why)` is called if another
     participant takes our id, or if the domain differs in `interest_only`.
+
+    States and transitions:
+
+    - *Joining*, until `open` has an id and the running members' announcements, or fails.
+    - *Joined*: it knows its peers, but opens no data connections before `tell_address`.
+    - *Member* (`is_member`): it announces its data address, and connects to the peers that it
+      needs.
+    - *Leaving*, after `close` or once it `_has_failed`.
+    - *Gone* (`_gone` is set), when the core has finished leaving.
     """
 
     def __init__(
@@ -123,6 +132,7 @@ class Discovering:
         self._host: DiscoveryHost[Command, Any] | None = None
         self._core: FdpNode | None = None
         self._registry: ZookeeperBootstrap | LocalRegistry | None = None
+        """Grants the id, unless a bootstrap server or seeds do."""
         self._mdns: MdnsSeeds | None = None
         self._registry_path = registry_path(settings.domain) if settings.is_local else None
         self.backbones: Backbones | None = None
@@ -133,12 +143,15 @@ class Discovering:
         self._has_failed = False
         """`failed` has been called and the member is leaving; it announces nothing more."""
         self._leaving: asyncio.Task[None] | None = None
+        """Closes the registry after a failure."""
         self.id: ProcessId | None = None
-        """Never changes once set, because data streams and ordering state depend on it."""
+        """None until `open` returns. Data streams depend on it, so only `LateJoin` changes it."""
         self.inc = 0
+        """The incarnation number under which this member has joined; 0 before that."""
         self._earlier: set[int] | None = None
         """The members known when `await_announcements` was first called."""
         self._updated = asyncio.Event()
+        """Set by each indication of the core."""
         self.follows: tuple[str, ...] = ()
         """The patterns that this observer follows. Call `offers_changed` when they change."""
         self.list_endpoints: Callable[[], Iterable[EndpointData]] = tuple
@@ -154,6 +167,7 @@ class Discovering:
         self.peers: dict[ProcessId, Peer] = {}
         self._announcer = announcer.Announcer(self._announce)
         self._announced = b""
+        """The MAP of the last `Change`; empty before the first."""
         self._matched = self._announcer.offers
         """The local offers with which the peers' announcements were last matched."""
         self.connector = Connector(

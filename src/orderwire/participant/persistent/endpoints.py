@@ -97,12 +97,15 @@ class PersistentEndpoints:
         self.stores_first = False
         """Whether a `Recorder` opens and closes this, so that it outlasts the participant."""
         self._carried_over: dict[int, History] = {}
+        """By stream id, the histories that the stream's next writer continues."""
         self._status: StatusReporter | None = None
         self._continued: set[str] = set()
+        """The ordering domains whose past includes the samples found in the spool."""
         self._streams: dict[tuple[str, str, Persistent, Schema | None], Stream] = {}
         self._wall: WallTime
         self._keepers: dict[int, Keeper] = {}
         self._own: set[int] = set()
+        """The ids of this participant's streams, which readers with `own=False` ignore."""
         self._reading: set[asyncio.Task[None]] = set()
 
     def use_wall_time(self, wall: WallTime) -> None:

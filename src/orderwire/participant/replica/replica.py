@@ -1,4 +1,12 @@
-"""One copy of a state that all replicas change by the same commands, in the same order."""
+"""One copy of a state that all replicas change by the same commands, in the same order.
+
+A replica has these states:
+
+- *New*, until `async with` has loaded the snapshot and started `_tasks`.
+- *Replaying* the log. Submitted commands wait.
+- *Live*, once the replay has ended: it also writes its commands.
+- *Stopped* for good, by `close` or by the failure of a task. Only `close` saves a last snapshot.
+"""
 
 import asyncio
 import inspect
@@ -92,11 +100,15 @@ class Replica(Generic[State]):
         self._snapshot_s = snapshot_s
         self._skip = skip
         self._start = Progress(topic.name, None, Repeats())
+        """The progress of the loaded snapshot, or of the initial state."""
         self._last: Sample | None = None
+        """The last sample that was read, also if it was a repeat; None before the first."""
         self._saved: Sample | None = None
+        """The value of `_last` at the last save."""
         self._tasks: list[asyncio.Task[None]] = []
         self._stopped = asyncio.Event()
         self._error: BaseException | None = None
+        """Why it has stopped; None while it runs, and after a plain `close`."""
         self._name = f"the replica of {topic.name!r}"
 
     async def __aenter__(self) -> Self:

@@ -21,11 +21,17 @@ CHECK_S = 0.02
 
 @dataclass(slots=True)
 class Submission:
-    """A command for whose result a task waits."""
+    """A command for whose result a task waits.
+
+    It is *unsent* until the current writer takes it. It is then applied and logged in either order,
+    and *finished* after both, or by an error. A lost membership makes it unsent again, unless the
+    log is known to have it. So does `renumber`, which gives it a new id.
+    """
 
     command: Any
     id: CommandId
     is_sent: bool = False
+    """Whether any writer has taken it, so that it may be applied."""
     is_logged: bool = False
     is_applied: bool = False
     result: Any = None
@@ -53,11 +59,13 @@ class Session:
         self._find_logged = find_logged
         self._logs_first = find_logged is not None
         self._name = secrets.token_hex(8)
+        """The `CommandId.session` of its commands."""
         self._numbers = itertools.count(1)
         self._unfinished: dict[int, Submission] = {}
         self._unsent: OrderedDict[int, Submission] = OrderedDict()
         """Those that the current writer has not taken. Both are ordered by number."""
         self._writer: Writer | None = None
+        """None before the first command, and while a failed writer is being replaced."""
         self._added = asyncio.Event()
 
     def add(self, command: Any) -> Submission:

@@ -60,7 +60,17 @@ STABLE_S = 10.0
 
 
 class GroupDomain(Sending, Receiving):
-    """The topics of one total-order group."""
+    """The topics of one total-order group.
+
+    States and transitions:
+
+    - *Joining* (`_group` is None): writes wait in the term's backlog. After a failed attempt, it
+      tries again as long as it `_is_needed`, and is otherwise idle.
+    - *Member*, once `_enter` has returned. In its first view it sends its greeting and the backlog.
+      An exclusion or `renumber` ends the term; it then joins again or is idle, by the same rule.
+    - *Idle* (`_running` is done), until `reopen` makes it join.
+    - *Closed* (`_leaving`), after `close` in any state.
+    """
 
     log_id = b""
     """With voters: what identifies the group in its records."""

@@ -104,7 +104,9 @@ class Takeover:
         self._wall = log.wall
         self._kafka_topic = streams[0].kafka_topic
         self._searched: dict[Key, int] = {}
+        """By partition, the offset up to which the log has been searched."""
         self._can_read = True
+        """False once a retry has been denied reading the log."""
         self._running_at = time.monotonic()
 
     async def run(self) -> None:

@@ -42,6 +42,7 @@ class OwnStreams:
         self, held: HeldStreams, channel: ReportChannel, now: Callable[[], int], lease_ns: float
     ) -> None:
         self.current: dict[int, Stream] = {}
+        """The streams of this membership, by id."""
         self.confirmed_ns = 0
         """The timestamp of this member's last message that was delivered."""
         self._held = held
@@ -52,11 +53,18 @@ class OwnStreams:
         self._reported: dict[int, int] = {}
         """The last progress of each stream that has been described."""
         self._unreported: dict[Stream, None] = {}
+        """The streams with delivered samples that have not been reported as logged."""
         self._ended: dict[int, _Ended] = {}
+        """By id, the streams of earlier memberships that the log has not completed."""
         self._in_doubt: list[Stream] = []
+        """The streams that had unordered samples at an exclusion, until `doubts_reported`."""
         self._report_at = 0.0
         self._freed_bytes = 0
-        self._refused_at = self._refused_since = -math.inf
+        """What the next report lets each holder free."""
+        self._refused_at = -math.inf
+        """The monotonic time, in seconds, at which an append last found the lease expired."""
+        self._refused_since = -math.inf
+        """When that began. A pause of `_STALL_S` between two attempts restarts it."""
 
     @property
     def is_busy(self) -> bool:
@@ -124,18 +132,18 @@ class OwnStreams:
         self._ended = {key: each for key, each in self._ended.items() if not self._complete(each)}
 
     def _report(self) -> None:
-        news = []
+        updates = []
         for stream in list(self._unreported):
             progress = self._progress(stream)
             if stream.failure or progress.logged > self._reported[stream.id]:
                 self._reported[stream.id] = progress.logged
-                news.append(progress)
+                updates.append(progress)
             if stream.failure or progress.logged >= stream.ordered:
                 del self._unreported[stream]
             if stream.failure:
                 self._forget(stream)
-        if news:
-            self._channel.send(Report(progress=tuple(news)))
+        if updates:
+            self._channel.send(Report(progress=tuple(updates)))
             self._report_at = time.monotonic() + REPORT_S
             self._freed_bytes = 0
 

@@ -70,10 +70,13 @@ class VoterDomain(GroupDomain):
         self.log_id = log_id_of(order, place).encode()
         self._links = place.links.of(self._digest, order.voters)
         self._hub: Hub | None = None
+        """None unless this participant is a voter that has begun to join."""
         self._joining: Session | None = None
+        """The session that waits for its `Welcome`, if any."""
         self._streams: dict[int, Stream] = {}
         self._appender: Appender
         self._in_doubt: list[Stream] = []
+        """The streams that had unordered samples at an exclusion, until `doubts_reported`."""
         self._own_members: set[Member] = set()
         """Its own sessions in the view. A former one stays while it waits for the log."""
 

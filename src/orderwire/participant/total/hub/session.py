@@ -63,12 +63,24 @@ class Ordered(TotalMessage, frozen=True, gc=False):
 
 
 class Session:
-    """Submits messages and receives those for this member, without a gap or a repeat."""
+    """Submits messages and receives those for this member, without a gap or a repeat.
+
+    States and transitions:
+
+    - *Joining*, until the `Welcome` arrives and sets `me`.
+    - *Member*: it sends while it is attached to a hub, and no `Pause` names a destination.
+    - *Excluded*, after `Gone`, `end` or a malformed item. `events` ends after the earlier items.
+    - *Closed*, after `close` in any state. Unread items are discarded.
+
+    A part moves from `_unsent` to `_in_flight` when it is submitted, and back when the session
+    attaches again. `Taken` removes it from both, and `Done` also removes it from `_undone`.
+    """
 
     def __init__(self, links: GroupLinks, session_ns: int, clock: GroupClock) -> None:
         self.me = ProcessId(-1)
         self.view = ChangeView(0, ())
         self.excluded: str | None = None
+        """Why this member was excluded; None unless it was."""
         self.is_final = False
         """See `Gone`."""
         self.next_number = 0
@@ -80,21 +92,31 @@ class Session:
         self._loop = asyncio.get_running_loop()
         self._is_closed = False
         self._members: dict[ProcessId, Newcomer] = {}
+        """The members of `view`, by member id. `_mask` is their bit mask."""
         self._mask = 0
         self._tallies: defaultdict[ProcessId, MemberTally] = defaultdict(MemberTally)
         self._inbox: deque[bytes] = deque()
+        """The encoded items that `events` has not processed."""
         self._unacknowledged_bytes = 0
+        """The size of the items processed since `events` last acknowledged any."""
         self._arrived = asyncio.Event()
         self._progress = asyncio.Event()
+        """Set when parts have been sent or confirmed, or the session has stopped."""
         self._unsent: deque[Part] = deque()
         self._in_flight: deque[Part] = deque()
         self._undone: deque[tuple[Part, Samples | None]] = deque()
+        """The parts that are not `Done`. A persistent message's last part has its samples."""
         self._unsent_bytes = self._in_flight_bytes = self._undone_bytes = 0
-        self._taken = self._last_whole = _NO_NUMBER
-        """The last part that the hubs have, and the last message that was sent whole."""
+        self._taken = _NO_NUMBER
+        """The number of the last part that the hubs have confirmed."""
+        self._last_whole = _NO_NUMBER
+        """The number of the last message whose parts have all been sent."""
         self._described: set[int] = set()
+        """The ids of the streams whose `StreamInfo` has been queued."""
         self._hold_from: int | None = None
+        """The number of the first part that must not be sent yet; None if all may be."""
         self._paused_by: list[str] = []
+        """The names in the last `Pause`."""
         self._is_flushing = False
         self.attachment = Attachment(links, session_ns, self._resend, self._receive, self._gone)
 
