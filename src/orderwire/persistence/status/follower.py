@@ -55,6 +55,7 @@ class StatusFollower:
         self._sought: tuple[set[str], float] | None = None
         """The unlisted topics that were last requested by name, and the period of that."""
         self._hidden: set[str] = set()
+        """Those of them that the user has no right to."""
         self._config = {"log_level": 0, **config}
         self._admin = AdminClient(self._config)
         self._consumer = Consumer({"log_level": 0, **config, **_CONSUMER})
@@ -63,6 +64,7 @@ class StatusFollower:
         self._resumed: set[str] = set()
         """Topics whose next record should be the last one that the fold has."""
         self._retired_end = 0
+        """The end offset up to which the list of retired sources has been read."""
 
     def read(self, timeout_s: float = 10.0) -> set[str]:
         """Read every status topic to its present end, and return those that have changed.

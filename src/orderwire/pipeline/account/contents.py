@@ -57,7 +57,7 @@ class Contents:
         self.warnings: list[str] = []
         self._data: list[DataFile] = []
         self._letters: list[str] = []
-        self._beside_letters: list[RowFile] = []
+        self._row_files: list[RowFile] = []
         with holdings.pinned():
             account = holdings.after_expiry(holdings.account())
             arrivals = self._recorded(holdings, account)
@@ -74,9 +74,9 @@ class Contents:
             accounts.append(each.account)
             self._data += each.data
             self._letters += each.letters
-            self._beside_letters += each.beside_letters
-            if each.damaged:
-                self.warnings.append(f"data file {min(each.damaged)} is missing or truncated")
+            self._row_files += each.row_files
+            if each.corrupt:
+                self.warnings.append(f"data file {min(each.corrupt)} is missing or truncated")
         expired_ms = horizon.before_ms(holdings.root, horizon.WHOLE_TABLE)
         self.changes = [
             each
@@ -98,7 +98,7 @@ class Contents:
         self.arrived = union([arrivals, load_erased(holdings.root)]).numbers()
         shared = {each.kafka_topic for each in announced if "*" in each.topic}
         shared.update(each.kafka_topic for each in self.arrived if "*" in each.topic)
-        self.dead_letters = DeadLetters(self._letters, self._beside_letters, run, shared)
+        self.dead_letters = DeadLetters(self._letters, self._row_files, run, shared)
         self.withheld = [Withheld("pending", NOT_INGESTED, waiting.numbers())]
         self.rows = None if rows is None else rows.numbers()
 
@@ -120,8 +120,10 @@ class _Listing(NamedTuple):
     account: Account
     data: list[DataFile]
     letters: list[str]
-    beside_letters: list[RowFile]
-    damaged: set[str]
+    row_files: list[RowFile]
+    """The files of `data` with their statistics; empty if there are no dead letters."""
+    corrupt: set[str]
+    """The paths of the missing or truncated files, which the other fields leave out."""
 
 
 def _listing(member: Holdings) -> _Listing:
@@ -131,14 +133,14 @@ def _listing(member: Holdings) -> _Listing:
     if letters := member.dead_letter_files():
         lake.unpin(member.table)
     data = member.data_files()
-    damaged = _damaged(lake, member.table, [file.path for file in data])
+    corrupt = _corrupt_files(lake, member.table, [file.path for file in data])
     if letters:
-        damaged |= _damaged(lake, member.table + DEAD_SUFFIX, letters)
-    intact = [file for file in data if file.path not in damaged]
-    beside_letters = list(_with_statistics(lake, member.table, intact)) if letters else []
-    if damaged or sum(letters.values()) + member.expired_letters() < account.dead_letters:
+        corrupt |= _corrupt_files(lake, member.table + DEAD_SUFFIX, letters)
+    intact = [file for file in data if file.path not in corrupt]
+    row_files = list(_with_statistics(lake, member.table, intact)) if letters else []
+    if corrupt or sum(letters.values()) + member.expired_letters() < account.dead_letters:
         account = changed(account)
-    return _Listing(account, intact, sorted(letters.keys() - damaged), beside_letters, damaged)
+    return _Listing(account, intact, sorted(letters.keys() - corrupt), row_files, corrupt)
 
 
 def _with_statistics(lake: Lake, table: str, files: Collection[DataFile]) -> Iterator[RowFile]:
@@ -150,10 +152,10 @@ def _with_statistics(lake: Lake, table: str, files: Collection[DataFile]) -> Ite
         yield RowFile(file, known.get("num_records") or 0, first_ms, last_ms)
 
 
-def _damaged(lake: Lake, table: str, paths: Collection[str]) -> set[str]:
+def _corrupt_files(lake: Lake, table: str, paths: Collection[str]) -> set[str]:
     """Return the files that are missing, or have another size than the table's log says."""
     sizes = data_file_sizes(lake.path(table), paths)
-    damaged = set()
+    corrupt = set()
     if not sizes.keys() >= set(paths):
         lake.unpin(table)
     snapshot = lake.snapshot(table)  # afterwards, so that it lacks what a vacuum has deleted
@@ -161,9 +163,9 @@ def _damaged(lake: Lake, table: str, paths: Collection[str]) -> set[str]:
     for path in paths:
         if path in sizes:
             if path in logged and logged[path] != sizes[path]:
-                damaged.add(path)
+                corrupt.add(path)
         elif not locate(path).exists():  # it may be outside the table's folder
             if path not in logged and snapshot is not None:
                 raise InterferenceError(f"{path} was deleted while it was being read; run again")
-            damaged.add(path)
-    return damaged
+            corrupt.add(path)
+    return corrupt

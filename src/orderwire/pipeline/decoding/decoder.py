@@ -73,6 +73,7 @@ class _Batch(NamedTuple):
     values: pa.Array
     places: Places
     indexes: np.ndarray
+    """Their positions in `all_values`, which are also the keys of the next two."""
     reasons: dict[int, str]
     problems: dict[int, str]
     """All parts add to these two."""
@@ -100,6 +101,7 @@ class Decoder:
         """The rows of the last result that lack a value, and why. No reason means no room."""
         self.inference = Inference(starts_double=kind.frozen, ignores_new=declared_only)
         self._counted = 0
+        """The values that have been given a default place so far."""
         self._use(kind)
 
     def declare(self, kind: Kind, *, text: bool = True, is_ros: bool = False) -> None:
@@ -152,6 +154,7 @@ class Decoder:
         self._configure_parser()
         parts = list(_parts(kind))
         self._array_width = max((field_count(each) for each in parts if each.element), default=0)
+        """The most fields that an element of any array or map has."""
         # Each piece of a batch takes time for every column, however few rows it has.
         self._piece_rows_min = max(_BULK_ROWS_MIN, field_count(kind))
         self._has_comma = any(each.comma for each in parts)
@@ -168,6 +171,7 @@ class Decoder:
         self._shares = column_limit.Shares(kind)
         new_fields: NewFields = "ignore" if self._declared_only else "refuse"
         self._converter = Converter(kind, new_fields, self.inference)
+        """For a record whose new fields the table can take. The next one is for the others."""
         self._without_room = Converter(kind, "raw", self.inference)
         self._without_room.respelled = self._converter.respelled
 
@@ -188,6 +192,7 @@ class Decoder:
         decimals = set(_leaf_names(parsed, pa.types.is_decimal)) if parsed else set()
         exact = decimals - {"", *_leaf_names(parsed, pa.types.is_floating)} if parsed else ()
         self._exact_fields = "|".join(filter(_PLAIN_NAME.fullmatch, exact))
+        """A regular expression for the names of the fields that are only decimals."""
         # Arrow does not notice if scaling a number overflows a decimal's 128 bits.
         scales = [int(scale) for scale in re.findall(r"decimal128\(\d+, (\d+)\)", str(parsed))]
         self._overflows = _overflowing(max(scales), decimals) if scales else ()
@@ -195,8 +200,10 @@ class Decoder:
             explicit_schema=pa.schema(list(parsed)),
             unexpected_field_behavior="ignore" if self._declared_only else "error",
         )
+        """The settings of Arrow's parser; None if it cannot read this type."""
         names = "|".join(map(re.escape, _names(parsed))) if parsed and self._declared_only else ""
         self._names = names and rf'"(?:{names})"\s*:'
+        """With `declared_only`, a regular expression for the declared keys; otherwise empty."""
 
     def _screened(self, batch: _Batch) -> pa.Table:
         """Decode a batch, in bulk where possible.

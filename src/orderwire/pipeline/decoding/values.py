@@ -149,8 +149,10 @@ class Converter:
         self._new_fields = new_fields
         self._inference = inference or Inference()
         self._complete = True
+        """Whether the columns hold the current record exactly, so that it needs no `_raw`."""
         self._bad_fields = record.notation.bad_fields if record.notation else ""
         self._cells = 0
+        """The cells that the current record's arrays take, which `ARRAY_CELLS_MAX` limits."""
         self.lacked_room = False
         """Whether a limit has kept a value of the last record out of the columns."""
         self.notes: list[Note] = []

@@ -87,6 +87,7 @@ class Selection:
         self._catalog = catalog
         self._follows = follows
         self.named: set[str] = set()
+        """The Kafka topics of the names without wildcards, including absent ones."""
         self.patterns = [] if wanted.pattern is None else [wanted.pattern]
         self._absent: dict[str, str] = {}
         """The names that have no Kafka topic of their own, with the one that they would have."""
@@ -103,8 +104,16 @@ class Selection:
         """The Kafka topics that are selected now; None before the first survey."""
         self._parts: set[str] = set()
         """The shared ones among them that are selected only in part."""
-        self._has_started = self._is_marked = self._predates_parts = False
-        self._has_other_topics = self._is_outdated = False
+        self._has_started = False
+        """Whether the selection has had its first survey, in this run or in an earlier one."""
+        self._is_marked = False
+        """Whether the selection has its file in `STARTED`."""
+        self._predates_parts = False
+        """Whether that file is empty; see `_TAKES_PARTS`."""
+        self._has_other_topics = False
+        """Whether the table is typed, and had any topics before the first survey."""
+        self._is_outdated = False
+        """Whether the catalog may have changed since `_topics` was selected."""
         self._filled: set[str] = set()
         """The topics for whose first new records the catalog has been refreshed."""
 

@@ -65,6 +65,13 @@ class StatusWatch:
 
     Call `read` before a survey of the planner, and `check_rights` and `save` after it. They raise
     PipelineError.
+
+    It alternates between two states:
+
+    - *Saved*: the lake has all that was read. `read` leaves this state once `_due_at` has passed,
+      or at any time if the ingest defers commits.
+    - *Unsaved*: `_read_ms` is set, and a further `read` adds to the changes. `save` stores them and
+      leaves this state once `_due_at` has passed, or at any time after `mark_committing`.
     """
 
     def __init__(
@@ -92,6 +99,7 @@ class StatusWatch:
             _LOG.warning("%s; reading the status records again", self._files.corruption)
         self._fold = ChangeFold(stored.topics)
         self._logs = stored.logs
+        """This and the next three are as last stored; see `Reading`. Serial 0 means never."""
         self._serial = stored.serial
         self._saved_read_ms = stored.read_ms
         self._retired = stored.retired
@@ -99,10 +107,16 @@ class StatusWatch:
         self._clock = BrokerClock(self._fold, stored.clock_offset_ms, complete_ms)
         self._clients = ExitStack()
         self._existing: set[str] = set()
+        """The Kafka topics that the brokers listed at the last `read`."""
         self._read_ms: int | None = None
+        """When the last `read` began, in milliseconds since 1970; None once it has been saved."""
         self._problem = ""
-        self._due_at = self._spent_s = 0.0
+        self._due_at = 0.0
+        """The monotonic time of the next reading and saving; zero before the first save."""
+        self._spent_s = 0.0
+        """The CPU time of the last `read` and its `save`."""
         self._denied: set[str] = set()
+        """See `StatusFollower.denied`."""
         self.announced: set[str] = set()
         """The Kafka topics that the status records name."""
         planner.ledger.checks.append(self._check_writers)

@@ -73,7 +73,9 @@ class Journal:
         self.is_typed = table not in (RAW, EVENTS)
         self.records = Records(lake, table)
         self._claimed = -1
+        """The highest batch number that this writer has claimed, or must not use."""
         self._unrecorded: int | None = None
+        """The claimed batch, until its record has been created."""
         self._claimed_at: dict[str, int] = {}
         """The tables' versions when the current batch began."""
         self._load()
@@ -81,8 +83,11 @@ class Journal:
     def _load(self) -> None:
         # The fence is read first, so that a commit during the other reads invalidates them.
         self._recorded = self.records.newest()
+        """The last committed batch, which is the fence; -1 once `refresh` has found a takeover."""
         self._checked = self.versions()
+        """By table, the version up to which the log has been checked for removed rows."""
         self._rows = self.lake.rows_ever(self.table)
+        """The least that `rows_ever` can be, unless another program has removed rows."""
         self.last: Record | None = None
         self.removals: list[str] = []
         if self.is_typed:
@@ -99,6 +104,7 @@ class Journal:
         for record in reversed(basis):
             self.topics |= record.topics
         self._partial_left = 0
+        """How many more records may be partial before one must be complete."""
 
     @property
     def is_restored(self) -> bool:

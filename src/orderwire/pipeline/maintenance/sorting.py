@@ -117,6 +117,7 @@ class _Column:
         self._repeats = 0
         """How many rows before `_chunks` have the value of `_first`."""
         self._values: pa.Array = None
+        """The joined `_chunks`, after `finish`."""
         self.size = 0
 
     def add(self, values: pa.Array) -> None:

@@ -101,7 +101,9 @@ class Pace:
     def __init__(self) -> None:
         self._next_poll_at = -math.inf
         self._busy_since = time.monotonic()
+        """When the current poll began, or the last pause ended. Times are monotonic."""
         self._previous_busy_s = 0.0
+        """The length of the work before the last pause."""
 
     def start_poll(self, interval_s: float) -> None:
         """Note the beginning of a poll, and the time until the next."""
@@ -130,7 +132,9 @@ class Upkeep:
         self._settings = given or Maintenance()
         self._spark = spark
         self._schedules: dict[tuple[str, str], _Schedule] = {}
+        """By the lake's root and the table's name."""
         self._queue: dict[_Schedule, None] = {}
+        """An ordered set of the tables that are due."""
         self._vacuum_interval_min_s = VACUUM_INTERVAL_MIN_S
 
     def run(
@@ -202,7 +206,7 @@ class Upkeep:
             if is_full or time.monotonic() >= deadline:
                 break
         if planned:
-            self._carry_out(planned)
+            self._execute(planned)
 
     def _begin_visit(self, schedule: _Schedule) -> Snapshot | None:
         """Clean a table up, and return it unless it is missing or has failed."""
@@ -238,7 +242,7 @@ class Upkeep:
                 planned += self._merges(schedule, table, expiring, budget)
         return planned
 
-    def _carry_out(self, planned: Mapping[_Schedule, Sequence[_Planned]]) -> None:
+    def _execute(self, planned: Mapping[_Schedule, Sequence[_Planned]]) -> None:
         """Lock the tables, run the tasks of those that are free as one job, and commit."""
         place = next(iter(planned)).lake.root
         locks = {schedule: ExitStack() for schedule in planned}

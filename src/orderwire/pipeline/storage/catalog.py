@@ -37,6 +37,7 @@ class Catalog:
         except UnsupportedLocationError as error:
             raise LakeLocationError(str(error)) from None
         self._names = set(TABLES)
+        """The tables that are built in, declared or discovered. They need not exist."""
         self._newest: dict[str, Snapshot | None] = {}
         """What the last lookup or commit of each table has found."""
         resolved = self.root.resolve() if isinstance(self.root, Path) else self.root

@@ -69,12 +69,17 @@ class PartWriter:
         self._compact = compact
         self._schema: pa.Schema = None
         self._rows_in_file = 0
+        """The rows of the current file, including those that wait."""
         self._files: dict[str, int] = {}
+        """The written rows per file name."""
         self._name = ""
         self._output: pa.NativeFile = None
         self._writer: pq.ParquetWriter | None = None
+        """None until the current file's first row group is written, which also opens `_output`."""
         self._waiting: list[pa.Table] = []
-        self._rows = self._bytes = 0
+        """The next row group. The next two are its size."""
+        self._rows = 0
+        self._bytes = 0
 
     def write(self, rows: pa.Table) -> None:
         """Append rows."""

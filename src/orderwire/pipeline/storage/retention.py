@@ -158,6 +158,7 @@ class LogFiles:
     def __init__(self, table: Snapshot) -> None:
         self._table = table
         self._other_files: list[tuple[int, str]] = []
+        """The version and the path below the table of each file that is not a commit."""
         versions = array("q")
         times = array("d")
         for path, info in walk_files(table.root / "_delta_log"):
@@ -172,6 +173,7 @@ class LogFiles:
         order = np.argsort(versions)
         self._versions = np.asarray(versions)[order]
         self._times = np.asarray(times)[order]
+        """When each commit of the ascending `_versions` was written, in seconds since 1970."""
 
     @property
     def commits(self) -> int:

@@ -71,7 +71,9 @@ class Snapshot:
         """Open a version, by default the newest. Raises DeltaError or LakeError."""
         self.root = root
         self._in_place: DeltaTable | None = None
+        """Set if the table was opened in its own folder, instead of in a temporary copy."""
         self._transactions: dict[str, int | None] = {}
+        """The last batch by application, as far as it is known; None if there is none."""
         try:
             self._open_segment(find_segment(root, version))
         except TableNotFoundError:
@@ -91,6 +93,7 @@ class Snapshot:
         self.corrupt = segment.corrupt
         self._commit = segment.last_commit()
         self._tags = _newest_tags(segment.tags, segment.version)
+        """By version, the tags that `check_log` compares. Without any, it compares `_commit`."""
         try:
             with segment.copied() as folder:
                 self._read(DeltaTable(folder))

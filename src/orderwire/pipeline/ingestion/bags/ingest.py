@@ -223,12 +223,18 @@ class _Run:
     sources: SchemaSources
     retry: bool
     layouts: dict[Location, Layout] = field(default_factory=dict)
+    """By file, like the next two."""
     read: dict[Location, Counter[int]] = field(default_factory=lambda: defaultdict(Counter))
+    """The messages that were read, by channel."""
     skipped: dict[Location, list[str]] = field(default_factory=lambda: defaultdict(list))
+    """Why parts could not be read."""
     rows: Counter[str] = field(default_factory=Counter)
     raw: Counter[str] = field(default_factory=Counter)
+    """This and `rows` are those of `FilesIngested`."""
     refused: dict[str, str] = field(default_factory=dict)
+    """By table, why it did not take its messages."""
     undecodable: set[tuple[str, Schema | None]] = field(default_factory=set)
+    """The topics and schemas whose messages are stored undecoded."""
     contents: dict[Location, dict[tuple[int, str], Expected]] = field(default_factory=dict)
     """With a robot, `Divided.contents` of each file."""
 

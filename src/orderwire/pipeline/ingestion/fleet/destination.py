@@ -83,8 +83,11 @@ class Fleet(Destination):
         self.schemas = assembly.schema_sources(options.payload, options.source.native_settings())
         self.declared = assembly.declarations(options.payload)
         self.retry = options.retry_dead_letters
+        """Whether the requested retry of dead letters is still to be done."""
         self._home = home_of(self.lake)
+        """The lake that holds the fleet's position and its staged records."""
         self._rows_max = FIRST_ROWS
+        """The size of the next batch, according to the size of the last one's records."""
         self._upkeep = Upkeep()
 
     @property

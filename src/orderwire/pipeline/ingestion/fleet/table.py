@@ -103,7 +103,9 @@ class FleetTable:
             self.late.awaited(totals.rows[landing.dead_table])
             self._held = held_batch(self.journal)
             self._hole = find_hole(self.journal.records, self.journal.last, self.journal.removals)
+            """Set from the discovery of a replaced commit until the next commit."""
             self._abandoned = self._discard_unfinished()
+            """The files of failed attempts that can be deleted only after the next commit."""
 
     @property
     def held(self) -> int | None:

@@ -30,7 +30,7 @@ from orderwire.pipeline.ingestion.history import arguments, matching
 from orderwire.pipeline.ingestion.history.blocks import Block, Divided, TextFile, divide
 from orderwire.pipeline.ingestion.history.decoding import Decoded, decode
 from orderwire.pipeline.ingestion.history.findings import shown
-from orderwire.pipeline.ingestion.history.ledger import Ledger
+from orderwire.pipeline.ingestion.history.ledger import PastImports
 from orderwire.pipeline.ingestion.history.live_edge import Edges, find_edges
 from orderwire.pipeline.ingestion.history.matching import Matched, Period, Waiting
 from orderwire.pipeline.ingestion.history.options import ImportOptions
@@ -164,7 +164,9 @@ class _Run:
     edges: Edges
     files: dict[Location, Divided] = field(default_factory=dict)
     matched: list[Matched] = field(default_factory=list)
+    """The tasks' reports on the batches that were committed."""
     readings: int = 0
+    """All that were decoded so far, including those that the table had already."""
     renamed: list[Location] = field(default_factory=list)
     """The files that were imported with other tags before."""
 
@@ -172,7 +174,7 @@ class _Run:
         remembered = self._target().declared.notation
         self.options = msgspec.structs.replace(self.options, remembered=remembered)
         root = self.lake.path(self.table)
-        self._ledger = Ledger(root, self.options)
+        self._past_imports = PastImports(root, self.options)
         self._horizon_ms = horizon.load(root, horizon.WHOLE_TABLE).before_ms
 
     def import_files(self, files: Sequence[TextFile]) -> None:
@@ -183,7 +185,7 @@ class _Run:
             blocks = []
             for file, report in zip(group, reports, strict=True):
                 self.files[file.path] = report
-                earlier = self._ledger.other_options(report.head)
+                earlier = self._past_imports.other_options(report.head)
                 if any(each.tag != self.options.tag for each in earlier):
                     self.renamed.append(file.path)
                 blocks += [each._replace(earlier=earlier) for each in report.blocks]
@@ -216,7 +218,7 @@ class _Run:
             if not target.columns:
                 with suppress(InterferenceError):  # the table's ingest was first
                     target.create(STORED, kinds.EMPTY)
-            self._ledger.record(heads)
+            self._past_imports.record(heads)
             self._commit([*preceding, *waiting])
             self.readings += sum(each.rows for each in waiting)
             _LOG.info("%d readings are done, up to file %r", self.readings, blocks[-1].file.name)

@@ -32,7 +32,7 @@ class Import(msgspec.Struct, frozen=True):
     """For each file, a digest of the option `topic` and its first bytes, and their count."""
 
 
-class Ledger:
+class PastImports:
     """The earlier imports into a table, as seen by an import with these options."""
 
     def __init__(self, table: Location, options: ImportOptions) -> None:
@@ -40,7 +40,9 @@ class Ledger:
         self._folder = table / FOLDER
         self._options = options
         self._known: dict[str, list[ImportOptions]] = defaultdict(list)
+        """The options of the earlier imports, by the keys of `Import.heads`."""
         self._sizes: set[int] = set()
+        """The numbers of first bytes that those digests cover."""
         decode = msgspec.json.Decoder(Import).decode
         for file in files_under(self._folder):
             if file.suffix == ".json":

@@ -65,11 +65,13 @@ class Matched(NamedTuple):
     """A task's report on the new readings that it has written."""
 
     files: dict[str, int]
+    """Rows per file name."""
     expired: int = 0
     """The new rows from before the table's retention."""
     conflicts: int = 0
     """The new rows that share their topic, tag and time with another value."""
     example: str = ""
+    """The tag, topic and time of one of those rows."""
 
 
 def write_waiting(readings: pa.Table, folder: Location, origin: Location) -> Waiting:

@@ -66,8 +66,10 @@ class _Rows:
     schema: pa.Schema
     files: list[Location]
     dead_letters: dict[str, int]
+    """See `StagedRows.dead_letters`."""
     upserts: list[Upserts] = field(default_factory=list)
     keys: dict[str, KeyOrder] = field(default_factory=dict)
+    """By Kafka topic; empty without upserts."""
     arrivals: list[Parcel] = field(default_factory=list)
     notes: list[Notes] = field(default_factory=list)
 
@@ -82,14 +84,18 @@ class TypedTable(Landing, Destination):
     """The type of the records that a transform has received so far."""
     mirror: Mirror | None = None
     advised: bool = False
+    """Whether `advise_format` has given its advice, which a run does only once."""
 
     def __post_init__(self) -> None:
         self.declared = assembly.declarations(self.options.payload)
         self.retry = self.options.retry_dead_letters
+        """Whether the requested retry of dead letters is still to be done."""
         self._client = tuple(self.options.source.native_settings().items())
         self._staged_letters = 0
+        """The dead letters of the batch's topics so far, as upserts decode one at a time."""
         self._format = assembly.format_of(self.options.payload)
         self._reads_contexts = False
+        """Whether tasks get the format's contexts. It stays set once a record has needed one."""
 
     @property
     def title(self) -> str:

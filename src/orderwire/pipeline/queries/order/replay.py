@@ -47,6 +47,7 @@ class State(NamedTuple):
     former: I64
     """By stream, until it releases a row: its writer's previous stream, plus one."""
     former_number: I64
+    """By stream: the number that the former stream must have delivered first."""
     awaits: I64
     """By stream: whether some log may have further rows of the former stream."""
     since: I64
@@ -101,6 +102,15 @@ class Replay:
     The rows are those to scan and, of each lane, the held ones up to the first beyond the box. A
     reader fetches `fetch` rows of a log at a time, which ends a run and updates `State.finished`.
     `keys` replaces the timestamps and numbers that choose among the heads of the logs.
+
+    `advance` repeatedly takes the first of these steps that applies:
+
+    1. Continue the run that began at the row `_run`.
+    2. Release held rows, unless `_round` is `IDLE`.
+    3. Fetch if `_refetch` is set, which starts a round.
+    4. Stop if `_starved` is set, or the steps are used up.
+    5. Scan the oldest head. That may begin a run, and starts a round if rows are held.
+    6. Break a deadlock if rows are held. Otherwise all rows are done.
     """
 
     def __init__(
@@ -139,6 +149,7 @@ class Replay:
         self._seek(layout, start, box, log, index)
 
         self._held: dict[int, deque[int]] = {}
+        """Lane → its held rows, in order. No entry is empty."""
         self._firsts: defaultdict[int, list[tuple[int, int, int]]] = defaultdict(list)
         """Joined stream → heap of the number, negated lane and row of its lanes' first rows."""
         self._waiting = [0] * self._topics
@@ -203,14 +214,19 @@ class Replay:
         log_base = np.append(0, np.cumsum(layout.size))
         row_keys = log_base[log] + index
         self._cursor = np.searchsorted(row_keys, log_base[:-1] + start.position).tolist()
+        """By log: the next row to scan."""
 
         unfinished = start.position < layout.size
         self._unfinished = Counter(layout.kafka_topic[unfinished].tolist())
+        """By Kafka topic: its logs that have rows left to scan."""
         self._exhausted = [topic for topic in self._partition_counts if not self._unfinished[topic]]
+        """The Kafka topics without any, which the next fetch marks as finished."""
         at_limit = start.position >= box.ends
         self._starved = bool(np.any(unfinished & at_limit))
+        """Whether a log has further rows beyond the box, so that the oldest head is unknown."""
 
         self._heads: list[tuple[int, int, int]] = []
+        """Heap of the time and tiebreak of each log's next row, and the log."""
         for open_log in np.flatnonzero(~at_limit).tolist():
             row = self._cursor[open_log]
             self._heads.append((self._time[row], self._tiebreak[row], open_log))
@@ -218,6 +234,7 @@ class Replay:
 
         run_log, run_index, self._round, self._refetch = start.step.tolist()
         self._run = -1
+        """The row that began the current run, or -1."""
         if run_log >= 0:
             self._run = int(np.searchsorted(row_keys, log_base[run_log] + run_index))
 

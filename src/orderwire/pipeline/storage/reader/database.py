@@ -47,9 +47,12 @@ class _Database:
     """An in-memory database that can open only the lake's files, and cannot be reconfigured."""
 
     def __init__(self, root: Location, memory_mib: int) -> None:
-        self.is_spent = False
+        self.is_retired = False
+        """Set by too many footers, a fatal error or a changed link. The reader then replaces it."""
         self._footers: set[str] = set()
+        """The paths of the files whose footers DuckDB may hold."""
         self._chunks = 0
+        """An estimate of the column chunks in those footers."""
         self.connection = duckdb.connect(
             config={
                 "autoinstall_known_extensions": False,
@@ -88,7 +91,7 @@ class _Database:
             if file.path not in self._footers:
                 self._footers.add(file.path)
                 self._chunks += columns * (2 + file.rows // ROW_GROUP_ROWS)
-        self.is_spent |= self._chunks > FOOTER_CHUNKS_MAX
+        self.is_retired |= self._chunks > FOOTER_CHUNKS_MAX
 
 
 def _folders(root: Location) -> list[str]:
@@ -109,9 +112,12 @@ class Reader:
         self.lake = lake
         self.summaries = Summaries()
         self.constants: dict[str, object] = {}
+        """The values of recent constant expressions, by their SQL."""
         self._memory_mib = memory_mib or MEMORY_MIB
         self._database: _Database | None = None
+        """None before the first statement, and after `close`."""
         self._versions: dict[str, Version] = {}
+        """By table, the newest version that was found."""
         self._connecting = Lock()
         self._opening = Lock()
 
@@ -123,7 +129,7 @@ class Reader:
     def reading(self) -> Iterator["Reading"]:
         """Yield the cursor for one statement."""
         with self._connecting:
-            if self._database is None or self._database.is_spent:
+            if self._database is None or self._database.is_retired:
                 self._database = _Database(self.lake.root, self._memory_mib)
             database = self._database
             cursor = database.connection.cursor()
@@ -183,6 +189,7 @@ class Reading:
         self._versions: dict[str, Version] = {}
         self._registered = 0
         self._result: pa.RecordBatchReader | None = None
+        """The last result of `execute`, until the next use of the cursor closes it."""
         self._is_interrupted = False
 
     def version(self, table: str) -> Version:
@@ -352,11 +359,11 @@ class Reading:
             name = text.partition(" Error: ")[0].replace(" ", "").lower()
             error = _ERRORS.get(f"{name}exception", duckdb.Error)(text)
         if isinstance(error, duckdb.FatalException | duckdb.InternalException):
-            self._database.is_spent = True
+            self._database.is_retired = True
         root = self._reader.lake.root
         is_refused = isinstance(error, duckdb.PermissionException)
         if is_refused and isinstance(root, Path) and self._database.folders != _folders(root):
-            self._database.is_spent = True
+            self._database.is_retired = True
             return InterferenceError(f"a link in {root} has changed; run the query again")
         of_store = _TRACEBACK.search(text)
         cause = of_store[1] if of_store else text.partition("\n")[0]  # without the query

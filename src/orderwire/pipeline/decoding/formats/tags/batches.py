@@ -42,11 +42,13 @@ class Batch:
         self.recorded_us = recorded_times(records["_stamp_ns"], records["timestamp_ms"])
         self.is_replayed = has_replay_mark(records, [bridged.REPLAYED, bridged.SUPERSEDED])
         self.is_left = np.ones(len(records), bool)
+        """Which records have been neither added nor refused."""
         self._settings = settings
         self._leaves: Leaves | None = None
         self._readings: list[Reading] = []
         self._record_of_reading: list[int] = []
         self._reasons: dict[int, str] = {}
+        """By row, why a record was refused."""
 
     def by_topic(self, function: Callable[[str], bool | str]) -> np.ndarray:
         """Return a function's result for each record's topic, calling it once per topic."""

@@ -56,10 +56,12 @@ class Leaves(NamedTuple):
     """Readings as columns."""
 
     records: np.ndarray
+    """The row of each reading's record in its batch."""
     tags: pa.Array
     numbers: pa.Array
     texts: pa.Array
     times_us: np.ndarray
+    """`MISSING` where the payload states no usable time."""
 
 
 class BulkReader:
