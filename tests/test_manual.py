@@ -2,16 +2,14 @@
 
 import os
 import re
-import subprocess
-import tarfile
+import tomllib
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from bridge_harness.processes import program
 from broker_harness.monitoring import Scrape, get, until
 from loopback import free_members
-from process_harness.systemd_unit import TEMPLATE, Unit, relocated
+from process_harness.systemd_unit import Unit, relocated
 from snippets import ROOT, Snippet, run_in_shell, section, snippets
 
 from orderwire.pipeline import Lake
@@ -24,8 +22,8 @@ CONTINUATIONS = [
     ("docs/reference/guarantees.md", "Guarantees and check ids"),
 ]
 """These sections use the tutorial's server and traces."""
-SUDO = 'sudo() { case $1 in apt | systemctl) ;; *) "$@" ;; esac; }\n'
-"""Leaves this machine's packages and services alone."""
+ACTIVATE = Snippet("sh", "", ". .venv/bin/activate\nsystemctl() { :; }\n", "")
+"""Leaves this machine's services alone."""
 
 
 def with_free_ports(page: str) -> str:
@@ -33,7 +31,7 @@ def with_free_ports(page: str) -> str:
     return PORT.sub(lambda port: addresses[port[0]].rpartition(":")[2], page)
 
 
-@pytest.mark.parametrize("name", ["README.md", TUTORIAL])
+@pytest.mark.parametrize("name", ["README.md"])
 def test_the_first_commands_install_uv(name: str) -> None:
     install = snippets((ROOT / name).read_text(encoding="utf-8"))[0]
     assert all(line.startswith("pip install uv && ") for line in install.code.splitlines())
@@ -41,52 +39,51 @@ def test_the_first_commands_install_uv(name: str) -> None:
 
 def test_the_tutorial_shows_the_example_that_it_runs() -> None:
     example, _ = snippets(section(TUTORIAL, "Send a message"))
-    assert example.file == "examples/hello.py"
-    assert (ROOT / example.file).read_text().partition("\n\n")[2] == example.code
+    assert (ROOT / "examples" / example.file).read_text().partition("\n\n")[2] == example.code
 
 
 @pytest.mark.network
 def test_the_tutorial_sends_its_first_messages(tmp_path: Path) -> None:
     example, run = snippets(section(TUTORIAL, "Send a message"))
     assert run.output
-    run_in_shell([example, run], tmp_path)
+    run_in_shell([ACTIVATE, example, run], tmp_path)
 
 
 @pytest.mark.network
 def test_snippets_print_what_the_pages_show(tmp_path: Path) -> None:
     page = (ROOT / TUTORIAL).read_text(encoding="utf-8")
     page = page.replace(section(TUTORIAL, "Run it permanently"), "")
-    _install, *blocks, stop = snippets(with_free_ports(page))
+    *blocks, stop = snippets(with_free_ports(page))
     for continuation in CONTINUATIONS:
         found = snippets(section(*continuation))
         assert any(block.output for block in found)
         blocks += [block for block in found if block.file or block.language == "sh"]
-    run_in_shell([*blocks, stop], tmp_path)
+    run_in_shell([ACTIVATE, *blocks, stop], tmp_path)
 
 
-@pytest.mark.needs("prometheus", "root")
+@pytest.mark.needs("root")
 @pytest.mark.network
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
 @pytest.mark.parametrize("with_ingest", [False, True])
 def test_the_tutorials_service(with_ingest: bool, tmp_path: Path) -> None:
-    host, work = tmp_path / "host", tmp_path / "runs/tutorial"
-    work.mkdir(parents=True)
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    host = tmp_path / "host"
     page = relocated(with_free_ports(section(TUTORIAL, "Run it permanently")), host)
-    page = page.replace("/etc/prometheus", str(host)).replace("-o orderwire", "-o root")
-    if not with_ingest:
-        page = page.replace('ingest = ["ingest.toml"]', "")
-    address, http = re.findall(r'^(?:listen|http) = "(.*)"', page, re.M)
-    install, *setup, client, connect, prometheus, rules, back_up = snippets(page)
-    assert f"../../{TEMPLATE.relative_to(ROOT)}" in install.code
+    [address] = re.findall(r"ORDERWIRE_ADDRESS=(\S+)", page)
+    page = page.replace("--host 127.0.0.1 --systemd", f"--host {address}")
+    init, ingest, client, connect = snippets(page)
 
     def run(*blocks: Snippet) -> None:
-        enter = f". .venv/bin/activate; export ORDERWIRE_ADDRESS={address}; set -e\n{SUDO}"
-        run_in_shell([Snippet("sh", "", enter, ""), *blocks], work)
-        (work / ".venv").unlink()
+        run_in_shell([ACTIVATE, Snippet("sh", "", "set -e\n", ""), *blocks], tmp_path)
+        (tmp_path / ".venv").unlink()
 
-    run(*setup, prometheus, rules)
-    subprocess.run([program("promtool"), "check", "config", host / prometheus.file], check=True)
+    run(init._replace(output="..."), ingest)
+    settings = (host / "up.toml").read_text()
+    # With --systemd, the data is in the only folder to which the unit can write.
+    settings = settings.replace('data = "data"', f'data = "{host}/orderwire/up/data"')
+    if not with_ingest:
+        settings = settings.replace('ingest = ["ingest.toml"]', "")
+    (host / "up.toml").write_text(settings)
+    http = tomllib.loads(settings)["http"]
     with ExitStack() as stack:
         up = Unit(stack, host, "up")
         run(client, connect)
@@ -96,9 +93,6 @@ def test_the_tutorials_service(with_ingest: bool, tmp_path: Path) -> None:
             until(lambda: Scrape(http)("ingest_rows_total") == 1)
             assert Lake(up.state / "lake").read_arrow("plant")["celsius"].to_pylist() == [72]
         assert up.stop() == 0
-    run(back_up)
-    with tarfile.open(work / "backup.tar.gz") as archive:
-        assert {str(up.state / "data"), str(host / "users.txt")} <= set(archive.getnames())
 
 
 @pytest.mark.parametrize("code", ["echo wrong\n", "echo right; false\n"])

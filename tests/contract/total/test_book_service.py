@@ -31,15 +31,16 @@ def address(tmp_path):
 
 
 def test_the_guide_shows_the_store_which_takes_at_most_15_lines():
-    store = snippets(section(GUIDE, "A replicated service"))[0]
-    assert (ROOT / "examples/kv_store/store.py").read_text().partition("\n\n")[2] == store.code
+    store, program, _ = snippets(section(GUIDE, "A replicated service"))
+    for shown in store, program:
+        example = ROOT / "examples/kv_store" / shown.file
+        assert example.read_text().partition("\n\n")[2] == shown.code
     assert sum(map(bool, store.code.splitlines())) <= 15
 
 
 def test_the_stores_commands_print_what_the_guide_shows(address, tmp_path):
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
     enter = Snippet("sh", "", f". .venv/bin/activate; export ORDERWIRE_ADDRESS={address}\n", "")
-    run_in_shell([enter, snippets(section(GUIDE, "Run the examples"))[0]], tmp_path)
+    run_in_shell([enter, *snippets(section(GUIDE, "A replicated service"))], tmp_path)
 
 
 def test_the_books_agree_after_a_kill_and_a_start_from_a_snapshot(address, tmp_path):

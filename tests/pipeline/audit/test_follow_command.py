@@ -32,7 +32,8 @@ def produce(servers, topic, *values):
 def test_the_guide_prints_what_it_shows_and_agrees_with_the_batch_audit(servers, tmp_path):
     page = section("docs/guides/audit.md", "Audit a running system")
     blocks = snippets(page.replace("127.0.0.1:9092", servers))
-    run_in_shell([Snippet("sh", "", ". .venv/bin/activate\n", ""), *blocks], tmp_path)
+    chat = snippets(section("docs/tutorial.md", "Put messages in order"))[0]
+    run_in_shell([Snippet("sh", "", ". .venv/bin/activate\n", ""), chat, *blocks], tmp_path)
     source = f"orderwire.trace@{servers}"
     batch = CliRunner().invoke(main, ["audit", source, "--expect", "bounded-jang", "--json"])
     followed = follow_audit(source, STOPPED, checkpoint=tmp_path / "audit", expect="bounded-jang")
