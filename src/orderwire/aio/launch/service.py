@@ -33,6 +33,9 @@ START_S = 600.0
 STOP_SECONDS_MAX = 15.0
 INGEST_STOP_SECONDS_MAX = 30.0
 """An ingest finishes its batch, and then commits the records that wait."""
+_STOP_SECONDS_MAX = {"ingest": INGEST_STOP_SECONDS_MAX, "bridge": 35.0}
+"""By command. The timeouts of a bridge's orderly stop add up to about 30 s."""
+_EXIT_USAGE = 2
 BACKOFF_MIN_S = 0.25
 BACKOFF_MAX_S = 30.0
 """The longest pause before a restart. A service that ran for this long resets the backoff."""
@@ -40,8 +43,8 @@ LOG_BYTES_MAX = 16 << 20
 LOG_CHECK_S = 1.0
 INGEST_OOM_SCORE = 800
 """Out of memory, Linux kills an ingest or its JVM first. Their records stay in the log."""
-_OOM_SCORES = {"ingest": INGEST_OOM_SCORE, "lake": 1_000}
-"""The SQL service goes even before an ingest."""
+_OOM_SCORES = {"bridge": 500, "ingest": INGEST_OOM_SCORE, "lake": 1_000}
+"""The SQL service goes even before an ingest. A bridge has the score of its systemd unit."""
 
 
 def rotate(log: Path) -> None:
@@ -124,6 +127,18 @@ class Service:
         await self._launch()
         self.supervise()
 
+    async def start_or_retry(self) -> None:
+        """Like `start`, but raise only for a usage error, and retry any other failed launch."""
+        try:
+            await self._launch()
+        except OSError as error:
+            process = self._process
+            await self._reap()
+            if process is None or process.returncode == _EXIT_USAGE:
+                raise
+            _LOG.warning("%s; starting it again", error)
+        self.supervise()
+
     def supervise(self) -> None:
         """Keep the server running in the background, starting it if necessary."""
         self._supervising = asyncio.create_task(self._keep_running())
@@ -198,8 +213,7 @@ class Service:
         if not self.listening and not (process.stdout and process.stdout.at_eof()):
             with suppress(ProcessLookupError):
                 process.terminate()  # it does not watch its input yet
-        is_ingest = self._arguments[0] == "ingest"
-        await reap_async(process, INGEST_STOP_SECONDS_MAX if is_ingest else STOP_SECONDS_MAX)
+        await reap_async(process, _STOP_SECONDS_MAX.get(self._arguments[0], STOP_SECONDS_MAX))
         self._process = None
         if self._relaying is not None:
             self._relaying.cancel()

@@ -206,6 +206,15 @@ class Supervisor:
         """
         await self._start_all([self._service(name, command, *options, has_http=has_http)])
 
+    async def keep_trying(self, name: str, command: str, *options: str, has_http: bool) -> None:
+        """Internal: like `require`, for a service whose start depends on another system.
+
+        Only a usage error raises OSError. After any other failure, readiness names the service.
+        """
+        service = self._service(name, command, *options, has_http=has_http)
+        self._stack.push_async_callback(service.stop)
+        await service.start_or_retry()
+
     @property
     def _is_private(self) -> bool:
         """Whether participants may share the ZooKeeper that holds the brokers' metadata."""

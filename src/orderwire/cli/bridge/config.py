@@ -9,6 +9,16 @@ from orderwire.cli.options.config_file import ConfiguredCommand, parse_toml
 
 _SYSTEM = "system"
 """The key that names the subcommand."""
+ANNOUNCES = "orderwire.bridge.announces"
+IS_TIED = "orderwire.bridge.is_tied"
+"""Keys in `Context.meta` of --json and --end-with-input, which `up` gives every service."""
+
+
+def _service_flag(flag: str, key: str) -> click.Option:
+    def remember(context: click.Context, _option: click.Parameter, value: bool) -> None:
+        context.meta[key] = value
+
+    return click.Option([flag], is_flag=True, hidden=True, expose_value=False, callback=remember)
 
 
 class BridgeCommand(ConfiguredCommand):
@@ -21,6 +31,8 @@ class BridgeCommand(ConfiguredCommand):
         sections = {"Black box and uplink": flags}
         settings["sections"] = sections | (settings.get("sections") or {})
         super().__init__(*arguments, **settings)
+        self.params.append(_service_flag("--json", ANNOUNCES))
+        self.params.append(_service_flag("--end-with-input", IS_TIED))
 
     def _read(self, path: Path) -> dict[str, Any]:
         table = super()._read(path)
@@ -43,10 +55,11 @@ class BridgeGroup(click.Group):
             case ["--config", path, system, *rest] if system in self.commands:
                 args = [system, "--config", path, *rest]
             case ["--config", path, *_] if not ctx.resilient_parsing:
-                args = [self._system(Path(path)), *args]
+                args = [self.system_of(Path(path)), *args]
         return super().parse_args(ctx, args)
 
-    def _system(self, path: Path) -> str:
+    def system_of(self, path: Path) -> str:
+        """Return the subcommand that a file names. Raises click.UsageError."""
         system = parse_toml(path).get(_SYSTEM)
         if not isinstance(system, str) or system not in self.commands:
             found = "is missing" if system is None else f"is {system!r}"

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import logging
+import os
 from collections.abc import Callable
 
 import click
@@ -18,6 +19,7 @@ from orderwire.bridges.black_box import Triggers
 from orderwire.bridges.bridge import Bridge, BridgeSettings
 from orderwire.bridges.inbound import shared_pattern
 from orderwire.bridges.report import Report
+from orderwire.cli.bridge.config import ANNOUNCES, IS_TIED
 from orderwire.cli.bridge.flow import DURABILITIES
 from orderwire.cli.bridge.flow import PREFIX_BYTES_MAX as PREFIX_BYTES_MAX
 from orderwire.cli.bridge.flow import Flow as Flow
@@ -27,11 +29,16 @@ from orderwire.cli.bridge.spooling import source_options, with_default_spool
 from orderwire.cli.bridge.supervision import run_supervised
 from orderwire.cli.options.joining import Joining, tell_drop
 from orderwire.cli.options.protection import credentials
-from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, log_to_stderr, progress
+from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit_json, log_to_stderr, progress
+from orderwire.cli.shell.running import end_with_input
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.names import overlap
 from orderwire.participant import Fifo, SelectiveTotal
 from orderwire.recorder.status.run import BridgeRole
+
+ANNOUNCE_S_MAX = 10.0
+"""How long `up` waits for a bridge that is not ready, before it starts its other services."""
+_READY_POLL_S = 0.05
 
 
 def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> None:
@@ -58,7 +65,11 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
     if flow.keeping.needs_spool and joining.spool is None:
         raise click.UsageError("--keep and --upload-kbit need a spool: give --spool DIR")
 
+    flags = click.get_current_context().meta
+
     async def work(stop: asyncio.Event) -> int:
+        if flags.get(IS_TIED):
+            end_with_input(asyncio.get_running_loop(), stop)
         with optional_imports():
             adapter = create()
             named = msgspec.structs.replace(joining, me=name)
@@ -73,15 +84,29 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
                 monitor.attach(Source(bridge.metrics, unready=bridge.unready))
                 if monitor.is_listening:
                     progress(f"serving metrics on http://{monitor.address}/metrics")
+        announcing = None
+        if flags.get(ANNOUNCES):
+            announcing = asyncio.create_task(_announce(bridge, monitor and monitor.address))
         try:
             await bridge.run()
         finally:
+            if announcing is not None:
+                announcing.cancel()
             if monitor is not None:
                 await asyncio.to_thread(monitor.close)
         progress(f"stopped: {bridge.report.summary()}")
         return EXIT_FAILED if bridge.report.has_loss else EXIT_GOOD
 
     run_supervised(work)
+
+
+async def _announce(bridge: Bridge, http: str | None) -> None:
+    """Print the line that `up` waits for, so that a message sent after its "ready" is recorded."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + ANNOUNCE_S_MAX
+    while (problems := bridge.unready()) and loop.time() < deadline:
+        await asyncio.sleep(_READY_POLL_S)
+    emit_json({"pid": os.getpid(), "http": http, "warnings": problems})
 
 
 def _report_interpreted() -> None:

@@ -88,7 +88,7 @@ BRIEFS: Mapping[str, Brief] = {
     ),
     "replay": Brief("--speed --source --topic --wait-readers --address --json"),
     "sub": Brief("--exclude --start --position --count --raw --order --address --json"),
-    "up": Brief("--data --listen --replicas --hosts --ingest --sql --config"),
+    "up": Brief("--data --listen --replicas --hosts --bridge --ingest --sql --config"),
     "web": Brief("--address --listen --lake --audit --client-config --config"),
 }
 """By the words after `orderwire`. Any other command has the same text in both forms."""

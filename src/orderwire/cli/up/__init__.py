@@ -33,6 +33,7 @@ from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.cli.up.bridges import checked_bridges
 from orderwire.cli.up.ingests import checked_ingests
 from orderwire.cli.up.sql import checked_sql
 from orderwire.web.gauges.selection import SERIES_MAX
@@ -123,6 +124,14 @@ GAUGE_FILE = "gauges.json"
     help="Pass this option to `orderwire web`. Repeatable.",
 )
 @click.option(
+    "--bridge",
+    "bridge_files",
+    multiple=True,
+    type=FILE,
+    help="Also run `orderwire bridge` on these brokers, with this file as its --config. "
+    "Repeatable.",
+)
+@click.option(
     "--ingest",
     "ingest_files",
     multiple=True,
@@ -177,6 +186,7 @@ def command(
     sql_options: tuple[str, ...] = (),
     gauge_lists: tuple[str, ...] = (),
     sql_dialect: str | None = None,
+    bridge_files: tuple[Path, ...] = (),
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
 
@@ -189,7 +199,9 @@ def command(
     source = click.get_current_context().get_parameter_source("listen")
     chosen = None if source is ParameterSource.DEFAULT else listen
     broker_options = (*login_options(users, super_users, authorize=authorize), *broker_options)
-    ingests = checked_ingests(ingest_files, secured=users is not None or tls_cert is not None)
+    needs_client_config = users is not None or tls_cert is not None
+    bridges = checked_bridges(bridge_files, secured=needs_client_config)
+    ingests = checked_ingests(ingest_files, secured=needs_client_config)
     lake_disks = LakeDisks(ingest.lake for ingest in ingests)
     sql_service = None
     if sql is not None:
@@ -252,13 +264,15 @@ def command(
             ports = await supervisor.start()
             address = ",".join(listed) or join_address(settings.local_host, ports.brokers[0])
             found = Deployment.at(settings.local_host, ports)
+            brokers = address if listed else found.brokers
+            for bridge in bridges:  # they start first and stop last, to miss the least
+                await bridge.start(supervisor, brokers)
             url = None
             if not no_web or settings.monitored:
                 page = None if no_web else web
                 lakes = [f"--lake={ingest.lake}" for ingest in ingests]
                 options = (*_console_users(users, broker_options), *lakes, *web_options)
                 url = await start_console(supervisor, settings, found, page, users, options)
-            brokers = address if listed else found.brokers
             sql_address = None
             for ingest in ingests:
                 await ingest.start(supervisor, brokers)

@@ -1,6 +1,7 @@
 """The ingests of `orderwire up --ingest FILE`."""
 
 from collections.abc import Sequence
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
@@ -8,8 +9,9 @@ from typing import NamedTuple
 import click
 
 from orderwire.aio.launch.supervisor import Supervisor
+from orderwire.cli.up.service_files import checked_files, require_client_config, service_name
 from orderwire.kernel.extras import advice
-from orderwire.kernel.java import JavaMissingError, find_java
+from orderwire.kernel.java import find_java
 
 
 class SupervisedIngest(NamedTuple):
@@ -23,7 +25,7 @@ class SupervisedIngest(NamedTuple):
     @property
     def name(self) -> str:
         """The name of its service and log file."""
-        return "ingest" if self.file.stem == "ingest" else f"ingest-{self.file.stem}"
+        return service_name("ingest", self.file)
 
     async def start(self, supervisor: Supervisor, brokers: str) -> None:
         """Start it, and restart it whenever it exits. Raises OSError."""
@@ -33,18 +35,7 @@ class SupervisedIngest(NamedTuple):
 
 def checked_ingests(files: Sequence[Path], *, secured: bool) -> list[SupervisedIngest]:
     """Find the mistakes in these files before any service starts. Raises click.UsageError."""
-    ingests: dict[str, SupervisedIngest] = {}
-    for file in files:
-        try:
-            ingest = _checked(file.absolute(), secured)
-        except click.UsageError as error:
-            raise click.UsageError(f"--ingest {file}: {error.format_message()}") from None
-        except JavaMissingError as error:
-            raise click.UsageError(f"--ingest {file}: {error}") from None
-        if ingest.name in ingests:
-            raise click.UsageError(f"two files of --ingest are named {file.stem!r}; rename one")
-        ingests[ingest.name] = ingest
-    return list(ingests.values())
+    return checked_files("ingest", files, partial(_checked, secured=secured))
 
 
 def _checked(file: Path, secured: bool) -> SupervisedIngest:
@@ -56,11 +47,8 @@ def _checked(file: Path, secured: bool) -> SupervisedIngest:
     with command.make_context("orderwire ingest", _options(file, "localhost:9092")) as context:
         check_options(context)
         keys = frozenset(context.default_map or ())
-    if secured and "client_config" not in keys:
-        raise click.UsageError(
-            "the brokers need TLS or a login; add the key client-config, with a file of the "
-            "client's properties"
-        )
+    if secured:
+        require_client_config(keys)
     find_java("Spark")
     return SupervisedIngest(file, keys, context.params["lake_path"])
 
