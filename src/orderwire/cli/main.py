@@ -31,6 +31,7 @@ COMMANDS: Mapping[str, str] = {
     "fleet": "Enrol, revoke and retire robots.",
     "group": "Found a total-order group again after it has lost its majority.",
     "ingest": "Ingest topics into Delta tables exactly once with Spark.",
+    "init": "Write the settings of a plant, a fleet's server or a robot.",
     "lab": "Reproduce the papers' experiments with Spark.",
     "lake": "Query or maintain a lake, list its gaps, or erase a device.",
     "log": "Check and repair the logs of a stopped broker.",
@@ -49,7 +50,7 @@ COMMANDS: Mapping[str, str] = {
     "zookeeper": "Run a ZooKeeper server from the jars that PySpark installs.",
 }
 GROUPS: Mapping[str, tuple[str, ...]] = {
-    "Get started": ("demo", "up", "doctor"),
+    "Get started": ("demo", "init", "up", "doctor"),
     "Connect devices and programs": ("bridge", "pub", "sub", "participant"),
     "Log and replay": ("topic", "position", "record", "replay"),
     "Load and query Spark tables": ("ingest", "lake", "audit", "metrics", "count"),
@@ -58,7 +59,7 @@ GROUPS: Mapping[str, tuple[str, ...]] = {
     "Test and research": ("chaos", "sim", "vectors", "lab"),
 }
 """The sections of --help-all and of the reference. They follow a message from device to table."""
-_COMMON = "demo up doctor bridge pub sub topic record replay ingest lake audit web fleet certs"
+_COMMON = "demo init up doctor bridge pub sub topic record replay ingest lake audit web fleet certs"
 """The commands that --help describes. It only names the others."""
 EXTRA_OF: Mapping[str, str] = {
     **dict.fromkeys(("broker", "fleet", "log", "position", "topic", "up"), "broker"),
@@ -193,6 +194,6 @@ def main() -> None:
     It delivers messages in causal or total order, logs them to replicated brokers, and then answers
     "what led to this?" and "is anything missing?".
 
-    Start the services with `up`, connect devices with `bridge`, load their messages into tables
-    with `ingest`, and query those with `lake`.
+    Set up a recording with `init`, and run it with `up`. A `bridge` connects the devices, `ingest`
+    loads their messages into tables, and `lake` queries those.
     """

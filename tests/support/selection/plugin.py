@@ -38,7 +38,7 @@ NEEDS = {
     "prometheus": "Prometheus",
     "seaweedfs": "SeaweedFS",
     "strace": "strace",
-    "systemd": "systemd's tools",
+    "systemd": "systemd and its tools, including systemd-nspawn",
 }
 """The arguments of the marker `needs`. `.ci/run` installs all of them."""
 TIME_IS_UP = "the run's time is up"

@@ -1,15 +1,12 @@
 """`orderwire bridge mqtt`."""
 
 import gc
-import os
 import socket
-import ssl
 from pathlib import Path
-from urllib.parse import unquote, urlsplit
 
 import click
 
-from orderwire.aio.net.addresses import is_loopback, join_address
+from orderwire.aio.net.addresses import join_address
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.mqtt.adapter import MqttAdapter
 from orderwire.bridges.mqtt.connection import Protocol, Server
@@ -18,70 +15,18 @@ from orderwire.bridges.mqtt.retained import QUEUE_DEFAULT, random_client_id
 from orderwire.bridges.mqtt.sessions import Sessions
 from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.running import Flow, carries_topics, run_bridge
+from orderwire.cli.options import mqtt_login
 from orderwire.cli.options.joining import Joining, joins_group
-from orderwire.cli.shell.output import progress
+from orderwire.cli.options.mqtt_login import PASSWORD_VARIABLE as PASSWORD_VARIABLE
 
-PASSWORD_VARIABLE = "ORDERWIRE_MQTT_PASSWORD"
 SESSION_S = 7 * 24 * 3_600
 _YOUNG_OBJECTS = 30_000
 """More than a batch of messages allocates, so that the garbage collector does not scan each one."""
-_PORTS = {"mqtt": 1883, "mqtts": 8883}
 _PROTOCOLS = {
     "auto": [*Protocol],
     "5": [Protocol.V5],
     "3.1.1": [Protocol.V311_BRIDGE, Protocol.V311],
 }
-_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-
-
-def _parse_url(text: str) -> tuple[bool, str, int, str | None]:
-    """Parse --url into whether it uses TLS, the host, the port and the user.
-
-    Error messages do not repeat the URL.
-    """
-    expected = "expected mqtt://[USER@]HOST[:PORT], or mqtts://… for TLS"
-    try:
-        url = urlsplit(text)
-        port = _PORTS[url.scheme] if url.port is None else url.port
-        (url.hostname or "").encode("idna")
-    except (ValueError, KeyError):
-        raise click.BadParameter(expected, param_hint="--url") from None
-    if url.password is not None:
-        raise click.BadParameter(
-            f"other users could read a password here; give --password-file or ${PASSWORD_VARIABLE}",
-            param_hint="--url",
-        )
-    if url.scheme not in _PORTS or not url.hostname or not port or url.path.strip("/") or url.query:
-        raise click.BadParameter(expected, param_hint="--url")
-    return url.scheme == "mqtts", url.hostname, port, url.username and unquote(url.username)
-
-
-def _read_password(path: Path | None) -> str | None:
-    if path is None:
-        return os.environ.get(PASSWORD_VARIABLE) or None
-    try:
-        with path.open(encoding="utf-8-sig") as file:
-            password = file.readline(65_535).rstrip("\r\n")
-    except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
-        raise click.UsageError(f"cannot read --password-file {path}: {why}") from None
-    if not password:
-        raise click.UsageError(f"--password-file {path} has no password in its first line")
-    return password
-
-
-def _tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
-    if key is not None and cert is None:
-        raise click.UsageError("--mqtt-key requires --mqtt-cert")
-    try:
-        context = ssl.create_default_context(cafile=ca)
-        if cert is not None:
-            context.load_cert_chain(cert, key, password="")
-    except OSError as error:
-        raise click.UsageError(
-            f"--mqtt-ca, --mqtt-cert and --mqtt-key must be unencrypted PEM files: {error}"
-        ) from None
-    return context
 
 
 @click.command(
@@ -91,9 +36,7 @@ def _tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SS
     epilog="Example:  orderwire bridge mqtt --url mqtt://localhost --in 'plant/**'",
     sections={"MQTT security": "--username --password-file --mqtt-ca --mqtt-cert --mqtt-key"},
 )
-@click.option(
-    "--url", required=True, metavar="mqtt://[USER@]HOST[:PORT]", help="Server; mqtts:// for TLS."
-)
+@mqtt_login.URL
 @carries_topics
 @click.option(
     "--protocol",
@@ -103,14 +46,10 @@ def _tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SS
     help="MQTT version. auto is 5, or 3.1.1 if the server refuses that.",
 )
 @click.option("--username", metavar="USER", help="MQTT user, if --url has none.")
-@click.option(
-    "--password-file",
-    type=_FILE,
-    help=f"File whose first line is the MQTT password. Default: ${PASSWORD_VARIABLE}.",
-)
-@click.option("--mqtt-ca", type=_FILE, help="CA of the server. Default: the system's CAs.")
-@click.option("--mqtt-cert", type=_FILE, help="Client certificate for the server.")
-@click.option("--mqtt-key", type=_FILE, help="Private key of --mqtt-cert.")
+@mqtt_login.PASSWORD_FILE
+@mqtt_login.CA
+@mqtt_login.CERT
+@mqtt_login.KEY
 @click.option(
     "--mqtt-client-id",
     metavar="ID",
@@ -177,13 +116,7 @@ def command(
     persistent, a QoS 1 message is acknowledged only after the spool or the log has it. Runs until
     Ctrl-C, and exits with status 1 if any message was lost.
     """
-    secure, host, port, url_user = _parse_url(url)
-    username = username or url_user
-    password = _read_password(password_file)
-    if password_file is not None and username is None:
-        raise click.UsageError("--password-file requires a user: give --username or USER@ in --url")
-    if not secure and (mqtt_ca or mqtt_cert or mqtt_key):
-        raise click.UsageError("--mqtt-ca, --mqtt-cert and --mqtt-key require an mqtts:// URL")
+    login = mqtt_login.read_login(url, username, password_file, mqtt_ca, mqtt_cert, mqtt_key)
     if origin is not None and len(origin.split()) != 1:
         raise click.UsageError(f"--origin {origin!r} must be one word")
     if retain and not flow.patterns_out:
@@ -192,9 +125,6 @@ def command(
         raise click.UsageError("--max-age-ms has no effect without --out")
     if mqtt_trust_session and flow.durability != "persistent":
         raise click.UsageError("--mqtt-trust-session has no effect without --durability persistent")
-    if username and password and not secure and not is_loopback(host):
-        progress("warning: the MQTT password is sent unencrypted; use mqtts://")
-    tls = _tls_context(mqtt_ca, mqtt_cert, mqtt_key) if secure else None
 
     def create() -> MqttAdapter:
         topics_in, topics_out = flow.selections(pattern_of)
@@ -203,18 +133,12 @@ def command(
         client_id = random_client_id()
         if mqtt_client_id or flow.durability == "persistent":
             owner = joining.me or socket.gethostname()
-            sessions = Sessions(join_address(host, port), owner, topics_in.patterns, mqtt_client_id)
+            address = join_address(login.host, login.port)
+            sessions = Sessions(address, owner, topics_in.patterns, mqtt_client_id)
             client_id = sessions.current.client_id
             click.get_current_context().call_on_close(sessions.close)
-        server = Server(
-            host=host,
-            port=port,
-            tls=tls,
-            username=username,
-            password=password,
-            client_id=client_id,
-            session_s=SESSION_S if sessions else 0,
-        )
+        session_s = SESSION_S if sessions else 0
+        server = Server(**login._asdict(), client_id=client_id, session_s=session_s)
         return MqttAdapter(
             topics_in,
             topics_out,

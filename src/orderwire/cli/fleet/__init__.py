@@ -12,6 +12,7 @@ from orderwire.cli.fleet.fetch import fetch
 from orderwire.cli.fleet.restored import restored
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.server_folder import server_option
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json
 from orderwire.cli.topic import REQUEST_SECONDS, Servers
@@ -35,6 +36,7 @@ def command() -> None:
 @command.command(epilog="Example:  orderwire fleet retire fleet/r7", cls=SectionedCommand)
 @click.argument("name")
 @click.option("--ingest", "is_ingest", is_flag=True, help="NAME is an ingest, not a source.")
+@server_option
 @address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
 @CLIENT_CONFIG
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")

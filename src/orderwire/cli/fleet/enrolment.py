@@ -3,6 +3,8 @@
 import os
 import secrets
 import shlex
+import socket
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -10,6 +12,7 @@ from pathlib import Path
 import click
 from confluent_kafka import KafkaException
 
+from orderwire.aio.net.addresses import split_address
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.persistence import (
@@ -17,12 +20,20 @@ from orderwire.cli.options.persistence import (
     persistent_from_options,
     spreads_topics,
 )
+from orderwire.cli.options.server_folder import (
+    UP_FILE,
+    ServerFolder,
+    given_server,
+    is_given,
+    server_option,
+)
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
 from orderwire.cli.topic import Servers
 from orderwire.fleet.access import Access, FleetError, own_topics
+from orderwire.fleet.enrolment_file import Enrolment
 from orderwire.kernel.names import is_name
-from orderwire.persistence.enrolled import SAMPLES_PREFIX
+from orderwire.persistence.enrolled import SAMPLES_PREFIX, samples_topic
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
 from orderwire.persistence.rights import DENIED, INTERNAL_PREFIX
 
@@ -30,6 +41,9 @@ _PREFIX_CHARACTERS_MAX = 64
 """A shared name holds the prefix twice, and needs space for a pattern."""
 _COPIED = ("security.protocol", "ssl.ca.location", "ssl.endpoint.identification.algorithm")
 """The administrator's properties that a robot gets. None is a secret."""
+SERVER_START_S = 15.0
+"""How long an enrolment waits for a server that may just have been started."""
+_CONNECT_POLL_S = 0.2
 
 
 def _prefix(_context: click.Context, _argument: click.Parameter, text: str) -> str:
@@ -43,8 +57,7 @@ def _prefix(_context: click.Context, _argument: click.Parameter, text: str) -> s
 
 
 @click.command(
-    epilog="Example:  orderwire fleet enrol fleet/r7 r7.properties "
-    "--client-config admin.properties",
+    epilog="Example:  orderwire fleet enrol fleet/r7 r7.enrolment --server /etc/orderwire",
     cls=SectionedCommand,
     sections={OWN: "--partitions --log-mode --record-mib"},
 )
@@ -58,6 +71,7 @@ def _prefix(_context: click.Context, _argument: click.Parameter, text: str) -> s
     help="Delete its oldest samples beyond this size per partition, even if they are not ingested "
     "yet; ingest with --skip-gaps. Default: the brokers' retention.bytes.",
 )
+@server_option
 @address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
 @CLIENT_CONFIG
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
@@ -74,8 +88,9 @@ def enrol(
 ) -> None:
     """Give a robot a login that can record only the topics below PREFIX.
 
-    Creates its user, ACLs and Kafka topics, with a bridge's defaults, and writes its
-    --client-config to FILE. The brokers must enforce ACLs. It names the rights that readers need.
+    Creates its user, ACLs and Kafka topics, with a bridge's defaults. The brokers must be running
+    and enforce ACLs. With --server, FILE is an enrolment for `orderwire init robot`. Otherwise it
+    is the bridge's --client-config, and the command names the rights that readers need.
     """
     if os.path.lexists(file):
         raise click.UsageError(f"{file} already exists; remove it, or choose another file")
@@ -83,13 +98,19 @@ def enrol(
         "persistent", partitions, log_mode, record_mib, BRIDGE_RECORD_MIB
     )
     login = _login(prefix, client_config)
+    if (server := given_server()) is None:
+        content = "".join(f"{key}={value}\n" for key, value in login.items())
+    else:
+        content = _enrolment(server, bootstrap, login).text()
+        if not is_given("bootstrap"):
+            _await_server(server)
     with _access("enrol", prefix, Servers(bootstrap, client_config)) as access:
         access.check_new()
         access.create_topics(durability)
         samples_bytes = None if retention_mib is None else retention_mib << 20
         access.limit_topics(samples_bytes, durability.record_bytes_max)
         was_revoked = access.is_denied()
-        _write_private(file, login)
+        _write_private(file, content)
         is_sha_512 = login["sasl.mechanism"] == "SCRAM-SHA-512"
         stored = "SCRAM-SHA-512" if is_sha_512 else "SCRAM-SHA-256"  # also serves PLAIN
         access.create_login(stored, login["sasl.password"])
@@ -101,27 +122,35 @@ def enrol(
             "its topics were open to all users, and now have ACLs. It can still use every resource "
             "that has none, even after a revocation, so give the cluster one"
         )
-    progress(
-        f"ingests and consoles need Read on {', '.join(read)}, and DescribeConfigs on the first"
-    )
-    if was_revoked:
+    if server is None:  # its own ingest and console are administrators
+        progress(
+            f"ingests and consoles need Read on {', '.join(read)}, and DescribeConfigs on the first"
+        )
+    if was_revoked and server is None:
         progress(
             "on Apache Kafka, a connection of the revoked login that is still open has these "
             "rights too, until connections.max.reauth.ms or a restart of the brokers ends it"
         )
     if as_json:
-        names = {"enrolled": prefix, "kafka_topic": kafka_topic, "client_config": str(file)}
+        kind = "client_config" if server is None else "enrolment"
+        names = {"enrolled": prefix, "kafka_topic": kafka_topic, kind: str(file)}
         emit_json({**names, "readers_need": read})
+    elif server is not None:
+        progress(
+            f"enrolled {prefix}; {file} has its password. Move it to the robot, and run there:"
+        )
+        emit(shlex.join(["orderwire", "init", "robot", "robot", "--enrolment", file.name]))
     else:
         options = "--prefix", prefix, "--kafka-topic", kafka_topic, "--client-config", file.name
         emit(f"enrolled; run its bridge with {shlex.join(options)}")
 
 
 @click.command(
-    epilog="Example:  orderwire fleet revoke fleet/r7 --client-config admin.properties",
+    epilog="Example:  orderwire fleet revoke fleet/r7 --server /etc/orderwire",
     cls=SectionedCommand,
 )
 @click.argument("name")
+@server_option
 @address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
 @CLIENT_CONFIG
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
@@ -192,10 +221,57 @@ def _login(user: str, administrator: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def _write_private(path: Path, properties: Mapping[str, str]) -> None:
+def _enrolment(server: ServerFolder, bootstrap: str, login: Mapping[str, str]) -> Enrolment:
+    brokers = bootstrap if is_given("bootstrap") else server.robots_address
+    if brokers is None:
+        raise click.UsageError(
+            f"{server.path / UP_FILE} listens on all interfaces; pass the address by which robots "
+            "reach it as --address"
+        )
+    security = login.get("security.protocol", "").upper(), login["sasl.mechanism"]
+    if security != ("SASL_SSL", "SCRAM-SHA-256") or "ssl.ca.location" not in login:
+        raise click.UsageError(
+            "an enrolment needs an administrator with SASL_SSL, SCRAM-SHA-256 and ssl.ca.location; "
+            "otherwise use --address and --client-config in place of --server"
+        )
+    try:
+        ca = Path(login["ssl.ca.location"]).read_text("utf-8", "replace")
+    except OSError as error:
+        raise click.UsageError(
+            f"cannot read {error.filename}: {error.strerror}; correct ssl.ca.location in the "
+            "administrator's properties"
+        ) from None
+    user = login["sasl.username"]
+    return Enrolment(
+        source=user,
+        brokers=brokers,
+        kafka_topic=samples_topic(user),
+        user=user,
+        password=login["sasl.password"],
+        ca=ca,
+    )
+
+
+def _await_server(server: ServerFolder) -> None:
+    deadline = time.monotonic() + SERVER_START_S
+    while True:
+        try:
+            socket.create_connection(split_address(server.address), SERVER_START_S).close()
+            return
+        except OSError as error:
+            if time.monotonic() >= deadline:
+                start = shlex.join(["orderwire", "up", "--config", str(server.path / UP_FILE)])
+                raise click.ClickException(
+                    f"the server is not running at {server.address}: {error.strerror or error}; "
+                    f"start it with `{start}`, or its service with `systemctl start orderwire@up`"
+                ) from None
+        time.sleep(_CONNECT_POLL_S)
+
+
+def _write_private(path: Path, content: str) -> None:
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with open(descriptor, "w", encoding="utf-8") as file:
-            file.writelines(f"{key}={value}\n" for key, value in properties.items())
+            file.write(content)
     except OSError as error:
         raise click.ClickException(f"cannot write {path}: {error.strerror}") from None

@@ -8,6 +8,7 @@ from confluent_kafka import KafkaException
 
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.server_folder import server_option
 from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_text
 from orderwire.cli.shell.gap_output import gap_json, gap_table, gap_totals, has_only_startups
 from orderwire.cli.shell.help import SectionedCommand
@@ -54,6 +55,7 @@ _CLOCK_WARNING_S = 5
     help="Follow the upload even while the robot is offline, or only store the request. Default: "
     "follow it while the robot is online.",
 )
+@server_option
 @address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
 @CLIENT_CONFIG
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")

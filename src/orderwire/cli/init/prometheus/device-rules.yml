@@ -1,10 +1,10 @@
-# Alerts on the values that `orderwire up --http HOST:PORT --gauge 'plant/#=celsius'` exports.
-# Add `for: 5m` to a rule to ignore shorter episodes.
+# Alerts on the values that the key `gauge` of `orderwire up` exports. Adapt the fields and limits:
+# a sensor on batteries may report only once an hour. Add `for: 5m` to ignore shorter episodes.
 groups:
   - name: orderwire-devices
     rules:
       - alert: TooHot
-        expr: max by (topic) (orderwire_field_value{field="celsius"}) > 90
+        expr: max by (topic) (orderwire_field_value{field=~"celsius|temperature|DS18B20.Temperature"}) > 90
         annotations:
           summary: "{{ $labels.topic }} is at {{ $value }} °C."
       - alert: DeviceSilent
