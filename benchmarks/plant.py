@@ -2,7 +2,8 @@
 
 200 devices publish JSON readings with QoS 1 to Mosquitto, at a fixed total rate.
 
-ours    `orderwire bridge mqtt` and `orderwire up --ingest`, as the plant guide deploys them
+ours    `orderwire up` on the files of `orderwire init plant`, without gauges, metrics and the SQL
+        port, which the others do not have
 spark   paho and confluent-kafka into Apache Kafka, then Structured Streaming with Spark's Kafka
         connector and from_json into delta-spark. It has Orderwire's tuning: the same JVM flags and
         Spark settings, and zstd batches of the same interval. It also has one shuffle partition
@@ -17,7 +18,6 @@ Needs root, Mosquitto, iproute2 and Maven.
 
 import json
 import os
-import re
 import shlex
 import signal
 import socket
@@ -48,11 +48,11 @@ from orderwire.recorder.spool.batches import INTERVAL_S
 sys.path.append(str(Path(__file__).parents[1] / "tests/support"))
 from apache_kafka import running_kafka
 from maven import connector_jars, delta_jars, kafka_jars
+from process_harness.set_ups import configure, init_plant
 
-GUIDE = Path(__file__).parents[1] / "docs/guides/plant.md"
 RATES = (1_000, 5_000, 10_000, 15_000)
 DEVICES = 200
-MQTT, LOG = ("127.0.0.1", 1883), "127.0.0.1:9092"
+MQTT = "127.0.0.1", 1883
 MOSQUITTO = f"""listener {MQTT[1]} {MQTT[0]}
 allow_anonymous true
 max_queued_messages 0
@@ -123,16 +123,11 @@ class Site:
 
 
 def start_ours(site: Site) -> None:
-    settings = re.search(r'ingest.toml"\n(.*?)```', GUIDE.read_text(), re.DOTALL)
-    assert settings is not None
-    (site.folder / "ingest.toml").write_text(
-        re.sub("(?m)^(lake|trigger) =.*", "", settings[1])
-        + f'lake = "{site.table.parent}"\ntrigger = "{site.trigger_s}s"\n'
-    )
-    site.start(*ORDERWIRE, "up", "--data=up", f"--listen={LOG}", "--ingest=ingest.toml")
-    bridge = ("bridge", "mqtt", f"--url=mqtt://{MQTT[0]}:{MQTT[1]}", "--in=plant/#")
-    log = ("--durability=persistent", f"--brokers={LOG}", f"--kafka-topic={TOPIC}")
-    site.start(*ORDERWIRE, *bridge, *log)
+    Devices(site).close()  # waits for Mosquitto
+    init_plant(site.folder, f"mqtt://{MQTT[0]}:{MQTT[1]}")
+    configure(site.folder / "ingest.toml", {"trigger": f"{site.trigger_s}s"})
+    configure(site.folder / "up.toml", dict.fromkeys(("gauge", "http", "sql", "sql-dialect")))
+    site.start(*ORDERWIRE, "up", "--config=up.toml")
 
 
 def start_spark(site: Site) -> None:
@@ -180,6 +175,8 @@ class Devices:
         threading.Thread(target=self._discard_acknowledgements, daemon=True).start()
 
     def close(self) -> None:
+        with suppress(OSError):
+            self._link.shutdown(socket.SHUT_RDWR)
         self._link.close()
 
     def probe(self) -> None:

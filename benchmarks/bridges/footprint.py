@@ -3,8 +3,8 @@
 robot  40 ROS 2 topics of a small mobile robot: 395 messages per second, and no camera.
 plant  200 MQTT devices, each with a JSON reading every 10 s.
 
-The bridge, the server and the ingest have the settings of the source's guide, so the robot is
-enrolled and uses TLS. The server's CPU time is that of `up` and all its children, while its metrics
+All parts have the settings of `orderwire init` and the source's guide, so the robot is enrolled
+and uses TLS. The server's CPU time is that of `up` and all its children, while its metrics
 are scraped. The link's bytes include both directions and TCP/IP. The baseline is one MCAP file with
 zstd that has the same messages. A missing or repeated message fails the run.
 
@@ -43,9 +43,7 @@ from deltalake import DeltaTable
 from mcap.writer import Writer
 from paho.mqtt.client import CallbackAPIVersion, Client
 from polling import Poller
-from process_harness.fleet_guide import commands, run
-from process_harness.systemd_unit import relocated
-from snippets import snippets
+from process_harness.set_ups import add_robot, configure, init_plant, init_server
 
 from orderwire.chaos.namespaces import Namespace, program
 from orderwire.pipeline import Lake, optimize
@@ -53,13 +51,12 @@ from orderwire.pipeline.ingestion.auto.trigger import WAIT_MAX_S
 from orderwire.pipeline.maintenance.compaction import TIER_FILES_MAX, file_rows, merge_task
 from orderwire.pipeline.maintenance.jobs import STEP_BYTES, STEP_ROWS, stored_file
 
-ROOT = Path(__file__).parents[2]
 ORDERWIRE = sys.executable, "-m", "orderwire"
 BROKER = "127.0.0.1:9092"
 SERVER_METRICS = "127.0.0.1:9100"
 COMMIT_PERIODS_S = {"robot": WAIT_MAX_S, "plant": 10}
-SCRAPE_S = {"robot": 60, "plant": 15}
-"""As in the guides. That of the fleet keeps the default of Prometheus."""
+SCRAPE_S = 15
+"""As in the prometheus.yml of `init`."""
 BRIDGE_GROUP = 4242
 """A group id that marks the bridge's connections."""
 COUNTERS = (
@@ -98,17 +95,6 @@ def link_bytes():
     return sum(rule["expr"][-1]["counter"]["bytes"] for rule in rules)
 
 
-def write_plant_settings(folder):
-    guide = (ROOT / "docs/guides/plant.md").read_text()
-    for each in snippets(relocated(guide, folder)):
-        if each.file and each.file.endswith(".toml"):
-            Path(each.file).write_text(each.code)
-
-
-def replace_setting(file, key, line):
-    file.write_text(re.sub(f"(?m)^{key} =.*", line, file.read_text()))
-
-
 class Site:
     """A source, its bridge and a server. Create it inside a network namespace."""
 
@@ -128,22 +114,20 @@ class Site:
         time.sleep(START_S)  # the bridge may match a publisher later than the publisher matches it
 
     def _start_robot(self):
-        (self._folder / "keys").mkdir()
-        _, credentials, _ = commands("Run the server permanently", self._folder)
-        enrol, _ = commands("Add a robot", self._folder)
-        run(f"exec >&2\n{credentials}")
+        init_server(self._folder)
         self._start_server()
-        run(f"exec >&2\n{enrol}")
+        add_robot(self._folder, self._folder, domain=0)
         lines = (self._folder / "admin.properties").read_text().split()
         self._login = dict(line.split("=", 1) for line in lines)
-        self._start_bridge("--dds-domain=0")
+        self._start_bridge()
         return small_robot()
 
     def _start_plant(self):
-        write_plant_settings(self._folder)
-        self._start_server()
         self._start(program("mosquitto"))
         self._wait_for_output(r"mosquitto version \S+ running")
+        init_plant(self._folder, "mqtt://127.0.0.1")
+        configure(self._folder / "up.toml", {"bridge": None})  # as with --systemd
+        self._start_server()
         self._start_bridge()
         self._wait_for_output("connected to .*:1883")
         client = Client(CallbackAPIVersion.VERSION2)
@@ -153,10 +137,9 @@ class Site:
         return small_plant(client)
 
     def _start_server(self):
-        replace_setting(self._folder / "ingest.toml", "lake", 'lake = "lake"')
         if not self._has_lake:
-            replace_setting(self._folder / "up.toml", "(ingest|sql)", "")
-        self._server = self._start(*ORDERWIRE, "up", "--config=up.toml", "--data=up")
+            configure(self._folder / "up.toml", dict.fromkeys(("ingest", "sql", "sql-dialect")))
+        self._server = self._start(*ORDERWIRE, "up", "--config=up.toml")
         curl = "curl", "-sf", "-o", os.devnull
 
         def is_ready():
@@ -166,10 +149,10 @@ class Site:
 
         until(is_ready, "up is not ready")
         scrape = f"{' '.join(curl)} {SERVER_METRICS}/metrics"
-        self._start("sh", "-c", f"while sleep {SCRAPE_S[self._source]}; do {scrape}; done")
+        self._start("sh", "-c", f"while sleep {SCRAPE_S}; do {scrape}; done")
 
-    def _start_bridge(self, *options):
-        command = *ORDERWIRE, "bridge", "--config=bridge.toml", *options
+    def _start_bridge(self):
+        command = *ORDERWIRE, "bridge", "--config=bridge.toml"
         self._bridge = self._start(*command, group=BRIDGE_GROUP)
 
     def _start(self, *command, group=None):
@@ -188,7 +171,7 @@ class Site:
 
     def usage(self):
         """Return the totals so far. Those of the tables lack the messages that wait."""
-        segments = [path.stat() for path in self._folder.glob("up/*/**/*.log")]
+        segments = [path.stat() for path in self._folder.glob("data/*/**/*.log")]
         usage = Counter(
             link=link_bytes(),
             log=sum(min(each.st_size, each.st_blocks * 512) for each in segments),

@@ -13,7 +13,7 @@ import argparse
 import contextlib
 import json
 import os
-import re
+import subprocess
 import sys
 import tempfile
 import time
@@ -26,9 +26,16 @@ from bridge_harness.small_sources import play, small_robot
 from broker_harness.monitoring import Scrape
 from namespaces import INTERFACE, network
 from polling import Poller
-from process_harness.fleet_guide import commands, run
+from process_harness.set_ups import (
+    add_robot,
+    await_ready,
+    configure,
+    init_server,
+    use_state_directories,
+)
 from process_harness.systemd_unit import Unit
 from robot_harness.deployment import BRIDGE_METRICS, ROBOT, SERVER_METRICS, orderwire
+from snippets import ROOT
 
 CYCLE_S = 600
 """The longest period of any traffic."""
@@ -38,19 +45,14 @@ DAY_S = 86_400
 until = Poller(seconds=300, interval_s=0.5).blocking
 
 
-def without_setting(path, key):
-    path.write_text(re.sub(f"(?m)^{key} =.*", "", path.read_text()))
-
-
 def start_server(stack, folder, address):
-    (folder / "keys").mkdir()
-    _, credentials, await_ready = commands("Run the server permanently", folder, address)
-    enrol, _ = commands("Add a robot", folder, address)
-    without_setting(folder / "up.toml", "ingest")
-    without_setting(folder / "bridge.toml", "dds-domain")
-    run(f"exec >&2\n{credentials}")
+    init_server(folder, address)
+    use_state_directories(folder)
+    configure(folder / "up.toml", {"ingest": None})
     Unit(stack, folder, "up")
-    run(f"exec >&2\n{await_ready}\n{enrol}")
+    await_ready(folder / "up.toml")
+    add_robot(folder, folder, domain=0)
+    use_state_directories(folder)
 
 
 def record(stack, folder):
@@ -58,7 +60,7 @@ def record(stack, folder):
     Unit(stack, folder, "bridge")
     publishers = small_robot()
     list(play(publishers, 3))
-    run("python examples/ros2/overheat.py")
+    subprocess.run([sys.executable, ROOT / "examples/ros2/overheat.py"], check=True)
     return publishers
 
 

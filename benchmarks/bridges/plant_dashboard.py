@@ -1,6 +1,6 @@
 """The CPU time of a dashboard on the reference plant, and the memory of the plant guide's set-up.
 
-The plant's 2,000 topics each get a message every 10 s, and the set-up has the guide's own files.
+The plant's 2,000 topics each get a message every 10 s, and the set-up is that of `orderwire init`.
 The table starts with a week of history: a reading of each numeric tag every 10 minutes, and of the
 charted tags every 10 s. Each of 40 panels has one tag's means of the last day, per five minutes.
 
@@ -159,7 +159,7 @@ def memory_mb(site):
         return [process, *process.children(recursive=True)]
 
     trees = {name: tree(process) for name, process in site.children().items()}
-    started = (psutil.Process(each.process.pid) for each in (site.up, site.bridge, site.mosquitto))
+    started = (psutil.Process(each.process.pid) for each in (site.up, site.mosquitto))
     trees["all"] = [each for process in started for each in tree(process)]
     sizes = {name: size_mb(trees[name]) for name in ("sql", "ingest", "web", "all")}
     for name in "sql", "all":

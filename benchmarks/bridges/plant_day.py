@@ -98,7 +98,7 @@ def table_bytes(folder, records, periods):
                 record = header.kafka_topic, payload, topic
                 producer.produce(*record, timestamp=time_ns // 10**6, headers=headers)
             producer.flush()
-        footprint.replace_setting(folder / "ingest.toml", "trigger", "")
+        footprint.configure(folder / "ingest.toml", {"trigger": None})
         command = *ORDERWIRE, "ingest", "--config=ingest.toml", f"--address={broker.address}"
         subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
     lake = Lake(folder / "lake")

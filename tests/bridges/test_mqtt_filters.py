@@ -1,22 +1,18 @@
 """The MQTT bridge subscribes to what `--in` selects, and writes each publication once."""
 
-import json
-import re
-from pathlib import Path
-
 import pytest
 from bridge_harness.mqtt_server import MockServer, bridged, eventually
 from broker_harness.persistent_topics import asynchronous
 
 from orderwire.bridges.mqtt.connection import Protocol
+from orderwire.cli.init.plant import EVERY_TOPIC
 
 CROSSING = ["plant/#", "+/status", "plant/+/temp"]
 
 
 @asynchronous
-async def test_the_plant_guides_patterns_pass_the_default_acl_of_emqx():
-    guide = (Path(__file__).parents[2] / "docs/guides/plant.md").read_text()
-    patterns = json.loads(re.search("(?m)^in = (.*)", guide)[1])
+async def test_the_patterns_of_init_pass_the_default_acl_of_emqx():
+    patterns = list(EVERY_TOPIC)
     topics = ["a", "a/b", "/a", "a/", "a/b/c/d"]
     server = MockServer()
     server.denied_filters = "$SYS/#", "#", "+/#"

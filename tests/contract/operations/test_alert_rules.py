@@ -36,7 +36,7 @@ def check(tmp_path):
         ]
         inputs = [{"series": name, "values": values} for name, values in series.items()]
         case = {"interval": step, "input_series": inputs, "promql_expr_test": queries}
-        files = [str(each) for each in ROOT.glob("examples/prometheus/*.yml")]
+        files = [str(each) for each in ROOT.glob("src/orderwire/cli/init/prometheus/*.yml")]
         test = {"rule_files": files, "evaluation_interval": step, "tests": [case]}
         (path := tmp_path / "test.yml").write_text(json.dumps(test))
         done = subprocess.run([program("promtool"), "test", "rules", path], capture_output=True)

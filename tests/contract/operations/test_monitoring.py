@@ -286,7 +286,7 @@ def test_a_cluster_reports_dead_followers_offline_partitions_and_a_lost_zookeepe
 
 @pytest.mark.needs("prometheus")
 def test_the_example_alert_rules_are_valid_and_use_documented_metrics():
-    files = sorted(ROOT.glob("examples/prometheus/*.yml"))
+    files = sorted(ROOT.glob("src/orderwire/cli/init/prometheus/*.yml"))
     subprocess.run([program("promtool"), "check", "rules", *files], check=True)
     used = {name for file in files for name in re.findall(r"orderwire_(\w+)", file.read_text())}
     assert used

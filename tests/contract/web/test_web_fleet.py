@@ -27,7 +27,7 @@ pytestmark = pytest.mark.needs("mosquitto")
 
 ROOT = Path(__file__).parents[3]
 REFERENCE = (ROOT / "docs/reference/metrics.md").read_text()
-RULES = (ROOT / "examples/prometheus/fleet-rules.yml").read_text()
+RULES = (ROOT / "src/orderwire/cli/init/prometheus/fleet-rules.yml").read_text()
 INGEST = """
 import sys
 from lake_harness.inline_spark import inline_spark

@@ -326,7 +326,7 @@ def test_prometheus_fires_the_manuals_rules(tmp_path, monkeypatch):
     http = free_address()
     [config] = snippets(section("docs/operating/monitoring.md", "Values in messages"))
     (tmp_path / config.file).write_text(config.code.replace("127.0.0.1:9100", http))
-    shutil.copy(ROOT / "examples/prometheus/device-rules.yml", tmp_path)
+    shutil.copy(ROOT / "src/orderwire/cli/init/prometheus/device-rules.yml", tmp_path)
     (tmp_path / "prometheus.yml").write_text(
         "global: {scrape_interval: 2s, evaluation_interval: 1s}\nrule_files: [device-rules.yml]\n"
         f"scrape_configs: [{{job_name: orderwire, static_configs: [{{targets: ['{http}']}}]}}]"

@@ -26,9 +26,9 @@ from loopback import free_members
 from plant_harness.checker import served_readings
 from plant_harness.site import GUIDE, Site, local_blocks, wait
 from polling import DEADLINE_S, NEVER_S
-from process_harness.systemd_unit import TEMPLATE, Unit
+from process_harness.systemd_unit import Unit
 from process_state import is_running
-from snippets import ROOT, section
+from snippets import section
 from view_cluster import until
 from web_harness.console import Api
 from web_harness.prometheus import Prometheus
@@ -167,13 +167,21 @@ def test_up_refuses_a_wrong_file_before_it_starts_anything(tmp_path, text, messa
     assert not (tmp_path / "data").exists()
 
 
-def run_section(heading, folder, addresses):
-    """Run the one block under a heading of the plant guide. The caller does systemd's part."""
-    [block] = local_blocks(section("docs/guides/plant.md", heading), folder, addresses)
-    code = block.code.replace("-p 1883", f"-p {addresses['1883'].partition(':')[2]}")
-    code = code.replace(f" {folder} ", f" {folder}/*.toml ")  # the folder also has the archive
+def back_up(folder):
+    """Run the manual's block. The caller does systemd's part."""
+    [block] = local_blocks(section("docs/operating/recovery.md", "A single server"), folder, {})
+    code = block.code.replace(f" {folder} ", f" {folder}/*.toml ")  # it also has the archive
     code = re.sub("(?m)^systemctl .*", "", code)
     subprocess.run(["bash", "-ec", code], check=True, timeout=DEADLINE_S)
+
+
+def start_prometheus(stack, site):
+    """Use the files of `init`, with the site's ports and shorter intervals."""
+    file = site.folder / "prometheus.yml"
+    targets = json.dumps([site.addresses["9100"], site.addresses["9101"]])
+    text = re.sub("targets: .*", f"targets: {targets}", file.read_text())
+    file.write_text(text.replace(": 15s", ": 5s"))
+    return Prometheus(stack, file)
 
 
 def has_added(http, rows):
@@ -218,11 +226,10 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
     kept.add("plant/boiler")
     reference = list(reference_plant.messages(start=began))
     published = Counter((each.topic, row) for each in reference for row in each.rows)
-    assert str(TEMPLATE.relative_to(ROOT)) in GUIDE
     with ExitStack() as stack:
-        site = Site(stack, tmp_path)
+        site = Site(stack, tmp_path, has_bridge_unit=True)
         bridge, up, ports, lake = site.bridge, site.up, site.addresses, site.lake
-        prometheus = Prometheus(stack, tmp_path / "prometheus.yml")
+        prometheus = start_prometheus(stack, site)
         wait(bridge, lambda: "connected to" in bridge.journal.read_text())
         site.publish([(*each, 1, False) for each in messages])
         site.publish(reference[: len(reference) // 3])
@@ -230,7 +237,7 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         log_an_old_record(ports["9092"])
         wait(up, lambda: get(ports["9100"], "/readyz")[0] == 200)
         site.publish(reference[len(reference) // 3 :])
-        run_section("See the history", tmp_path, ports)
+        site.mosquitto.publish("plant/boiler", lines=['{"celsius": 95}'])
         wait(up, lambda: has_topics(lake, kept | {each.topic for each in reference}))
         wait(up, lambda: has_added(ports["9100"], Lake(lake).rows("plant") + 1))  # one has expired
         rows = served_readings(site)
@@ -263,7 +270,7 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         assert (bridge.stop(), up.stop()) == (0, 0)
         until(lambda: not any(is_running(child.pid) for child in children))
     assert Lake(lake).rows("plant") == len(rows) + killed
-    run_section("Back up and upgrade", tmp_path, ports)
+    back_up(tmp_path)
     with tarfile.open(tmp_path / "orderwire-backup.tar.gz") as backup:
         assert {f"{lake}/plant", f"{up.state}/data"} <= {f"/{name}" for name in backup.getnames()}
 

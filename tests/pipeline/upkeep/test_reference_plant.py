@@ -21,6 +21,7 @@ from plant_harness.checker import Batch, are_equal, reported_gaps, row_faults, s
 from plant_harness.dashboard import METER, PANELS, Dashboard, Refresh, charted_series, mixed_panels
 from plant_harness.site import Site, until, wait
 from polling import DEADLINE_S
+from process_harness.set_ups import configure
 
 from orderwire.pipeline import Lake
 
@@ -40,8 +41,8 @@ def reading(topic, value, at, clock=HOME, read_in=HOME):
 class Day:
     """Publishes the plant's rounds one by one, and checks the outcome."""
 
-    def __init__(self, stack, folder):
-        self.site = Site(stack, folder)
+    def __init__(self, stack, folder, has_bridge_unit):
+        self.site = Site(stack, folder, has_bridge_unit=has_bridge_unit)
         self.began = datetime.now(UTC).replace(microsecond=0)
         self.batches = []
         self._rounds = in_rounds(rounds=ROUNDS, period_s=PERIOD_S)
@@ -126,9 +127,7 @@ def the_server_restarts_with_corrections(day, zeros, ahead):
     start, end = (at.isoformat() for at in (day.began - 4 * MINUTE, day.began - 2 * MINUTE))
     day.erase(zeros, f"--start={start}", f"--end={end}")
     day.erase([ahead], "--future")
-    settings = site.folder / "ingest.toml"
-    zones = json.dumps([HOME.key, "tele/garage/#=UTC"])
-    settings.write_text(settings.read_text().replace(f'"{HOME.key}"', zones))
+    configure(site.folder / "ingest.toml", {"time-zone": [HOME.key, "tele/garage/#=UTC"]})
     site.start_up()
     answers = day.check()
     assert [number for _, number in answers["meter"]] == [15_500, 15_503, 15_508]
@@ -154,8 +153,9 @@ def mosquitto_loses_its_sessions(day):
     site, stored = day.site, Lake(day.site.lake).rows("plant")
     site.mosquitto.kill()
     (site.folder / "mosquitto.db").unlink(missing_ok=True)
-    wait(site.bridge, lambda: not site.is_ready("bridge"))
-    with suspended(site.bridge.process.pid):
+    wait(site.up, lambda: not site.is_ready("bridge"))
+    assert site.is_ready("up") == bool(site.bridge)
+    with suspended(site.bridge_pid()):
         site.mosquitto.start()
         day.publish()
     site.wait_until_ready()
@@ -169,11 +169,12 @@ def mosquitto_loses_its_sessions(day):
 
 @pytest.mark.needs("mosquitto", "mysqld", "root")
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
-def test_the_dashboard_agrees_with_mysql_after_each_disruption(tmp_path):
+@pytest.mark.parametrize("has_bridge_unit", [False, True])
+def test_the_dashboard_agrees_with_mysql_after_each_disruption(tmp_path, has_bridge_unit):
     with ExitStack() as stack:
-        day = Day(stack, tmp_path)
+        day = Day(stack, tmp_path, has_bridge_unit)
         assert len(day.panels) == PANELS
-        wait(day.site.bridge, lambda: "connected to" in day.site.bridge.journal.read_text())
+        day.site.wait_for_bridge()
         day.publish(reading(METER[0], 15_500, day.began - 10 * MINUTE))
         day.check()
         with day.dashboard.opened(list(day.panels.values()), lambda: day.site.is_ready("up")):

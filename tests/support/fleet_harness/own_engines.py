@@ -16,9 +16,10 @@ from lake_harness.object_store import running_store, using_bucket
 from lake_harness.spark_cluster import Cluster
 from loopback import free_members
 from polling import Poller
+from process_harness.set_ups import configure
 from snippets import section, snippets
 
-from fleet_harness.site import Fleet, write_settings
+from fleet_harness.site import Fleet
 from fleet_harness.traffic import BRIDGED, RECORD_MIB, REMOTE, ROBOTS, SCANNING
 from fleet_harness.uplink import Uplink
 
@@ -108,7 +109,7 @@ class OwnEngines(Fleet):
             "follow": True,
             "http": self.metrics,
         }
-        write_settings(file, file, changes)
+        configure(file, changes)
         self.spark_events = Path(mkdtemp(prefix="events-", dir=self.folder))
         (self.spark_events / "spark-defaults.conf").write_text(EVENT_LOG.format(self.spark_events))
         variables = {"AWS_ENDPOINT_URL": self.proxy.url, "SPARK_CONF_DIR": str(self.spark_events)}

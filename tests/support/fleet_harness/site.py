@@ -1,6 +1,5 @@
-"""The fleet guide's server and 20 enrolled robots, on free ports of the loopback interface."""
+"""A server and 20 robots from `orderwire init`, on free ports of the loopback interface."""
 
-import json
 import os
 import subprocess
 import sys
@@ -13,20 +12,17 @@ from threading import Lock
 import psutil
 from loopback import free_members
 from polling import DEADLINE_S
-from process_harness.fleet_guide import commands, run
+from process_harness.set_ups import (
+    add_robot,
+    await_ready,
+    configure,
+    init_server,
+    use_state_directories,
+)
 
 from fleet_harness.recording import read_login
 from fleet_harness.traffic import ROBOTS, read_journal
 from orderwire.aio.child_process import kill_group
-from orderwire.cli.fleet.enrolment import enrol
-from orderwire.persistence.enrolled import samples_topic
-
-
-def write_settings(source, target, changes):
-    """Copy a TOML file. A change to None removes a key."""
-    settings = tomllib.loads(source.read_text()) | changes
-    lines = [f"{key} = {json.dumps(each)}\n" for key, each in settings.items() if each is not None]
-    target.write_text("".join(lines))
 
 
 def _stop(process):
@@ -47,10 +43,7 @@ class Fleet:
         self.folder = folder
         self._stack = stack
         self._asking = Lock()
-        (folder / "keys").mkdir(parents=True)
-        _, credentials, self._await_ready = commands("Run the server permanently", folder)
-        commands("Add a robot", folder)
-        run(credentials)
+        init_server(folder)
 
     @property
     def login(self):
@@ -65,24 +58,21 @@ class Fleet:
 
     def _enrol(self, administrator, robot, address, special):
         name = Path(robot).name
-        login = str(self.folder / f"{name}.properties")
-        options = ["--address", self.address, "--client-config", str(administrator)]
+        own = self.folder / "robots" / name
+        options = ["--address", self.address, "--client-config", administrator]
         if "record-mib" in special:
             options.append(f"--record-mib={special['record-mib']}")
-        enrol([robot, login, *options], standalone_mode=False)
+        add_robot(own, self.folder, robot, *options)
         member = f"bridge-{ROBOTS.index(robot):08x}"
         changes = {
-            "brokers": self.address,
-            "client-config": login,
-            "prefix": robot,
-            "kafka-topic": samples_topic(robot),
+            "client-config": str(own / "robot.properties"),
             "spool": str(self.folder / "spools" / name),
             "me": member,
             "member": [f"{member}={address}"],  # or the bridges would discover each other
             "dds-domain": None,
             "http": None,
         }
-        write_settings(self.folder / "bridge.toml", self.folder / f"{name}.toml", changes | special)
+        configure((own / "bridge.toml").rename(self.folder / f"{name}.toml"), changes | special)
 
     def ingest_options(self):
         """Return the guide's settings that affect the rows, as arguments of `ingest_fleet`."""
@@ -149,9 +139,10 @@ class Site(Fleet):
         changes = {"listen": self.address, "http": self.metrics, "web": web}
         if not ingests:
             changes["ingest"] = None
-        write_settings(folder / "up.toml", folder / "up.toml", changes)
+        configure(folder / "up.toml", changes)
+        use_state_directories(folder)
         self.server = self.start("up", core, "orderwire", "up", "--config", folder / "up.toml")
-        run(self._await_ready.replace("127.0.0.1:9100", self.metrics))
+        await_ready(folder / "up.toml")
         self._enrol_all(folder / "admin.properties", {})
 
     def programs(self):

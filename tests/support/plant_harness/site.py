@@ -1,8 +1,7 @@
-"""Mosquitto and the two services of the plant guide, with the guide's own files. Needs root."""
+"""Mosquitto and the set-up of `orderwire init plant`, with the guide's changes. Needs root."""
 
 import re
 import shutil
-from pathlib import Path
 
 import psutil
 import pymysql
@@ -11,6 +10,7 @@ from broker_harness.monitoring import get
 from loopback import free_members
 from paho.mqtt.client import CallbackAPIVersion, Client
 from polling import DEADLINE_S, Poller
+from process_harness.set_ups import configure, init_plant, use_state_directories
 from process_harness.systemd_unit import Unit, relocated
 from snippets import ROOT, snippets
 
@@ -20,12 +20,11 @@ _LAST_MESSAGE = "zigbee2mqtt/bridge/state", "online", 1, False
 until = Poller(interval_s=0.1).blocking
 
 
-def local_blocks(text, folder, addresses, hurried=True):
+def local_blocks(text, folder, addresses):
     """Return the blocks of a text, with this folder and these addresses in place of its own."""
-    text = re.sub("/etc/prometheus|/var/backups/orderwire", "/etc/orderwire", text)
-    text = relocated(text, folder)
+    text = relocated(text.replace("/var/backups/orderwire", "/etc/orderwire"), folder)
     text = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: addresses.get(found[1], found[0]), text)
-    return snippets(text.replace(": 15s", ": 5s").replace('"10s"', '"200ms"') if hurried else text)
+    return snippets(text)
 
 
 def wait(unit, condition):
@@ -41,19 +40,28 @@ def connect(address):
 
 
 class Site:
-    """`addresses` replaces each port of the guide. `hurried` shortens the ingest's trigger."""
+    """`addresses` replaces each usual port. `hurried` shortens the ingest's trigger.
 
-    def __init__(self, stack, folder, hurried=True):
+    `up` runs the bridge, unless it `has_bridge_unit`, as with --systemd.
+    """
+
+    def __init__(self, stack, folder, hurried=True, has_bridge_unit=False):
         self._stack, self.folder = stack, folder
         [queue] = [each.code for each in snippets(GUIDE) if each.file.startswith("/etc/mosquitto")]
         settings = "allow_anonymous true", f"persistence_location {folder}/", queue
         self.mosquitto = Mosquitto(stack, folder, *settings)
-        self.addresses = free_members("3307", "8092", "9092", "9100", "9101")
-        self.addresses["1883"] = self.mosquitto.address
-        for each in local_blocks(GUIDE, folder, self.addresses, hurried):
-            if each.file.startswith(str(folder)):
-                Path(each.file).write_text(each.code)
-        self.bridge = Unit(stack, folder, "bridge")
+        self.addresses = ports = free_members("3307", "8092", "9092", "9100", "9101")
+        init_plant(folder, self.mosquitto.url)
+        use_state_directories(folder)
+        keys = {"sql": "3307", "web": "8092", "listen": "9092", "http": "9100"}
+        configure(folder / "up.toml", {key: ports[port] for key, port in keys.items()})
+        configure(folder / "bridge.toml", {"brokers": ports["9092"], "http": ports["9101"]})
+        if hurried:
+            configure(folder / "ingest.toml", {"trigger": "200ms"})
+        self.bridge = None
+        if has_bridge_unit:
+            configure(folder / "up.toml", {"bridge": None})
+            self.bridge = Unit(stack, folder, "bridge")
         self.start_up()
         self.lake = self.up.state / "lake"
         stack.callback(lambda: print(*(log.read_text() for log in self.up.state.glob("*/*.log"))))
@@ -64,9 +72,15 @@ class Site:
     def is_ready(self, service):
         return get(self.addresses[{"up": "9100", "bridge": "9101"}[service]], "/readyz")[0] == 200
 
+    def wait_for_bridge(self):
+        wait(self.bridge or self.up, lambda: self.is_ready("bridge"))
+
     def wait_until_ready(self):
-        wait(self.bridge, lambda: self.is_ready("bridge"))
+        self.wait_for_bridge()
         wait(self.up, lambda: self.is_ready("up"))
+
+    def bridge_pid(self):
+        return self.bridge.process.pid if self.bridge else self.children()["bridge"].pid
 
     def children(self):
         """Return the newest process of each service that `up` runs, by its name."""

@@ -1,4 +1,4 @@
-"""Runs the command of the example systemd unit under its restrictions. Needs root."""
+"""Runs the command of the packaged systemd unit under its restrictions. Needs root."""
 
 import configparser
 import os
@@ -10,7 +10,7 @@ from bridge_harness.processes import program
 from polling import DEADLINE_S
 from snippets import ROOT
 
-TEMPLATE = ROOT / "examples/systemd/orderwire@.service"
+TEMPLATE = ROOT / "src/orderwire/cli/init/systemd/orderwire@.service"
 SANDBOX = """
 mount --bind "$STATE_DIRECTORY" "$STATE_DIRECTORY"
 mount --bind "$TMPDIR" "$TMPDIR"

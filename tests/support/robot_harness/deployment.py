@@ -1,7 +1,6 @@
-"""A server and one enrolled robot's bridge, set up as in the fleet guide."""
+"""A server and one enrolled robot's bridge, as `orderwire init` and the fleet guide set them up."""
 
 import json
-import re
 import resource
 import subprocess
 import sys
@@ -11,7 +10,14 @@ from datetime import UTC, datetime
 
 from broker_harness.monitoring import Scrape, get
 from polling import DEADLINE_S, Poller
-from process_harness.fleet_guide import commands, run
+from process_harness.set_ups import (
+    add_robot,
+    await_ready,
+    configure,
+    init_server,
+    settings,
+    use_state_directories,
+)
 from process_harness.systemd_unit import Unit
 
 from orderwire.bridges.recording import START_S
@@ -36,10 +42,6 @@ def lake_gaps(lake):
     return orderwire("lake", "gaps", "--lake", lake, "--json")
 
 
-def _remove_setting(file, key):
-    file.write_text(re.sub(f"(?m)^{key} =.*", "", file.read_text()))
-
-
 class Site:
     """The server, and the settings of a bridge that has not started yet.
 
@@ -52,19 +54,17 @@ class Site:
         self._folder = folder
         self._on_robot = hosts[1].entered if hosts else nullcontext
         address = hosts[0].address if hosts else LOCALHOST
-        (folder / "keys").mkdir(parents=True)
-        _, credentials, await_ready = commands("Run the server permanently", folder, address)
-        enrol, *_ = commands("Add a robot", folder, address)
-        if not limits_upload:
-            _remove_setting(folder / "bridge.toml", "upload-kbit")
+        init_server(folder, address)
+        use_state_directories(folder)
         if not ingests:
-            _remove_setting(folder / "up.toml", "ingest")
-        run(credentials)
+            configure(folder / "up.toml", {"ingest": None})
         self.server = Unit(stack, folder, "up")
         self.bridge = None
-        self._await_ready = await_ready
         self.until(lambda: "ready, with data in" in self.server.journal.read_text(), "no broker")
-        run(enrol)
+        add_robot(folder, folder, ROBOT)
+        use_state_directories(folder)
+        if not limits_upload:
+            configure(folder / "bridge.toml", {"upload-kbit": None})
         self.bridge_metrics = BRIDGE_METRICS
         self.lake = self.server.state / "lake"
         self.login = folder / "admin.properties"
@@ -72,14 +72,13 @@ class Site:
 
     def wait_for_server(self):
         """Its ingest starts more slowly than its broker, and a bridge can start meanwhile."""
-        run(self._await_ready)
+        await_ready(self._folder / "up.toml")
 
     def configure_bridge(self, metrics, conditions):
         """Move the bridge's metrics to another address, and add conditions to the guide's."""
         file = self._folder / "bridge.toml"
-        text = file.read_text().replace(self.bridge_metrics, metrics)
-        added = "".join(f"{json.dumps(each)}, " for each in conditions)
-        file.write_text(text.replace("upload-when = [", f"upload-when = [{added}"))
+        upload_when = [*conditions, *settings(file)["upload-when"]]
+        configure(file, {"http": metrics, "upload-when": upload_when})
         self.bridge_metrics = metrics
 
     def start_bridge(self, **variables):

@@ -40,7 +40,7 @@ pytestmark = pytest.mark.needs("prometheus")
 
 HOUR = 3_600
 BOOT = {"since_boot_ms": 30_000, "missed_nothing_since_boot": True}
-RULES = Path(__file__).parents[4] / "examples/prometheus/fleet-rules.yml"
+RULES = Path(__file__).parents[4] / "src/orderwire/cli/init/prometheus/fleet-rules.yml"
 
 
 class Robot:
