@@ -101,7 +101,9 @@ class Channel:
         self.unchecked_bytes = 0
         """If not 0, a larger message waits until the writer knows its Kafka topic's size limit."""
         self.appends: _Appends | None = None
+        """Set while it has a persistent writer."""
         self.refusal: Refusal | None = None
+        """Set from a failed append until the next successful one."""
         self.kept: KeptTopic | None = None
         """If set, its messages go to the ring instead of a writer."""
         self.checks: tuple[Check, ...] = ()
@@ -176,10 +178,12 @@ class Inbound:
         self.shares_log = isinstance(durability, Persistent) and bool(durability.kafka_topic)
         self._patterns = [Pattern(self._prefix + shared_pattern(each)) for each in patterns]
         self._shared: dict[tuple[str, Schema | None], Channel] = {}
+        """By pattern and schema, the channels whose writers serve several topics."""
         spooled = participant.spooled_patterns() if self.shares_log else set()
         self._large = {pattern.removesuffix("/**") for pattern in spooled}
         """These keep their own writers after a restart, so that their messages stay in order."""
         self._latched: set[str] = set()
+        """The latched topics that have been given a writer apart from that of their pattern."""
         self._latched_shared: dict[Channel, Channel] = {}
         """By the channel of a pattern, the one for its latched topics without their own."""
         self._separates_large = self.shares_log and participant.spool is not None
@@ -192,19 +196,25 @@ class Inbound:
         """Persistent topics that record their causes, whose number grows with that of topics."""
         self.complete = False
         self._ordered: set[str] = set()
+        """The topics that count towards `ordered_topics_max`."""
         self._order = order
         self._report = report
         self._events = report.events
         self._open: dict[Channel, None] = {}
         """The channels that have a writer, in the order in which they were opened."""
         self._unflushed: dict[_Appends, None] = {}
+        """An ordered set of the writers with messages whose append is not confirmed yet."""
         self._holding: dict[Channel, Refusal] = {}
+        """The refused channels that hold messages for a retry."""
         self._closing: set[Channel] = set()
         """Closed channels whose waiting messages may open a writer again."""
         self._dequeued = 0
+        """The number of writes that have left `backlog` so far."""
         self._extensions: deque[_Extension] = deque()
         self._definitions: set[asyncio.Task[Failure | None]] = set()
+        """The running tasks of `log_definition`."""
         self._flushed_at = 0.0
+        """The `time.monotonic()` at which the last `flush` began."""
         self._log_accepts = False
         """Whether any message has been stored, so that a refusal is specific to its topic."""
         self._flushing = asyncio.Lock()

@@ -79,9 +79,11 @@ class _Stream(msgspec.Struct):
     last: int
     """The number of the last one, as far as it is known."""
     highest: int = 0
+    """The highest sequence number that has been read, or 0."""
     offsets: dict[int, int] = {}
     """By sequence number. Of a stream without latched samples, only the first ones."""
     writers: set[str] = set()
+    """The latched writers that have been found in it, up to `SPARSE_WRITERS_MAX`."""
 
     @property
     def is_sparse(self) -> bool:

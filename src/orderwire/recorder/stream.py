@@ -107,6 +107,17 @@ class Stream:
     """The numbered samples that a participant has written to one topic, until they are logged.
 
     Writers of the same topic share a stream. Each partition holds a prefix of its share.
+
+    The appender leads a stream through these states:
+
+    1. *Preparing:* `producer` is `None` while the Kafka topic is created and its settings are read.
+       If that topic is deleted, the stream returns to this state.
+    2. *Producing*, after `attach`. A stopped producer is replaced once nothing is in flight.
+    3. *Ending* (`ending`): the samples before one that cannot be appended are still produced.
+    4. *Failed* (`failure`), which is final, and can follow any state. Its samples are released.
+
+    Each sample is counted in `written`, `ordered`, `produced`, `acknowledged` and `_released`, in
+    that order.
     """
 
     def __init__(
@@ -151,10 +162,15 @@ class Stream:
         self.needs_authorisation = False
         """Whether it fails before it is `prepared`, unless the login may write the Kafka topic."""
         self.prepared = asyncio.Event()
+        """Set once the stream has had a producer, or has failed."""
         self.on_logged_elsewhere: Callable[[], None] = lambda: None
         self.producer: Any = None
-        self.written = self.ordered = self.acknowledged = 0
-        """Sample counts. With total order, a sample is ordered when the group delivers it."""
+        self.written = 0
+        """The number of samples that have been reserved."""
+        self.ordered = 0
+        """Those that are queued. With total order, a sample is queued at its delivery."""
+        self.acknowledged = 0
+        """The samples up to this one are in the log, or in the spool for a `Backlog.source`."""
         self.stamp = Instant(0)
         self.ending: tuple[int, Failure] | None = None
         """The last sample that can be appended, and why the next one cannot."""
@@ -164,6 +180,7 @@ class Stream:
         """If set, it is given the offset of each partition's last acknowledged record."""
         self.failure: Failure | None = None
         self.failure_raised = False
+        """Whether the application has been given that failure, or need not be."""
         self.doubtful = 0
         """After a failure: unacknowledged samples that may be in the log."""
         self.sizes: deque[int] = deque()
@@ -179,14 +196,25 @@ class Stream:
         """Kept until they are acknowledged, so that another producer can take over."""
         self.router = Router(kafka().murmur2, self.id) if durability.partitions else None
         self._routes: list[Route] = []
+        """Those of the first `_records`, if it has a `router`."""
         self._routed_in_flight = 0
         self._partitions_idle_at: dict[int, float] = {}
-        """Negative while the first record is in flight."""
+        """`_idle_at` by partition. It is negative while the first record is in flight."""
         self._with_schema: set[int] = set()
-        self._released = self.produced = self._encoded = 0
-        self._idle_at = self._schema_due = 0.0
+        """The unreleased samples whose records carry the inline schema."""
+        self._released = 0
+        """The samples up to this one have left the buffer, so `_records` begins with the next."""
+        self.produced = 0
+        """The last sample that the present producer has been given. `attach` moves it back."""
+        self._encoded = 0
+        """The last sample that any producer has been given."""
+        self._idle_at = 0.0
+        """Until this `time.monotonic()`, the broker is assumed to know the producer."""
+        self._schema_due = 0.0
+        """When a record must next carry the inline schema."""
         self._checksum = 0
         self._traced = (0, 0, 0)
+        """The counts that `progress` has last returned."""
         self.outbox: list[tuple[int, int, int, int, Stream, Record]] | None = None
         """If set, `produce` adds its records here, and an `Interleaver` emits them. An item has
         three numbers that sort it by the time of its write, and the `count` for `emit`."""

@@ -43,7 +43,7 @@ class Firing(NamedTuple):
 
 
 class Check(Protocol):
-    """Judges the messages of one topic and type."""
+    """Evaluates the messages of one topic and type."""
 
     def __call__(self, publisher: bytes, payload: bytes, now_ns: int = 0, /) -> Sequence[Firing]:
         """Return what has fired, given a message and its time of arrival."""
@@ -143,9 +143,9 @@ class FilterRule:
             return ()
         if reading is None:
             return ()
-        return self._judge(Trigger(self.name, topic, publisher), reading, now_ns)
+        return self._apply(Trigger(self.name, topic, publisher), reading, now_ns)
 
-    def _judge(self, trigger: Trigger, reading: Reading, now_ns: int) -> Sequence[Firing]:
+    def _apply(self, trigger: Trigger, reading: Reading, now_ns: int) -> Sequence[Firing]:
         return self._seen.fire(trigger, now_ns) if reading.matching else ()
 
     def fail(
@@ -179,8 +179,10 @@ class ConditionRule(FilterRule):
         self.due_ns = math.inf
         self.hold_ns = condition.hold_ns
         self._publishers: OrderedDict[Trigger, tuple[int, Items]] = OrderedDict()
-        """With the time of each one's first message."""
+        """The time of each one's first message, and its items. The least recently active is
+        first."""
         self._entries = 0
+        """The sum of their `Items.size`."""
         self._holding: dict[Trigger, float] = {}
         """The publishers with an item that waits for the hold time, and when that ends."""
 
@@ -196,7 +198,7 @@ class ConditionRule(FilterRule):
         self.due_ns = min(self._holding.values(), default=math.inf)
         return firings
 
-    def _judge(self, trigger: Trigger, reading: Reading, now_ns: int) -> Sequence[Firing]:
+    def _apply(self, trigger: Trigger, reading: Reading, now_ns: int) -> Sequence[Firing]:
         if len(reading.matching) > ITEMS_MAX:
             self._report.warn(f"{self.name} follows only {ITEMS_MAX} matching items of a message")
         if trigger not in self._publishers:

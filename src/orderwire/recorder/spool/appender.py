@@ -136,8 +136,13 @@ class SpoolAppender(Appender):
         self._searches = Searches(brokers, self._end_offsets)
         self._has_claims: bool | None = None
         """Whether the brokers make copies of a spool take turns; `None` until that is known."""
-        self._progress_at = self._age_at = 0.0
-        self._is_behind = self._is_closing = False
+        self._progress_at = 0.0
+        """The event-loop time at which the uploads last made progress."""
+        self._age_at = 0.0
+        """When `Backlog.aged` is next advanced."""
+        self._is_behind = False
+        """Whether the last step has left samples that could be sent."""
+        self._is_closing = False
         self._refused = 0
         """The number of samples whose write found the spool full."""
         self._warned: set[str] = set()

@@ -71,9 +71,14 @@ class Disk(Storage):
         self._before_commit = before_commit
         self._free_bytes = self.stored_bytes = 0
         self._task: asyncio.Task[None] | None = None
-        self._retry_at = self._store_at = self._load_at = self._saved_at = 0.0
-        """Event-loop times: the end of the pause after an error, when samples are next written,
-        when reads may resume after an error, and when the last commit ended."""
+        self._retry_at = 0.0
+        """The end of the pause after an error. This and the next three are event-loop times."""
+        self._store_at = 0.0
+        """When samples are next written."""
+        self._load_at = 0.0
+        """When reads may resume after an error."""
+        self._saved_at = 0.0
+        """When the last commit ended."""
         self._closing = False
 
     async def open(self) -> list[Found]:

@@ -96,6 +96,7 @@ class _Producer:
         self.client_id = client_id
         self.config = config
         self.stopped = False
+        """Whether it gets no more records. It is removed once its last report has arrived."""
         self.refusal: Failure | None = None
         """Why no other producer would succeed either."""
         self.disconnected = asyncio.Event()
@@ -189,24 +190,31 @@ class Appender:
         self._topics = KafkaTopics(lambda: self._admin, self._request)
         self._log_clock = LogClock(brokers, self._topics, wall)
         self._reconnecting: asyncio.Task[None] | None = None
+        """Waits for a broker's response while a producer is disconnected."""
         self._producers: list[_Producer] = []
         self._producer(RECORD_BYTES_DEFAULT)
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        """Runs while the buffer has samples."""
         self._preparing: set[asyncio.Task[Any]] = set()
         self._lane_client_id = f"orderwire-{secrets.token_hex(4)}"
         """Brokers send all clients of one host that have the same id to one replication lane."""
         self._following: asyncio.Task[None] | None = None
+        """Follows the partition counts, once any stream has a router."""
         self._logged_elsewhere = asyncio.Event()
         self._failures = 0
+        """The number of failed streams among `streams`."""
         self._has_abandoned = False
+        """Whether `close` has left unacknowledged samples."""
         self._request_slots = asyncio.Semaphore(REQUESTS_MAX)
         self._own: set[int] = set()
         """The ids of all streams so far, including those that have failed."""
         self._latest: dict[str, Stream] = {}
         """By topic. A topic gets another stream when its schema changes."""
         self._guards: dict[int, Callable[[], bool]] = {}
+        """By stream id, whether the stream may append now; see `guard`."""
         self._stored_schemas: dict[tuple[str, Schema], asyncio.Task[Failure | None]] = {}
+        """By the topic of schemas and the schema, the task that appends it."""
         if brokers.files.uses_tls or len(brokers.certificates) > 1:
             self._spawn(self._watch_certificates())
 
