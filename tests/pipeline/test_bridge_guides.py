@@ -23,26 +23,23 @@ pytestmark = pytest.mark.spark
 ENTER = Snippet(
     "sh", "", f". .venv/bin/activate; PATH=$PATH:/usr/sbin; ln -s '{ROOT}/examples' .\n", ""
 )
+LEAVE = Snippet("sh", "", "kill $(jobs -pr); wait\n", "")
 until = Poller(interval_s=0.5).blocking
 
 
 @pytest.mark.needs("mosquitto", "root")
 @pytest.mark.usefixtures("spark")  # the job's getOrCreate() returns the shared session
-@pytest.mark.parametrize("guide", ["readme", "ros2", "mqtt"])
+@pytest.mark.parametrize("guide", ["ros2", "mqtt"])
 def test_guide_prints_what_it_shows(guide, tmp_path, capsys, monkeypatch):
     program("mosquitto")
     address = free_members("log")["log"]
-    if guide == "readme":
-        page, folder = section("README.md", "From a plant to a query"), tmp_path / "runs/plant"
-    else:
-        page, folder = (ROOT / f"docs/guides/{guide}.md").read_text(encoding="utf-8"), tmp_path
+    page = (ROOT / f"docs/guides/{guide}.md").read_text(encoding="utf-8")
     *blocks, job = snippets(page.replace("127.0.0.1:9092", address))
-    leave = Snippet("sh", "", "kill $(jobs -pr); wait\n", "")
     with network(1) as [host], host.entered():
-        run_in_shell([ENTER, *blocks, leave], tmp_path)
+        run_in_shell([ENTER, *blocks, LEAVE], tmp_path)
     # Spark runs outside the namespace, which keeps DDS off the network.
-    monkeypatch.chdir(folder)
-    with BrokerProcess.start(folder / "log", listen=address, tied=True):
+    monkeypatch.chdir(tmp_path)
+    with BrokerProcess.start(tmp_path / "log", listen=address, tied=True):
         exec(compile(job.code, job.file, "exec"), {})
         CLIENTS.sweep(0)
     assert capsys.readouterr().out.rstrip() == job.output.rstrip()  # `show` adds an empty line
@@ -55,6 +52,27 @@ def has_rows(lake, table, count):
 def gaps_in(lake):
     done = CliRunner().invoke(main, ["lake", "gaps", f"--lake={lake}", "--json"])
     return json.loads(done.stdout)
+
+
+@pytest.mark.needs("mosquitto", "root")
+@pytest.mark.usefixtures("spark")  # the job's getOrCreate() returns the shared session
+def test_the_readme_leads_from_a_plant_to_a_query(tmp_path, capsys, monkeypatch):
+    def steps():
+        # The page shows no output. `up` prints one line when it is ready.
+        yield start._replace(
+            code=start.code.replace(":1884\n", ":1884 > /dev/null\n"), output="..."
+        )
+        yield publish
+        until(lambda: has_rows(tmp_path / "runs/plant/lake", "plant", 3))
+        yield LEAVE
+
+    program("mosquitto")
+    start, publish, job = snippets(section("README.md", "From a plant to a query"))
+    with network(1) as [host], host.entered():
+        run_in_shell(steps(), tmp_path)
+    monkeypatch.chdir(tmp_path / "runs")
+    exec(compile(job.code, job.file, "exec"), {})
+    assert capsys.readouterr().out.rstrip() == job.output.rstrip()
 
 
 @pytest.mark.needs("mosquitto", "root")

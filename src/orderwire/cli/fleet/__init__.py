@@ -18,9 +18,9 @@ from orderwire.cli.shell.output import emit, emit_json
 from orderwire.cli.topic import REQUEST_SECONDS, Servers
 from orderwire.fleet.access import append_record, create_topic
 from orderwire.persistence.ingest_groups import GROUP_PREFIX
+from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.retired import RETIRED_CONFIG, RETIRED_TOPIC, RETIRED_VALUE
 from orderwire.persistence.status.topics import source_of
-from orderwire.pipeline.log.status_follower import StatusFollower
 
 _admin: Any = importlib.import_module("confluent_kafka.admin")
 

@@ -18,7 +18,7 @@ from orderwire.fleet.access import FleetError
 from orderwire.fleet.fetch import NAMES_SHOWN, Progress, Robot
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.requests import PATTERNS_MAX, Request
-from orderwire.pipeline.log.status_follower import StatusFollower
+from orderwire.persistence.status.follower import StatusFollower
 
 AHEAD_S_MAX = 3_600
 """How far --end may lie in the future."""
