@@ -1,8 +1,10 @@
 """The metadata of a committed offset: which records after that offset were already consumed.
 
-Version 2 also identifies the log, by its topic id and its last leader epochs. Version 3 refers to
-*pages*: the parts of a text of version 1 or 2 that is too long for one offset. Orderwire's broker
-recognises positions and pages by their first word, and never expires them.
+Version 2 is `orderwire2 TOPIC_ID,EPOCH:END,... PLAIN STREAM:SEQUENCE ...`, in hexadecimal. END and
+PLAIN are the offsets after a leader epoch's last record and the last consumed plain record. Version
+1 lacks the second word. Version 3, `orderwire3 SLOT PAGES CRC32`, refers to *pages*: the parts of a
+text that is too long for one offset. Orderwire's broker recognises positions and pages by their
+first word, and never expires them.
 """
 
 import re
