@@ -8,6 +8,8 @@ a part of a window, or among the first records of a topic. When in doubt, they c
 An urgent record waits for `URGENT_INTERVAL_S` or the batch in progress, and then for its own batch.
 "Enough" keeps a batch so short that the sum stays below 30 s. Maintenance does not come in between
 if a bridge has reported its trigger by then.
+
+This trigger is not the default, because existing programs may rely on a commit every second.
 """
 
 import logging
