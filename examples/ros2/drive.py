@@ -31,3 +31,4 @@ time.sleep(0.5)  # a volatile reader starts at the writer's first heartbeat
 for x in range(first, first + 100):
     writer.write(Point(x))
 writer.wait_for_acks(30 * 10**9)
+node.__del__()  # says goodbye, as rclpy.shutdown() does; otherwise the bridge reports a gap

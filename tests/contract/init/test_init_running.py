@@ -162,8 +162,8 @@ def test_an_enrolment_logs_in_until_it_is_revoked(stack, tmp_path, monkeypatch, 
 
 
 def test_enrolling_names_what_its_server_lacks(tmp_path, monkeypatch):
-    def enrol(status):
-        words = "fleet", "enrol", "fleet/r1", f"{tmp_path}/r1", f"--server={tmp_path}"
+    def enrol(status, prefix="fleet/r1"):
+        words = "fleet", "enrol", prefix, f"{tmp_path}/r1", f"--server={tmp_path}"
         done = CliRunner().invoke(main, words)
         assert (done.exit_code, (tmp_path / "r1").exists()) == (status, False), done.output
         return done.stderr
@@ -174,5 +174,7 @@ def test_enrolling_names_what_its_server_lacks(tmp_path, monkeypatch):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", int(address.partition(":")[2])))
         assert f"orderwire up --config {tmp_path}/up.toml" in enrol(1)
+        assert "gets no tables" not in enrol(1)
+        assert "ingests only fleet/**, so yard/r1 gets no tables" in enrol(1, "yard/r1")
     configure(tmp_path / "up.toml", {"listen": "0.0.0.0:9092"})
     assert "--address" in enrol(2)

@@ -28,11 +28,12 @@ from orderwire.cli.options.server_folder import (
     server_option,
 )
 from orderwire.cli.shell.help import OWN, SectionedCommand
+from orderwire.cli.shell.names import reader_pattern
 from orderwire.cli.shell.output import emit, emit_json, progress
 from orderwire.cli.topic import Servers
 from orderwire.fleet.access import Access, FleetError, own_topics
 from orderwire.fleet.enrolment_file import Enrolment
-from orderwire.kernel.names import is_name
+from orderwire.kernel.names import is_name, overlap
 from orderwire.persistence.enrolled import SAMPLES_PREFIX, samples_topic
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
 from orderwire.persistence.rights import DENIED, INTERNAL_PREFIX
@@ -102,6 +103,7 @@ def enrol(
         content = "".join(f"{key}={value}\n" for key, value in login.items())
     else:
         content = _enrolment(server, bootstrap, login).text()
+        _warn_unless_ingested(server, prefix)
         if not is_given("bootstrap"):
             _await_server(server)
     with _access("enrol", prefix, Servers(bootstrap, client_config)) as access:
@@ -250,6 +252,15 @@ def _enrolment(server: ServerFolder, bootstrap: str, login: Mapping[str, str]) -
         password=login["sasl.password"],
         ca=ca,
     )
+
+
+def _warn_unless_ingested(server: ServerFolder, prefix: str) -> None:
+    patterns = server.ingested_topics()
+    if patterns and not any(overlap(reader_pattern(each), f"{prefix}/**") for each in patterns):
+        progress(
+            f"warning: the server ingests only {', '.join(patterns)}, so {prefix} gets no tables; "
+            f"add '{prefix}/**' to the key topic of its ingest, and restart it"
+        )
 
 
 def _await_server(server: ServerFolder) -> None:

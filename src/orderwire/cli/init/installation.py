@@ -2,6 +2,8 @@
 
 import os
 import shlex
+import shutil
+import sys
 from pathlib import Path
 
 import click
@@ -42,7 +44,8 @@ def print_start(set_up: SetUp, folder: Path) -> None:
 def print_command(introduction: str, *arguments: object) -> None:
     """Print a command of `orderwire` on standard output."""
     progress(introduction)
-    emit(shlex.join(["orderwire", *map(str, arguments)]))
+    is_called_by_path = Path(sys.argv[0]).name == "orderwire" and not shutil.which("orderwire")
+    emit(shlex.join([sys.argv[0] if is_called_by_path else "orderwire", *map(str, arguments)]))
 
 
 def _refuse_existing(set_up: SetUp, folder: Path, *, systemd: bool) -> None:

@@ -34,6 +34,16 @@ class ServerFolder(NamedTuple):
     login: dict[str, str]
     """The administrator's client properties."""
 
+    def ingested_topics(self) -> list[str]:
+        """Return the patterns of the ingests that `up` runs. Raises click.UsageError."""
+        files = _listed(parse_toml(self.path / UP_FILE), "ingest")
+        return [each for name in files for each in _listed(parse_toml(self.path / name), "topic")]
+
+
+def _listed(settings: dict[str, Any], key: str) -> list[str]:
+    value = settings.get(key, [])
+    return [str(each) for each in (value if isinstance(value, list) else [value])]
+
 
 def given_server() -> ServerFolder | None:
     """Return the running command's --server."""
