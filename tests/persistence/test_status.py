@@ -37,9 +37,9 @@ from polling import DEADLINE_S
 from orderwire import Fifo, Participant, PersistenceError, sync
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.net.clock import GroupClock
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.persistence.records import HEADER, decode_header
 from orderwire.persistence.status.fold import StatusFold, TopicStatus
-from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.records import Heartbeat, decode_status, encode_status
 from orderwire.persistence.status.topics import status_topic
 from orderwire.recorder.spool import watch

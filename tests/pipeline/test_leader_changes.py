@@ -8,7 +8,7 @@ from confluent_kafka import Producer
 from kafka_cluster import OrderwireCluster
 from polling import DEADLINE_S
 
-from orderwire.persistence.status.follower import StatusFollower
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
 from orderwire.pipeline.log.offsets import TopicPartition

@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.fleet.access import REQUEST_SECONDS, Access, FleetError, Servers, append_record
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
@@ -19,7 +20,6 @@ from orderwire.persistence.names import spellings
 from orderwire.persistence.requests import Request, requests_topic
 from orderwire.persistence.rights import read_remedy
 from orderwire.persistence.status.clock import BrokerClock
-from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.gaps import Gap, window_losses
 from orderwire.persistence.status.runs import Run, Source
 from orderwire.persistence.status.topics import source_of, status_topic

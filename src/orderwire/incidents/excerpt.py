@@ -9,6 +9,7 @@ from typing import NamedTuple
 from confluent_kafka import KafkaException
 from msgspec.structs import replace
 
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.incidents.coverage import beyond_account, beyond_sources
 from orderwire.incidents.latched import LatchedSearch
 from orderwire.incidents.scan import Scan
@@ -18,7 +19,6 @@ from orderwire.incidents.topics import Selection
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.participant.samples import Sample
 from orderwire.persistence.schemas import SCHEMAS_TOPIC, LogSchemas
-from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.gaps import Gap
 from orderwire.persistence.status.runs import Run, Source
 from orderwire.pipeline.account.report import unknown

@@ -1,1 +1,1 @@
-"""The log's record and status formats, topic mapping, and the merge of log and live samples."""
+"""Persistent topics without I/O: record format, topic mapping, and merging log and live."""

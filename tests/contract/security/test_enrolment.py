@@ -17,9 +17,9 @@ from web_harness.fleet import status_records
 
 from orderwire import Fifo, LocalProtocolError, Persistent, Topic, sync
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.cli.main import main
 from orderwire.persistence.records import HEADER, PREFIX_HEADER, RecordHeader, encode_header
-from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.records import Drop, encode_status, status_key
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
 from orderwire.pipeline.log.kafka_client import CLIENTS

@@ -14,9 +14,9 @@ from broker_harness.monitoring import free_address
 from click.testing import CliRunner
 from polling import DEADLINE_S, Poller
 
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.aio.storage.restores import read_uptime
 from orderwire.cli.main import main
-from orderwire.persistence.status.follower import StatusFollower
 from orderwire.pipeline.log.kafka_client import CLIENTS
 from year_harness.clock import DAY_S
 

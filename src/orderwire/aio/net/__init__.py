@@ -1,1 +1,1 @@
-"""Sockets, addresses, clocks, framing and timers shared by all transports."""
+"""Sockets, addresses, clocks, framing, timers and Kafka clients that all products share."""

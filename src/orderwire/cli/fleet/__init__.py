@@ -7,6 +7,7 @@ from typing import Any
 import click
 from confluent_kafka import KafkaException
 
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.cli.fleet.enrolment import enrol, revoke
 from orderwire.cli.fleet.fetch import fetch
 from orderwire.cli.fleet.restored import restored
@@ -18,7 +19,6 @@ from orderwire.cli.shell.output import emit, emit_json
 from orderwire.cli.topic import REQUEST_SECONDS, Servers
 from orderwire.fleet.access import append_record, create_topic
 from orderwire.persistence.ingest_groups import GROUP_PREFIX
-from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.retired import RETIRED_CONFIG, RETIRED_TOPIC, RETIRED_VALUE
 from orderwire.persistence.status.topics import source_of
 

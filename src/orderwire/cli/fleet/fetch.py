@@ -6,6 +6,7 @@ from typing import Any
 import click
 from confluent_kafka import KafkaException
 
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.server_folder import server_option
@@ -18,7 +19,6 @@ from orderwire.fleet.access import FleetError
 from orderwire.fleet.fetch import NAMES_SHOWN, Progress, Robot
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.requests import PATTERNS_MAX, Request
-from orderwire.persistence.status.follower import StatusFollower
 
 AHEAD_S_MAX = 3_600
 """How far --end may lie in the future."""

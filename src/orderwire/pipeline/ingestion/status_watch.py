@@ -16,11 +16,11 @@ from typing import Self
 from confluent_kafka import KafkaException
 from msgspec.structs import replace
 
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.enrolled import owner_of, samples_topic
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.status.clock import BrokerClock
-from orderwire.persistence.status.follower import StatusFollower
 from orderwire.persistence.status.records import StreamStatus
 from orderwire.persistence.status.retired import RETIRED_TOPIC
 from orderwire.persistence.status.runs import Run

@@ -9,10 +9,10 @@ from typing import Any
 
 from confluent_kafka import KafkaException
 
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.rights import read_remedy
 from orderwire.persistence.status.clock import BrokerClock
-from orderwire.persistence.status.follower import StatusFollower
 from orderwire.web.admin import Requests, kafka_admin
 from orderwire.web.client import REQUEST_S, Brokers, Client
 from orderwire.web.cluster import WARNINGS_MAX

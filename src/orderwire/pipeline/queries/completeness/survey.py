@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from confluent_kafka import KafkaException
 
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
 from orderwire.persistence.names import kafka_name, topic_name
 from orderwire.persistence.status.clock import BrokerClock
-from orderwire.persistence.status.follower import StatusFollower
 from orderwire.pipeline.account.evidence import announced_streams, shown_topic
 from orderwire.pipeline.account.subsets import takes_all
 from orderwire.pipeline.errors import BrokerUnavailableError, OptionError
