@@ -27,9 +27,9 @@ from peers.broker_servers import Frames, Process
 
 from orderwire.broker.log import DiskStorage, LogConfig, PartitionLog
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.generated.fetch import decode_fetch_response
-from orderwire.broker.wire.generated.produce import decode_produce_response
 from orderwire.broker.wire.records import Record, build_batch
+from orderwire.kafka.generated.fetch import decode_fetch_response
+from orderwire.kafka.generated.produce import decode_produce_response
 
 MESSAGE_BYTES = 100
 DEPTH = 64

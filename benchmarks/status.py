@@ -21,7 +21,7 @@ from recorder import LOG, Site, until
 
 from orderwire import Fifo, Participant, Persistent, Topic
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.pipeline.log.status_follower import StatusFollower
+from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.recorder.status.reporter import IDLE_S, INTERVAL_S, LONG_IDLE_FACTOR, StatusReporter
 
 TOPIC = Topic("bench", Fifo(), durability=Persistent())

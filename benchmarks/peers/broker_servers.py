@@ -16,15 +16,15 @@ from struct import pack, unpack_from
 
 import harness
 
-from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
-from orderwire.broker.wire.generated.fetch import (
+from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.generated.fetch import (
     FetchPartition,
     FetchRequest,
     FetchTopic,
     encode_fetch_request,
 )
-from orderwire.broker.wire.generated.headers import RequestHeader, encode_request_header
-from orderwire.broker.wire.generated.produce import (
+from orderwire.kafka.generated.headers import RequestHeader, encode_request_header
+from orderwire.kafka.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,

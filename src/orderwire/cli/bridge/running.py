@@ -86,7 +86,8 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
                     progress(f"serving metrics on http://{monitor.address}/metrics")
         announcing = None
         if flags.get(ANNOUNCES):
-            announcing = asyncio.create_task(_announce(bridge, monitor and monitor.address))
+            http = None if monitor is None else monitor.address
+            announcing = asyncio.create_task(_announce(bridge, http))
         try:
             await bridge.run()
         finally:
