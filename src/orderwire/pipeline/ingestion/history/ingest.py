@@ -29,9 +29,10 @@ from orderwire.pipeline.errors import (
 from orderwire.pipeline.ingestion.history import arguments, matching
 from orderwire.pipeline.ingestion.history.blocks import Block, Divided, TextFile, divide
 from orderwire.pipeline.ingestion.history.decoding import Decoded, decode
+from orderwire.pipeline.ingestion.history.edge_search import find_edges
 from orderwire.pipeline.ingestion.history.findings import shown
 from orderwire.pipeline.ingestion.history.ledger import PastImports
-from orderwire.pipeline.ingestion.history.live_edge import Edges, find_edges
+from orderwire.pipeline.ingestion.history.live_edge import Edges
 from orderwire.pipeline.ingestion.history.matching import Matched, Period, Waiting
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.shares import make_folder

@@ -7,29 +7,21 @@ so it refuses the readings of a live topic that are later than the table's newes
 
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from functools import partial
 from typing import TypeAlias
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import SparkSession
 
 from orderwire.pipeline.decoding.formats.tags.columns import STORED
 from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.ingestion.history.findings import LineError
 from orderwire.pipeline.ingestion.history.reader import Row
-from orderwire.pipeline.maintenance import operations
-from orderwire.pipeline.maintenance.old_rows import bounds_ms
-from orderwire.pipeline.spark.jobs import map_tasks
-from orderwire.pipeline.storage.features import check_readable
-from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.parts import dataset
 
 LIVE_MS = 86_400_000
 """A topic is live if it has a record within this time before the table's newest one."""
-_RECORD_TIME = "_timestamp_ms"
-_COLUMNS = pa.schema(map(STORED.field, ("topic", TIME.name, _RECORD_TIME)))
-_US_PER_MS = 1_000
+RECORD_TIME = "_timestamp_ms"
+_COLUMNS = pa.schema(map(STORED.field, ("topic", TIME.name, RECORD_TIME)))
 _AHEAD = (
     "the table's ingest has copied this topic only until {}, and may still add this later reading. "
     "Import the file again once it has caught up, or pass --ahead-of-ingest if it never will"
@@ -39,29 +31,10 @@ Edges: TypeAlias = Mapping[str, int]
 """For each live topic, the latest time in microseconds that the ingest is known to have passed."""
 
 
-def find_edges(spark: SparkSession, lake: Lake, name: str) -> Edges:
-    """Return the edges of a table, which has none if only imports write it."""
-    if lake.snapshot(name) is None:
-        return {}
-    with operations.exclusively(lake, name):  # a running ingest postpones its vacuum
-        table = lake.existing(name)
-        bounds = {path: bounds_ms(file, _RECORD_TIME) for path, file in table.files.items()}
-        ends_ms = {path: own[1] for path, own in bounds.items() if own}
-        newest_ms = max(ends_ms.values(), default=0)
-        files = [path for path, end_ms in ends_ms.items() if end_ms >= newest_ms - LIVE_MS]
-        check_readable(table, files)
-        found = map_tasks(spark, partial(latest_readings, newest_ms - LIVE_MS), files)
-    edges: dict[str, int] = {}
-    for latest in found:
-        for topic, time_us in latest.items():  # a device's clock may be ahead of the log's
-            edges[topic] = max(time_us, edges.get(topic, (newest_ms + 1) * _US_PER_MS - 1))
-    return edges
-
-
 def latest_readings(since_ms: int, file: str) -> dict[str, int]:
     """Return the latest time of each topic that a file has a recent record of. Executors run it."""
     rows = dataset([file], _COLUMNS).to_table(use_threads=False)
-    recent = rows.filter(pc.field(_RECORD_TIME) >= since_ms)
+    recent = rows.filter(pc.field(RECORD_TIME) >= since_ms)
     latest = recent.group_by("topic", use_threads=False).aggregate([(TIME.name, "max")])
     times_us = latest[f"{TIME.name}_max"].cast(pa.int64()).fill_null(0)
     return dict(zip(latest["topic"].to_pylist(), times_us.to_pylist(), strict=True))
