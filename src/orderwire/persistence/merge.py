@@ -29,6 +29,7 @@ from orderwire.persistence.partition_scan import (
     scan_key,
     without_corrupt,
 )
+from orderwire.persistence.probes import Probes
 from orderwire.persistence.records import Cause, in_record_time, series_of
 from orderwire.persistence.spread import SpreadStream
 from orderwire.persistence.tokens import Token
@@ -138,18 +139,10 @@ class Merge:
         """Whether the last pass over the held records has stopped at a gap in a spread stream."""
         self._successors: dict[int, int] = {}
         """Stream → its writer's next incarnation, while that waits for it in other partitions."""
-        self._claims: dict[SpreadStream, int] = {}
-        """`acknowledged` at the last probe."""
-        self._settling: tuple[dict[SpreadStream, int], Mapping[Partition, int]] | None = None
-        """The same, with the end offsets of the next probe."""
-        self._probed_at = -inf
+        self._probes = Probes(limits.cause_timeout_ns)
         self._live: dict[int, deque[Entry]] = {}
         """Stream → its live samples that wait to be released. `_live_size` has their bytes."""
         self._held_size = self._live_size = 0
-        self._watch: tuple[int, Mapping[Partition, int]] | None = None
-        """Time and end offsets at which the cause timeout started."""
-        self._verdict: tuple[Mapping[Partition, int], Mapping[Partition, int]] | None = None
-        """End offsets at its start and expiry. Scanning to the latter makes the former overdue."""
         self._out: list[Entry] = []
         """The result of the running `take`."""
         self._count = 0
@@ -256,12 +249,12 @@ class Merge:
             if state.partitions is partition.siblings and stream in self.logged:
                 self.logged[stream] = state.forget(partition)
         partition.scanned = partition.position
-        self._settling = None
+        self._probes.cancel_settling()
         self._appended.clear()
         self._restart_timeout()
 
     def _restart_timeout(self) -> None:
-        self._watch = self._verdict = None
+        self._probes.stop_timeout()
         for each in self.partitions:
             each.overdue = 0
 
@@ -348,7 +341,7 @@ class Merge:
         sequence = entry.sequence
         last = self.delivered.get(stream)
         if stream in self._spread:
-            self._spread[stream].seen_live_at = self._probed_at
+            self._spread[stream].seen_live_at = self._probes.latest_at
         if last is None:
             since = self._since - self._correction_ns
             if self.replays and entry.stamp < since:
@@ -365,24 +358,7 @@ class Merge:
 
     def probed(self, now: int, ends: Mapping[Partition, int] | None) -> None:
         """Accept end offsets requested at `now`. `None`, for an outage, restarts the timeout."""
-        self._probed_at = now
-        if ends is None or not self._held:
-            self._watch = None
-            return
-        for partition, end in ends.items():
-            partition.end = end
-        if self._claims and self._settling is None:
-            self._settling = self._claims, ends
-        self._claims = {
-            state: state.acknowledged
-            for state in self._spread.values()
-            if state.acknowledged > state.settled or state.awaits_former
-        }
-        if self._watch is None:
-            self._watch = now, ends
-        elif self._verdict is None and now >= self._watch[0] + self._limits.cause_timeout_ns:
-            self._verdict = self._watch[1], ends
-            self._watch = now, ends
+        self._probes.add(now, ends if self._held else None, self._spread.values())
 
     def take(self, count: int, size: int) -> list[Entry]:
         """Release samples in order, until `count` samples or `size` bytes are reached."""
@@ -393,16 +369,10 @@ class Merge:
         self._release_held()
         rescans = bool(self._held) and any(each.rescans for each in self.partitions)
         self._scan()
-        if self._settling and all(p.scanned >= end for p, end in self._settling[1].items()):
-            for state, acknowledged in self._settling[0].items():
-                state.settle(acknowledged, self._settling[1])
-            self._settling = None
+        self._probes.settle_streams()
         if self._waiting or rescans:
             self._release_held()
-        if self._verdict and all(p.scanned >= end for p, end in self._verdict[1].items()):
-            for partition, end in self._verdict[0].items():
-                partition.overdue = end
-            self._verdict = None
+        if self._probes.mark_overdue():
             self._release_held()
         while self._is_deadlocked():
             streams = {held.entries[0].stream for held in self._held.values()}
@@ -423,7 +393,7 @@ class Merge:
                 self._predecessors.pop(stream, None)
             self._release_held()
         if not self._held:
-            self._watch = self._verdict = None
+            self._probes.stop_timeout()
         if self.replaying and self.attached:
             left = sum(max(0, p.history - offset) for p, offset in self.low_waters().items())
             self.replaying = left > 0
@@ -934,8 +904,9 @@ class Merge:
             return False
         if not state.lacks_predecessors(entry):
             abandons = entry.sequence - 1 > state.settled
+            timeout_began = self._probes.latest_at - self._limits.cause_timeout_ns
             if abandons and not (
-                (overdue and state.seen_live_at <= self._probed_at - self._limits.cause_timeout_ns)
+                (overdue and state.seen_live_at <= timeout_began)
                 or (
                     entry.stream in self._replaced
                     and entry.stamp < min(self._old, self._replaced[entry.stream])
