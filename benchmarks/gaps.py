@@ -30,7 +30,7 @@ from orderwire.persistence.status import records as status
 from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake, Progress, TopicSource, ingest_fleet, ingest_table
 from orderwire.pipeline.account.lakes import find_gaps
-from orderwire.pipeline.account.ledger import Ledger
+from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.ingestion.builtin import follow_ingest
 from orderwire.pipeline.ingestion.status_watch import StatusWatch
 from orderwire.pipeline.sequences.numbering import Collector
@@ -39,7 +39,7 @@ CASES = ("robots", "mqtt", "spread", "raw")
 ROBOTS, MQTT_TOPICS, BACKLOG, BATCH, LOSS_PERIOD = 1_000, 100_000, 500_000, 1_000, 10_007
 ACCOUNT = {
     Collector: ("add", "parcels"),
-    Ledger: ("account_after",),
+    AccountLedger: ("account_after",),
     StatusWatch: ("__init__", "read", "save"),
 }
 

@@ -72,7 +72,7 @@ class Block(NamedTuple):
     """Bytes of the message indexes that follow a chunk."""
 
 
-class Channel(msgspec.Struct, frozen=True, eq=False):
+class BagChannel(msgspec.Struct, frozen=True, eq=False):
     """A topic with one schema."""
 
     topic: str
@@ -88,8 +88,11 @@ class Channel(msgspec.Struct, frozen=True, eq=False):
         return "" if _CHAR_FIELD.search(self.schema.definition) else stored
 
 
+Channel = BagChannel  # Released name.
+
+
 class Definitions(msgspec.Struct):
-    """The library's schema and channel records of one file, by id. ROS bags have `Channel`s."""
+    """The library's schema and channel records of one file, by id. ROS bags have `BagChannel`s."""
 
     schemas: dict[int, Any] = {}
     channels: dict[int, Any] = {}
@@ -99,11 +102,11 @@ class Definitions(msgspec.Struct):
         self.schemas |= other.schemas
         self.channels |= other.channels
 
-    def channel(self, number: int) -> Channel:
+    def channel(self, number: int) -> BagChannel:
         """Describe a channel. One whose definition is lost gets a made-up topic."""
         if (channel := self.channels.get(number)) is None:
-            return Channel(f"unknown-channel-{number}", schema=None, metadata={})
-        if isinstance(channel, Channel):
+            return BagChannel(f"unknown-channel-{number}", schema=None, metadata={})
+        if isinstance(channel, BagChannel):
             return channel
         schema = None
         encoding = channel.message_encoding
@@ -114,7 +117,7 @@ class Definitions(msgspec.Struct):
         if original := channel.metadata.get(ORIGINAL_SCHEMA):
             with suppress(SchemaError, *UNREADABLE):
                 schema = msgspec.json.decode(original, type=Schema)
-        return Channel(channel.topic, schema, channel.metadata)
+        return BagChannel(channel.topic, schema, channel.metadata)
 
 
 class Layout(msgspec.Struct):

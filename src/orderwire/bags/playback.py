@@ -11,7 +11,7 @@ from typing import NamedTuple
 from orderwire._moved import keep_released_names
 from orderwire.bags.blocks import Details, Record
 from orderwire.bags.files import NO_FILES, BagFile, by_topic, reconcile
-from orderwire.bags.layout import QOS, BagError, Block, Channel, Layout
+from orderwire.bags.layout import QOS, BagChannel, BagError, Block, Layout
 from orderwire.bags.recorder import ORDER
 from orderwire.bags.rosbag2 import METADATA, Manifest, read_manifest
 from orderwire.schemas import Schema, SchemaError
@@ -21,7 +21,7 @@ from orderwire.schemas.verification import definition_hash
 class Message(NamedTuple):
     """One recorded message."""
 
-    channel: Channel
+    channel: BagChannel
     log_ns: int
     data: bytes
     details: Details
@@ -48,7 +48,7 @@ def _standard(name: str, type_hash: str) -> Schema | None:
 class _Part(NamedTuple):
     file: BagFile
     layout: Layout
-    channels: dict[int, Channel]
+    channels: dict[int, BagChannel]
     skipped: dict[str, None]
 
 
@@ -71,7 +71,7 @@ class McapBag:
         """
         self._manifest = manifest or Manifest()
         self._whole = whole
-        self.counts: dict[Channel, int] = {}
+        self.counts: dict[BagChannel, int] = {}
         self.notices = [self._manifest.notice] if self._manifest.notice else []
         self.damage: dict[str, None] = {}
         self._parts: list[_Part] = []
@@ -104,7 +104,7 @@ class McapBag:
                     part.channels[number] = self._completed(channel, payloads)
                     self.counts[part.channels[number]] = count
 
-    def _completed(self, channel: Channel, payloads: Iterator[bytes]) -> Channel:
+    def _completed(self, channel: BagChannel, payloads: Iterator[bytes]) -> BagChannel:
         """Add the QoS from `metadata.yaml`, and the definition of a standard ROS 2 type."""
         schema = channel.schema
         metadata = dict(channel.metadata)
@@ -120,9 +120,9 @@ class McapBag:
                 from orderwire.schemas.ros2 import Ros2Types  # imports rosbags
 
                 schema = Ros2Types().fitting(schema.name, payloads)
-        return Channel(channel.topic, schema, metadata)
+        return BagChannel(channel.topic, schema, metadata)
 
-    def _verified(self, stored: Schema, channel: Channel) -> Schema:
+    def _verified(self, stored: Schema, channel: BagChannel) -> Schema:
         """Return the schema that suits the publisher's type hash, or else one without a definition.
 
         A recorder stores its own host's definition, which may not be the publisher's. A stored

@@ -11,9 +11,9 @@ from orderwire.bags.blocks import Record, block_bytes, check_index, index_bytes,
 from orderwire.bags.compression import decompress_chunk
 from orderwire.bags.layout import (
     IDENTITY_BYTES,
+    BagChannel,
     BagError,
     Block,
-    Channel,
     Definitions,
     Layout,
     Window,
@@ -202,7 +202,7 @@ def _times(index: bytes) -> list[int]:
     return [sec * NS_PER_S + nsec for sec, nsec, _ in _INDEX_ENTRY.iter_unpack(index)]
 
 
-def _channel(header: _Header, data: bytes) -> Channel:
+def _channel(header: _Header, data: bytes) -> BagChannel:
     fields = _fields(data)
     definition = fields.get(b"message_definition", b"")
     metadata = {
@@ -210,4 +210,4 @@ def _channel(header: _Header, data: bytes) -> Channel:
         "latching": "true" if fields.get(b"latching") == b"1" else "false",
     }
     schema = Schema(fields[b"type"].decode(errors="replace"), "ros1", "ros1msg", definition)
-    return Channel(header.fields[b"topic"].decode(errors="replace"), schema, metadata)
+    return BagChannel(header.fields[b"topic"].decode(errors="replace"), schema, metadata)

@@ -14,7 +14,15 @@ from typing import Any
 
 from orderwire.bags.blocks import Record, reading
 from orderwire.bags.compression import decompress_message
-from orderwire.bags.layout import LOOSE_BYTES, QOS, TYPE_HASH, Block, Channel, Definitions, Layout
+from orderwire.bags.layout import (
+    LOOSE_BYTES,
+    QOS,
+    TYPE_HASH,
+    BagChannel,
+    Block,
+    Definitions,
+    Layout,
+)
 from orderwire.schemas import Schema
 
 MAGIC = b"SQLite format 3\0"
@@ -126,7 +134,7 @@ def read_block(path: Path, name: str, block: Block, definitions: Definitions) ->
         ]
 
 
-def _channels(database: sqlite3.Connection) -> dict[int, Channel]:
+def _channels(database: sqlite3.Connection) -> dict[int, BagChannel]:
     """Return a bag's channels by id.
 
     Bags before ROS 2 Foxy have no QoS, and those before Iron no definitions.
@@ -156,5 +164,5 @@ def _channels(database: sqlite3.Connection) -> dict[int, Channel]:
         metadata = {QOS: text(row.get(QOS))}
         if type_hash := text(row.get("type_description_hash")):
             metadata[TYPE_HASH] = type_hash
-        channels[row["id"]] = Channel(text(row["name"]), schema, metadata)
+        channels[row["id"]] = BagChannel(text(row["name"]), schema, metadata)
     return channels

@@ -1,9 +1,10 @@
 """Writes another system's messages to Orderwire topics.
 
-An adapter describes each topic as a `Channel`. Its messages go to a writer of its own, to the
-writer of a pattern with `--kafka-topic`, or to the ring with `--keep`. A write that finds no buffer
-space waits in a backlog, and later writes queue after it to keep the order. A message that cannot
-be written is counted in the `Report`. `refusals` describes what happens after a failed append.
+An adapter describes each topic as an `InboundChannel`. Its messages go to a writer of its own, to
+the writer of a pattern with `--kafka-topic`, or to the ring with `--keep`. A write that finds no
+buffer space waits in a backlog, and later writes queue after it to keep the order. A message that
+cannot be written is counted in the `Report`. `refusals` describes what happens after a failed
+append.
 """
 
 import asyncio
@@ -74,7 +75,7 @@ _HOLD_PAUSE_S = 0.02
 _SHORTCUT_HEADER_BYTES_MAX = 1_024
 
 
-class Channel:
+class InboundChannel:
     """A topic as an adapter writes it. Its writer is opened on demand."""
 
     __slots__ = (
@@ -90,13 +91,15 @@ class Channel:
         "writer",
     )
 
-    def __init__(self, topic: Topic, name: str = "", shared: "Channel | None" = None) -> None:
+    def __init__(
+        self, topic: Topic, name: str = "", shared: "InboundChannel | None" = None
+    ) -> None:
         self.topic = topic
         self.name = name or topic.name
         self.shared = shared
         """The channel of a pattern, whose writer takes this topic's messages."""
         self.writer: Writer | None = None
-        self.oversize: Channel | None = None
+        self.oversize: InboundChannel | None = None
         """Takes the samples that the log refuses to live readers."""
         self.unchecked_bytes = 0
         """If not 0, a larger message waits until the writer knows its Kafka topic's size limit."""
@@ -110,11 +113,14 @@ class Channel:
         """Decide whether a message opens a window of the black box."""
 
 
+Channel = InboundChannel  # Released name.
+
+
 class Shortcut(msgspec.Struct, frozen=True):
     """The values that `Inbound.write` derives for each keyless message of a persistent topic."""
 
     name: str
-    channel: Channel
+    channel: InboundChannel
     """The one with the writer."""
     key: bytes | None
     headers: dict[str, bytes]
@@ -134,7 +140,7 @@ class _Appends:
 
     __slots__ = ("channel", "failed", "unflushed", "writer")
 
-    def __init__(self, channel: Channel, writer: Writer) -> None:
+    def __init__(self, channel: InboundChannel, writer: Writer) -> None:
         self.channel = channel
         self.writer = writer
         self.unflushed: list[Write] = []
@@ -177,20 +183,20 @@ class Inbound:
         self._prefix_header = {PREFIX_HEADER: prefix.encode()}
         self.shares_log = isinstance(durability, Persistent) and bool(durability.kafka_topic)
         self._patterns = [Pattern(self._prefix + shared_pattern(each)) for each in patterns]
-        self._shared: dict[tuple[str, Schema | None], Channel] = {}
+        self._shared: dict[tuple[str, Schema | None], InboundChannel] = {}
         """By pattern and schema, the channels whose writers serve several topics."""
         spooled = participant.spooled_patterns() if self.shares_log else set()
         self._large = {pattern.removesuffix("/**") for pattern in spooled}
         """These keep their own writers after a restart, so that their messages stay in order."""
         self._latched: set[str] = set()
         """The latched topics that have been given a writer apart from that of their pattern."""
-        self._latched_shared: dict[Channel, Channel] = {}
+        self._latched_shared: dict[InboundChannel, InboundChannel] = {}
         """By the channel of a pattern, the one for its latched topics without their own."""
         self._separates_large = self.shares_log and participant.spool is not None
         self.persistent = isinstance(durability, Persistent)
         self.source_waits = True
         """If false, a topic without space in the spool is dropped, so that the others continue."""
-        self.backlog: deque[tuple[Channel, bytes, Any, Any, bool]] = deque()
+        self.backlog: deque[tuple[InboundChannel, bytes, Any, Any, bool]] = deque()
         """Writes that wait for buffer space or CPU time."""
         self.ordered_topics_max = 256
         """Persistent topics that record their causes, whose number grows with that of topics."""
@@ -200,13 +206,13 @@ class Inbound:
         self._order = order
         self._report = report
         self._events = report.events
-        self._open: dict[Channel, None] = {}
+        self._open: dict[InboundChannel, None] = {}
         """The channels that have a writer, in the order in which they were opened."""
         self._unflushed: dict[_Appends, None] = {}
         """An ordered set of the writers with messages whose append is not confirmed yet."""
-        self._holding: dict[Channel, Refusal] = {}
+        self._holding: dict[InboundChannel, Refusal] = {}
         """The refused channels that hold messages for a retry."""
-        self._closing: set[Channel] = set()
+        self._closing: set[InboundChannel] = set()
         """Closed channels whose waiting messages may open a writer again."""
         self._dequeued = 0
         """The number of writes that have left `backlog` so far."""
@@ -228,7 +234,9 @@ class Inbound:
             return topic_name(self._prefix + decode(name))
         return full
 
-    def channel(self, name: str, durability: Durability, schema: Schema | None = None) -> Channel:
+    def channel(
+        self, name: str, durability: Durability, schema: Schema | None = None
+    ) -> InboundChannel:
         """Return a new channel for a topic.
 
         `durability` is the other system's; the user's choice overrides it.
@@ -239,11 +247,15 @@ class Inbound:
             channel.checks = self._black_box.checks(channel.name, schema)
         return channel
 
-    def live_channel(self, logged: Channel, depth: int) -> Channel:
+    def live_channel(self, logged: InboundChannel, depth: int) -> InboundChannel:
         """Return a channel that has last values of a persistent topic only for live readers."""
-        return Channel(replace(logged.topic, name=logged.name, durability=TransientLocal(depth)))
+        return InboundChannel(
+            replace(logged.topic, name=logged.name, durability=TransientLocal(depth))
+        )
 
-    def _new_channel(self, name: str, durability: Durability, schema: Schema | None) -> Channel:
+    def _new_channel(
+        self, name: str, durability: Durability, schema: Schema | None
+    ) -> InboundChannel:
         if not self.shares_log:
             return self._describe(name, durability, schema)
         for pattern in self._patterns:
@@ -253,14 +265,16 @@ class Inbound:
         else:  # shortened, or queued for an earlier pattern
             text = f"{self._prefix}**"
         shared = self._shared_channel(text, durability, schema)
-        return Channel(shared.topic, name, shared)
+        return InboundChannel(shared.topic, name, shared)
 
-    def _shared_channel(self, text: str, durability: Durability, schema: Schema | None) -> Channel:
+    def _shared_channel(
+        self, text: str, durability: Durability, schema: Schema | None
+    ) -> InboundChannel:
         if (shared := self._shared.get((text, schema))) is None:
             shared = self._shared[text, schema] = self._describe(text, durability, schema)
         return shared
 
-    def _large_channel(self, name: str, shared: Channel) -> Channel:
+    def _large_channel(self, name: str, shared: InboundChannel) -> InboundChannel:
         """Return the channel of a topic with large messages.
 
         A writer's samples are uploaded in order, so they would delay the pattern's other topics.
@@ -277,7 +291,9 @@ class Inbound:
             self._large.add(name)
         return self._own_channel(name, shared)
 
-    def _latched_channel(self, name: str, shared: Channel, *, is_large: bool) -> Channel:
+    def _latched_channel(
+        self, name: str, shared: InboundChannel, *, is_large: bool
+    ) -> InboundChannel:
         """Return the channel for a latched topic in a shared Kafka topic.
 
         It has few messages, so that status records show where the latched ones are.
@@ -297,19 +313,21 @@ class Inbound:
             assert isinstance(durability, Persistent)
             # Equal topics share a stream. This setting differs, and concerns only readers.
             distinct = replace(durability, cause_timeout_ms=durability.cause_timeout_ms + 1)
-            self._latched_shared[shared] = Channel(replace(shared.topic, durability=distinct))
+            self._latched_shared[shared] = InboundChannel(
+                replace(shared.topic, durability=distinct)
+            )
         return self._latched_shared[shared]
 
-    def _can_separate(self, name: str, shared: Channel) -> bool:
+    def _can_separate(self, name: str, shared: InboundChannel) -> bool:
         durability = shared.topic.durability
         assert isinstance(durability, Persistent)
         fits = len(f"{name}/** in {durability.kafka_topic}".encode()) <= NAME_BYTES_MAX
         return self._separates_large and fits
 
-    def _own_channel(self, name: str, shared: Channel) -> Channel:
+    def _own_channel(self, name: str, shared: InboundChannel) -> InboundChannel:
         return self._shared_channel(f"{name}/**", shared.topic.durability, shared.topic.schema)
 
-    def _describe(self, name: str, durability: Durability, schema: Schema | None) -> Channel:
+    def _describe(self, name: str, durability: Durability, schema: Schema | None) -> InboundChannel:
         if self.durability is not None and type(self.durability) is not type(durability):
             durability = self.durability
         if isinstance(durability, Persistent) and name not in self._ordered:
@@ -317,11 +335,11 @@ class Inbound:
                 self._ordered.add(name)
             else:
                 durability = replace(durability, record_causes=False)
-        return Channel(Topic(name, self._order, durability=durability, schema=schema))
+        return InboundChannel(Topic(name, self._order, durability=durability, schema=schema))
 
     def write(
         self,
-        channel: Channel,
+        channel: InboundChannel,
         data: bytes,
         key: bytes | None = None,
         headers: dict[str, bytes] | None = None,
@@ -358,7 +376,9 @@ class Inbound:
         if channel.checks and channel.kept is not None:  # only now, so that its window has it
             self._watch(channel, data, headers)
 
-    def repeat(self, channel: Channel, data: bytes, key: bytes, headers: dict[str, bytes]) -> None:
+    def repeat(
+        self, channel: InboundChannel, data: bytes, key: bytes, headers: dict[str, bytes]
+    ) -> None:
         """Deliver a message again, to a channel that is not logged. It fires no trigger."""
         if self._prefix:
             headers = headers | self._prefix_header
@@ -378,7 +398,9 @@ class Inbound:
         if self._black_box is not None:
             self._black_box.evaluate_waiting(identity, schema)
 
-    def _watch(self, channel: Channel, data: bytes, headers: dict[str, bytes] | None) -> None:
+    def _watch(
+        self, channel: InboundChannel, data: bytes, headers: dict[str, bytes] | None
+    ) -> None:
         assert self._black_box is not None
         for accepted in self._black_box.watch(channel.checks, data, headers or {}):
             if self.backlog:
@@ -388,7 +410,7 @@ class Inbound:
         position = self._dequeued + len(self.backlog)
         self._extensions.append(_Extension(accepted, is_trigger, position))
 
-    def shortcut(self, channel: Channel, headers: dict[str, bytes]) -> Shortcut | None:
+    def shortcut(self, channel: InboundChannel, headers: dict[str, bytes]) -> Shortcut | None:
         """Prepare `write_directly` for a topic's messages with these headers, if it is possible."""
         if not self.persistent or sum(map(len, headers.values())) > _SHORTCUT_HEADER_BYTES_MAX:
             return None
@@ -428,7 +450,13 @@ class Inbound:
         return True
 
     def _write(
-        self, channel: Channel, data: bytes, key: Any, headers: Any, keep: bool, again: bool = False
+        self,
+        channel: InboundChannel,
+        data: bytes,
+        key: Any,
+        headers: Any,
+        keep: bool,
+        again: bool = False,
     ) -> bool:
         """Write a message now, or count it as dropped. Return False if it has to wait.
 
@@ -475,7 +503,7 @@ class Inbound:
                 self._unflushed[appends] = None
         return True
 
-    def _lose(self, channel: Channel, key: bytes | None, reason: str, text: str) -> None:
+    def _lose(self, channel: InboundChannel, key: bytes | None, reason: str, text: str) -> None:
         """Count a message as dropped. In a shared Kafka topic, its key has its name."""
         name = split_key(key)[0] if self.shares_log else channel.name
         may_have_waited = self.backlog or self._holding
@@ -483,7 +511,7 @@ class Inbound:
         self._report.lose(name, reason, text, since_s=since_s)
 
     def _too_large(
-        self, error: LocalProtocolError, channel: Channel, write: Write, again: bool
+        self, error: LocalProtocolError, channel: InboundChannel, write: Write, again: bool
     ) -> bool:
         if not self._report.dropped["in", "too_large"]:
             self._report.warn(str(error))
@@ -494,21 +522,21 @@ class Inbound:
         self._lose(channel, write[1], "too_large", text)
         return True
 
-    def _write_refused(self, channel: Channel, refusal: Refusal, write: Write) -> bool:
+    def _write_refused(self, channel: InboundChannel, refusal: Refusal, write: Write) -> bool:
         if channel in self._holding and refusal.hold(write):
             self._events["in", "forwarded"] += 1
             return True
         return self._write_unlogged(channel, write, "not_logged", _not_logged(channel), again=False)
 
     def _write_unlogged(
-        self, channel: Channel, write: Write, reason: str, text: str, again: bool
+        self, channel: InboundChannel, write: Write, reason: str, text: str, again: bool
     ) -> bool:
         """Deliver a persistent topic's message only live, and count it as dropped, once."""
         if self.shares_log:  # a writer of a pattern must be persistent
             self._lose(channel, write[1], reason, text)
             return True
         if channel.oversize is None:
-            channel.oversize = Channel(replace(channel.topic, durability=Volatile()))
+            channel.oversize = InboundChannel(replace(channel.topic, durability=Volatile()))
         before = self._report.dropped.total()
         if not self._write(channel.oversize, *write, keep=True, again=again):
             return False
@@ -516,7 +544,7 @@ class Inbound:
             self._lose(channel, write[1], reason, text)
         return True
 
-    def _open_writer(self, channel: Channel) -> Writer:
+    def _open_writer(self, channel: InboundChannel) -> Writer:
         if len(self._open) >= WRITERS_MAX:
             self._report.warn(
                 f"over {WRITERS_MAX} topics: closing the oldest writers, which discards their last "
@@ -550,7 +578,7 @@ class Inbound:
             if channel.appends is not None:
                 channel.appends.writer = writer
 
-    def close(self, channel: Channel) -> None:
+    def close(self, channel: InboundChannel) -> None:
         """Release a channel's resources, and discard its last values. A write opens it again.
 
         Its messages so far are still written and flushed.
@@ -561,7 +589,7 @@ class Inbound:
         elif channel.shared is None:
             self._closing.add(channel)
 
-    def close_latched(self, channel: Channel) -> None:
+    def close_latched(self, channel: InboundChannel) -> None:
         """Like `close`, for the writer that a latched topic has in a shared Kafka topic."""
         if own := self._shared.get((f"{channel.name}/**", channel.topic.schema)):
             self.close(own)
@@ -575,13 +603,13 @@ class Inbound:
                 self._close_writer(channel.oversize)
         self._closing &= in_use
 
-    def _close_writer(self, channel: Channel) -> None:
+    def _close_writer(self, channel: InboundChannel) -> None:
         if channel.writer is not None:
             channel.writer.close()
             channel.writer = channel.appends = None
             del self._open[channel]
 
-    def clear(self, channel: Channel) -> None:
+    def clear(self, channel: InboundChannel) -> None:
         """Discard the last values of a `TransientLocal` topic."""
         if isinstance(channel.topic.durability, TransientLocal):
             self._close_writer(channel)
@@ -757,7 +785,7 @@ def shared_pattern(pattern: str) -> str:
     return pattern if "*" in pattern else f"{pattern}/**"
 
 
-def _not_logged(channel: Channel) -> str:
+def _not_logged(channel: InboundChannel) -> str:
     return f"dropping messages of {channel.topic.name!r} while the log refuses that topic"
 
 

@@ -105,7 +105,7 @@ class PendingRun(msgspec.Struct, dict=True, eq=False):
     """
 
     def release(self, page: Page, index: int) -> None:
-        """Take the result of `Journal.add`."""
+        """Take the result of `ReaderJournal.add`."""
         self._page = page
         self._index = index
 
@@ -114,7 +114,7 @@ class PendingRun(msgspec.Struct, dict=True, eq=False):
         return self._page.token(self._index, sequence, stamp)
 
 
-class Journal:
+class ReaderJournal:
     """The pages of one reader. Every entry that the merge releases must be passed to `add`."""
 
     def __init__(self, merge: Merge, pattern: str, since: int | None) -> None:

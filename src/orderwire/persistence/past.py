@@ -20,6 +20,7 @@ class _Latest:
     stream: int
     sequence: int
     version: int
+    """`PastBase.version` after this entry's last change."""
     topic: str
     stamp: int
     cause: Cause | None
@@ -43,13 +44,16 @@ class PastBase:
     def __init__(self, repeated: int) -> None:
         self._repeated = repeated
         self._entries: dict[int, _Latest] = {}
+        """By stream."""
         self._oldest: _Latest | None = None
         self._newest: _Latest | None = None
         """The ends of a linked list of the entries, in order of version."""
         self.listed_bytes = 0
         """The most that the last result of `causes` takes in a record's header."""
         self._included: tuple[Cause, ...] = ()
+        """The last argument of `update`, which consecutive samples often share."""
         self.version = 0
+        """Increases by one whenever an entry is added or advanced."""
         self.on_first: list[Callable[[], None]] = []
         """Called when the first sample is added."""
 

@@ -29,9 +29,12 @@ class Record:
     causes: tuple[Cause, ...]
     sequence: int
     number: int
+    """That of the live message which carried it, or -1 if none did."""
     stamp: int
     place: int
+    """Its index among the samples of that message."""
     rank: int
+    """See `Kept.rank`."""
     correction_ns: int
     """Record time minus `stamp`. Set when the record is produced."""
     timestamp_ms: int
@@ -40,6 +43,7 @@ class Record:
     """If there is none, the remaining attributes are the fields of the metadata."""
     stream: int
     previous: int
+    """The timestamp of the stream's previous sample."""
     encoded_causes: bytes
 
     def hold(self, envelope: Envelope) -> None:

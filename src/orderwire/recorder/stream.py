@@ -172,6 +172,7 @@ class Stream:
         self.acknowledged = 0
         """The samples up to this one are in the log, or in the spool for a `Backlog.source`."""
         self.stamp = Instant(0)
+        """The timestamp of the last written sample, or 0."""
         self.ending: tuple[int, Failure] | None = None
         """The last sample that can be appended, and why the next one cannot."""
         self.errors: list[Any] = []
@@ -213,6 +214,7 @@ class Stream:
         self._schema_due = 0.0
         """When a record must next carry the inline schema."""
         self._checksum = 0
+        """If it is traced: the sum of `record_checksum` over the samples up to `_encoded`."""
         self._traced = (0, 0, 0)
         """The counts that `progress` has last returned."""
         self.outbox: list[tuple[int, int, int, int, Stream, Record]] | None = None

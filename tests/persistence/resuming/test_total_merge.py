@@ -7,7 +7,7 @@ import pytest
 
 from orderwire.kernel import NS_PER_S
 from orderwire.participant.persistent.agreed import recent
-from orderwire.persistence.journal import RECENT_STREAMS, Journal
+from orderwire.persistence.journal import RECENT_STREAMS, ReaderJournal
 from orderwire.persistence.marks import LOST_CAUSE, Needed, decode_marks, encode_marks
 from orderwire.persistence.merge import Entry, MergeLimits
 from orderwire.persistence.past import Past
@@ -48,7 +48,7 @@ class Replay:
     def __init__(self, log, token=None, position=None, since=None, **limits):
         self.log, self.now, self.tokens, self.entries = log, 0, [], []
         self.merge = merge = TotalMerge(lambda _: True, MergeLimits(**limits), since=since)
-        self.journal = Journal(merge, "t", since)
+        self.journal = ReaderJournal(merge, "t", since)
         offsets = [each[0] for each in position] if position else [0] * len(log)
         if token:
             merge.restore_token(token)

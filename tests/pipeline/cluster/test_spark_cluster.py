@@ -37,7 +37,7 @@ from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.persistence.schemas import SCHEMAS_TOPIC, encode_schema, reference
 from orderwire.pipeline import TopicSource, ingest_fleet
 from orderwire.pipeline.journal.fleet_layout import POSITION, home_of
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.scans import LOOKUP_ROWS_MIN
 from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
@@ -362,7 +362,7 @@ def test_an_ingest_of_some_robots_reads_only_their_topics(fleet, fleet_tables, s
         own = rows.filter(pc.field("_robot").isin(robots))
         assert checker.as_text(tables[name]) == checker.as_text(own), name
     assert checker.gap_kinds(tmp_path, robots) == checker.HEALTHY_GAPS
-    position = Journal(home_of(Lake(tmp_path)), POSITION)
+    position = CommitJournal(home_of(Lake(tmp_path)), POSITION)
     assert set(position.topics) == set(map(samples_topic, robots))
 
 

@@ -19,7 +19,7 @@ from deltalake import DeltaTable
 from msgspec.structs import replace
 
 from orderwire.pipeline.journal import records
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.maintenance.compaction import TIER_FILES_MAX
 from orderwire.pipeline.sequences.segments import Segments
 from orderwire.pipeline.storage import checkpoints, delta_log, retention, statistics
@@ -52,7 +52,7 @@ class History:
         self.days, self.batches_per_day, self.end_s = days, batches_per_day, end_s
         self.root, table = lake.path(name), lake.existing(name)
         self.kept = retention.retention_of(table)
-        journal = Journal(lake, name)
+        journal = CommitJournal(lake, name)
         self.record = replace(journal.last, complete=True, topics=journal.topics)
         self.has_record_files = journal.records.file(self.record.batch).exists()
         self.definition = {}

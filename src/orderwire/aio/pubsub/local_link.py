@@ -78,13 +78,16 @@ class LocalLink:
         closed: Callable[[RemoteProtocolError | None], None],
     ) -> None:
         self.borrowed: dict[int, Slot] = {}
-        """This endpoint's slots that the member has not released."""
+        """This endpoint's slots that the member has not released, by number."""
         self.unblocked = unblocked
         self.take_data, self._drained, self._closed = received, drained, closed
         self._acknowledge, self._turn = acknowledge, turn
-        self.pool, self._mappings = pool, Mappings()
+        self.pool = pool
+        self._mappings = Mappings()
+        """The member's slots that this endpoint has mapped."""
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        """Repeats `release` while any of those slots is still borrowed."""
         self._owes_release = False
         """Whether this read ends with `release`. That acknowledges, so only the frames may decide
         it, and not whether they were predicted."""

@@ -61,13 +61,24 @@ EVERYBODY = -1
 """Destinations: all members of the view in which a message goes to the channel."""
 
 
-Told = Delivered | Installed | Excluded | Suspected
+MemberIndication = Delivered | Installed | Excluded | Suspected
+Told = MemberIndication  # Released name.
 
 
 class TotalMemberBase:
     """Runs one core on one port.
 
     `tell` receives the core's indications. The payload of a `Delivered` is a pack (`unpack`).
+
+    A member is in one of these states:
+
+    - *Detached*, until `attach`: the core runs, but its broadcasts are discarded.
+    - *Running*: queued messages are submitted while the window is open, and deadlines are handled.
+    - *Stalled*, while its port `is_stalled`: messages and deadlines wait.
+    - *Closed*, after `close`, which is final: `write` raises.
+
+    Independently, it becomes `is_full` when the queue reaches either limit, and stays so until the
+    queue is within half of both.
     """
 
     def __init__(
@@ -76,7 +87,7 @@ class TotalMemberBase:
         codec: TachikawaSTCodec,
         clock: GroupClock,
         limits: PackLimits,
-        tell: Callable[[Told], None],
+        tell: Callable[[MemberIndication], None],
     ) -> None:
         self.core = core
         self.counters: Counter[str] = Counter()
@@ -97,15 +108,22 @@ class TotalMemberBase:
         self._queue_bytes = 0
         self.next_number = 0
         self._held_from = _NEVER
+        """Queued messages from this number on are not submitted; see `hold_from`."""
         self._space_available = asyncio.Event()
         self._space_available.set()
-        self._settling = self._turn = self._closed = False
+        self._settling = False
+        """Whether a call of `_settle` is scheduled."""
+        self._turn = False
+        """Whether the core has indicated a `Turn` that it has not been given yet."""
+        self._closed = False
         self.packs = 0
         """Packs given to the core."""
         self.on_silent: Callable[[int, int], None] | None = None
         """Called with a member that ignores requests, and for how many nanoseconds it has."""
         self._unresponsive_ns: dict[int, int] = {}
+        """Member → how long it has ignored requests. Any PDU from it removes the entry."""
         self._requested_at = 0
+        """When the relay last returned a request of this member."""
 
     def attach(self, port: ChannelPort) -> None:
         """Use this port from now on."""
@@ -371,6 +389,6 @@ class TotalMember(TotalMemberBase):
         codec: TachikawaSTCodec,
         clock: GroupClock,
         limits: PackLimits,
-        tell: Callable[[Told], None],
+        tell: Callable[[MemberIndication], None],
     ) -> None:
         super().__init__(core, codec, clock, limits, tell)

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from orderwire.bridges.dds.cyclone import Endpoint
-from orderwire.bridges.inbound import Channel, Inbound
+from orderwire.bridges.inbound import Inbound, InboundChannel
 from orderwire.persistence.durability import TransientLocal, Volatile
 from orderwire.schemas import Schema
 
@@ -26,16 +26,16 @@ class Channels:
 
     def __init__(self, inbound: Inbound) -> None:
         self._inbound = inbound
-        self._by_topic: dict[str, dict[Schema, Channel]] = {}
-        self._keys: dict[Channel, tuple[str, Schema]] = {}
+        self._by_topic: dict[str, dict[Schema, InboundChannel]] = {}
+        self._keys: dict[InboundChannel, tuple[str, Schema]] = {}
         """Where each channel is in `_by_topic`."""
-        self._writers: Counter[Channel] = Counter()
-        self._idle: dict[Channel, None] = {}
+        self._writers: Counter[InboundChannel] = Counter()
+        self._idle: dict[InboundChannel, None] = {}
         """The channels without a writer. The one that has been idle longest is first."""
-        self._replaced: set[Channel] = set()
+        self._replaced: set[InboundChannel] = set()
         """These are closed when their last writer goes."""
 
-    def acquire(self, name: str, writer: Endpoint, schema: Schema) -> Channel:
+    def acquire(self, name: str, writer: Endpoint, schema: Schema) -> InboundChannel:
         """Return the channel for a writer of the topic with this name in Orderwire."""
         if writer.profile.durable and not self._inbound.persistent:
             return self._inbound.channel(name, TransientLocal(history_depth(writer)), schema)
@@ -47,7 +47,7 @@ class Channels:
         self._idle.pop(channel, None)
         return channel
 
-    def release(self, channel: Channel, *, is_replaced: bool = False) -> None:
+    def release(self, channel: InboundChannel, *, is_replaced: bool = False) -> None:
         """Record that a writer no longer uses its channel.
 
         `is_replaced`: another channel has its last values, so late readers must not get these.
@@ -75,7 +75,7 @@ class Channels:
         channels = self._by_topic.get(name, {})
         return any(schema.schema_encoding and not each.kept for schema, each in channels.items())
 
-    def _close(self, channel: Channel) -> None:
+    def _close(self, channel: InboundChannel) -> None:
         name, schema = self._keys.pop(channel)
         del self._idle[channel], self._writers[channel], self._by_topic[name][schema]
         if not self._by_topic[name]:

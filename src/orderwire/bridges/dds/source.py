@@ -8,7 +8,7 @@ from orderwire.bridges.dds.graph import HeaderSchedule
 from orderwire.bridges.dds.naming import WriterType
 from orderwire.bridges.dds.readers import Reader
 from orderwire.bridges.dds.receiver import Taken, writer_id
-from orderwire.bridges.inbound import Channel, Shortcut
+from orderwire.bridges.inbound import InboundChannel, Shortcut
 from orderwire.kernel import NS_PER_S
 
 _WAIT_NS = 10 * NS_PER_S
@@ -68,7 +68,7 @@ class Source:
         endpoint: Endpoint,
         reader: Reader,
         definition: WriterType,
-        channel: Channel,
+        channel: InboundChannel,
         via: bytes,
     ) -> None:
         self.name = name
@@ -115,7 +115,7 @@ class Source:
         """Whether it was created together with a ROS 2 node; see `node_starts`."""
         self.start_ends_at: float | None = None
         """When such a writer must have matched. `None` once that has been checked."""
-        self.live_copy: Channel | None = None
+        self.live_copy: InboundChannel | None = None
         """Has its logged last values with their late definition, until it sends another."""
         self.check_at = self.found_at + MATCH_S
         """When to check that its reader matches it; infinite once that is decided."""

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.bridges.adapter import FROM_LOG, Adapter, Selection, is_transient_local
-from orderwire.bridges.inbound import WRITERS_MAX, Channel, Inbound, Shortcut
+from orderwire.bridges.inbound import WRITERS_MAX, Inbound, InboundChannel, Shortcut
 from orderwire.bridges.mqtt.connection import (
     Connection,
     Protocol,
@@ -137,7 +137,7 @@ class MqttAdapter(Adapter):
         """The connection from which `_origins` derive."""
         self._has_connected = self._has_received = self._subscribed = self._stopping = False
         self._is_serving = False
-        self._routes: dict[str, tuple[Channel, dict[str, bytes]] | None] = {}
+        self._routes: dict[str, tuple[InboundChannel, dict[str, bytes]] | None] = {}
         self._shortcuts: dict[str, Shortcut] = {}
         """For the routes whose messages need only be written, unless they have properties."""
         self._owed: dict[int, Message] = {}
@@ -484,7 +484,7 @@ class MqttAdapter(Adapter):
         else:
             self.report.events["in", "unselected"] += 1
 
-    def _route(self, topic: str) -> tuple[Channel, dict[str, bytes]] | None:
+    def _route(self, topic: str) -> tuple[InboundChannel, dict[str, bytes]] | None:
         assert self._connection is not None
         if self._named is not self._connection:  # a session's messages can follow CONNACK at once
             self._name_origin(self._connection)
@@ -505,7 +505,11 @@ class MqttAdapter(Adapter):
         return route
 
     def _forward(
-        self, message: Message, connection: Connection, channel: Channel, headers: dict[str, bytes]
+        self,
+        message: Message,
+        connection: Connection,
+        channel: InboundChannel,
+        headers: dict[str, bytes],
     ) -> None:
         inbound = self._inbound
         key = None

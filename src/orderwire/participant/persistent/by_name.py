@@ -50,9 +50,11 @@ class ByName:
         self._names: dict[bytes | None, str] = {}
         """The topics of keys that have been checked."""
         self._outlets: OrderedDict[str, Outlet] = OrderedDict()
+        """The declared topics, least recently written first."""
         self._wanted: PatternIndex[None] | None = None
         """The patterns of the readers that do not replay the log, if there are any."""
         self._changes = -1
+        """The matching's `changes` when `_wanted` was built."""
         self.latest: Outlet | None = None
         """The outlet of the last attempt to send."""
         self.audience = 0

@@ -25,7 +25,7 @@ from orderwire.participant.transient.history import History
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.persistence.durability import Durability, Persistent, Position, SpoolSettings, Start
-from orderwire.persistence.journal import Journal
+from orderwire.persistence.journal import ReaderJournal
 from orderwire.persistence.merge import Merge, MergeLimits
 from orderwire.persistence.names import kafka_name, parse_shared, shared_name
 from orderwire.persistence.records import Cause
@@ -310,7 +310,7 @@ class PersistentEndpoints:
         group = start.name if isinstance(start, Position) else None
         if token is not None:
             merge.restore_token(token)
-        journal = Journal(merge, pattern.text, since)
+        journal = ReaderJournal(merge, pattern.text, since)
         tail = Tail(self.brokers, merge, matches, only, since, group, journal, token)
         if isinstance(merge, TotalMerge) and isinstance(domain, GroupDomain):
             merge.group = domain.log_id

@@ -12,7 +12,7 @@ from msgspec.structs import force_setattr
 
 from orderwire.participant.persistent.decoding import Schemas
 from orderwire.participant.samples import Cursor, Sample
-from orderwire.persistence.journal import Journal, PendingRun
+from orderwire.persistence.journal import PendingRun, ReaderJournal
 from orderwire.persistence.merge import Entry, Merge
 from orderwire.persistence.records import (
     HEADER,
@@ -44,13 +44,19 @@ class _Template:
     def __init__(self, header: RecordHeader) -> None:
         front, names, trace = constant_parts(header)
         self._front = front.encode()
+        """The text before the sequence number."""
         self._names = names.encode()
+        """The text between that and the timestamp."""
         self._causes = b"," + encode_header(header.causes) + trace.encode()
+        """The text between that and the message's number."""
         self.sequence = header.sequence
         self.stamp = self.number = self.place = 0
         self._text = b""
+        """The header that `advance` is parsing."""
         self._at = 0
+        """The index of its next byte."""
         self._matches = False
+        """Whether it has matched so far."""
 
     def advance(self, text: bytes) -> bool:
         """Read the next record's header; return whether it matches. If not, the run has ended."""
@@ -121,7 +127,9 @@ def decode_runs(
     return entries + decode(messages[at:])
 
 
-def add_to_journal(journal: Journal, samples: Sequence[Sample], stream: int, first: int) -> None:
+def add_to_journal(
+    journal: ReaderJournal, samples: Sequence[Sample], stream: int, first: int
+) -> None:
     """Add consecutive samples of a stream, and set their cursors."""
     page = journal.page
     index = journal.add(stream, first, first + len(samples) - 1)

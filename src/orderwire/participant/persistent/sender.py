@@ -65,9 +65,11 @@ class Sender:
         self._ranks = keeper.ranks
         self._by_name = by_name
         self._keeps = by_name is None
+        """Whether samples are added to `_history`."""
         self.stores_first = False
         """Whether `send` also keeps the samples that live delivery refuses."""
         self._repeated = REPEATED
+        """Unchanged causes are repeated until a record has this many."""
         self._has_warned = False
         self._domain = domain
         coalescer = domain.coalescer
@@ -79,18 +81,21 @@ class Sender:
         self._agreed = domain.tells_changes
         """With total order, a sample gets its causes and is queued when it is delivered."""
         self.coalescer = None if self._agreed or by_name is not None else coalescer
+        """`None` if `send_one` cannot be used."""
         ordered = stream.durability.record_causes and not isinstance(domain.order, Unordered)
         self._past = domain.past if ordered and not self._agreed else None
+        """`None` if records have no causes, or get them at their delivery."""
         self._causes: tuple[Cause, ...] = ()
         self._encoded_causes = b""
         """Empty with `by_name`, which builds the metadata of live samples itself."""
         self._causes_bytes = 0
         """The most that the causes add to a record."""
         self._version = -1
-        """The version of the past for which these causes are valid."""
+        """The version of the past for which these causes are valid, or -1 to list them again."""
         self._overhead = (
             _FRAMING_BYTES + len(encode_header(stream.header)) + len(stream.schema_header)
         )
+        """The most bytes that a record has besides its payload, key, own headers and causes."""
 
     def store_first(self) -> None:
         """Set `stores_first`, for a bridge.

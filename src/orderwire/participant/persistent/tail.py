@@ -39,7 +39,7 @@ from orderwire.participant.persistent.runs import decode_runs
 from orderwire.participant.persistent.schemas import SchemaResolver
 from orderwire.persistence.decompression import describe_failure
 from orderwire.persistence.epochs import Verdict
-from orderwire.persistence.journal import Journal
+from orderwire.persistence.journal import ReaderJournal
 from orderwire.persistence.lost_offsets import RepairPendingError
 from orderwire.persistence.marks import (
     LOST_CAUSE,
@@ -103,7 +103,7 @@ class Tail:
         only: tuple[str, str] | None,
         since: int | None,
         group: str | None,
-        journal: Journal,
+        journal: ReaderJournal,
         token: Token | None,
     ) -> None:
         """Read all topics that match, or `only` one topic from its Kafka topic."""

@@ -38,8 +38,8 @@ from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.total.member import (
     EVERYBODY,
+    MemberIndication,
     PackLimits,
-    Told,
     TotalMember,
     TotalMessage,
     unpack,
@@ -106,7 +106,7 @@ class TotalGroup:
         self._member = member
         self._port = port
         self._settings = settings
-        self._inbox: deque[Told] = deque()
+        self._inbox: deque[MemberIndication] = deque()
         """The packs and views that have not been read. `_inbox_packs` counts the packs."""
         self._inbox_packs = 0
         self._ready: deque[TotalMessage] = deque()
@@ -656,7 +656,7 @@ class TotalGroup:
                 first = ready[0].number if ready else tally.next_number
                 tally.add_pack(indication.number, first, len(ready) or 1)
 
-    def _on_indication(self, indication: Told) -> None:
+    def _on_indication(self, indication: MemberIndication) -> None:
         if isinstance(indication, Delivered):
             self._inbox.append(indication)
             self._inbox_packs += 1

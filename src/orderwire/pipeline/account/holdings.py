@@ -13,7 +13,7 @@ from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal import fleet_files, fleet_layout, fleet_migration
 from orderwire.pipeline.journal.ingest_records import own_states
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.lineage import effective_own_commit, effective_record
 from orderwire.pipeline.journal.log import decode_commit
 from orderwire.pipeline.journal.records import APPLICATION, RECORDS, Record, decode_record
@@ -35,7 +35,7 @@ class Holdings:
         record (Record | None): The commit that describes the table, also after a restore.
     """
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: CommitJournal) -> None:
         self.journal = journal
         self.lake = journal.lake
         self.table = journal.table
@@ -133,7 +133,7 @@ class Holdings:
         def member(name: str) -> Holdings:
             lake.declare(name)
             with lake.pinned():
-                holdings = Holdings(Journal(lake, name))
+                holdings = Holdings(CommitJournal(lake, name))
                 holdings.expired_letters()
             return holdings
 

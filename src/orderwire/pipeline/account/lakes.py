@@ -23,7 +23,7 @@ from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.account.unchecked import unchecked_reports
 from orderwire.pipeline.errors import FencedError, InterferenceError, LakeError
 from orderwire.pipeline.journal import fleet_layout
-from orderwire.pipeline.journal.journal import RAW, Journal
+from orderwire.pipeline.journal.journal import RAW, CommitJournal
 from orderwire.pipeline.journal.records import RECORDS
 from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.log.names import matcher
@@ -140,7 +140,7 @@ def _table_report(lake: Lake, table: str, run: RunTasks, recompute: bool) -> Gap
     # The status comes first, so that a running ingest has passed its end offsets.
     stores = [Readings(folder) for folder in status_folder(lake.path(table)).glob("*")]
     readings = {store.folder.name: store.load() for store in stores}
-    holdings = Holdings(Journal(lake, table))
+    holdings = Holdings(CommitJournal(lake, table))
     if not (readings or holdings.states or table == RAW):
         return GapReport()  # one of a fleet's tables
     announced = (stream for reading in readings.values() for stream in reading.streams())

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.account.holdings import Holdings, changed
 from orderwire.pipeline.account.trimming import Trimming
-from orderwire.pipeline.journal.journal import EVENTS, Journal
+from orderwire.pipeline.journal.journal import EVENTS, CommitJournal
 from orderwire.pipeline.journal.records import Record
 from orderwire.pipeline.journal.state import IngestCommit, Skipped
 from orderwire.pipeline.log.offsets import OffsetRange
@@ -55,12 +55,12 @@ _MARK = Span(first=0, last=0)
 """The span of a series that has a meaning only by its presence."""
 
 
-class Ledger:
+class AccountLedger:
     """The writer's side of one journal's account."""
 
     def __init__(
         self,
-        journal: Journal,
+        journal: CommitJournal,
         compacted: Callable[[Collection[str]], Mapping[str, bool]] = lambda _: {},
     ) -> None:
         """`compacted` is `Brokers.compacted`."""

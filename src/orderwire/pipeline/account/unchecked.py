@@ -10,7 +10,7 @@ from orderwire.pipeline.account.report import ANY_SOURCE, NO_ACCOUNT, GapReport,
 from orderwire.pipeline.decoding.kinds import FILE_COLUMNS
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.journal import fleet_layout
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX, TABLES
 
@@ -25,7 +25,7 @@ def fleet_tables(lake: Lake) -> list[str]:
     """Return the tables that the fleet's account covers. Raises LakeError."""
     if not (lake.root / fleet_layout.FOLDER).is_dir():
         return []
-    return Holdings(Journal(fleet_layout.home_of(lake), fleet_layout.POSITION)).fleet_tables()
+    return Holdings(CommitJournal(fleet_layout.home_of(lake), fleet_layout.POSITION)).fleet_tables()
 
 
 def unchecked_reports(lake: Lake, checked: Iterable[str]) -> Iterator[GapReport]:

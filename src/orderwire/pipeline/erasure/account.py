@@ -10,7 +10,7 @@ from orderwire.persistence.status.runs import Run
 from orderwire.pipeline.account.holdings import Holdings, changed
 from orderwire.pipeline.account.readings import Reading, Readings, status_folder
 from orderwire.pipeline.erasure.device import Device
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.records import Record
 from orderwire.pipeline.sequences.arrivals import Arrivals, union
 from orderwire.pipeline.sequences.packing import CorruptAccountError
@@ -22,7 +22,7 @@ from orderwire.tabular.locations import files_under, put
 class AccountErasure:
     """The work on one journal's account. Each step can be repeated after an interruption."""
 
-    def __init__(self, journal: Journal, device: Device, *, forget_offsets: bool) -> None:
+    def __init__(self, journal: CommitJournal, device: Device, *, forget_offsets: bool) -> None:
         """Create it before any row is erased."""
         self.holdings = holdings = Holdings(journal)
         self._device, self._forget_offsets = device, forget_offsets

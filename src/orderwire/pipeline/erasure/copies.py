@@ -15,7 +15,7 @@ from orderwire.pipeline.erasure.device import Device, Keys
 from orderwire.pipeline.erasure.history import overwrite, read_whole
 from orderwire.pipeline.ingestion.typed.debezium import mirror
 from orderwire.pipeline.journal import fleet_layout, fleet_migration
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.key_order import KEYS
 from orderwire.pipeline.journal.records import RECORDS, Records, decode_record
 from orderwire.pipeline.storage.lake import Lake
@@ -27,7 +27,7 @@ _HOMES = ("data", KEYS, RECORDS)
 _T = TypeVar("_T")
 
 
-def erase_copies(journal: Journal, device: Device, keys: Keys) -> None:
+def erase_copies(journal: CommitJournal, device: Device, keys: Keys) -> None:
     """Erase the device from the key index, a mirror's saved rows and the Sparkplug births."""
     root = journal.lake.path(journal.table)
     topics = {

@@ -25,7 +25,7 @@ from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
 from orderwire.pipeline.journal.bag_removals import record_removal
 from orderwire.pipeline.journal.fleet_layout import FOLDER, POSITION, STAGED, held_batch, home_of
-from orderwire.pipeline.journal.journal import RAW, Journal
+from orderwire.pipeline.journal.journal import RAW, CommitJournal
 from orderwire.pipeline.journal.records import FleetBatch, SharedRecords
 from orderwire.pipeline.journal.rows import tally_topics
 from orderwire.pipeline.maintenance import operations, sorting
@@ -182,7 +182,7 @@ def _without_ingests(lake: Lake, names: Sequence[str]) -> Iterator[None]:
 def _check_finished(lake: Lake, names: Sequence[str]) -> None:
     """Raise LakeError if an ingest has work left that needs the files or the history."""
     advice = "run its ingest once, and then erase again"
-    last = Journal(home := home_of(lake), POSITION).last
+    last = CommitJournal(home := home_of(lake), POSITION).last
     if last and (home.root / STAGED / str(last.batch)).exists():
         raise LakeError(f"the fleet has an unfinished batch; {advice}")
     due = (
@@ -192,7 +192,7 @@ def _check_finished(lake: Lake, names: Sequence[str]) -> None:
     )
     for name in names:
         if not name.endswith(SUFFIX):
-            journal = Journal(lake, name)
+            journal = CommitJournal(lake, name)
             if name in due and held_batch(journal) != due[name]:
                 raise LakeError(f"table {name} lacks a batch of the fleet; {advice}")
             newest = journal.last
@@ -294,7 +294,7 @@ class _Erasure:
         """Keep the rows that these erasures have found from becoming gaps in this account."""
         if self.name.endswith(SUFFIX):
             return
-        journal = Journal(self.lake, self.name)
+        journal = CommitJournal(self.lake, self.name)
         self.account = AccountErasure(journal, self.device, forget_offsets=self.forget_offsets)
         holdings = self.account.holdings
         if holdings.states or self.name == RAW:
@@ -309,7 +309,7 @@ class _Erasure:
         name = self.name
         with operations.exclusively(lake, name):
             with lake.files_lock(name):
-                journal = None if name.endswith(SUFFIX) else Journal(lake, name)
+                journal = None if name.endswith(SUFFIX) else CommitJournal(lake, name)
                 if journal:
                     copies.erase_copies(journal, self.device, self.keys)
                 self._commit(journal)
@@ -326,7 +326,7 @@ class _Erasure:
             return set()
         return copies.applications_of(self.lake.path(self.name), self.device)
 
-    def _commit(self, journal: Journal | None) -> None:
+    def _commit(self, journal: CommitJournal | None) -> None:
         """Commit as the table's ingest would, so that it continues without further options."""
         lake = self.lake
         name = self.name

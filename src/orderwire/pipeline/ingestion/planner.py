@@ -16,7 +16,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from orderwire.pipeline.account.ledger import Ledger
+from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.ingestion.brokers import Brokers
 from orderwire.pipeline.ingestion.progress import Totals
@@ -27,7 +27,7 @@ from orderwire.pipeline.ingestion.resume import (
     check_table,
     resume_topics,
 )
-from orderwire.pipeline.journal.journal import Append, Journal
+from orderwire.pipeline.journal.journal import Append, CommitJournal
 from orderwire.pipeline.journal.state import IngestCommit, Position, Skipped, named, replaced_logs
 from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log.exclusion import RecordFilter, all_records
@@ -86,7 +86,7 @@ class Planner:
         self.recovery = recovery
         self.totals = totals
         self.journal = open_journal(lake, table, recovery)
-        self.ledger = Ledger(self.journal, brokers.compacted)
+        self.ledger = AccountLedger(self.journal, brokers.compacted)
         self.states: dict[str, IngestCommit] = {}
         self.unrecorded: set[str] = set()
         self.must_commit = self.journal.is_restored or bool(self.journal.removals)
@@ -202,7 +202,7 @@ class Planner:
         batch.states[topic] = replace(state, **changes)
 
     def commit(self, batch: Batch, number: int, append: Append, **more: Any) -> Appended:
-        """Commit a batch under a claimed number; see `Journal.commit`."""
+        """Commit a batch under a claimed number; see `CommitJournal.commit`."""
         journal = self.journal
         verify = partial(self._after_reading, batch)
         account = partial(self.ledger.account_after, batch.ranges, batch.arrivals)
@@ -254,10 +254,10 @@ class Planner:
             )
 
 
-def open_journal(lake: Lake, table: str, recovery: Recovery) -> Journal:
+def open_journal(lake: Lake, table: str, recovery: Recovery) -> CommitJournal:
     """Read a table's journal for writing, and check the table. Raises LakeError."""
     with lake.files_lock(table):
-        journal = Journal(lake, table)
+        journal = CommitJournal(lake, table)
         check_table(journal, recovery)
         if journal.is_typed:
             journal.discard_unfinished()

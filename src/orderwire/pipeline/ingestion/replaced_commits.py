@@ -9,8 +9,8 @@ import logging
 from functools import partial
 from itertools import islice, takewhile
 
-from orderwire.pipeline.account.ledger import Ledger
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.account.ledger import AccountLedger
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.records import Record, batch_in
 from orderwire.pipeline.storage.batches import takes_files_of
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS
@@ -21,7 +21,7 @@ VERSIONS_MAX = 2 * CHECKPOINT_COMMITS
 """A running ingest notices the loss at its next checkpoint, if not before."""
 
 
-def commit_again(journal: Journal) -> None:
+def commit_again(journal: CommitJournal) -> None:
     """Add the files of replaced commits. If they are gone, the account lists their rows as lost."""
     lake = journal.lake
     table = journal.table
@@ -41,11 +41,11 @@ def commit_again(journal: Journal) -> None:
     journal.expect_again(rows)
     append = partial(lake.append_files, table, lake.schema(table), lambda _: files)
     journal.commit(
-        append, journal.claim(), {}, account=partial(Ledger(journal).account_after, (), ())
+        append, journal.claim(), {}, account=partial(AccountLedger(journal).account_after, (), ())
     )
 
 
-def _replaced(journal: Journal) -> list[Record]:
+def _replaced(journal: CommitJournal) -> list[Record]:
     """Return the newest records without a commit, as far as they explain the missing rows."""
     lake = journal.lake
     table = journal.table

@@ -21,7 +21,7 @@ from orderwire.pipeline.ingestion.checkpoints import (
     end_offsets,
     last_batch,
 )
-from orderwire.pipeline.journal.journal import RAW, Journal
+from orderwire.pipeline.journal.journal import RAW, CommitJournal
 from orderwire.pipeline.journal.lineage import EXPIRED, effective_own_commit, effective_removals
 from orderwire.pipeline.journal.log import IngestCommit, IngestLog, Position, Skipped, Tally
 from orderwire.pipeline.journal.rows import stored_digests, tally_topics
@@ -66,14 +66,14 @@ class Resume(msgspec.Struct, frozen=True, kw_only=True):
 
 def resume(log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery) -> Resume:
     """Decide where to continue. Raises PipelineError if records would be lost or duplicated."""
-    journal = Journal(log.lake, log.table)
+    journal = CommitJournal(log.lake, log.table)
     check_table(journal, recovery)
     brokers = Brokers(lambda _: probe)
     survey = Surveyor(brokers.topic_ids).survey([log.topic], brokers.bounds)
     return resume_topics(journal, brokers, survey, {log.topic: starting}, recovery)[log.topic]
 
 
-def check_table(journal: Journal, recovery: Recovery) -> None:
+def check_table(journal: CommitJournal, recovery: Recovery) -> None:
     """Raise LakeError if the table is unwritable, or has lost files, or rows without consent."""
     lake = journal.lake
     for table in journal.tables:
@@ -100,7 +100,7 @@ class _Stored(NamedTuple):
 
 
 def resume_topics(
-    journal: Journal,
+    journal: CommitJournal,
     brokers: Brokers,
     survey: Survey,
     starts: Mapping[str, str | None],
@@ -147,7 +147,7 @@ def resume_topics(
     return plans
 
 
-def _tallies(journal: Journal, topics: Iterable[str]) -> dict[str, dict[int, Tally]]:
+def _tallies(journal: CommitJournal, topics: Iterable[str]) -> dict[str, dict[int, Tally]]:
     """Count the topics' rows in `raw_messages`, unless the records account for all of its rows."""
     lake = journal.lake
     table = journal.table
@@ -167,7 +167,7 @@ def _tallies(journal: Journal, topics: Iterable[str]) -> dict[str, dict[int, Tal
 
 
 def _stored(
-    journal: Journal,
+    journal: CommitJournal,
     topic: str,
     bounds: Mapping[int, Watermarks],
     starting: str | None,

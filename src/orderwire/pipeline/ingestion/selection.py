@@ -26,7 +26,7 @@ from orderwire.pipeline.ingestion.planner import Planner
 from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.subsets import added_topics, apply_subsets, stored_subset
 from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
-from orderwire.pipeline.journal.journal import EVENTS, Journal
+from orderwire.pipeline.journal.journal import EVENTS, CommitJournal
 from orderwire.pipeline.log import names
 from orderwire.pipeline.log.exclusion import Exclusion, Subset
 from orderwire.pipeline.sequences.spans import Series
@@ -287,7 +287,7 @@ class Selection:
             put_if_absent(self._marker(planner.journal), _TAKES_PARTS)
             self._is_marked = True
 
-    def _marker(self, journal: Journal) -> Location:
+    def _marker(self, journal: CommitJournal) -> Location:
         return journal.lake.path(journal.table) / STARTED / self._wanted.id
 
 

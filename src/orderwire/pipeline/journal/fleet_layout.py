@@ -1,7 +1,7 @@
 """Where a lake keeps its fleet's position. Needs no Spark."""
 
 from orderwire.pipeline.journal import fleet_migration
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.records import FLEET_FOLDER
 from orderwire.pipeline.storage.lake import Lake
 
@@ -17,12 +17,12 @@ def home_of(lake: Lake) -> Lake:
     return home
 
 
-def is_position(journal: Journal) -> bool:
+def is_position(journal: CommitJournal) -> bool:
     """Return whether this is the journal of a fleet's position."""
     return (journal.lake.root.name, journal.table) == (FOLDER, POSITION)
 
 
-def held_batch(journal: Journal) -> int | None:
+def held_batch(journal: CommitJournal) -> int | None:
     """Return the last batch of the fleet that one of its tables holds."""
     if journal.last and journal.last.fleet_batch is not None:
         return journal.last.fleet_batch

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import msgspec
 
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.lineage import effective_own_commit
 from orderwire.pipeline.journal.log import IngestCommit, decode_commit
 from orderwire.pipeline.journal.records import (
@@ -37,11 +37,11 @@ def own_states(lake: Lake, name: str) -> dict[str, IngestCommit]:
 def expired_records(lake: Lake, name: str, old: Collection[Location]) -> set[Location]:
     """Return which of these old and superseded records may be deleted."""
     batches = [int(file.stem) for file in old if file.parent.name == APPLICATION]
-    needed = _needed_after(Journal(lake, name), max(batches)) if batches else set()
+    needed = _needed_after(CommitJournal(lake, name), max(batches)) if batches else set()
     return {file for file in set(old) - needed if not _decode(file).skipped}
 
 
-def _needed_after(journal: Journal, batch: int) -> set[Location]:
+def _needed_after(journal: CommitJournal, batch: int) -> set[Location]:
     """Return the record files on which the current record, and those after `batch`, are based."""
     records = journal.records
     needed = [each.batch for each in records.basis(journal.last)]
@@ -56,7 +56,7 @@ def _needed_after(journal: Journal, batch: int) -> set[Location]:
 
 def key_files(lake: Lake, name: str, records: Iterable[Location]) -> set[Location]:
     """Return the files of the key index that these commit records, or those in effect, name."""
-    journal = Journal(lake, name)
+    journal = CommitJournal(lake, name)
     files = _key_files(journal.topics.values())
     unmigrated = set()
     for record in (_decode(file) for file in records if file.suffix == ".json"):

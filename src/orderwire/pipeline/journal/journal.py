@@ -55,7 +55,7 @@ _Files = Mapping[str, Mapping[str, Any]]
 _Accounting = Callable[[Record, _Files], Account | None]
 
 
-class Journal:
+class CommitJournal:
     """The positions that a table holds, and the commits that move them.
 
     Attributes:

@@ -170,7 +170,7 @@ class SharedRecords:
         return put_if_absent(self.file(batch), content) and self.next_batch() == batch + 1
 
     def revoke(self, batch: int, table: str) -> bool:
-        """Try to keep a table from committing a batch from now on; see `Journal.revoke`."""
+        """Try to keep a table from committing a batch from now on; see `CommitJournal.revoke`."""
         if batch >= self.next_batch():  # a lower one can no longer be created
             self.create(batch, {})
         return table not in self._tables(batch)

@@ -17,11 +17,11 @@ from orderwire.pipeline.account import horizon
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.horizon import Horizon
 from orderwire.pipeline.account.lakes import ingests_of
-from orderwire.pipeline.account.ledger import Ledger
+from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.account.readings import Readings, status_folder
 from orderwire.pipeline.account.trimming import Trimming
 from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.journal.journal import RAW, Journal
+from orderwire.pipeline.journal.journal import RAW, CommitJournal
 from orderwire.pipeline.maintenance import jobs, operations
 from orderwire.pipeline.maintenance.clock import Clock, host_uptime
 from orderwire.pipeline.maintenance.compaction import DAY_MS
@@ -94,7 +94,7 @@ class Expiry:
 
     def advance(
         self,
-        ledger: Ledger,
+        ledger: AccountLedger,
         tables: Sequence[tuple[Lake, str]],
         has_topic: Callable[[str], bool],
         *,
@@ -155,7 +155,7 @@ class Expiry:
 
     def _advance(
         self,
-        ledger: Ledger,
+        ledger: AccountLedger,
         tables: Sequence[tuple[Lake, str]],
         has_topic: Callable[[str], bool],
         now_ms: int,
@@ -299,13 +299,13 @@ def erase_before(
         else:
             OldRows(lake, name).check_readable(cutoff)
             removed[name] = 0
-    if RAW in removed and (raw := Journal(lake, RAW)).last is None and raw.earlier_ingests:
+    if RAW in removed and (raw := CommitJournal(lake, RAW)).last is None and raw.earlier_ingests:
         raise LakeError(f"an earlier release wrote table {RAW}; run its ingest once before this")
     for name in removed:
         old_rows = OldRows(lake, name)
         removed[name] = old_rows.count(cutoff) if dry_run else _remove_all(old_rows, cutoff)
     for home, table in () if dry_run else ingests_of(lake):
-        members = {member.table for member in Holdings(Journal(home, table)).members}
+        members = {member.table for member in Holdings(CommitJournal(home, table)).members}
         if members <= removed.keys():
             earlier = horizon.load(root := home.path(table), horizon.REQUESTED).before_ms
             latest = max(earlier, min(before_ms, _now_ms()))

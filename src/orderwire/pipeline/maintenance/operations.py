@@ -14,7 +14,7 @@ from deltalake.exceptions import CommitFailedError
 
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.journal import fleet_files, fleet_layout, ingest_records
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.key_order import KEYS
 from orderwire.pipeline.journal.log import RECORDS, Skipped
 from orderwire.pipeline.journal.records import APPLICATION
@@ -87,17 +87,19 @@ def statuses(lake: Lake, names: Sequence[str]) -> dict[str, TableStatus]:
     """Like `status`. The position of a fleet is read once for all its tables."""
 
     @cache
-    def position_of(journal: Journal | None) -> tuple[_Offsets, tuple[Skipped, ...]]:
-        holdings = Holdings(journal or Journal(fleet_layout.home_of(lake), fleet_layout.POSITION))
+    def position_of(journal: CommitJournal | None) -> tuple[_Offsets, tuple[Skipped, ...]]:
+        holdings = Holdings(
+            journal or CommitJournal(fleet_layout.home_of(lake), fleet_layout.POSITION)
+        )
         offsets = {
             topic: {number: at.end for number, at in sorted(state.partitions.items())}
             for topic, state in holdings.states.items()
         }
         return offsets, tuple(holdings.skipped())
 
-    def journal_of(name: str) -> Journal:
+    def journal_of(name: str) -> CommitJournal:
         lake.existing(name)
-        return Journal(lake, name)
+        return CommitJournal(lake, name)
 
     results = {}
     with lake.pinned():

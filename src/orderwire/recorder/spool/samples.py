@@ -38,10 +38,12 @@ class _Entry(msgspec.Struct, array_like=True, gc=False):
     """Where the payload starts among those of the frame."""
     length: int
     checksum: int
+    """The payload's CRC-32C."""
     stamp: Instant
     number: int
     place: int
     record_bytes: int
+    """The most that its Kafka record can take."""
     key: bytes | None
     headers: dict[str, bytes] | None
     causes: tuple[Cause, ...]

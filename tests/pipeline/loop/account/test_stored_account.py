@@ -17,7 +17,7 @@ from orderwire.pipeline import Lake, LakeError
 from orderwire.pipeline.account.amendments.bag_entries import BAGS, BagEntry
 from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.account.lakes import combined, find_gaps, table_reports
-from orderwire.pipeline.account.ledger import Ledger
+from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.sequences import packing
 
 FIXTURE = Path(__file__).with_name("account-2.tar.xz")
@@ -87,7 +87,7 @@ def test_a_table_without_an_account_gets_one(servers, tmp_path, kind):
     with closing(Plant(servers, tmp_path, kind)) as plant:
         robot = Recorder(plant)
         robot.write(1, 2, 4)
-        with patch.object(Ledger, "account_after", return_value=None):
+        with patch.object(AccountLedger, "account_after", return_value=None):
             plant.ingest()
         earlier = [] if kind == "upsert" else [("lost", 1, None, 2, 4)]
         assert listed(find_gaps(Lake(tmp_path))) == earlier

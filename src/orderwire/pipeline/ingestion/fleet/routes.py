@@ -22,7 +22,7 @@ from orderwire.pipeline.ingestion.fleet.tasks import (
     Group,
     too_many_tables,
 )
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
@@ -118,6 +118,6 @@ class Routes:
         lake.declare(name)
         if lake.version(name) is None or "_raw" not in lake.schema(name).names:
             raise LakeError("another program uses this name")
-        journal = Journal(lake, name)
+        journal = CommitJournal(lake, name)
         if journal.topics or journal.earlier_ingests:
             raise LakeError("it belongs to another ingest")

@@ -15,7 +15,7 @@ import pyarrow as pa
 from deltalake.exceptions import DeltaError
 from pyspark.sql import SparkSession
 
-from orderwire.pipeline.account.ledger import Ledger
+from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.decoding.kinds import NAME_COLUMNS, Kind
 from orderwire.pipeline.errors import FencedError, InterferenceError, LakeError, OptionError
 from orderwire.pipeline.ingestion.failures import outage_of
@@ -170,7 +170,7 @@ class FleetTable:
         if self._hole and change.fleet_batch is not None:
             journal.expect_again(sum(file["num_records"] for file in files.values()))
         # The fleet's position has the numbers. A table only counts its rows and dead letters.
-        account = partial(Ledger(journal).account_after, (), ())
+        account = partial(AccountLedger(journal).account_after, (), ())
         record = journal.shared_record(number, files, account, **fields)
         return Prepared(record, task.schema(staged.kind), staged)
 

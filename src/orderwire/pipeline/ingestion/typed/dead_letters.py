@@ -17,7 +17,7 @@ from orderwire.pipeline.decoding.advice import warn_of_dead_letters
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
 from orderwire.pipeline.journal import fleet_files
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.log import IngestCommit, IngestLog
 from orderwire.pipeline.journal.records import APPLICATION
 from orderwire.pipeline.storage import delegated
@@ -30,7 +30,7 @@ from orderwire.tabular.locations import Location, parquet_dataset
 SUFFIX = DEAD_SUFFIX
 
 
-def publish_last(journal: Journal) -> int:
+def publish_last(journal: CommitJournal) -> int:
     """Add the dead letters of the last commit unless that was done before; return their number."""
     last = journal.last
     if last is None or not (last.dead_letters or last.retried):
@@ -118,7 +118,7 @@ def files_by_topic(lake: Lake, table: str, topics: Collection[str]) -> dict[str,
     return found
 
 
-def resume(journal: Journal, *, accept_deleted_rows: bool) -> int:
+def resume(journal: CommitJournal, *, accept_deleted_rows: bool) -> int:
     """Finish the last commit, and return the rows added. Raises LakeError."""
     journal.number_after(journal.lake.recorded(journal.table + SUFFIX, APPLICATION))
     last = journal.last
@@ -130,7 +130,7 @@ def resume(journal: Journal, *, accept_deleted_rows: bool) -> int:
 
 
 def reconcile_topics(
-    journal: Journal, states: Mapping[str, IngestCommit], *, accept_deleted_rows: bool
+    journal: CommitJournal, states: Mapping[str, IngestCommit], *, accept_deleted_rows: bool
 ) -> int:
     """Match the table to the states from which topics continue; return the rows added."""
     journal.lake.prepare(journal.table + SUFFIX, DEAD_LETTERS)
@@ -163,7 +163,7 @@ def _batch_of(state: IngestCommit) -> int:
     return state.typed.batch if state.typed else -1
 
 
-def _remove_undone(journal: Journal, states: Mapping[str, IngestCommit]) -> None:
+def _remove_undone(journal: CommitJournal, states: Mapping[str, IngestCommit]) -> None:
     """Delete the dead letters of the batches that the typed table no longer holds.
 
     After a restore or a removal of the typed table, their records are decoded again.
