@@ -12,7 +12,7 @@ import msgspec
 
 from orderwire.aio.waiting import first_of
 from orderwire.bags.files import HEAD_BYTES, is_bag_content, is_bag_name
-from orderwire.bags.layout import Channel
+from orderwire.bags.layout import BagChannel
 from orderwire.bags.playback import McapBag, RosBag, open_bag
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.help import SectionedCommand
@@ -150,8 +150,8 @@ async def write_bag(
 
 
 def _open_writers(
-    participant: Participant, bag: McapBag, channels: list[Channel], order: Order | None
-) -> dict[Channel, Writer]:
+    participant: Participant, bag: McapBag, channels: list[BagChannel], order: Order | None
+) -> dict[BagChannel, Writer]:
     """Open a writer for each channel of a bag.
 
     Channels that cannot be published are skipped, unless that is all of them.
@@ -173,7 +173,7 @@ def _open_writers(
 def _bag_rows(
     participant: Participant,
     bag: McapBag,
-    writers: Mapping[Channel, Writer],
+    writers: Mapping[BagChannel, Writer],
     sources: tuple[str, ...],
 ) -> Iterator[tuple[Writer, Row]]:
     """Yield each message of a bag that is to be replayed, with its writer.
@@ -199,7 +199,7 @@ def _bag_rows(
         yield writer, Row(channel.topic, log_ns, data, more.lifetime_ns, key, headers)
 
 
-def _type_header(channel: Channel) -> dict[str, bytes] | None:
+def _type_header(channel: BagChannel) -> dict[str, bytes] | None:
     """Pass a ROS 2 bag's type hash on as a bridge does."""
     if not (channel.schema and channel.type_hash):
         return None

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from orderwire.bags.blocks import Details
-from orderwire.bags.layout import QOS, ROBOT, TYPE_HASH, BagError, Channel
+from orderwire.bags.layout import QOS, ROBOT, TYPE_HASH, BagChannel, BagError
 from orderwire.bags.recorder import DURABILITY, ORDER, McapWriter, without_includes
 from orderwire.bags.transforms import child_frames, is_transforms
 from orderwire.bridges.adapter import is_last_value
@@ -160,7 +160,7 @@ def topic_name(recorded: str) -> str:
     return "/".join(filter(None, text.split("/"))) or "_"
 
 
-def topic_of(channel: Channel, order: Order | None) -> Topic:
+def topic_of(channel: BagChannel, order: Order | None) -> Topic:
     """Return the topic to replay a channel to. Without `order` it keeps the recorded one."""
     if order is None and ORDER in channel.metadata:
         what = f"topic {channel.topic!r} has no valid order QoS"
@@ -181,7 +181,7 @@ class LastValueKeys:
     def __init__(self) -> None:
         self._counts = Counter[str]()
 
-    def key(self, channel: Channel, data: bytes) -> bytes | None:
+    def key(self, channel: BagChannel, data: bytes) -> bytes | None:
         """Return the key for a message that has none."""
         if not (publishers := _latched_publishers(channel)):
             return None
@@ -195,12 +195,12 @@ class LastValueKeys:
         return channel.metadata.get("callerid", "").encode()[-256:] or None
 
 
-def _is_tf(channel: Channel) -> bool:
+def _is_tf(channel: BagChannel) -> bool:
     return is_transforms(channel.schema)
 
 
 @lru_cache(4_096)
-def _latched_publishers(channel: Channel) -> int:
+def _latched_publishers(channel: BagChannel) -> int:
     metadata = channel.metadata
     if DURABILITY in metadata or metadata.get("latching") in ("1", "true"):
         return 1
