@@ -122,8 +122,11 @@ def test_it_prints_the_next_command_and_overwrites_nothing(kind, arguments, tmp_
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_folder_with_data_is_not_adopted(kind, arguments, tmp_path):
     name = "spool" if kind == "robot" else "data"
-    (tmp_path / "site" / name / "mine").mkdir(parents=True)
+    (tmp_path / "site" / name / "lost+found").mkdir(parents=True)
+    (own := tmp_path / "site" / name / "mine").touch()
     assert f"already has {name}" in init(*arguments, tmp_path / "site", status=2).stderr
+    own.unlink()
+    init(*arguments, tmp_path / "site")
 
 
 @pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "full"), KeyboardInterrupt()])

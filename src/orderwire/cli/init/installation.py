@@ -10,8 +10,7 @@ import click
 
 from orderwire.cli.init import services
 from orderwire.cli.init.changes import all_or_nothing
-from orderwire.cli.init.set_up import SetUp
-from orderwire.cli.options.paths import holds_data
+from orderwire.cli.init.set_up import SetUp, contents
 from orderwire.cli.shell.output import emit, progress
 
 
@@ -51,7 +50,7 @@ def print_command(introduction: str, *arguments: object) -> None:
 def _refuse_existing(set_up: SetUp, folder: Path, *, systemd: bool) -> None:
     found = [name for name in set_up.files if os.path.lexists(folder / name)]
     if not systemd:
-        found += [name for name in set_up.data_folders if holds_data(folder / name)]
+        found += [name for name in set_up.data_folders if contents(folder / name)]
     if found:
         raise click.UsageError(
             f"{folder} already has {', '.join(found)}, and init overwrites nothing; edit the "

@@ -20,8 +20,7 @@ from pathlib import Path
 import click
 
 from orderwire.cli.init.changes import Changes
-from orderwire.cli.init.set_up import STATE, Service, packaged
-from orderwire.cli.options.paths import holds_data
+from orderwire.cli.init.set_up import STATE, Service, contents, packaged
 from orderwire.cli.shell.output import progress
 from orderwire.kernel.files import is_readable_by_all
 
@@ -61,7 +60,7 @@ def check(services: Sequence[Service], folder: Path) -> None:
                 f"the service {unit} is already set up, and init overwrites nothing; see "
                 f"`systemctl cat {unit}` for its settings"
             )
-        if holds_data(STATE / service.name):
+        if contents(STATE / service.name):
             raise click.UsageError(
                 f"{STATE / service.name} has the data of an earlier service; move it away first"
             )
@@ -127,9 +126,13 @@ def _drop_in(service: Service) -> Path:
 
 def _require_visible(path: Path, what: str, remedy: str) -> None:
     for each in path, path.resolve():
-        existing = next(folder for folder in (each, *each.parents) if folder.is_dir())
-        if any(map(each.is_relative_to, _HIDDEN)) or not is_readable_by_all(existing):
+        if any(map(each.is_relative_to, _HIDDEN)):
             raise click.UsageError(f"a service cannot read {what} {each}; {remedy}")
+        existing = next(folder for folder in (each, *each.parents) if folder.is_dir())
+        if not is_readable_by_all(existing):
+            raise click.UsageError(
+                f"the user {USER} cannot enter {existing}; run chmod o+x on it and its parents"
+            )
 
 
 def _create_user(changes: Changes) -> None:
@@ -196,7 +199,7 @@ def _remove(service: Service, *, had_state: bool) -> None:
     with suppress(OSError):  # unless it has failed, systemd has already forgotten it
         _run("systemctl", "reset-failed", _unit(service))
     state = STATE / service.name
-    for path in list(state.iterdir()) if state.exists() else ():
+    for path in contents(state):
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     if state.exists() and not had_state:
         state.rmdir()

@@ -77,16 +77,18 @@ def _printable(_context: click.Context, _argument: click.Parameter, folder: Path
     return folder
 
 
-def missing_libraries(*modules: str) -> list[str]:
-    """Return how to install each of these modules that is missing."""
-    missing = (each for each in modules if find_spec(each) is None)
-    return [str(advice(ModuleNotFoundError(name=each))) for each in missing]
+def contents(folder: Path) -> list[Path]:
+    """Return what a data folder has. It may be missing, or the mount point of an empty disk."""
+    if not folder.is_dir():
+        return [folder] if os.path.lexists(folder) else []
+    return [each for each in folder.iterdir() if each.name != "lost+found"]
 
 
 def require_server_programs(*modules: str) -> None:
     """Raise click.ClickException unless `up` can run an ingest, and these modules exist."""
-    if problems := missing_libraries("pyspark", "starlette", *modules):
-        raise click.ClickException(problems[0])
+    for module in ("pyspark", "starlette", *modules):
+        if find_spec(module) is None:
+            raise click.ClickException(str(advice(ModuleNotFoundError(name=module))))
     try:
         find_java("Spark")
     except JavaMissingError as error:
