@@ -29,6 +29,7 @@ from orderwire.aio.child_process import log_tail, reap_async, spawn_async
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.discovery.local import registered_deployment
 from orderwire.aio.launch.host_record import read_host_record
+from orderwire.aio.launch.orphans import supervising
 from orderwire.aio.launch.relays import run_relays
 from orderwire.aio.launch.reserve import Reserve
 from orderwire.aio.launch.restored import check_not_restored
@@ -108,6 +109,7 @@ class Supervisor:
             raise OSError(
                 f"{data} is in use by another `orderwire up`; stop it, or choose another --data"
             ) from None
+        stack.enter_context(supervising(data))
         stack.callback(os.close, self._lock)
         stack.callback(self.reserve.close)
 

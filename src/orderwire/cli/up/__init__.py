@@ -13,6 +13,7 @@ from orderwire.aio.launch.console import CONSOLE_LISTEN, start_console
 from orderwire.aio.launch.host_list import find_own_host
 from orderwire.aio.launch.hosts import HostSupervisor
 from orderwire.aio.launch.lake_disks import LakeDisks
+from orderwire.aio.launch.orphans import await_orphans
 from orderwire.aio.launch.reserve import explaining_full_disk
 from orderwire.aio.launch.supervisor import Supervisor, SupervisorSettings
 from orderwire.aio.net.addresses import (
@@ -308,6 +309,9 @@ def command(
                 progress("ready: every partition is online")
             await stop.wait()
 
+        await first_of(await_orphans(settings.data), stop.wait())
+        if stop.is_set():
+            return EXIT_GOOD
         async with AsyncExitStack() as stack:
             with explaining_full_disk(settings.data):
                 supervisor = (
