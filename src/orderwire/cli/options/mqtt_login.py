@@ -101,6 +101,7 @@ def _tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SS
         raise click.UsageError("--mqtt-key requires --mqtt-cert")
     try:
         context = ssl.create_default_context(cafile=ca)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as Mosquitto's clients, and Python 3.12
         if cert is not None:
             context.load_cert_chain(cert, key, password="")
     except OSError as error:
