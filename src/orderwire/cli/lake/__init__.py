@@ -12,6 +12,7 @@ from pyarrow import ArrowException
 from rich.table import Table
 
 from orderwire.cli.lake import causes, explain, gaps, readings, serve, sql
+from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, session
 from orderwire.cli.options.times import TIME_HELP, time_ns
@@ -283,7 +284,7 @@ def _opened(location: str, names: Sequence[str]) -> Iterator[tuple[Lake, Sequenc
     try:
         lake = Lake(location)
         if not (known := lake.tables()):
-            raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
+            raise no_tables(lake)
         if unknown := [name for name in names if name not in known]:
             raise click.UsageError(f"no table {unknown[0]!r}; the lake has {', '.join(known)}")
         yield lake, names or known

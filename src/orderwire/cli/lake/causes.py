@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 import click
 from msgspec.structs import replace
 
+from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.lake.gaps import LAKE, report_json, some_names
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import JSON, MASTER, session
@@ -172,7 +173,7 @@ def _lake_with(location: str, table: str) -> Lake:
     except (OrderwireError, OSError) as error:
         raise click.ClickException(str(error)) from None
     if not names:
-        raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
+        raise no_tables(lake)
     if table not in names:
         raise click.UsageError(f"no table {table!r}; the lake has {some_names(names)}")
     return lake

@@ -10,6 +10,7 @@ import msgspec
 from deltalake.exceptions import DeltaError
 from pyarrow import ArrowException
 
+from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.options.paths import OVERWRITE, StoragePath, check_output
 from orderwire.cli.options.spark import JSON
 from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_text
@@ -126,9 +127,7 @@ def _selected(
     """Find the gaps, and add an unknown one for each selection that the account lacks."""
     found = find_gaps(lake, sources=sources, topics=topics)
     if _is_empty(found) and not (found.unchecked or lake.tables()):
-        if (lake.root / "_locks").is_dir():
-            raise click.UsageError(f"{lake.root} has no tables yet; read the output of its ingest")
-        raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
+        raise no_tables(lake)
     report = select(found, start_ns=start_ns, end_ns=end_ns)
     whole = cache(lambda: find_gaps(lake))
     added = []

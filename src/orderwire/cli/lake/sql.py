@@ -10,6 +10,7 @@ from contextlib import closing
 import click
 
 from orderwire.cli.lake.dialects import check_dialect, dialect_options
+from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.lake.formats import FORMATS
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import (
@@ -88,7 +89,7 @@ def command(
     try:
         lake = Lake(location)
         if not any(table_names(lake)):
-            raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
+            raise no_tables(lake)
         if dialect == "mysql":
             rows: Rows | None = asyncio.run(_with_duckdb(lake, statement, time_zone))
         else:
