@@ -31,9 +31,8 @@ def with_free_ports(page: str) -> str:
     return PORT.sub(lambda port: addresses[port[0]].rpartition(":")[2], page)
 
 
-@pytest.mark.parametrize("name", ["README.md"])
-def test_the_first_commands_install_uv(name: str) -> None:
-    install = snippets((ROOT / name).read_text(encoding="utf-8"))[0]
+def test_the_first_commands_install_uv() -> None:
+    _diagram, install, *_ = snippets((ROOT / "README.md").read_text(encoding="utf-8"))
     assert all(line.startswith("pip install uv && ") for line in install.code.splitlines())
 
 

@@ -1,5 +1,6 @@
 """`orderwire init` writes settings that their commands accept, or nothing at all."""
 
+import asyncio
 import errno
 import json
 import os
@@ -12,6 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from bridge_harness.mqtt_server import MockServer
 from bridge_harness.processes import Mosquitto, program
 from click.testing import CliRunner
 from loopback import free_members
@@ -22,6 +24,7 @@ from orderwire.aio.security.authority import Authority
 from orderwire.cli import bridge, broker, ingest, up
 from orderwire.cli.ingest.checks import check_options
 from orderwire.cli.init import changes, services
+from orderwire.cli.init.plant import EVERY_TOPIC
 from orderwire.cli.init.set_up import Ports
 from orderwire.cli.main import main
 
@@ -63,6 +66,14 @@ def init(*arguments, status=0, **options):
     assert done.exit_code == status, done.output
     assert isinstance(done.exception, SystemExit | None)
     return done
+
+
+def init_with_tls(*arguments, status=0):
+    """Run `init plant` as a process, because paho leaves the socket of a failed handshake open."""
+    command = sys.executable, "-m", "orderwire", "init", "plant", *arguments
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    assert (done.returncode, "Traceback" in done.stderr) == (status, False), done.stderr
+    return done.stderr
 
 
 def files_in(folder):
@@ -154,13 +165,13 @@ def test_prometheus_accepts_the_files_and_scrapes_up(arguments, tmp_path):
     assert settings(folder / "up.toml")["http"] in (folder / "prometheus.yml").read_text()
 
 
-def test_a_taken_port_is_skipped_unless_it_was_asked_for(tmp_path, capsys):
+def test_a_taken_port_is_skipped_unless_it_was_asked_for(tmp_path):
     address = free_members("port")["port"]
     port = int(address.partition(":")[2])
     with socket.create_server(("127.0.0.1", port)):
         ports = Ports()
         assert port < ports.choose("one", port) < ports.choose("another", port)
-        assert f"port {port} is in use" in capsys.readouterr().err
+        assert f"port {port} is in use" in ports.notes[0]
         refused = init("server", tmp_path / "site", "--host", address, status=2)
     assert f"cannot listen on port {port}" in refused.stderr
 
@@ -254,6 +265,35 @@ def test_a_plant_does_not_vouch_for_its_server_or_leave_a_session(stack, tmp_pat
     assert b"orderwire" not in (tmp_path / "mosquitto.db").read_bytes()
 
 
+@pytest.mark.parametrize(("denied", "patterns"), [((), ["#"]), (("#", "+/#"), [*EVERY_TOPIC])])
+def test_a_plant_gets_the_simplest_patterns_that_its_server_allows(tmp_path, denied, patterns):
+    async def set_up():
+        server = MockServer()
+        server.denied_filters = denied
+        async with await asyncio.start_server(server.serve, "127.0.0.1", 0) as listener:
+            url = f"mqtt://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+            await asyncio.to_thread(init, "plant", tmp_path, "--url", url)
+
+    asyncio.run(set_up())
+    assert settings(tmp_path / "bridge.toml")["in"] == patterns
+
+
+@pytest.mark.needs("mosquitto")
+def test_a_plant_accepts_an_authority_without_extensions(stack, tmp_path):
+    request = "openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    script = f"""
+    {request} -x509 -keyout ca.key -out ca.pem -subj /CN=ca
+    {request} -keyout server.key -subj /CN=localhost |
+        openssl x509 -req -CA ca.pem -CAkey ca.key -out server.pem
+    """
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
+    tls = f"certfile {tmp_path}/server.pem", f"keyfile {tmp_path}/server.key"
+    port = Mosquitto(stack, tmp_path, *tls, "allow_anonymous true").port
+    options = tmp_path / "site", f"--mqtt-ca={tmp_path}/ca.pem"
+    assert "mismatch" in init_with_tls(*options, f"--url=mqtts://127.0.0.1:{port}", status=1)
+    init_with_tls(*options, f"--url=mqtts://localhost:{port}")
+
+
 @pytest.mark.needs("mosquitto")
 def test_a_plant_checks_and_copies_its_login(stack, tmp_path):
     authority = Authority.create(tmp_path / "keys")
@@ -269,7 +309,7 @@ def test_a_plant_checks_and_copies_its_login(stack, tmp_path):
 
     def attempt(changes, status):
         words = [f"{flag}={value}" for flag, value in (options | changes).items() if value]
-        return init("plant", folder, *words, status=status).stderr
+        return init_with_tls(folder, *words, status=status)
 
     assert "--mqtt-ca" in attempt({"--mqtt-ca": None}, 1)
     assert "MQTT server" in attempt({"--mqtt-cert": None, "--mqtt-key": None}, 1)

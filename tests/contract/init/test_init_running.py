@@ -8,10 +8,12 @@ import socket
 import stat
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
-from bridge_harness.processes import Mosquitto, program
+from bridge_harness.processes import Mosquitto, program, suspended
 from broker_harness.monitoring import Scrape, get
 from click.testing import CliRunner
 from loopback import free_members
@@ -86,11 +88,38 @@ def test_up_records_from_its_first_line_and_supervises_the_bridge(stack, tmp_pat
     up.process.kill()
     until(lambda: not is_running(up.bridge_pid()))
     mosquitto.publish("plant/boiler", lines=["3"])
-    up = until(lambda: (again := start()).address and again)  # the old broker has the lock first
+    up = start()
     assert up.logged(3) == ["1", "2", "3"]
     up.process.terminate()
     assert up.process.wait(DEADLINE_S) == 0
     assert "Traceback" not in (tmp_path / "site/data/bridge.log").read_text()
+
+
+def test_up_waits_for_the_services_of_a_killed_one(stack, tmp_path):
+    (tmp_path / "up.toml").touch()
+    start = partial(Up, stack, tmp_path, listen="127.0.0.1:0", data="data")
+    killed = start()
+    broker = int(re.search(r"broker-0 .*\(pid (\d+)", killed.log)[1])
+    with ThreadPoolExecutor() as pool:
+        with suspended(broker):
+            killed.process.kill()
+            killed.process.wait()
+            starting = pool.submit(start)
+            until(lambda: "waiting for the services of the previous `up`" in killed.log)
+        assert starting.result().address
+    assert not is_running(broker)
+
+
+@pytest.mark.needs("mosquitto")
+def test_two_plants_on_one_host_both_get_every_message(stack, tmp_path):
+    mosquitto = Mosquitto(stack, tmp_path)
+    first, second = (plant(stack, tmp_path / name, mosquitto) for name in "ab")
+    stopped = first().process
+    stopped.terminate()
+    stopped.wait(DEADLINE_S)
+    running = second()
+    mosquitto.publish("plant/boiler", lines=["1", "2"])
+    assert running.logged(2) == first().logged(2) == ["1", "2"]
 
 
 @pytest.mark.needs("mosquitto")

@@ -66,9 +66,11 @@ class Day:
         self.batches[-1].messages.append(marker)
         wait(site.up, lambda: self._last_marker() == len(self.batches))
         if has_gaps:
-            wait(site.up, lambda: {bool(end) for _, end in reported_gaps(site.lake, "*")} == {True})
+            wait(
+                site.up, lambda: {bool(end) for _, end in reported_gaps(site.lake, "**")} == {True}
+            )
         assert bool(reported_gaps(site.lake)) == has_gaps
-        reported = reported_gaps(site.lake, "*")
+        reported = reported_gaps(site.lake, "**")
         missing, unpublished = row_faults(self.batches, served_readings(site), reported)
         assert (missing[:5], unpublished[:5]) == ([], []), reported
 
@@ -163,7 +165,7 @@ def mosquitto_loses_its_sessions(day):
     day.check(has_gaps=True)
     published = sum(len(each.rows) for batch in day.batches[-2:] for each in batch.messages)
     assert Lake(site.lake).rows("plant") < stored + published
-    assert all(end <= day.batches[-1].end for _, end in reported_gaps(site.lake, "*"))
+    assert all(end <= day.batches[-1].end for _, end in reported_gaps(site.lake, "**"))
     wait(site.up, lambda: all(end for _, end in reported_gaps(site.lake)))  # also Sparkplug's
 
 

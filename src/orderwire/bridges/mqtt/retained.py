@@ -424,5 +424,5 @@ class Retained:
 
 
 def random_client_id() -> str:
-    """Return the id of a client without a session."""
+    """Return a client id that no other client has."""
     return f"orderwire{secrets.token_hex()}"[:CLIENT_ID_MAX]

@@ -30,6 +30,8 @@ def install(set_up: SetUp, folder: Path, *, systemd: bool) -> None:
     except OSError as error:
         reason = f"{error.filename}: {error.strerror}" if error.filename else error
         raise click.ClickException(f"{reason}\nNothing was changed.") from None
+    for note in set_up.notes:
+        progress(f"note: {note}")
     settings = [name for name in set_up.files if name.endswith(".toml")]
     progress(f"wrote {', '.join(settings)} in {folder}; each key has a comment")
 

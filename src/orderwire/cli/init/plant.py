@@ -1,7 +1,6 @@
 """`orderwire init plant`."""
 
 import asyncio
-import secrets
 import ssl
 import sys
 from collections.abc import Sequence
@@ -10,9 +9,10 @@ from pathlib import Path
 import click
 
 from orderwire.aio.net.addresses import join_address
-from orderwire.bridges.mqtt.connection import RefusedError, Server
+from orderwire.bridges.mqtt.connection import Protocol, RefusedError, Server
 from orderwire.bridges.mqtt.names import check_shared, pattern_of
 from orderwire.bridges.mqtt.probe import probe
+from orderwire.bridges.mqtt.retained import random_client_id
 from orderwire.cli.init import set_up
 from orderwire.cli.init.installation import install, print_command, print_start
 from orderwire.cli.init.services import java_environment
@@ -26,7 +26,7 @@ from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.patterns import Patterns
 
 EVERY_TOPIC = "+/+/#", "+"
-"""They select the same topics as `#`, which EMQX refuses by default."""
+"""They select the same topics as `#`, which EMQX refuses by default. Each has its own gaps."""
 PROBE_S = 30.0
 BRIDGE_START_S = 30.0
 
@@ -39,9 +39,8 @@ BRIDGE_START_S = 30.0
     "--in",
     "patterns",
     multiple=True,
-    default=EVERY_TOPIC,
     metavar="PATTERN",
-    help="Record only these MQTT topics. Repeatable.",
+    help="Record only these MQTT topics. Repeatable. Default: all.",
 )
 @mqtt_login.PASSWORD_FILE
 @mqtt_login.CA
@@ -69,7 +68,7 @@ def plant(
         question = f"Password of {login.username}"
         typed = click.prompt(question, "", hide_input=True, show_default=False, err=True)
         login = login._replace(password=typed or None)
-    _check_connection(login, patterns)
+    patterns = _accepted_patterns(login, patterns)
 
     login_keys, files = _login_files(login, mqtt_ca, mqtt_cert, mqtt_key)
     ports = Ports()
@@ -90,7 +89,9 @@ def plant(
     }
     files |= {name: File(text.encode()) for name, text in settings.items()}
     files |= set_up.prometheus_files([each.http for each in services], "server", "fleet", "device")
-    described = SetUp(files=files, services=services, data_folders=("data", "lake", "spool"))
+    described = SetUp(
+        files=files, services=services, data_folders=("data", "lake", "spool"), notes=ports.notes
+    )
     install(described, folder, systemd=systemd)
     if systemd:
         progress(f"recording; the console is at http://{console}/#tables")
@@ -100,20 +101,33 @@ def plant(
         print_start(described, folder)
 
 
-def _check_connection(login: MqttLogin, texts: Sequence[str]) -> None:
+def _accepted_patterns(login: MqttLogin, given: tuple[str, ...]) -> tuple[str, ...]:
+    """Check the connection, and return the patterns with which it works."""
+    address = join_address(login.host, login.port)
+    patterns = given or ("#",)
+    try:
+        try:
+            protocol = _probe(login, patterns)
+        except (RefusedError, ConnectionError):  # a server may also disconnect for a filter
+            if given:
+                raise
+            patterns = EVERY_TOPIC
+            protocol = _probe(login, patterns)
+    except OSError as error:
+        reason = str(error) or f"no response within {PROBE_S:g} s"
+        raise click.ClickException(f"MQTT server {address}: {reason}{_remedy(error)}") from None
+    progress(f"connected to {address} with {protocol.value}")
+    return patterns
+
+
+def _probe(login: MqttLogin, texts: Sequence[str]) -> Protocol:
     try:
         patterns = Patterns([pattern_of(each) for each in texts]).texts
         check_shared(patterns)
     except LocalProtocolError as error:
         raise click.BadParameter(str(error), param_hint="--in") from None
-    server = Server(**login._asdict(), client_id=f"orderwire{secrets.token_hex(7)}", session_s=0)
-    address = join_address(login.host, login.port)
-    try:
-        protocol = asyncio.run(asyncio.wait_for(probe(server, patterns), PROBE_S))
-    except OSError as error:
-        reason = str(error) or f"no response within {PROBE_S:g} s"
-        raise click.ClickException(f"MQTT server {address}: {reason}{_remedy(error)}") from None
-    progress(f"connected to {address} with {protocol.value}")
+    server = Server(**login._asdict(), client_id=random_client_id(), session_s=0)
+    return asyncio.run(asyncio.wait_for(probe(server, patterns), PROBE_S))
 
 
 def _remedy(error: OSError) -> str:
@@ -157,10 +171,12 @@ def _bridge_keys(
         Key("system", "mqtt", "The kind of bridge."),
         Key("url", url, "The MQTT server; mqtts:// for TLS."),
         *login,
+        Key("in", list(patterns), "The topics to record, as MQTT's filters."),
         Key(
-            "in",
-            list(patterns),
-            'The topics to record. "+/+/#" and "+" select the same as "#", which EMQX refuses.',
+            "mqtt-client-id",
+            random_client_id(),
+            "Names the session in which the server queues messages while the bridge is away. No "
+            "other client may have this id, so change it in a copy of this file.",
         ),
         Key("durability", "persistent", "Write them to the log."),
         Key("brokers", broker, "The log, which is `listen` in up.toml."),

@@ -71,7 +71,8 @@ def robot(folder: Path, systemd: bool, enrolment_file: Path, dds_domain: int) ->
         _try_login(enrolment)
 
     environment = {name: os.environ[name] for name in _ROS_VARIABLES if os.environ.get(name)}
-    http = Ports().local("the bridge's /metrics", 9101)
+    ports = Ports()
+    http = ports.local("the bridge's /metrics", 9101)
     ca = Path(os.path.abspath(folder), _CA_FILE)
     settings = _bridge_file(enrolment, dds_domain, http, systemd=systemd)
     files = {
@@ -80,7 +81,7 @@ def robot(folder: Path, systemd: bool, enrolment_file: Path, dds_domain: int) ->
         _CA_FILE: File(enrolment.ca.encode()),
     }
     bridge = Service("bridge", http, BRIDGE_START_S, environment)
-    described = SetUp(files=files, services=[bridge], data_folders=["spool"])
+    described = SetUp(files=files, services=[bridge], data_folders=["spool"], notes=ports.notes)
     install(described, folder, systemd=systemd)
     progress(f"{enrolment.source} records ROS domain {dds_domain}; delete {enrolment_file} now")
     if systemd:

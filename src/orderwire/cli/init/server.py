@@ -86,7 +86,11 @@ def server(folder: Path, systemd: bool, host: _Host) -> None:
         _warn_if_unknown(host.name, port)
         listen_keys = [
             Key("listen", ports.local("the local listener", 9093), "For this machine's clients."),
-            Key("broker-option", [f"--config={absolute / BROKER_FILE}"], "The robots' listener."),
+            Key(
+                "broker-option",
+                [f"--config={absolute / BROKER_FILE}"],
+                "The robots' listener. Correct this path if you move the folder.",
+            ),
         ]
         settings[BROKER_FILE] = _listener_file(interface, host.name, port)
     console = ports.local("the console", 8092)
@@ -96,7 +100,9 @@ def server(folder: Path, systemd: bool, host: _Host) -> None:
     files = {name: File(text.encode()) for name, text in settings.items()}
     files |= _certificates(host.name) | _administrator(absolute)
     files |= set_up.prometheus_files([up.http], "server", "fleet")
-    described = SetUp(files=files, services=[up], data_folders=("data", "lake", "keys"))
+    described = SetUp(
+        files=files, services=[up], data_folders=("data", "lake", "keys"), notes=ports.notes
+    )
     install(described, folder, systemd=systemd)
     progress(f"robots must reach TCP port {port} of {host.name}")
     progress(f"the console's login is admin, with the password in {folder / 'users.txt'}")

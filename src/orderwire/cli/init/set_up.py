@@ -13,7 +13,6 @@ import msgspec
 
 from orderwire.aio.net.addresses import PORT_MAX, family_of, join_address
 from orderwire.cli.init.toml_files import Key, example
-from orderwire.cli.shell.output import progress
 from orderwire.kernel.extras import advice
 from orderwire.kernel.java import JavaMissingError, find_java
 
@@ -54,6 +53,8 @@ class SetUp(msgspec.Struct, frozen=True, kw_only=True):
     """In the order of their start. Without systemd, the user runs the first one."""
     data_folders: Sequence[str]
     """What the services create in the folder if they run without systemd."""
+    notes: Sequence[str] = ()
+    """They are printed once it is installed."""
 
 
 def folder_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -109,14 +110,16 @@ class Ports:
 
     def __init__(self) -> None:
         self.taken: set[int] = set()
+        self.notes: list[str] = []
+        """One for each port that is not the usual one."""
 
     def choose(self, purpose: str, usual: int, host: str = LOOPBACK) -> int:
-        """Return the port, and report one that is not the usual one."""
+        """Return the port. Raises click.ClickException."""
         last = min(usual + _PORT_ATTEMPTS, PORT_MAX)
         for port in range(usual, last + 1):
             if port not in self.taken and is_free(host, port):
                 if port != usual:
-                    progress(f"note: port {usual} is in use, so {purpose} gets port {port}")
+                    self.notes.append(f"port {usual} is in use, so {purpose} gets port {port}")
                 self.taken.add(port)
                 return port
         raise click.ClickException(

@@ -69,6 +69,7 @@ BRIEFS: Mapping[str, Brief] = {
     "doctor": Brief(
         "--join --address --brokers --port --tls-cert --tls-key --tls-ca --strict --json"
     ),
+    "fleet enrol": Brief("--server --address --client-config --retention-mib --json"),
     "ingest": Brief(
         "--bootstrap --lake --topic --table --table-per --format --file --follow --config",
         paragraphs=1,
