@@ -81,6 +81,8 @@ class Real:
 
     def begin(self, root: str) -> None:
         self.watches.clear()
+        # An earlier example's watch still fires when a session with an ephemeral node ends.
+        self.hints = [[] for _ in range(SESSIONS)]
         self.runner.run(self.clients[0].ensure(root))
 
     def watch(self, index: int, hint: Hint) -> Any:
