@@ -5,11 +5,11 @@ here. `/opt/orderwire` is an environment with the tests' own packages.
 """
 
 import os
-import signal
 import subprocess
 import sys
 import sysconfig
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -72,22 +72,26 @@ class Container:
         binds = [f"--bind-ro={path}:/opt/parts/{name}" for name, path in parts.items()]
         (layers := folder / "layers").mkdir()
         joined = "sh", "-ec", 'echo 0 > "$0/cgroup.procs"; exec "$@"', _own_cgroup(stack)
-        tied = "setpriv", "--pdeathsig=TERM"
-        command = [*joined, *tied, "unshare", "--mount", "--cgroup", "sh", "-ec", BOOT, layers]
+        tied = "setpriv", "--pdeathsig=KILL"
+        # systemd-nspawn looks for the cgroup of process 1, so it must be that process.
+        apart = "unshare", "--cgroup", "--pid", "--kill-child", "--mount-proc"
+        command = [*joined, *tied, *apart, "sh", "-ec", BOOT, layers]
         self._log = folder / "container.log"
         with self._log.open("w") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             environment = os.environ | {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
             self._process = subprocess.Popen([*command, *binds], env=environment, **streams)
-        stack.callback(self._shut_down)
+        stack.enter_context(self._process)
+        stack.callback(self._process.kill)
         self._init = until(self._find_init)
         until(lambda: self.run("systemctl is-active multi-user.target", None).returncode == 0)
         self.run(INSTALL.format(python=python))
 
     def _find_init(self):
         assert self._process.poll() is None, self._log.read_text()
-        children = psutil.Process(self._process.pid).children()
-        return next((each.pid for each in children if each.name() == "systemd"), None)
+        children = psutil.Process(self._process.pid).children(recursive=True)
+        with suppress(psutil.NoSuchProcess):  # a command of BOOT
+            return next((each.pid for each in children if each.name() == "systemd"), None)
 
     def start(self, script):
         """Start a root shell in the container."""
@@ -101,11 +105,3 @@ class Container:
             output, errors = shell.communicate(timeout=2 * DEADLINE_S)
         assert status in (None, shell.returncode), f"{script}\n{output}{errors}"
         return subprocess.CompletedProcess(script, shell.returncode, output, errors)
-
-    def _shut_down(self):
-        self._process.send_signal(signal.SIGTERM)
-        try:
-            self._process.wait(DEADLINE_S)
-        finally:
-            self._process.kill()
-            self._process.wait()
