@@ -123,7 +123,6 @@ class Site:
 
 
 def start_ours(site: Site) -> None:
-    Devices(site).close()  # waits for Mosquitto
     init_plant(site.folder, f"mqtt://{MQTT[0]}:{MQTT[1]}")
     configure(site.folder / "ingest.toml", {"trigger": f"{site.trigger_s}s"})
     configure(site.folder / "up.toml", dict.fromkeys(("gauge", "http", "sql", "sql-dialect")))
@@ -175,8 +174,6 @@ class Devices:
         threading.Thread(target=self._discard_acknowledgements, daemon=True).start()
 
     def close(self) -> None:
-        with suppress(OSError):
-            self._link.shutdown(socket.SHUT_RDWR)
         self._link.close()
 
     def probe(self) -> None:

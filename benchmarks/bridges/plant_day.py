@@ -42,7 +42,7 @@ INFLUX_SETTINGS = """reporting-enabled = false
 [meta]
 dir = "{folder}/meta"
 [data]
-dir = "{folder}/data"
+dir = "{folder}/shards"
 wal-dir = "{folder}/wal"
 cache-snapshot-write-cold-duration = "5s"
 compact-full-write-cold-duration = "10s"
@@ -130,7 +130,7 @@ def start_influx(stack, folder):
 
 def is_compacted(folder):
     is_flushed = not any(each.stat().st_size for each in folder.glob("wal/**/*.wal"))
-    shards = [each.parent for each in folder.glob("data/**/*.tsm*")]
+    shards = [each.parent for each in folder.glob("shards/**/*.tsm*")]
     return is_flushed and len(shards) == len(set(shards))
 
 
@@ -142,7 +142,7 @@ def influx_bytes(stack, folder, periods):
     until(lambda: is_compacted(folder), "InfluxDB has not compacted its files")
     counted = json.loads(influx("query", q="SELECT count(*) FROM plant"))
     check_count("InfluxDB", sum(counted["results"][0]["series"][0]["values"][0][1:]), periods)
-    return sum(each.stat().st_size for each in folder.glob("data/**/*.tsm"))
+    return sum(each.stat().st_size for each in folder.glob("shards/**/*.tsm"))
 
 
 def check_count(system, stored, periods):

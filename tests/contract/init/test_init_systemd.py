@@ -69,7 +69,8 @@ def test_a_server_records_its_robot(machine):
         "robot /etc/orderwire", f"robot {folder}"
     )
     done = machine.run(f"cd /root\nexport ROS_LOCALHOST_ONLY=1\n{add_robot}")
-    assert "warning" not in done.stderr
+    assert "logged in at 127.0.0.1:9092 as fleet/r1" in done.stderr
+    assert "not ready: no DDS participant found in domain 1" in done.stderr  # no node runs yet
     assert "ROS_LOCALHOST_ONLY=1" in machine.run("systemctl show orderwire@bridge").stdout
     secrets = "keys/ca.key keys/server.key users.txt admin.properties"
     owners = machine.run(f"cd /etc/orderwire; stat -c '%U %a' {secrets} {folder}/robot.properties")
