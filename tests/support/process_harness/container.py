@@ -5,6 +5,7 @@ here. `/opt/orderwire` is an environment with the tests' own packages.
 """
 
 import os
+import re
 import subprocess
 import sys
 import sysconfig
@@ -44,6 +45,13 @@ _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 until = Poller(interval_s=0.2).blocking
 
 
+def _java_home():
+    """Ask Java, because the program on the PATH may be a script."""
+    command = find_java("the test")[0], "-XshowSettings:properties", "-version"
+    properties = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    return re.search(r"java\.home = (.*)", properties)[1]
+
+
 def _own_cgroup(stack):
     """Return a new cgroup, because each systemd manages all processes in its own."""
 
@@ -62,8 +70,7 @@ def _own_cgroup(stack):
 class Container:
     def __init__(self, stack, folder):
         program("systemd-nspawn")
-        java = Path(find_java("the test")[0]).resolve().parents[1]
-        parts = {"src": ROOT / "src", "site": sysconfig.get_path("purelib"), "java": java}
+        parts = {"src": ROOT / "src", "site": sysconfig.get_path("purelib"), "java": _java_home()}
         parts["examples"] = ROOT / "examples"
         python = Path(sys.executable).resolve()
         if not python.is_relative_to("/usr"):  # it may be in a home folder, which services lack
