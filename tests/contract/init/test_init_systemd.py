@@ -68,7 +68,7 @@ def test_a_server_records_its_robot(machine):
     add_robot = commands(FLEET_GUIDE, "Add a robot").replace(
         "robot /etc/orderwire", f"robot {folder}"
     )
-    done = machine.run(f"cd /root\nexport ROS_LOCALHOST_ONLY=1\n{add_robot}")
+    done = machine.run(f"cd ~root\nexport ROS_LOCALHOST_ONLY=1\n{add_robot}")
     assert "logged in at 127.0.0.1:9092 as fleet/r1" in done.stderr
     assert "not ready: no DDS participant found in domain 1" in done.stderr  # no node runs yet
     assert "ROS_LOCALHOST_ONLY=1" in machine.run("systemctl show orderwire@bridge").stdout
@@ -84,13 +84,13 @@ def test_a_server_records_its_robot(machine):
 
 def test_nothing_stays_after_an_error_or_a_signal(machine):
     init = "orderwire init plant {} --url mqtt://127.0.0.1 --systemd"
-    for folder in "/root/plant", "/tmp/plant":
+    for folder in "~root/plant", "$(mktemp -u)":
         assert "a service cannot read" in machine.run(init.format(folder), 2).stderr
 
     # The service lacks a Java that this shell has.
-    hidden = "ln -s /opt/parts/java /root/java; JAVA_HOME=/root/java"
+    hidden = "ln -s /opt/parts/java ~root/hidden; JAVA_HOME=~root/hidden"
     failed = machine.run(f"{hidden} {init.format('/etc/orderwire')}", 1)
-    assert "/root/java/bin/java does not run" in failed.stderr
+    assert "hidden/bin/java does not run" in failed.stderr
     assert machine.run(TRACES).stdout == ""
 
     with machine.start(f"echo $$ > /run/pid; exec {init.format('/etc/orderwire')}") as shell:

@@ -22,15 +22,15 @@ from orderwire.kernel.java import find_java
 
 BOOT = """
 mount -t tmpfs none "$0"
-mkdir "$0/changes" "$0/work" "$0/root"
-mount -t overlay none -o "lowerdir=/,upperdir=$0/changes,workdir=$0/work" "$0/root"
+mkdir "$0/changes" "$0/work" "$0/system"
+mount -t overlay none -o "lowerdir=/,upperdir=$0/changes,workdir=$0/work" "$0/system"
 mount -t tmpfs none /run
 mount -t tmpfs none /sys/fs/cgroup
 mount -t cgroup2 none /sys/fs/cgroup
-rm -rf "$0"/root/etc/systemd/system/* "$0/root/etc/orderwire" "$0/root/var/lib/orderwire"
-rm -rf "$0/root/opt/orderwire"
+rm -rf "$0"/system/etc/systemd/system/* "$0/system/etc/orderwire" "$0/system/var/lib/orderwire"
+rm -rf "$0/system/opt/orderwire"
 exec systemd-nspawn --quiet --boot --register=no --keep-unit --private-network --console=pipe \
-    --link-journal=no --directory="$0/root" "$@"
+    --link-journal=no --directory="$0/system" "$@"
 """
 INSTALL = r"""
 userdel orderwire 2> /dev/null || true
