@@ -13,6 +13,7 @@ from bridge_harness.released_bridges import BROKERS
 from namespaces import network
 from polling import DEADLINE_S
 from release_harness import black_box
+from release_harness.installations import install_release
 
 RUN_COMMANDS = """
 import json, sys, released
@@ -30,23 +31,28 @@ def run_commands(env, *commands):
     return json.loads(subprocess.check_output(program, env=env, timeout=DEADLINE_S))
 
 
-@pytest.mark.needs("git", "root")
+@pytest.mark.needs("git", "packages", "root")
 @pytest.mark.parametrize("older", ["robot", "server"])
 def test_triggered_and_fetched_windows_become_rows_without_gaps(older, tmp_path):
-    envs = dict.fromkeys(["robot", "server"], environment(Path(__file__).parents[2] / "src"))
-    envs[older] = environment(released.check_out(released.RELEASES[-1], tmp_path))
+    previous = released.RELEASES[-1]
+    robot_python, server_source = sys.executable, Path(__file__).parents[2] / "src"
+    if older == "robot":  # its bridge needs that release's Cyclone DDS
+        robot_python = install_release(previous, "ros2,persistent,metrics,tls", tmp_path)
+    else:
+        server_source = released.check_out(previous, tmp_path)
+    server = environment(server_source)
     lake = tmp_path / "lake"
     with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
         options = f"--listen={BROKERS}", f"--data={tmp_path / 'broker'}", "--json"
-        broker = host.python("-m", "orderwire", "broker", *options, env=envs["server"])
+        broker = host.python("-m", "orderwire", "broker", *options, env=server)
         assert broker.stdout.readline()
-        robot = black_box.Robot(stack, host, tmp_path / "spool", envs["robot"])
+        robot = black_box.Robot(stack, host, tmp_path / "spool", robot_python)
         robot.film(1, 2, 3)
         robot.raise_alarm(1)
         black_box.wait_for_windows(1)
         robot.film(4)
         fetched, _, report = run_commands(
-            envs["server"],
+            server,
             [*black_box.fetch_command(*robot.film(5, 6)), "--wait"],
             [*black_box.INGEST, f"--lake={lake}"],
             ["lake", "gaps", f"--lake={lake}"],

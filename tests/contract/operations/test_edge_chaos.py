@@ -6,7 +6,7 @@ import sys
 import pytest
 from bridge_harness.processes import program
 from click.testing import CliRunner
-from released import check_out
+from release_harness.installations import install_release
 
 from orderwire.chaos.edge.plan import (
     COVERAGE_FAULTS,
@@ -44,7 +44,6 @@ def valid_round(folder, *options):
     return report
 
 
-@pytest.mark.needs("git")
 @pytest.mark.parametrize(
     ("options", "faults", "positive", "exact"),
     [
@@ -91,7 +90,12 @@ def valid_round(folder, *options):
             id="stalls and a new publisher",
         ),
         pytest.param(
-            ["--fault=upgrade"], {"upgrade"}, ["unknown_gaps"], {"duplicates": 0}, id="an upgrade"
+            ["--fault=upgrade"],
+            {"upgrade"},
+            ["unknown_gaps"],
+            {"duplicates": 0},
+            id="an upgrade",
+            marks=pytest.mark.needs("git", "packages"),
         ),
         pytest.param(
             [
@@ -129,9 +133,9 @@ def valid_round(folder, *options):
     ],
 )
 def test_a_round_of_reported_faults_is_valid(tmp_path, options, faults, positive, exact):
-    older, source = tmp_path / "python", check_out("0.5.0", tmp_path)
-    older.write_text(f'#!/bin/sh\nPYTHONPATH="{source}" exec "{sys.executable}" "$@"\n')
-    older.chmod(0o755)
+    older = sys.executable  # without one, a seed would choose among other faults
+    if "upgrade" in faults:
+        older = install_release("0.5.0", "ros2,mqtt,persistent,metrics,tls", tmp_path)
     report = valid_round(tmp_path / "run", f"--older-python={older}", *options)
     assert report["faults"].keys() == faults
     counts = report["exercised"]

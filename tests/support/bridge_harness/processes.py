@@ -40,10 +40,10 @@ def suspended(pid):
 class Bridge:
     """`orderwire bridge ARGUMENTS`, with its standard error in a file."""
 
-    def __init__(self, stack, folder, *arguments, env=None):
+    def __init__(self, stack, folder, *arguments, env=None, python=None):
         self.http = free_members("http")["http"]
         self._log = folder / f"bridge-{self.http[-5:]}.log"
-        command = [ROBOT_PYTHON, "-m", "orderwire", "bridge", *map(str, arguments)]
+        command = [python or ROBOT_PYTHON, "-m", "orderwire", "bridge", *map(str, arguments)]
         with self._log.open("w") as log:
             self.process = subprocess.Popen(
                 [*command, "--http", self.http], stderr=log, env=os.environ | (env or {})

@@ -23,12 +23,13 @@ _TYPE = "std_msgs::msg::dds_::String_"
 class Robot:
     """Each message is the text of its sequence number."""
 
-    def __init__(self, stack, host, spool, env=None, options=()):
+    def __init__(self, stack, host, spool, python=None, options=()):
         options += ("--me=bridge", f"--prefix={NAME}", "--kafka-topic=robots", f"--spool={spool}")
         options += ("--durability=persistent", f"--brokers={BROKERS}")
         options += ("--keep=/camera", "--keep-mib=1", "--upload-on=/alarm")
         options += ("--before=500", "--after=0")
-        self.bridge = Bridge(stack, spool.parent, "ros2", *options, env=env).wait_for("connected")
+        self.bridge = Bridge(stack, spool.parent, "ros2", *options, python=python)
+        self.bridge.wait_for("connected")
         self._camera, self._alarm = (
             RtpsWriter(stack, host.address, topic, _TYPE, exclusive=False, prefix=prefix)
             for topic, prefix in (("rt/camera", b"c" * 12), ("rt/alarm", b"a" * 12))

@@ -11,13 +11,12 @@ import hashlib
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
 from isolation import exclusive, host_network
+from process_harness.pythons import python_3_11
 
-PYTHON = "3.11"
 TIMEOUT_S = 900
 _REQUIREMENTS = Path(__file__).with_name("requirements.txt")
 _INTERFACES = Path(__file__).with_name("interfaces")
@@ -62,19 +61,12 @@ def _built():
 def _build(folder):
     ros = folder / "ros"
     with host_network():
-        _run("uv", "venv", "--python", _interpreter(), ros)
+        _run("uv", "venv", "--python", python_3_11(), ros)
         _run("uv", "pip", "install", "--python", ros, "--no-deps", "-r", _REQUIREMENTS)
     _build_package(ros, folder / "version1", "tf2_msgs")
     shutil.copytree(folder / "version1", folder / "version2")
     _build_package(ros, folder / "version1", "robot_msgs")
     _build_package(ros, folder / "version2", "robot_msgs", changes="robot_msgs_2")
-
-
-def _interpreter():
-    if sys.version.startswith(f"{PYTHON}."):
-        return Path(sys.executable).resolve()
-    from_ci = _CACHE / f"python{PYTHON}/bin/python{PYTHON}"
-    return from_ci if from_ci.exists() else PYTHON
 
 
 def _build_package(ros, prefix, package, changes=None):

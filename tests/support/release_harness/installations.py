@@ -1,0 +1,19 @@
+"""Installs an earlier release as its users have it, with its own Python and pinned libraries."""
+
+import subprocess
+from functools import partial
+
+from isolation import host_network
+from process_harness.pythons import python_3_11
+from release_harness.distributions import UV, user_variables
+from released import check_out
+
+
+def install_release(release, extras, folder):
+    """Install its orderwire-core without compiling it, and return the interpreter."""
+    check_out(release, folder, "core", "hatch_build.py", "README.md")
+    run = partial(subprocess.run, cwd=folder, env=user_variables() | {"CC": "false"}, check=True)
+    with host_network():
+        run([UV, "venv", "--python", python_3_11(), "venv"])
+        run([UV, "pip", "install", "-p", "venv", f"./core[{extras}]"])
+    return folder / "venv/bin/python"
