@@ -9,9 +9,9 @@ from pathlib import Path
 import click
 
 from orderwire.aio.net.addresses import join_address
-from orderwire.bridges.mqtt.connection import Protocol, RefusedError, Server
+from orderwire.bridges.mqtt.connection import RefusedError, Server
 from orderwire.bridges.mqtt.names import check_shared, pattern_of
-from orderwire.bridges.mqtt.probe import probe
+from orderwire.bridges.mqtt.probe import Probed, probe
 from orderwire.bridges.mqtt.retained import random_client_id
 from orderwire.cli.init import set_up
 from orderwire.cli.init.installation import install, print_command, print_start
@@ -28,6 +28,8 @@ from orderwire.kernel.patterns import Patterns
 EVERY_TOPIC = "+/+/#", "+"
 """They select the same topics as `#`, which EMQX refuses by default. Each has its own gaps."""
 PROBE_S = 30.0
+LISTEN_S = 2.0
+"""How long the check waits for a first message."""
 BRIDGE_START_S = 30.0
 
 
@@ -107,27 +109,32 @@ def _accepted_patterns(login: MqttLogin, given: tuple[str, ...]) -> tuple[str, .
     patterns = given or ("#",)
     try:
         try:
-            protocol = _probe(login, patterns)
+            probed = _probe(login, patterns)
         except (RefusedError, ConnectionError):  # a server may also disconnect for a filter
             if given:
                 raise
             patterns = EVERY_TOPIC
-            protocol = _probe(login, patterns)
+            probed = _probe(login, patterns)
     except OSError as error:
         reason = str(error) or f"no response within {PROBE_S:g} s"
         raise click.ClickException(f"MQTT server {address}: {reason}{_remedy(error)}") from None
-    progress(f"connected to {address} with {protocol.value}")
+    progress(f"connected to {address} with {probed.protocol.value}")
+    if not probed.has_messages:
+        progress(
+            f"no message has arrived within {LISTEN_S:g} s; if the table stays empty although "
+            "devices publish, check --in, and that the server's ACL lets this client read"
+        )
     return patterns
 
 
-def _probe(login: MqttLogin, texts: Sequence[str]) -> Protocol:
+def _probe(login: MqttLogin, texts: Sequence[str]) -> Probed:
     try:
         patterns = Patterns([pattern_of(each) for each in texts]).texts
         check_shared(patterns)
     except LocalProtocolError as error:
         raise click.BadParameter(str(error), param_hint="--in") from None
     server = Server(**login._asdict(), client_id=random_client_id(), session_s=0)
-    return asyncio.run(asyncio.wait_for(probe(server, patterns), PROBE_S))
+    return asyncio.run(asyncio.wait_for(probe(server, patterns, LISTEN_S), PROBE_S))
 
 
 def _remedy(error: OSError) -> str:
