@@ -40,7 +40,12 @@ async def await_orphans(data: Path) -> None:
     has_logged = False
     while _is_locked(data / "lock") and not _is_locked(data) and time.monotonic() < deadline:
         if not has_logged:
-            _LOG.warning("waiting for the services of the previous `up` in %s to end", data)
+            _LOG.warning(
+                "waiting for the services of the previous `up`, or for another command, to "
+                "release %s; this takes at most %g s",
+                data,
+                WAIT_S,
+            )
             has_logged = True
         await asyncio.sleep(_POLL_S)
 
