@@ -3,7 +3,9 @@
 pipeline/test_demo.py runs the demo from the full distribution.
 """
 
+import json
 import re
+import shlex
 import subprocess
 from functools import partial
 from zipfile import ZipFile
@@ -11,7 +13,7 @@ from zipfile import ZipFile
 import pytest
 from release_harness.distributions import CORE, FULL, GIT, ROOT, Environment, built_wheel
 
-from orderwire.kernel.extras import EXTRAS, advice
+from orderwire.kernel.extras import EXTRAS, advice, install_command
 
 
 def requirements(*extras):
@@ -60,6 +62,32 @@ def test_advice_installs_the_missing_package(project, monkeypatch):
         named = re.findall(r"pip install '.*\[(\w+)\]'", message)
         assert set(named) <= project["optional-dependencies"].keys(), message
     assert f"{project['name']}[mcap]" in advice(ModuleNotFoundError(name="mcap"), "spark")
+
+
+@pytest.mark.parametrize(
+    ("source", "words"),
+    [
+        (
+            {"url": "file:///a", "dir_info": {}},
+            ["./core[tls]", "-c", "constraints.txt", "in", "a", "clone"],
+        ),
+        ({"url": "file:///a'.whl", "archive_info": {}}, ["orderwire-core[tls] @ file:///a'.whl"]),
+        (
+            {
+                "url": "ssh://a/b",
+                "vcs_info": {"vcs": "git", "commit_id": "c0"},
+                "subdirectory": "core",
+            },
+            ["orderwire-core[tls] @ git+ssh://a/b@c0#subdirectory=core"],
+        ),
+    ],
+    ids=["clone", "wheel", "git"],
+)
+def test_advice_names_the_source_of_the_installation(source, words, tmp_path, monkeypatch):
+    (record := tmp_path / "orderwire_core-1.dist-info").mkdir()
+    (record / "direct_url.json").write_text(json.dumps(source))
+    monkeypatch.syspath_prepend(tmp_path)
+    assert shlex.split(install_command("orderwire-core", "tls")) == ["pip", "install", *words]
 
 
 def test_the_pipeline_leaves_a_platform_its_own_libraries(monkeypatch):
@@ -145,6 +173,7 @@ def test_a_missing_extra_is_named_and_suffices(tmp_path, wheels):
         "web": ("-m", "orderwire", "web", "--listen=127.0.0.1:0", "--end-with-input"),
     }
     for extra, use in uses.items():
-        assert f"orderwire-core[{extra}]" in venv.python(*use, status=1)
-        venv.install(f"{wheel}[{extra}]")
+        [advised] = re.findall(r"pip install '(.*)'", venv.python(*use, status=1))
+        assert advised == f"orderwire-core[{extra}] @ {wheel.as_uri()}"
+        venv.install(advised)
         venv.python(*use)

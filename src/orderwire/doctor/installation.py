@@ -9,7 +9,7 @@ from importlib.util import find_spec
 
 from orderwire._compiled import VARIABLE, why_interpreted
 from orderwire.doctor.findings import Finding
-from orderwire.kernel.extras import EXTRAS, installed, release
+from orderwire.kernel.extras import EXTRAS, install_command, installed, release
 from orderwire.kernel.java import JavaMissingError, find_java
 
 _REQUIREMENT = re.compile(r"([\w.-]+)(?:\[.*?\])?\s*([^;]*)(?:;(.*))?")
@@ -80,12 +80,11 @@ def _extras(distribution: str) -> Finding:
     missing = sorted({extra for module, extra in EXTRAS.items() if not _has(module)})
     if not missing:
         return Finding("extras", "ok", "all are installed")
-    folder = "." if distribution == "orderwire" else "./core"
     return Finding(
         "extras",
         "note",
         f"not installed: {', '.join(missing)}",
-        f"If you need one, run pip install '{folder}[{missing[0]}]' or the like in a clone",
+        f"If you need one, install it as with {install_command(distribution, missing[0])}",
     )
 
 

@@ -1,5 +1,7 @@
 """The installed distribution, and the error that names a missing extra."""
 
+import json
+import shlex
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -31,6 +33,8 @@ _SEPARATE = ("dds", "foxglove", "mcap", "mqtt")
 """The extras that neither the full distribution nor a command's extra includes."""
 _IN_PIPELINE = ("confluent_kafka", "cramjam", "crc32c", "google", "numpy", "pyarrow", "rosbags")
 """The modules of smaller extras that the extra `pipeline` also installs."""
+_FOR_PLATFORMS = ("pipeline", "registry")
+"""The extras that must keep a Spark platform's versions of libraries."""
 _PYSPARK_MAJOR_MIN = 4
 
 
@@ -45,6 +49,28 @@ def installed() -> dict[str, str]:
 def release() -> str:
     """Return Orderwire's version, or "unknown" if it runs from sources that are not installed."""
     return next(iter(installed().values()), "unknown")
+
+
+def install_command(name: str, extras: str = "") -> str:
+    """Describe how to repeat the installation of a distribution from its source, with extras.
+
+    No package index has Orderwire, so a command with its name alone could install another project.
+    """
+    from importlib.metadata import distributions
+
+    records = (found.read_text("direct_url.json") for found in distributions(name=name))
+    source = json.loads(next(filter(None, records), "{}"))  # the installer's record, see PEP 610
+    brackets = f"[{extras}]" if extras else ""
+    if "vcs_info" in source or "archive_info" in source:
+        url = source["url"]
+        if commit := source.get("vcs_info"):
+            url = f"{commit['vcs']}+{url}@{commit['commit_id']}"
+        if "subdirectory" in source:
+            url += f"#subdirectory={source['subdirectory']}"
+        return f"pip install {shlex.quote(f'{name}{brackets} @ {url}')}"
+    folder = "." if name == "orderwire" else "./core"
+    pins = "" if extras in _FOR_PLATFORMS else " -c constraints.txt"
+    return f"pip install {shlex.quote(folder + brackets)}{pins} in a clone"
 
 
 def outdated_pyspark() -> str | None:
@@ -80,21 +106,16 @@ def advice(error: ImportError, extra: str | None = None) -> str | None:
         extra = EXTRAS[package]
     elif extra == "spark" and _has_foreign_pyspark():  # that extra would install another one
         extra = "pipeline" if package in _IN_PIPELINE else EXTRAS[package]
-    name = "orderwire"
-    folder = "."
-    if name not in installed():
-        name = "orderwire-core"
-        folder = "./core"
-    elif extra not in _SEPARATE:
+    name = "orderwire" if "orderwire" in installed() else "orderwire-core"
+    if name == "orderwire" and extra not in _SEPARATE:
         return (
             f"the package {package} is not installed, although orderwire includes "
             f"orderwire-core[{extra}]; install orderwire again, for example with "
-            "pip install . -c constraints.txt in a clone"
+            f"{install_command(name)}"
         )
-    pins = "" if extra in ("pipeline", "registry") else " -c constraints.txt"  # for platforms
     return (
         f"the package {package} is not installed; install {name}[{extra}], for example with "
-        f"pip install '{folder}[{extra}]'{pins} in a clone"
+        f"{install_command(name, extra)}"
     )
 
 

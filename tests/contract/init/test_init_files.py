@@ -17,6 +17,7 @@ from bridge_harness.mqtt_server import MockServer
 from bridge_harness.processes import Mosquitto, program
 from click.testing import CliRunner
 from loopback import free_members
+from polling import DEADLINE_S
 from process_harness.set_ups import settings
 from snippets import ROOT
 
@@ -40,7 +41,8 @@ KINDS = [pytest.param("plant", marks=pytest.mark.needs("mosquitto")), *list(SECR
 
 
 @pytest.fixture(autouse=True)
-def offline_robot(monkeypatch):
+def short_waits(monkeypatch):
+    monkeypatch.setattr(sys.modules["orderwire.cli.init.plant"], "LISTEN_S", 0.1)
     monkeypatch.setattr(sys.modules["orderwire.cli.init.robot"], "LOGIN_S", 0.1)
     monkeypatch.delenv("ORDERWIRE_MQTT_PASSWORD", raising=False)
 
@@ -244,8 +246,9 @@ def test_a_wrong_enrolment_is_refused(change, message, tmp_path):
 def test_a_robot_needs_only_the_dependencies_of_the_core(tmp_path):
     script = """
 import sys
-from orderwire.kernel.extras import EXTRAS
-sys.modules.update(dict.fromkeys(EXTRAS))
+from orderwire.kernel import extras
+sys.modules.update(dict.fromkeys(extras.EXTRAS))
+extras.installed = lambda: {"orderwire-core": "1"}
 from orderwire.cli.main import main
 main()
 """
@@ -263,6 +266,17 @@ def test_a_plant_does_not_vouch_for_its_server_or_leave_a_session(stack, tmp_pat
     mosquitto.process.terminate()
     mosquitto.process.wait()
     assert b"orderwire" not in (tmp_path / "mosquitto.db").read_bytes()
+
+
+@pytest.mark.needs("mosquitto")
+def test_a_login_that_may_not_read_gets_a_hint(stack, tmp_path, monkeypatch):
+    (acl := tmp_path / "acl").write_text("topic write #\nuser reader\ntopic read plant/#\n")
+    mosquitto = Mosquitto(stack, tmp_path, "allow_anonymous true", f"acl_file {acl}")
+    mosquitto.publish("plant/boiler", "-r", "-m", "70")
+    url = f"--url=mqtt://{{}}@{mosquitto.address}"
+    assert "ACL lets" in init("plant", tmp_path / "a", url.format("stranger")).stderr
+    monkeypatch.setattr(sys.modules["orderwire.cli.init.plant"], "LISTEN_S", DEADLINE_S)
+    assert "ACL lets" not in init("plant", tmp_path / "b", url.format("reader")).stderr
 
 
 @pytest.mark.parametrize(("denied", "patterns"), [((), ["#"]), (("#", "+/#"), [*EVERY_TOPIC])])
