@@ -13,7 +13,8 @@ from zipfile import ZipFile
 import pytest
 from release_harness.distributions import CORE, FULL, GIT, ROOT, Environment, built_wheel
 
-from orderwire.kernel.extras import EXTRAS, advice, install_command
+from orderwire.cli import bridge
+from orderwire.kernel.extras import EXTRAS, advice, install_command, modules_of
 
 
 def requirements(*extras):
@@ -52,6 +53,15 @@ def test_errors_and_the_manual_name_existing_extras():
     guide = (ROOT / "docs/guides/install.md").read_text()
     cells = " ".join(re.findall(r"^\| (`.*?) \|", guide, re.MULTILINE))
     assert set(re.findall(r"`(\w+)`", cells)) == extras
+
+
+def test_each_bridge_has_the_extra_of_its_name():
+    assert {name: modules_of(name) for name in bridge.command.commands} == {
+        "dds": ["cyclonedds"],
+        "foxglove": ["foxglove"],
+        "mqtt": ["paho"],
+        "ros2": ["cyclonedds"],
+    }
 
 
 @pytest.mark.parametrize("project", [FULL["project"], CORE["project"]], ids=["full", "core"])

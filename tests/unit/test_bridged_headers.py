@@ -18,7 +18,11 @@ from orderwire.pipeline.sequences.numbering import _Batch
 SOURCE = Path(__file__).parents[2] / "src" / "orderwire"
 NAMES = "|".join(system.name for system in bridged.SYSTEMS)
 KINDS = "|".join(kind for system in bridged.SYSTEMS for kind in system.bridges)
-EXEMPT = re.compile(rf"persistence/bridged.py|(bridges|cli/bridge)/({NAMES})\b|chaos/edge/")
+SET_UP = r"cli/(init/plant|init/robot|options/mqtt_login)\.py"
+"""Like an adapter's command, each has the options of one adapter."""
+EXEMPT = re.compile(
+    rf"persistence/bridged.py|(bridges|cli/bridge)/({NAMES})\b|{SET_UP}|chaos/edge/"
+)
 """The fault test runs the adapters, and its checker shares no code with them."""
 TELLTALE = re.compile(
     rf"^({KINDS})$|'({KINDS})'|\b({NAMES})://|(?<![\w-])({NAMES})-\w|{bridged.VIA}"

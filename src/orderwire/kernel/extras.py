@@ -29,6 +29,8 @@ EXTRAS: Mapping[str, str] = {
     }.items()
     for module in modules.split()
 }
+_ALIASES = {"ros2": "dds"}
+"""The extras that only install another one."""
 _SEPARATE = ("dds", "foxglove", "mcap", "mqtt")
 """The extras that neither the full distribution nor a command's extra includes."""
 _IN_PIPELINE = ("confluent_kafka", "cramjam", "crc32c", "google", "numpy", "pyarrow", "rosbags")
@@ -36,6 +38,11 @@ _IN_PIPELINE = ("confluent_kafka", "cramjam", "crc32c", "google", "numpy", "pyar
 _FOR_PLATFORMS = ("pipeline", "registry")
 """The extras that must keep a Spark platform's versions of libraries."""
 _PYSPARK_MAJOR_MIN = 4
+
+
+def modules_of(extra: str) -> list[str]:
+    """Return the modules that this extra adds to the extras that it includes."""
+    return [module for module, each in EXTRAS.items() if each == _ALIASES.get(extra, extra)]
 
 
 def installed() -> dict[str, str]:

@@ -10,9 +10,7 @@ import click
 
 from orderwire.aio.launch.supervisor import Supervisor
 from orderwire.cli.up.service_files import checked_files, require_client_config, service_name
-from orderwire.kernel.extras import advice
-
-_LIBRARIES = {"dds": "cyclonedds", "foxglove": "foxglove", "mqtt": "paho", "ros2": "cyclonedds"}
+from orderwire.kernel.extras import advice, modules_of
 
 
 class SupervisedBridge(NamedTuple):
@@ -41,8 +39,9 @@ def _checked(file: Path, secured: bool) -> SupervisedBridge:
     from orderwire.cli.bridge import command as group
 
     system = group.system_of(file)
-    if find_spec(library := _LIBRARIES[system]) is None:
-        raise click.UsageError(str(advice(ModuleNotFoundError(name=library))))
+    for library in modules_of(system):  # each bridge has the extra of its name
+        if find_spec(library) is None:
+            raise click.UsageError(str(advice(ModuleNotFoundError(name=library))))
     command = group.commands[system]
     with command.make_context(f"orderwire bridge {system}", [f"--config={file}"]) as context:
         keys = frozenset(context.default_map or ())
