@@ -187,3 +187,22 @@ compat.run_worker_daemon()
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert (done.stdout, done.stderr) == ("1\n", "")
+
+
+@pytest.mark.spark
+def test_a_session_prints_no_traceback_when_it_closes_a_busy_worker():
+    program = """
+import itertools
+from orderwire.pipeline import spark_session
+
+def repeat(batches):
+    return itertools.repeat(next(batches))
+
+with spark_session() as spark:
+    endless = spark.range(10, numPartitions=1).mapInArrow(repeat, "id long")
+    for _ in range(3):
+        print(len(endless.limit(15).collect()))
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert done.stdout.split() == ["15"] * 3
+    assert "Traceback" not in done.stderr

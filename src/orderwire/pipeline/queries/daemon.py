@@ -10,6 +10,7 @@ from orderwire.pipeline.spark import compat
 _PRELOADED = (
     "pandas",
     "pyarrow.pandas_compat",
+    "pyspark.worker",
     "orderwire.pipeline.spark.workers",
     "orderwire.pipeline.storage.extremes",
     "orderwire.pipeline.storage.lookups",

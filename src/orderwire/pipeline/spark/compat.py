@@ -235,9 +235,10 @@ def extend_worker_path(context: Any, archive: str) -> None:
 def run_worker_daemon() -> None:
     """Run the daemon that forks Python workers.
 
-    Spark closes a worker's socket once a LIMIT is reached, which needs no traceback in the log.
+    Spark closes the socket of a worker that is idle or has reached a LIMIT, which needs no
+    traceback in the log.
     """
-    from pyspark import daemon, worker  # noqa: F401  # otherwise each worker imports it
+    from pyspark import daemon
 
     run_task = daemon.worker
 

@@ -119,16 +119,16 @@ def choose_master(master: str, *, is_default: bool) -> str:
 
 
 def _merged_settings(
-    settings: SessionSettings, scratch: Path, sockets: dict[str, str]
+    settings: SessionSettings, scratch: Path, workers: dict[str, str]
 ) -> dict[str, str]:
     """Return `spark_settings` without the defaults that the user's own settings replace."""
     given = user_settings()
     options = given.get(_JAVA_OPTIONS, "")
     if "-X" in options + given.get("spark.driver.defaultJavaOptions", ""):
         settings = msgspec.structs.replace(settings, quick=False)  # Java refuses two collectors
-    ours = spark_settings(settings, scratch) | sockets
+    ours = spark_settings(settings, scratch) | workers
     usual = SessionSettings(name=settings.name, master=settings.master)
-    defaults = spark_settings(usual, scratch) | sockets
+    defaults = spark_settings(usual, scratch) | workers
     merged = {k: v for k, v in ours.items() if k not in given or v != defaults.get(k)}
     merged[_JAVA_OPTIONS] = f"{ours[_JAVA_OPTIONS]} {options}"
     if "spark.driver.host" in given:  # the driver must listen there
@@ -158,8 +158,8 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
     with ExitStack() as held:
         scratch = Path(settings.scratch or held.enter_context(temporary_folder("orderwire-spark-")))
         (scratch / "tmp").mkdir(parents=True, exist_ok=True)
-        sockets = held.enter_context(_worker_sockets(master))
-        for name, value in _merged_settings(settings, scratch, sockets).items():
+        workers = held.enter_context(_worker_sockets(master)) | _worker_daemon(master)
+        for name, value in _merged_settings(settings, scratch, workers).items():
             builder = builder.config(name, value)
         session = builder.getOrCreate()
         try:
@@ -206,6 +206,13 @@ def _explaining_jvm_failure(session: SparkSession) -> Iterator[None]:
                 "memory; committed data is kept. Free memory or use fewer cores, and run again"
             ) from error
         raise
+
+
+def _worker_daemon(master: str) -> dict[str, str]:
+    """Return the setting for our daemon, if the workers run this interpreter and so can load it."""
+    if master.partition("[")[0] != "local" or is_submitted():
+        return {}
+    return {"spark.python.daemon.module": "orderwire.pipeline.spark.daemon"}
 
 
 @contextmanager
