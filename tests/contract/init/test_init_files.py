@@ -279,6 +279,13 @@ def test_a_login_that_may_not_read_gets_a_hint(stack, tmp_path, monkeypatch):
     assert "ACL lets" not in init("plant", tmp_path / "b", url.format("reader")).stderr
 
 
+@pytest.mark.needs("mosquitto")
+def test_a_shared_subscription_gets_no_hint_about_its_silence(stack, tmp_path):
+    url = Mosquitto(stack, tmp_path).url
+    done = init("plant", tmp_path / "site", "--url", url, "--in", "$share/recorders/plant/#")
+    assert "connected" in done.stderr and "no message" not in done.stderr
+
+
 @pytest.mark.parametrize(("denied", "patterns"), [((), ["#"]), (("#", "+/#"), [*EVERY_TOPIC])])
 def test_a_plant_gets_the_simplest_patterns_that_its_server_allows(tmp_path, denied, patterns):
     async def set_up():

@@ -10,7 +10,7 @@ import click
 
 from orderwire.aio.net.addresses import join_address
 from orderwire.bridges.mqtt.connection import RefusedError, Server
-from orderwire.bridges.mqtt.names import check_shared, pattern_of
+from orderwire.bridges.mqtt.names import check_shared, is_shared, pattern_of
 from orderwire.bridges.mqtt.probe import Probed, probe
 from orderwire.bridges.mqtt.retained import random_client_id
 from orderwire.cli.init import set_up
@@ -119,7 +119,7 @@ def _accepted_patterns(login: MqttLogin, given: tuple[str, ...]) -> tuple[str, .
         reason = str(error) or f"no response within {PROBE_S:g} s"
         raise click.ClickException(f"MQTT server {address}: {reason}{_remedy(error)}") from None
     progress(f"connected to {address} with {probed.protocol.value}")
-    if not probed.has_messages:
+    if not probed.has_messages and not any(map(is_shared, patterns)):  # those are not tried
         progress(
             f"no message has arrived within {LISTEN_S:g} s; if the table stays empty although "
             "devices publish, check --in, and that the server's ACL lets this client read"
