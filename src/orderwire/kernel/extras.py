@@ -53,6 +53,11 @@ def installed() -> dict[str, str]:
     return {name: found.version for name in names for found in distributions(name=name)}
 
 
+def distribution() -> str:
+    """Return the name of the distribution to which extras are added."""
+    return "orderwire" if "orderwire" in installed() else "orderwire-core"
+
+
 def release() -> str:
     """Return Orderwire's version, or "unknown" if it runs from sources that are not installed."""
     return next(iter(installed().values()), "unknown")
@@ -113,7 +118,7 @@ def advice(error: ImportError, extra: str | None = None) -> str | None:
         extra = EXTRAS[package]
     elif extra == "spark" and _has_foreign_pyspark():  # that extra would install another one
         extra = "pipeline" if package in _IN_PIPELINE else EXTRAS[package]
-    name = "orderwire" if "orderwire" in installed() else "orderwire-core"
+    name = distribution()
     if name == "orderwire" and extra not in _SEPARATE:
         return (
             f"the package {package} is not installed, although orderwire includes "

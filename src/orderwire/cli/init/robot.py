@@ -15,7 +15,7 @@ from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, progress
 from orderwire.fleet.enrolment_file import Enrolment, read_enrolment
 from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.extras import install_command, installed
+from orderwire.kernel.extras import distribution, install_command
 
 LOGIN_S = 5.0
 BRIDGE_START_S = 20.0
@@ -61,9 +61,8 @@ def robot(folder: Path, systemd: bool, enrolment_file: Path, dds_domain: int) ->
     except LocalProtocolError as error:
         raise click.BadParameter(str(error), param_hint="--enrolment") from None
     if missing := [each for each in _LIBRARIES if find_spec(each) is None]:
-        name, extras = "orderwire-core", "ros2,persistent,metrics,tls"
-        if "orderwire" in installed():  # it includes the other extras
-            name, extras = "orderwire", "ros2"
+        name = distribution()
+        extras = "ros2" if name == "orderwire" else "ros2,persistent,metrics,tls"
         problem = (
             f"the bridge needs {', '.join(missing)}; install {name}[{extras}], for example with "
             f"{install_command(name, extras)}"
