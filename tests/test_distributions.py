@@ -39,6 +39,15 @@ def test_the_extras_add_up_to_the_full_distribution():
         assert (ROOT / "core" / name).read_bytes() == (ROOT / name).read_bytes()
 
 
+@pytest.mark.parametrize("library", ["mysql-mimic", "sqlglot"])
+def test_a_library_whose_internals_are_extended_ends_at_its_tested_minor_release(library):
+    """Otherwise an installation without the constraints takes a release that breaks it."""
+    pins = (ROOT / "constraints.txt").read_text()
+    major, minor = re.search(rf"^{library}==(\d+)\.(\d+)", pins, re.MULTILINE).groups()
+    (required,) = (each for each in requirements("all") if each.startswith(f"{library}>"))
+    assert required.endswith(f",<{major}.{int(minor) + 1}")
+
+
 def test_the_tools_check_for_the_pythons_that_the_distributions_require():
     oldest = CORE["project"]["requires-python"].removeprefix(">=")
     assert FULL["tool"]["ruff"]["target-version"] == f"py{oldest.replace('.', '')}"

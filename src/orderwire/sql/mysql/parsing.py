@@ -79,7 +79,7 @@ class _Parser(MySQLParser):
         found.meta[SPELLING] = self._find_sql(first, self._prev)
         return found
 
-    def _parse_function_args(self, alias: bool = False) -> list[exp.Expr]:
+    def _parse_function_args(self, alias: bool = False, name: str = "") -> list[exp.Expr]:
         if self._curr.token_type == TokenType.R_PAREN:
             return []
         if self._match(TokenType.DISTINCT):
