@@ -74,6 +74,9 @@ def log_tail(*logs: Path, start: int = 0) -> str:
     tails = []
     for log in logs:
         with suppress(FileNotFoundError), log.open("rb") as file:
-            file.seek(max(start, log.stat().st_size - LOG_TAIL_BYTES))
-            tails.append(file.read().decode(errors="replace"))
+            offset = file.seek(max(start, log.stat().st_size - LOG_TAIL_BYTES))
+            tail = file.read().decode(errors="replace").rstrip()
+            if offset > start:  # its first line may be incomplete
+                tail = tail.split("\n", 1)[-1]
+            tails.append(tail)
     return "\n".join(tails).strip() or "(no output)"

@@ -37,7 +37,7 @@ _ADMINISTRATORS_ONLY = ("ca.key",)
 """Secrets that no service reads."""
 _COMMAND_S = 300
 _POLL_S = 0.5
-_JOURNAL_LINES = 20
+_JOURNAL_LINES = 60
 
 
 def check(services: Sequence[Service], folder: Path) -> None:
