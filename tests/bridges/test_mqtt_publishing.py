@@ -1,6 +1,7 @@
 """`--out` on MQTT servers that throttle, refuse or echo."""
 
 import itertools
+import logging
 
 import pytest
 from bridge_harness.mqtt_server import DISCONNECT, IGNORE, MockServer, bridged, eventually
@@ -44,6 +45,19 @@ async def test_throttled_commands_arrive_once_and_in_order(protocol, response, m
         await send(mqtt, COMMANDS)
     assert server.accepted == COMMANDS
     assert not mqtt.report.has_loss
+
+
+@asynchronous
+async def test_only_repeated_disconnections_suggest_another_client(caplog):
+    caplog.set_level(logging.INFO)
+    server = MockServer()
+    async with bridged(server, Protocol.V5, session_s=60):
+        for count in 1, 2:
+            assert "another client" not in caplog.text
+            server.clients[0].writer.close()
+            await eventually(lambda count=count: caplog.text.count("; reconnecting") == count)
+            await eventually(lambda count=count: caplog.text.count("connected to") > count)
+    assert "another client" in caplog.text
 
 
 @asynchronous

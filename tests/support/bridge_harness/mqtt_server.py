@@ -127,7 +127,7 @@ async def eventually(holds):
 
 
 @contextlib.asynccontextmanager
-async def bridged(server, protocol, patterns=(), excluded=()):
+async def bridged(server, protocol, patterns=(), excluded=(), session_s=0):
     """Yield an adapter that is connected to the server, and the list of the payloads it writes."""
     topics = Selection([*map(pattern_of, patterns)], [*map(pattern_of, excluded)])
     written = []
@@ -137,7 +137,7 @@ async def bridged(server, protocol, patterns=(), excluded=()):
         asyncio.TaskGroup() as tasks,
     ):
         port = listener.sockets[0].getsockname()[1]
-        address = Server(host="127.0.0.1", port=port, client_id="bridge", session_s=0)
+        address = Server(host="127.0.0.1", port=port, client_id="bridge", session_s=session_s)
         adapter = MqttAdapter(topics, Selection(["**"]), address, [protocol])
         inbound = Inbound(participant, Fifo(), None, adapter.report)
         inbound.write = lambda _channel, data, *_: written.append(data)

@@ -221,6 +221,7 @@ class MqttAdapter(Adapter):
     async def _stay_connected(self) -> None:
         backoff = Backoff(RECONNECT_MIN_S, RECONNECT_MAX_S)
         reported = ""
+        was_brief = False
         while True:
             began = time.monotonic()
             try:
@@ -233,12 +234,13 @@ class MqttAdapter(Adapter):
                 final = RefusedError | UnsupportedError | ssl.SSLCertVerificationError
                 if isinstance(error, final) and not self._has_connected:
                     raise OSError(text) from None
-                was_brief = self._is_serving and time.monotonic() < began + _BRIEF_S
-                if was_brief and self._server.session_s:
+                is_brief = self._is_serving and time.monotonic() < began + _BRIEF_S
+                if is_brief and was_brief and self._server.session_s:
                     self.report.warn(
                         "if disconnections continue, another client may be using this session; "
                         "give each bridge its own --mqtt-client-id"
                     )
+                was_brief = is_brief
                 if text != reported or self._is_serving:
                     reported = text
                     _LOG.warning("%s; reconnecting", text)
