@@ -143,6 +143,12 @@ def test_a_pattern_that_also_matches_the_kafka_topics_name_takes_its_part(site, 
     assert covered == {f"{(site.bridge if is_excluded else other).source}/**"}
 
 
+def test_a_wildcard_without_topics_gets_no_advice_on_its_notation(site, caplog):
+    site.publish("a")
+    site.plant.ingest(topics=[f"{site.bridge.source}/#", "absent/**"])
+    assert "so far, no topic matches 'absent/**'" in caplog.messages
+
+
 def test_expired_records_are_reported(site):
     site.publish("ab")
     site.ingest("a")

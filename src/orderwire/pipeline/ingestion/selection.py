@@ -226,7 +226,10 @@ class Selection:
         for name in unmatched if is_first else ():
             if not self._follows and (not topics or name in self.named):
                 raise OptionError(NO_MATCH.format(name))
-            _LOG.warning("so far, %s", NO_MATCH.format(name))
+            if names.has_wildcard(name):  # needs no advice on the notation
+                _LOG.warning("so far, no topic matches %r", name)
+            else:
+                _LOG.warning("so far, %s", NO_MATCH.format(name))
         return topics
 
     def _select_parts(
