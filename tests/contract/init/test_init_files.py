@@ -283,7 +283,8 @@ def test_a_login_that_may_not_read_gets_a_hint(stack, tmp_path, monkeypatch):
 def test_a_shared_subscription_gets_no_hint_about_its_silence(stack, tmp_path):
     url = Mosquitto(stack, tmp_path).url
     done = init("plant", tmp_path / "site", "--url", url, "--in", "$share/recorders/plant/#")
-    assert "connected" in done.stderr and "no message" not in done.stderr
+    assert "connected" in done.stderr
+    assert "no message" not in done.stderr
 
 
 @pytest.mark.parametrize(("denied", "patterns"), [((), ["#"]), (("#", "+/#"), [*EVERY_TOPIC])])
