@@ -26,6 +26,7 @@ from orderwire.pipeline.queries.names import (
 from orderwire.pipeline.queries.names import table_names as table_names
 from orderwire.pipeline.queries.plans import Outline, ParsedQuery, Reference
 from orderwire.pipeline.spark import compat
+from orderwire.pipeline.spark.session import worker_daemon
 from orderwire.pipeline.spark.user_settings import user_settings
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.scans import LOOKUPS
@@ -57,8 +58,7 @@ class _Source(NamedTuple):
 
 def worker_settings(master: str) -> dict[str, str]:
     """Return Spark's settings for the Python workers of queries. A cluster may lack Orderwire."""
-    daemon = {"spark.python.daemon.module": "orderwire.pipeline.queries.daemon"}
-    return daemon if master.partition("[")[0] == "local" else {}
+    return worker_daemon(master, "orderwire.pipeline.queries.daemon")
 
 
 def disable_error_logs(spark: SparkSession) -> None:

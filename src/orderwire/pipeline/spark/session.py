@@ -158,7 +158,7 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
     with ExitStack() as held:
         scratch = Path(settings.scratch or held.enter_context(temporary_folder("orderwire-spark-")))
         (scratch / "tmp").mkdir(parents=True, exist_ok=True)
-        workers = held.enter_context(_worker_sockets(master)) | _worker_daemon(master)
+        workers = held.enter_context(_worker_sockets(master)) | worker_daemon(master)
         for name, value in _merged_settings(settings, scratch, workers).items():
             builder = builder.config(name, value)
         session = builder.getOrCreate()
@@ -208,11 +208,14 @@ def _explaining_jvm_failure(session: SparkSession) -> Iterator[None]:
         raise
 
 
-def _worker_daemon(master: str) -> dict[str, str]:
-    """Return the setting for our daemon, if the workers run this interpreter and so can load it."""
+def worker_daemon(master: str, module: str = "orderwire.pipeline.spark.daemon") -> dict[str, str]:
+    """Internal: return the setting for one of our daemons, if the workers run this interpreter.
+
+    Spark ignores it for the workers that plan a data source.
+    """
     if master.partition("[")[0] != "local" or is_submitted():
         return {}
-    return {"spark.python.daemon.module": "orderwire.pipeline.spark.daemon"}
+    return {"spark.python.daemon.module": module}
 
 
 @contextmanager
