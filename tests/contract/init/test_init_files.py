@@ -285,6 +285,8 @@ def test_a_shared_subscription_gets_no_hint_about_its_silence(stack, tmp_path):
     done = init("plant", tmp_path / "site", "--url", url, "--in", "$share/recorders/plant/#")
     assert "connected" in done.stderr
     assert "no message" not in done.stderr
+    patterns = "--in", "$share/recorders/plant/#", "--in", "office/#"
+    assert "no message" in init("plant", tmp_path / "mixed", "--url", url, *patterns).stderr
 
 
 @pytest.mark.parametrize(("denied", "patterns"), [((), ["#"]), (("#", "+/#"), [*EVERY_TOPIC])])

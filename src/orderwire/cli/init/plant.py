@@ -119,7 +119,7 @@ def _accepted_patterns(login: MqttLogin, given: tuple[str, ...]) -> tuple[str, .
         reason = str(error) or f"no response within {PROBE_S:g} s"
         raise click.ClickException(f"MQTT server {address}: {reason}{_remedy(error)}") from None
     progress(f"connected to {address} with {probed.protocol.value}")
-    if not probed.has_messages and not any(map(is_shared, patterns)):  # those are not tried
+    if not probed.has_messages and not all(map(is_shared, patterns)):  # those are not tried
         progress(
             f"no message has arrived within {LISTEN_S:g} s; if the table stays empty although "
             "devices publish, check --in, and that the server's ACL lets this client read"
