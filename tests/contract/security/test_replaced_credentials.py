@@ -30,8 +30,8 @@ from orderwire.aio.zookeeper.server import ManagedZookeeper, ZookeeperServerSett
 
 pytestmark = pytest.mark.network
 
-CURRENT, PAST, FUTURE = (-24, 2_400), (-24, -1), (1, 2_400)
-"""Validity periods, in hours from now."""
+CURRENT, PAST, FUTURE = (-24, 2_400), (-24, -1), (240, 2_400)
+"""Validity periods, in hours from now. A test can run hours after its files were made."""
 
 
 def period(hours):
