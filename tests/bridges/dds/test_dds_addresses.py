@@ -35,6 +35,8 @@ BOTH = f"<General><Interfaces>{LOOPBACK}{WIFI}</Interfaces></General>"
 FILE = f'<CycloneDDS><Domain id="0">{ONLY_WIFI}</Domain></CycloneDDS>'
 BY_ADDRESS = '<General><Interfaces><NetworkInterface address="10.77.0.1"/></Interfaces></General>'
 SHORT_LEASE = "<Discovery><LeaseDuration>3s</LeaseDuration></Discovery>"
+FINDABLE = "<Discovery><ParticipantIndex>auto</ParticipantIndex></Discovery>"
+PRUNE_DELAY_S = 30
 OTHER_ADDRESS = "10.77.0.99"
 REJOINED = "joined DDS again"
 RARE_HEARTBEATS = """<profiles xmlns="http://www.eprosima.com">
@@ -325,13 +327,27 @@ def test_the_users_settings_work_without_a_network_at_boot(hosts, bridge, uri):
     robot, server = hosts
     lose_address(robot)
     running = bridge("ros2", "--in=/remote/*", env={"CYCLONEDDS_URI": uri})
-    remote = CountingNode(
-        server, "<Discovery><ParticipantIndex>auto</ParticipantIndex></Discovery>"
-    )
+    remote = CountingNode(server, FINDABLE)
     get_address(robot, robot.address)
     remote.count("remote/a")
     until(lambda: running.count("in"))
     assert "cannot" not in running.log
+
+
+def test_a_static_peer_that_starts_late_is_found(hosts, bridge):
+    """By default, Cyclone gives up on a peer that has not responded for 30 s."""
+    _, server = hosts
+    uri = (
+        "<General><AllowMulticast>false</AllowMulticast></General><Discovery>"
+        "<SPDPInterval>1s</SPDPInterval><ParticipantIndex>auto</ParticipantIndex>"
+        f'<Peers><Peer address="{server.address}"/></Peers></Discovery>'
+    )
+    running = bridge("ros2", "--in=/remote/*", env={"CYCLONEDDS_URI": uri})
+    running.wait_for("no DDS participant found")
+    time.sleep(PRUNE_DELAY_S)  # Cyclone reports no event for it
+    remote = CountingNode(server, FINDABLE)
+    print("remote/a", file=remote.process.stdin, flush=True)
+    until(lambda: running.count("in"))
 
 
 def test_live_readers_and_commands_continue(host, bridge, ana, request):

@@ -77,6 +77,8 @@ class Settings:
             # A keep-last writer requests acknowledgements only after a pause of this length.
             '<Internal><HeartbeatInterval minsched="50ms">250us</HeartbeatInterval></Internal>',
             "<Internal><GenerateKeyhash>true</GenerateKeyhash></Internal>" if key_hashes else "",
+            # By default, Cyclone stops contacting an unresponsive static peer after 30 s.
+            "<Discovery><InitialLocatorPruneDelay>inf</InitialLocatorPruneDelay></Discovery>",
             *_discovery(has_loopback=bool(_LOOPBACK.search(given))),
             given,
         )
@@ -210,8 +212,8 @@ def _discovery(*, has_loopback: bool) -> list[str]:
             general += f"<Interfaces>{interface}</Interfaces>"
         settings.append(f"<General>{general}</General>")
         peers.append(_LOCALHOST)
-    if peers:  # by default, Cyclone stops contacting an unresponsive peer after 30 s
-        listed = "".join(f'<Peer address={quoteattr(each)} PruneDelay="inf"/>' for each in peers)
+    if peers:
+        listed = "".join(f"<Peer address={quoteattr(each)}/>" for each in peers)
         settings.append(
             f"<Discovery><ParticipantIndex>auto</ParticipantIndex><Peers>{listed}</Peers></Discovery>"
         )
