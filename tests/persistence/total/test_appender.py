@@ -238,10 +238,12 @@ async def test_a_service_outlives_each_broker_of_a_cluster(active_active_cluster
 async def test_a_token_outlasts_the_deletion_of_every_record(brokers, name, monkeypatch):
     monkeypatch.setattr("orderwire.persistence.journal.PAGE_SAMPLES", 1)
     async with service(brokers, name, cause_timeout_ms=100) as group:
-        for payload in numbers(3):
+        samples = []
+        for payload in numbers(3):  # samples that are released together would share a page
             group.writer.write(payload)
             await group.writer.flush(DEADLINE_S)
-        stale, current = (each.token for each in (await take(group.readers[0], 3))[1:])
+            samples += await take(group.readers[0], 1)
+        _, stale, current = (each.token for each in samples)
         await asyncio.to_thread(administer, brokers, "delete_records", TopicPartition(name, 0, -1))
     async with service(brokers, name, cause_timeout_ms=100) as group:
         readers = [group.b.reader(group.topic, start=each) for each in (stale, current)]
@@ -251,6 +253,25 @@ async def test_a_token_outlasts_the_deletion_of_every_record(brokers, name, monk
         assert await data(readers[1], 1) == [b"3"]
         with pytest.raises(MissingSamplesError):
             await data(readers[0], 1)
+
+
+@pytest.mark.xfail(
+    strict=True,
+    raises=PersistenceError,
+    reason="the tokens of a reader's first page do not show that voters wrote the log",
+)
+@asynchronous
+async def test_a_token_of_the_first_page_outlasts_the_deletion_of_every_record(brokers, name):
+    async with service(brokers, name, cause_timeout_ms=100) as group:
+        group.writer.write(b"0")
+        await group.writer.flush(DEADLINE_S)
+        (first,) = await take(group.readers[0], 1)
+        await asyncio.to_thread(administer, brokers, "delete_records", TopicPartition(name, 0, -1))
+    async with service(brokers, name, cause_timeout_ms=100) as group:
+        reader = group.b.reader(group.topic, start=first.token)
+        await reader.wait_replayed(DEADLINE_S)
+        group.writer.write(b"1")
+        assert await data(reader, 1) == [b"1"]
 
 
 @pytest.fixture
