@@ -80,9 +80,10 @@ def operator(tmp_path_factory):
 def forge(operator, fleet):
     """Log three samples under other names, and then two own ones with false headers."""
     log = f"orderwire_source.{fleet}.r1"
+    stamp = time.time_ns()  # one for all, because gaps are sorted by their times
 
     def headers(stream, topic):
-        header = RecordHeader(1, stream, 1, topic, log, "r2", time.time_ns())
+        header = RecordHeader(1, stream, 1, topic, log, "r2", stamp)
         return {HEADER: encode_header(header), PREFIX_HEADER: f"{fleet}/r2"}
 
     records = [
