@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection
 from typing import Any
 
+from orderwire.persistence.controller import await_responses
 from orderwire.persistence.enrolled import SAMPLES_PREFIX
 
 INTERNAL_PREFIX = "_orderwire_"
@@ -26,6 +27,7 @@ def hidden_topics(admin: Any, topics: Collection[str], timeout_s: float) -> set[
     futures = admin.describe_topics(
         TopicCollection(names), include_authorized_operations=True, request_timeout=timeout_s
     )
+    await_responses(admin, futures.values())
     failures = {name: each.exception() for name, each in futures.items() if each.exception()}
     for failure in failures.values():
         if failure.args[0].code() < 0:  # not from a broker

@@ -55,7 +55,14 @@ from orderwire.persistence.one_history import OneHistoryMerge
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.sightings import Sightings
 from orderwire.persistence.tokens import Mark, Token
-from orderwire.recorder.upload.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
+from orderwire.recorder.upload.brokers import (
+    REQUEST_S,
+    RETRY_S,
+    AdminWait,
+    Brokers,
+    is_denied,
+    kafka,
+)
 from orderwire.recorder.upload.worker import Worker
 
 _LOG = logging.getLogger(__name__)
@@ -491,8 +498,9 @@ class Tail:
         return found
 
     async def _finished(self, future: Any) -> None:
+        wait = AdminWait(self.brokers)
         while not future.done():  # a callback could outlive the event loop
-            self._admin.poll(0)
+            wait.poll(self._admin)
             await asyncio.sleep(RETRY_S / 40)
 
     async def _query_partitions(

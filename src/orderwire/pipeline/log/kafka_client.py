@@ -19,6 +19,7 @@ from confluent_kafka import TopicPartition as ClientPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType  # type: ignore[attr-defined]
 from msgspec.structs import replace
 
+from orderwire.persistence.controller import await_responses
 from orderwire.persistence.decompression import describe_failure, with_read_limits
 from orderwire.persistence.rights import hidden_topics, read_remedy
 from orderwire.pipeline.errors import (
@@ -224,6 +225,7 @@ class KafkaClient:
             request = TopicCollection(left)
             left = []
             futures = admin.describe_topics(request, request_timeout=REQUEST_SECONDS_MAX)
+            await_responses(admin, futures.values())
             for topic, future in futures.items():
                 try:
                     found[topic] = spelled_id(str(future.result().topic_id))
@@ -253,6 +255,7 @@ class KafkaClient:
             return {}
         admin = self._admin_client()
         futures = admin.describe_configs(wanted, request_timeout=REQUEST_SECONDS_MAX)
+        await_responses(admin, futures.values())
         found = {}
         for resource, future in futures.items():
             with contextlib.suppress(KafkaException):

@@ -16,7 +16,7 @@ from typing import Any
 
 from orderwire.recorder.spool.directory import CLUSTER
 from orderwire.recorder.spool.disk import Disk
-from orderwire.recorder.upload.brokers import REQUEST_S, Brokers
+from orderwire.recorder.upload.brokers import REQUEST_S, AdminWait, Brokers
 
 _LOG = logging.getLogger(__name__)
 
@@ -112,12 +112,13 @@ class LogWatch:
         brokers = self._brokers
         began = self._loop.time()
         response = None
+        wait = AdminWait(brokers)
         client = admin()
         while not (response and response.done() and response.exception() is None):
             if client is not admin():
                 client = admin()
                 response = None
-            client.poll(0)
+            wait.poll(client)
             if brokers.rejection is not None:
                 self._reject(f"cannot log in to {brokers}")
             elif self._loop.time() > began + (PROBE_S if brokers.failing else RESPONSE_TIMEOUT_S):

@@ -12,6 +12,7 @@ from orderwire.aio.net.renewal import Watched, files_of
 from orderwire.aio.net.tls import Credentials
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.extras import advice
+from orderwire.persistence.controller import LOOKUP_S, look_up_controller
 from orderwire.persistence.decompression import with_read_limits
 
 _LOG = logging.getLogger(__name__)
@@ -98,6 +99,8 @@ class Brokers:
         """The participant's TLS files, including those in `broker_config`."""
         self.rejection: Any = None
         """The last error, if it was a failed login."""
+        self.errors = 0
+        """Counts the clients' errors."""
         self.doubts = 0
         """Counts the clients' errors and overdue responses."""
         self.disconnections = 0
@@ -197,6 +200,7 @@ class Brokers:
 
     def report(self, error: Any) -> None:
         """Log a temporary `KafkaError`, once per kind and outage."""
+        self.errors += 1
         self.doubts += 1
         if error.name() == "_ALL_BROKERS_DOWN":
             self.disconnections += 1
@@ -214,6 +218,30 @@ class Brokers:
         self._problem = ""
         self.rejection = None
         self._warned.clear()
+
+
+class AdminWait:
+    """One wait for an admin client, which must not block.
+
+    It looks up the controller like `await_responses`, but only after a connection error, so that a
+    slow link gets no further requests.
+    """
+
+    def __init__(self, brokers: Brokers) -> None:
+        self._brokers = brokers
+        self._errors = brokers.errors
+        self._was_failing = brokers.failing
+        self._pause_s = LOOKUP_S
+        self._lookup_at = time.monotonic() + LOOKUP_S
+
+    def poll(self, admin: Any) -> None:
+        """Serve the client's callbacks, and look up the controller if that is due."""
+        admin.poll(0)
+        has_error = self._was_failing or self._brokers.errors != self._errors
+        if has_error and time.monotonic() >= self._lookup_at:
+            look_up_controller(admin)
+            self._pause_s *= 2
+            self._lookup_at = time.monotonic() + self._pause_s
 
 
 def _addresses(servers: str) -> set[str]:

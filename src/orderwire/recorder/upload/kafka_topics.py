@@ -12,6 +12,7 @@ from orderwire.persistence.status.topics import is_status_topic, topic_config
 from orderwire.recorder.upload.brokers import (
     REQUEST_S,
     RETRY_S,
+    AdminWait,
     Brokers,
     answered,
     is_denied,
@@ -56,8 +57,9 @@ class TopicSettings(NamedTuple):
 async def request(brokers: Brokers, admin: Any, call: Any, subject: Any) -> Any:
     """Call a method of an admin client for one subject. Raises KafkaException."""
     (future,) = call([subject], request_timeout=5 * REQUEST_S).values()
+    wait = AdminWait(brokers)
     while not future.done():  # a callback could outlive the event loop
-        admin.poll(0)
+        wait.poll(admin)
         if brokers.rejection is not None:
             raise kafka().KafkaException(brokers.rejection)
         await asyncio.sleep(_POLL_S)

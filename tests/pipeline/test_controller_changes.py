@@ -1,0 +1,89 @@
+"""Admin clients continue while the broker that they took for the controller is down."""
+
+import asyncio
+from contextlib import closing
+
+import pytest
+from apache_kafka import ApacheCluster
+from broker_harness.persistent_topics import asynchronous, data, persistent
+from polling import DEADLINE_S, Poller
+
+from orderwire import Participant
+from orderwire.pipeline.log.kafka_client import KafkaClient
+
+pytestmark = pytest.mark.needs("maven")
+
+STOPPED = 0
+PATIENCE_S = 120
+"""Less than the five minutes after which librdkafka refreshes its metadata by itself."""
+until = Poller(interval_s=0.01).blocking
+
+
+def mislead(admin):
+    """Connect a client to every broker, and leave it with `STOPPED` as its controller.
+
+    Apache Kafka names a random broker in each response.
+    """
+
+    def is_named(node):
+        return admin.list_topics(timeout=DEADLINE_S).controller_id == node
+
+    for node in 2, 1, STOPPED:
+        until(lambda node=node: is_named(node))
+        admin.describe_cluster().result(DEADLINE_S)
+    until(lambda: is_named(STOPPED))
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with ApacheCluster(tmp_path_factory.mktemp("brokers"), 3, logins=False) as running:
+        running.create_topics("old", config={"cleanup.policy": "compact"})
+        yield running
+
+
+@pytest.fixture
+def brokers(cluster):
+    if STOPPED not in cluster.processes:
+        cluster.start(STOPPED)
+    return cluster
+
+
+def test_an_ingest_gets_ids_settings_and_rights(brokers):
+    with (
+        closing(KafkaClient(brokers.config().items())) as for_ids,
+        closing(KafkaClient(brokers.config().items())) as for_settings,
+        closing(KafkaClient(brokers.config().items())) as for_rights,
+    ):
+        ids = for_ids.topic_ids(["old"])
+        for client in for_ids, for_settings, for_rights:
+            mislead(client._admin_client())
+        brokers.stop(STOPPED)
+        assert for_ids.topic_ids(["old"]) == ids
+        assert for_settings.compacted(["old"]) == {"old": True}
+        assert for_rights.denials(["old"]) == {}
+
+
+@asynchronous
+async def test_participants_create_topics_upload_spools_and_check_logs(brokers, tmp_path):
+    async def log(participant, name):
+        writer = participant.writer(persistent(name, replicas=2))
+        writer.write(b"1")
+        await writer.flush(PATIENCE_S)
+
+    async with (
+        Participant("plain", brokers=brokers.address) as plain,
+        Participant("spooled", brokers=brokers.address, spool=tmp_path) as spooled,
+    ):
+        await log(plain, "first")
+        await log(spooled, "second")
+        reader = plain.reader(persistent("first"), start="earliest")
+        assert await data(reader, 1) == [b"1"]
+        tail = reader._tail
+        for owner in plain._persistent._appender, spooled._persistent._appender, tail:
+            mislead(owner._admin)
+        brokers.stop(STOPPED)
+        await asyncio.gather(log(plain, "third"), log(spooled, "fourth"))
+        assert spooled.spool.problems == ()
+        async with asyncio.timeout(PATIENCE_S):
+            while not await tail._settings(["first"], "cleanup.policy"):
+                pass
