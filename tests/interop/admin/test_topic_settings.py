@@ -7,11 +7,11 @@ import uuid
 import pytest
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.admin import config_resource as resources
-from broker_harness.kafka_raw import RawClient, fetch_errors, produce_errors
+from broker_harness.kafka_raw import PASSES, RawClient, fetch_errors, produce_errors
 from broker_harness.nodes import fetch_request
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AclOperation, AdminClient, ConfigResource, NewTopic
-from polling import DEADLINE_S
+from polling import DEADLINE_S, Poller
 
 from orderwire.broker.wire.batch import COMPRESSION_MASK, LOG_APPEND_TIME, TRANSACTIONAL, walk
 from orderwire.broker.wire.compression import Compression
@@ -171,24 +171,35 @@ def set_quota(raw, client_id, key, value):
 def test_exceeding_a_quota_mutes_the_connection(broker, admin, key):
     topic = create(admin)
     write = produce_request(topic, build_batch([Record(bytes(104_000))]))
-    read = fetch_request(topic, [(0, 0)])
-    api, body = (ApiKey.PRODUCE, write) if key.startswith("producer") else (ApiKey.FETCH, read)
-    with leader(broker, topic) as raw:
-        raw.call_with_retries(ApiKey.PRODUCE, 9, write, produce_errors)
-        stored(raw, topic, 1)
-        set_quota(raw, topic, key, 10_000)  # a burst of 100,000 bytes, then 0.4 s of debt
-        assert raw.call_api(api, 9, body).throttle_time_ms == 0  # another client id
+
+    def timed_request():
+        """Return a response, and the time until the next request on the connection is answered."""
         start = time.monotonic()
         raw.send(
             raw.frame(api, 9, body, topic) + raw.frame(ApiKey.METADATA, 9, MetadataRequest([]))
         )
-        first = raw.response(api, 9)
+        response = raw.response(api, 9)
         raw.response(ApiKey.METADATA, 9)
-        assert time.monotonic() - start >= 0.4, f"{first!r:.500}"
-        assert first.throttle_time_ms < 450
+        if api == ApiKey.FETCH and not PASSES.isdisjoint(fetch_errors(response)):
+            return None  # clients repeat it, and a few bytes exceed no quota
+        return response, time.monotonic() - start
+
+    with leader(broker, topic) as raw:
+        written = raw.call_with_retries(ApiKey.PRODUCE, 9, write, produce_errors)
+        assert list(produce_errors(written)) == [0]
+        # A failed attempt can leave a seal at offset 0, which a limited fetch would return alone.
+        read = fetch_request(topic, [(0, written.responses[0].partition_responses[0].base_offset)])
+        api, body = (ApiKey.PRODUCE, write) if key.startswith("producer") else (ApiKey.FETCH, read)
+        stored(raw, topic, 1)
+        set_quota(raw, topic, key, 10_000)  # a burst of 100,000 bytes, then 0.4 s of debt
+        assert raw.call_api(api, 9, body).throttle_time_ms == 0  # another client id
+        first, seconds = Poller().blocking(timed_request)
         if api == ApiKey.FETCH:  # a produce response may have spent the time waiting for replicas
+            found = first.responses[0].partitions[0]
+            assert len(found.records) > 104_000, (found.error_code, found.high_watermark)
             assert first.throttle_time_ms >= 400
-            assert len(first.responses[0].partitions[0].records) > 104_000
+        assert first.throttle_time_ms < 450
+        assert seconds >= 0.4
         set_quota(raw, topic, key, None)
         raw.send(raw.frame(api, 9, body, topic))
         assert raw.response(api, 9).throttle_time_ms == 0
