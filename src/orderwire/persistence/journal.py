@@ -38,6 +38,7 @@ class _Log(msgspec.Struct):
     since: int | None
     replays: bool
     logged: Mapping[int, int]
+    lost_causes_from: dict[tuple[int, int], dict[int, int]]
     topic_ids: dict[str, str] = {}
     starts: dict[int, PartitionStart] = {}
     """By `Partition.plain`, in the order in which the partitions were found."""
@@ -80,6 +81,10 @@ class Page(msgspec.Struct, dict=True, eq=False):
         for stream, mark in marks.items():
             if not mark.is_logged and log.logged.get(stream, 0) >= mark.sequence:
                 marks[stream] = mark._replace(is_logged=True)
+        lost_causes = dict(snapshot.lost_causes)
+        for (stream, first), causes in log.lost_causes_from.copy().items():
+            if stream in marks and marks[stream].sequence >= first:
+                lost_causes |= causes
         partitions = [
             replace(each, topic_id=log.topic_ids.get(each.kafka_topic, ""))
             for each in starts.values()
@@ -93,7 +98,7 @@ class Page(msgspec.Struct, dict=True, eq=False):
                 partitions=partitions,
                 marks=marks,
                 is_partial=snapshot.is_partial,
-                lost_causes=snapshot.lost_causes,
+                lost_causes=lost_causes,
             )
         )
 
@@ -119,7 +124,7 @@ class ReaderJournal:
 
     def __init__(self, merge: Merge, pattern: str, since: int | None) -> None:
         self._merge = merge
-        self._log = _Log(pattern, since, merge.replays, merge.logged)
+        self._log = _Log(pattern, since, merge.replays, merge.logged, merge.lost_causes_from)
         self.topic_ids = self._log.topic_ids
         """Kafka topic → the id under which it was first read. Filled by the runtime."""
         self.deleted: set[Partition] = set()

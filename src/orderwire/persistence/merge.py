@@ -109,6 +109,8 @@ class Merge:
         """Stream → offset of its last released entry."""
         self.logged: dict[int, int] = {}
         """Stream → highest sequence number seen in the log."""
+        self.lost_causes_from: dict[tuple[int, int], dict[int, int]] = {}
+        """(Stream, sequence number) → `lost_causes` that every token has from that sample on."""
         self._appended: dict[int | str, tuple[Partition, int]] = {}
         """Stream → its last new record while others waited; the same by topic for a backlog."""
         self._waived: dict[int, int] = {}

@@ -179,10 +179,11 @@ class OneHistoryMerge(Merge):
     def _checksum(self) -> int:
         return zlib.crc32(self.group) + 1
 
-    def _end_prehistory(self) -> None:
+    def _end_prehistory(self, marked: Entry) -> None:
         if self._marked_by != self._checksum:
             self._marked_by = self._checksum
             self._prehistory_last = self._latest[:2]
+            self.lost_causes_from[marked.stream, marked.sequence] = {MARKED: self._marked_by}
 
     def _is_foreign(self, partition: Partition, entry: Entry) -> bool:
         if entry.stream > 0 and entry.group == self.group:
@@ -201,7 +202,7 @@ class OneHistoryMerge(Merge):
             if entry.offset < self._prehistory_ends[partition]:
                 self._prehistory_ends[partition] = entry.offset
             if entry.sequence <= self.delivered.get(stream, 0):
-                self._end_prehistory()
+                self._end_prehistory(entry)
         if self._is_foreign(partition, entry) and not self._holds(stream):
             self._examine_foreign(partition, entry)
             changed = False
@@ -256,7 +257,7 @@ class OneHistoryMerge(Merge):
         is_marked = self.is_exclusive and entry.group == self.group
         is_unordered = self._lacks_link(entry, is_marked)
         if is_marked:
-            self._end_prehistory()
+            self._end_prehistory(entry)
         is_unordered |= super()._follow_latest(entry) and not is_marked
         sample = Cause(entry.stream, entry.sequence, entry.topic, entry.stamp)
         if is_unordered and not self._reads(sample):  # nothing has waited for it

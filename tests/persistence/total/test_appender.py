@@ -238,12 +238,10 @@ async def test_a_service_outlives_each_broker_of_a_cluster(active_active_cluster
 async def test_a_token_outlasts_the_deletion_of_every_record(brokers, name, monkeypatch):
     monkeypatch.setattr("orderwire.persistence.journal.PAGE_SAMPLES", 1)
     async with service(brokers, name, cause_timeout_ms=100) as group:
-        samples = []
-        for payload in numbers(3):  # samples that are released together would share a page
+        for payload in numbers(3):
             group.writer.write(payload)
             await group.writer.flush(DEADLINE_S)
-            samples += await take(group.readers[0], 1)
-        _, stale, current = (each.token for each in samples)
+        stale, current = (each.token for each in (await take(group.readers[0], 3))[1:])
         await asyncio.to_thread(administer, brokers, "delete_records", TopicPartition(name, 0, -1))
     async with service(brokers, name, cause_timeout_ms=100) as group:
         readers = [group.b.reader(group.topic, start=each) for each in (stale, current)]
@@ -255,11 +253,6 @@ async def test_a_token_outlasts_the_deletion_of_every_record(brokers, name, monk
             await data(readers[0], 1)
 
 
-@pytest.mark.xfail(
-    strict=True,
-    raises=PersistenceError,
-    reason="the tokens of a reader's first page do not show that voters wrote the log",
-)
 @asynchronous
 async def test_a_token_of_the_first_page_outlasts_the_deletion_of_every_record(brokers, name):
     async with service(brokers, name, cause_timeout_ms=100) as group:

@@ -42,6 +42,7 @@ from orderwire.kernel import NS_PER_S
 from orderwire.participant.persistent.fetching import Fetcher
 from orderwire.participant.total.durable import log_tail
 from orderwire.participant.total.durable.log_tail import TAIL_RECORDS, find_last_samples
+from orderwire.persistence.one_history import MARKED
 from orderwire.persistence.records import GROUP_HEADER
 from orderwire.persistence.samples import FIXED, TAG
 from orderwire.persistence.tokens import Mark, decode_token, encode_token
@@ -189,6 +190,11 @@ async def test_an_unmarked_log_replays_before_the_marked_records(
         assert [each.data for each in samples] == expected
         for start in Position(name), samples[3].token:
             assert await outcomes(read(topic, start=start), 12) == expected[4:]
+        tokens = [decode_token(each.token, name) for each in samples]
+        assert [MARKED in each.lost_causes for each in tokens] == [False] * 8 + [True] * 8
+        for consumed in 8, 9:
+            resumed = read(topic, start=samples[consumed - 1].token)
+            assert await outcomes(resumed, 16 - consumed) == expected[consumed:]
 
 
 # The order.
