@@ -18,6 +18,7 @@ from orderwire.persistence.requests import REQUESTS_CONFIG, requests_topic
 from orderwire.persistence.rights import hidden_topics
 from orderwire.persistence.schemas import schemas_topic
 from orderwire.persistence.status.topics import status_topic
+from orderwire.persistence.stopped_brokers import list_topics
 from orderwire.recorder.upload.brokers import repeated
 from orderwire.recorder.upload.kafka_topics import RETENTION_FROM, new_topic_config
 from orderwire.recorder.upload.log_clock import CLOCK_DURABILITY
@@ -111,7 +112,7 @@ class Access:
 
     def sources(self) -> set[str]:
         """Return the sources that were ever enrolled and still have their Kafka topics."""
-        topics = self._client.list_topics(timeout=REQUEST_SECONDS).topics
+        topics = list_topics(self._client, REQUEST_SECONDS).topics
         return set(filter(None, map(owner_of, topics)))
 
     def _enforces_acls(self) -> bool:
@@ -228,7 +229,7 @@ class Access:
         A robot that release 0.5.0 has enrolled first gets the right to read it.
         """
         name = requests_topic(self._name)
-        topics = self._client.list_topics(timeout=REQUEST_SECONDS).topics
+        topics = list_topics(self._client, REQUEST_SECONDS).topics
         if name in topics:
             return
         if hidden_topics(self._client, [name], REQUEST_SECONDS):

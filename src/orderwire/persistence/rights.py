@@ -7,8 +7,8 @@ import re
 from collections.abc import Collection
 from typing import Any
 
-from orderwire.persistence.controller import await_responses
 from orderwire.persistence.enrolled import SAMPLES_PREFIX
+from orderwire.persistence.stopped_brokers import await_responses
 
 INTERNAL_PREFIX = "_orderwire_"
 DENIED = "TOPIC_AUTHORIZATION_FAILED"

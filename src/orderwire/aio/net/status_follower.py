@@ -16,6 +16,7 @@ from orderwire.persistence.status.topics import (
     source_of,
     status_topic,
 )
+from orderwire.persistence.stopped_brokers import list_topics
 
 with optional_imports("persistent"):
     from confluent_kafka import OFFSET_INVALID, Consumer, KafkaException, TopicPartition
@@ -144,7 +145,7 @@ class StatusFollower:
         latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]
         wanted = {}
         # The consumer would otherwise wait up to a second for the metadata of a new topic.
-        topics = self._consumer.list_topics(timeout=timeout_s).topics
+        topics = list_topics(self._consumer, timeout_s).topics
         self.fold.enrolled = frozenset(filter(None, map(owner_of, topics)))
         self._find_hidden(set(topics), timeout_s)
         for name, topic in topics.items():

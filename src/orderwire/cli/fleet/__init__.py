@@ -21,6 +21,7 @@ from orderwire.fleet.access import append_record, create_topic
 from orderwire.persistence.ingest_groups import GROUP_PREFIX
 from orderwire.persistence.status.retired import RETIRED_CONFIG, RETIRED_TOPIC, RETIRED_VALUE
 from orderwire.persistence.status.topics import source_of
+from orderwire.persistence.stopped_brokers import list_topics
 
 _admin: Any = importlib.import_module("confluent_kafka.admin")
 
@@ -76,7 +77,7 @@ def _retire_ingest(servers: Servers, name: str) -> None:
 
 def _retire_source(servers: Servers, name: str) -> None:
     admin = servers.client(_admin.AdminClient)
-    topics = admin.list_topics(timeout=REQUEST_SECONDS).topics
+    topics = list_topics(admin, REQUEST_SECONDS).topics
     if name not in map(source_of, topics) and name not in _source_names(servers):
         raise _unknown(servers, "source", name)
     if RETIRED_TOPIC not in topics:

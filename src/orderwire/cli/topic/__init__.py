@@ -29,6 +29,7 @@ from orderwire.persistence.decompression import with_read_limits
 from orderwire.persistence.names import ALIASES_TOPIC, any_name, kafka_name
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.shared_topics import SharedName
+from orderwire.persistence.stopped_brokers import list_topics
 from orderwire.pipeline.decoding.csv_header import with_csv_header
 from orderwire.schemas import json_text
 
@@ -132,7 +133,7 @@ def _topics(admin: Any, servers: Servers) -> Any:
     from confluent_kafka import KafkaException
 
     try:
-        return admin.list_topics(timeout=REQUEST_SECONDS).topics
+        return list_topics(admin, REQUEST_SECONDS).topics
     except KafkaException as error:
         raise click.ClickException(f"{servers.bootstrap}: {error.args[0].str()}") from None
 
@@ -176,7 +177,7 @@ def _sizes(admin: Any, servers: Servers) -> dict[tuple[str, int], int]:
 
     sizes: dict[tuple[str, int], int] = {}
     with suppress(KafkaException):
-        for broker in admin.list_topics(timeout=REQUEST_SECONDS).brokers.values():
+        for broker in list_topics(admin, REQUEST_SECONDS).brokers.values():
             try:
                 found = log_sizes(servers.more, broker.host, broker.port)
             except (OrderwireError, OSError, ValueError) as error:

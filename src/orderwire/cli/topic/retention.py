@@ -8,6 +8,7 @@ from typing import Any
 
 from orderwire.broker.retention_clock import HOLD_MS, SINCE_RESTORE_KEY
 from orderwire.cli.shell.output import progress
+from orderwire.persistence.stopped_brokers import list_topics
 
 AGE_KEYS = frozenset({"cleanup.policy", "retention.ms", "delete.retention.ms"})
 """The settings that decide at which age a record is deleted."""
@@ -54,7 +55,7 @@ def _restores(admin: Any) -> list[tuple[int, int]]:
     futures = {}
     found = []
     with suppress(KafkaException):
-        for broker in admin.list_topics(timeout=_REQUEST_S).brokers:
+        for broker in list_topics(admin, _REQUEST_S).brokers:
             resource = ConfigResource("broker", str(broker))  # only one fits in a request
             futures[broker] = admin.describe_configs([resource], request_timeout=_REQUEST_S)[
                 resource

@@ -19,9 +19,9 @@ from confluent_kafka import TopicPartition as ClientPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType  # type: ignore[attr-defined]
 from msgspec.structs import replace
 
-from orderwire.persistence.controller import await_responses
 from orderwire.persistence.decompression import describe_failure, with_read_limits
 from orderwire.persistence.rights import hidden_topics, read_remedy
+from orderwire.persistence.stopped_brokers import await_responses, list_topics
 from orderwire.pipeline.errors import (
     BrokerLoginError,
     BrokerUnavailableError,
@@ -328,7 +328,7 @@ class KafkaClient:
 
     def _all_topics(self) -> dict[str, Any]:
         try:
-            return dict(self._consumer.list_topics(timeout=REQUEST_SECONDS_MAX).topics)
+            return dict(list_topics(self._consumer, REQUEST_SECONDS_MAX).topics)
         except KafkaException as error:
             raise self._unreachable("metadata", error) from None
 
@@ -346,7 +346,7 @@ class KafkaClient:
         deadline = time.monotonic() + REQUEST_SECONDS_MAX
         while True:
             try:
-                metadata = self._consumer.list_topics(topic, timeout=REQUEST_SECONDS_MAX)
+                metadata = list_topics(self._consumer, REQUEST_SECONDS_MAX, topic)
             except KafkaException as error:
                 raise self._unreachable("metadata", error) from None
             about = metadata.topics.get(topic)

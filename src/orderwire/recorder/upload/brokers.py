@@ -12,8 +12,8 @@ from orderwire.aio.net.renewal import Watched, files_of
 from orderwire.aio.net.tls import Credentials
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.extras import advice
-from orderwire.persistence.controller import LOOKUP_S, look_up_controller
 from orderwire.persistence.decompression import with_read_limits
+from orderwire.persistence.stopped_brokers import LOOKUP_S, look_up_controller
 
 _LOG = logging.getLogger(__name__)
 

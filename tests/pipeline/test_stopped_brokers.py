@@ -1,17 +1,22 @@
-"""Admin clients continue while the broker that they took for the controller is down."""
+"""Clients ask another broker when the one that they wait for has stopped."""
 
 import asyncio
+import logging
+import re
+import signal
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 from apache_kafka import ApacheCluster
 from broker_harness.persistent_topics import asynchronous, data, persistent
+from confluent_kafka.admin import AdminClient
+from kafka_cluster import OrderwireCluster
 from polling import DEADLINE_S, Poller
 
 from orderwire import Participant
+from orderwire.persistence.stopped_brokers import list_topics
 from orderwire.pipeline.log.kafka_client import KafkaClient
-
-pytestmark = pytest.mark.needs("maven")
 
 STOPPED = 0
 PATIENCE_S = 120
@@ -48,6 +53,7 @@ def brokers(cluster):
     return cluster
 
 
+@pytest.mark.needs("maven")
 def test_an_ingest_gets_ids_settings_and_rights(brokers):
     with (
         closing(KafkaClient(brokers.config().items())) as for_ids,
@@ -63,6 +69,7 @@ def test_an_ingest_gets_ids_settings_and_rights(brokers):
         assert for_rights.denials(["old"]) == {}
 
 
+@pytest.mark.needs("maven")
 @asynchronous
 async def test_participants_create_topics_upload_spools_and_check_logs(brokers, tmp_path):
     async def log(participant, name):
@@ -87,3 +94,29 @@ async def test_participants_create_topics_upload_spools_and_check_logs(brokers, 
         async with asyncio.timeout(PATIENCE_S):
             while not await tail._settings(["first"], "cleanup.policy"):
                 pass
+
+
+def test_a_listing_outlasts_the_broker_that_it_was_sent_to(tmp_path, caplog):
+    def find_receivers():
+        admin.poll(0)
+        return re.findall(r":\d+/(\d): Sent MetadataRequest", caplog.text)
+
+    def ask_a_known_broker():
+        admin.list_topics(timeout=DEADLINE_S)
+        return find_receivers()
+
+    caplog.set_level(logging.DEBUG, "protocol")
+    with OrderwireCluster(tmp_path, 3, logins=False) as brokers, ThreadPoolExecutor(1) as pool:
+        brokers.create_topics("t")
+        settings = brokers.config() | {"debug": "protocol"}
+        admin = AdminClient(settings, logger=logging.getLogger("protocol"))
+        until(ask_a_known_broker)
+        for process in brokers.processes.values():
+            process.send_signal(signal.SIGSTOP)
+        admin.poll(0)
+        caplog.clear()
+        listing = pool.submit(list_topics, admin, 30)
+        brokers.kill(int(until(find_receivers)[0]))
+        for process in brokers.processes.values():
+            process.send_signal(signal.SIGCONT)
+        assert "t" in listing.result().topics
