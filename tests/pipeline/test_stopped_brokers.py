@@ -19,8 +19,8 @@ from orderwire.persistence.stopped_brokers import list_topics
 from orderwire.pipeline.log.kafka_client import KafkaClient
 
 STOPPED = 0
-PATIENCE_S = 120
-"""Less than the five minutes after which librdkafka refreshes its metadata by itself."""
+NO_REFRESH = {"topic.metadata.refresh.interval.ms": 3_600_000}
+"""By default, librdkafka would find another controller after five minutes."""
 until = Poller(interval_s=0.01).blocking
 
 
@@ -75,11 +75,12 @@ async def test_participants_create_topics_upload_spools_and_check_logs(brokers, 
     async def log(participant, name):
         writer = participant.writer(persistent(name, replicas=2))
         writer.write(b"1")
-        await writer.flush(PATIENCE_S)
+        await writer.flush(DEADLINE_S)
 
+    options = {"brokers": brokers.address, "broker_config": NO_REFRESH}
     async with (
-        Participant("plain", brokers=brokers.address) as plain,
-        Participant("spooled", brokers=brokers.address, spool=tmp_path) as spooled,
+        Participant("plain", **options) as plain,
+        Participant("spooled", spool=tmp_path, **options) as spooled,
     ):
         await log(plain, "first")
         await log(spooled, "second")
@@ -91,9 +92,8 @@ async def test_participants_create_topics_upload_spools_and_check_logs(brokers, 
         brokers.stop(STOPPED)
         await asyncio.gather(log(plain, "third"), log(spooled, "fourth"))
         assert spooled.spool.problems == ()
-        async with asyncio.timeout(PATIENCE_S):
-            while not await tail._settings(["first"], "cleanup.policy"):
-                pass
+        while not await tail._settings(["first"], "cleanup.policy"):  # each attempt may time out
+            pass
 
 
 def test_a_listing_outlasts_the_broker_that_it_was_sent_to(tmp_path, caplog):
