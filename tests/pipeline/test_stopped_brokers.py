@@ -19,8 +19,8 @@ from orderwire.persistence.stopped_brokers import list_topics
 from orderwire.pipeline.log.kafka_client import KafkaClient
 
 STOPPED = 0
-NO_REFRESH = {"topic.metadata.refresh.interval.ms": 3_600_000}
-"""By default, librdkafka would find another controller after five minutes."""
+NO_REFRESH = {"topic.metadata.refresh.interval.ms": 600_000}
+"""librdkafka finds another controller at this interval, which must exceed `DEADLINE_S`."""
 until = Poller(interval_s=0.01).blocking
 
 
