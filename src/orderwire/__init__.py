@@ -5,7 +5,6 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from orderwire._compiled import CompiledModules
-from orderwire._moved import MovedModules
 
 if TYPE_CHECKING:
     from orderwire.participant import (
@@ -75,7 +74,6 @@ if TYPE_CHECKING:
     )
 
 sys.meta_path.insert(0, CompiledModules())
-sys.meta_path.insert(0, MovedModules())
 
 __all__ = [
     "Backbone",

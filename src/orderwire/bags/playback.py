@@ -8,7 +8,6 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from orderwire._moved import keep_released_names
 from orderwire.bags.blocks import Details, Record
 from orderwire.bags.files import NO_FILES, BagFile, by_topic, reconcile
 from orderwire.bags.layout import QOS, BagChannel, BagError, Block, Layout
@@ -205,6 +204,3 @@ class RosBag(McapBag):
             if not (paths := [path / name for name in manifest.select(names)]):
                 raise BagError(NO_FILES.format(path))
         super().__init__(paths, manifest, whole)
-
-
-keep_released_names(__name__)

@@ -9,7 +9,6 @@ gateway of its domain has a confirmed response.
 
 from typing import TypeAlias
 
-from orderwire._moved import keep_released_names
 from orderwire.discovery.asking import Response
 from orderwire.discovery.domains import merged
 from orderwire.discovery.map_codec import decode_map, encode_map
@@ -140,6 +139,3 @@ class ForeignCache:
 
 
 Holdings = ForeignCache  # Released name.
-
-
-keep_released_names(__name__)

@@ -16,7 +16,6 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from orderwire._moved import keep_released_names
 from orderwire.discovery.maps import (
     ENDPOINTS_MAX,
     FOREIGN_MAX,
@@ -426,6 +425,3 @@ def _check_foreign(entries: tuple[ForeignData, ...]) -> None:
     origins = [entry.origin for entry in entries]
     if any(a >= b for a, b in pairwise(origins)):
         raise RemoteProtocolError("foreign entries of a MAP out of order")
-
-
-keep_released_names(__name__)

@@ -2,7 +2,6 @@
 
 from contextlib import closing
 
-from orderwire._moved import keep_released_names
 from orderwire.aio.net.kafka_connection import Connection, Settings
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.describe_log_dirs import DescribeLogDirsRequest
@@ -25,6 +24,3 @@ def log_sizes(settings: Settings, host: str, port: int) -> dict[tuple[str, int],
         for each in topic.partitions
         if not each.is_future_key
     }
-
-
-keep_released_names(__name__)

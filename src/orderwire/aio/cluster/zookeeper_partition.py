@@ -12,7 +12,6 @@ from typing import Any, Protocol, TypeAlias, assert_never
 
 import msgspec
 
-from orderwire._moved import keep_released_names
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.zookeeper.errors import (
     MultiRefused,
@@ -412,6 +411,3 @@ class FollowedPartition(Worker):
 
 
 Seer = PartitionListener  # A released name.
-
-
-keep_released_names(__name__)

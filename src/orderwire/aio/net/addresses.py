@@ -6,7 +6,6 @@ import errno
 import ipaddress
 import socket
 
-from orderwire._moved import keep_released_names
 from orderwire.kernel import LocalProtocolError
 
 PORT_MAX = 65_535
@@ -154,6 +153,3 @@ async def resolved(address: str) -> str:
     """
     _, (host, port) = await looked_up(address)
     return join_address(host, port)
-
-
-keep_released_names(__name__)

@@ -18,7 +18,6 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire._moved import keep_released_names
 from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, Instant
 
 _LOG = logging.getLogger(__name__)
@@ -201,6 +200,3 @@ def is_synchronised() -> bool:
     """Return whether NTP or PTP disciplines this host's clock, according to the kernel."""
     error = kernel_clock_error()
     return error is not None and error.synchronised
-
-
-keep_released_names(__name__)

@@ -10,7 +10,6 @@ from typing import Self
 
 import msgspec
 
-from orderwire._moved import keep_released_names
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.aio.net.datagram import Address, open_socket
 from orderwire.aio.net.identity import Identity
@@ -537,6 +536,3 @@ class ChannelPort:
         self._watch_timer = self._loop.call_later(
             self.settings.hello_ns / NS_PER_S, self._watch, relay
         )
-
-
-keep_released_names(__name__)

@@ -10,7 +10,6 @@ import click
 import pyarrow.parquet as pq
 from msgspec.structs import replace
 
-from orderwire._moved import keep_released_names
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.spark import session
 from orderwire.cli.shell.output import emit, emit_json, escape_controls
@@ -161,6 +160,3 @@ def _summary(report: ExternalReport) -> list[str]:
 def _listed(names: Sequence[str]) -> str:
     more = len(names) - NAMES_MAX
     return ", ".join(names[:NAMES_MAX]) + (f" and {more:,} more" if more > 0 else "")
-
-
-keep_released_names(__name__)

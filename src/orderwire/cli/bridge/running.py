@@ -11,7 +11,6 @@ import msgspec
 
 from orderwire._compiled import VARIABLE as INTERPRETED_VARIABLE
 from orderwire._compiled import why_interpreted
-from orderwire._moved import keep_released_names
 from orderwire.aio.monitoring.families import Source
 from orderwire.aio.net.deployment import address_from_environment
 from orderwire.bridges.adapter import Adapter
@@ -207,6 +206,3 @@ def _settings(kind: str, joining: Joining, flow: Flow, adapter: Adapter) -> Brid
         create_participant=msgspec.structs.replace(joining, http=None).participant,
         on_drop=tell_drop,
     )
-
-
-keep_released_names(__name__)

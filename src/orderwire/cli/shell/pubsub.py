@@ -5,7 +5,6 @@ import contextlib
 from collections.abc import AsyncIterator, Collection, Sequence
 from importlib.util import find_spec
 
-from orderwire._moved import keep_released_names
 from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.participant import Participant, Reader, Writer
 from orderwire.participant.metrics import start_monitor
@@ -87,6 +86,3 @@ async def wait_for_readers(writers: Collection[Writer], count: int, hint: str = 
                 f" {writer.matched} of {count} matched{hint}"
             )
             await writer.wait_matched(count)
-
-
-keep_released_names(__name__)

@@ -9,7 +9,6 @@ from typing import Any
 
 import click
 
-from orderwire._moved import keep_released_names
 from orderwire.cli.shell.output import EXIT_FAILED, printable
 from orderwire.kernel.errors import (
     BufferFullError,
@@ -95,6 +94,3 @@ def end_with_input(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None
         stop.set()
 
     loop.add_reader(sys.stdin.fileno(), ended)
-
-
-keep_released_names(__name__)

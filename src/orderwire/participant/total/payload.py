@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from orderwire._moved import keep_released_names
 from orderwire.kernel import (
     Instant,
     ProcessId,
@@ -157,6 +156,3 @@ def decode(payload: bytes) -> Greeting | Entry:
         return Entry(topic, Instant(stamp), (payload[begin:],))
     envelopes = unpack_envelopes(payload, begin)
     return Entry(topic, Instant(stamp), [each.data for each in envelopes], envelopes)
-
-
-keep_released_names(__name__)

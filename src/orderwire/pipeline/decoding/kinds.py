@@ -12,7 +12,6 @@ import msgspec
 import pyarrow as pa
 from msgspec.structs import replace
 
-from orderwire._moved import keep_released_names
 from orderwire.pipeline.decoding.inference.places import Place, overrules
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.arrow import HEADERS_TYPE
@@ -899,6 +898,3 @@ def of_json(schema: Schema) -> Kind:
     if kind.name == "array":  # a struct that is encoded by position
         return struct_of([(VALUE, JSON)])
     return kind if kind.name == "struct" else EMPTY
-
-
-keep_released_names(__name__)

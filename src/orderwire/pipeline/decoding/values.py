@@ -13,7 +13,6 @@ from typing import Any, Literal
 
 import numpy as np
 
-from orderwire._moved import keep_released_names
 from orderwire.pipeline.decoding.advice import INVALID_JSON
 from orderwire.pipeline.decoding.inference.layouts import Layout
 from orderwire.pipeline.decoding.inference.places import is_earlier
@@ -456,6 +455,3 @@ def _decimal(exact: Context, unit: Decimal, packed: bool, value: int | Decimal |
     if (number := exact.quantize(Decimal(value), unit)).is_nan():
         raise ValueError(value)
     return number
-
-
-keep_released_names(__name__)

@@ -12,7 +12,6 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.streaming.query import StreamingQuery
 
-from orderwire._moved import keep_released_names
 from orderwire.persistence.names import any_name
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.checkpoints import CHECKPOINTS as CHECKPOINTS
@@ -230,6 +229,3 @@ def _seconds(every: str) -> float:
     if (seconds := interval_seconds(every)) is None:
         raise OptionError(f"every={every!r}; expected an interval such as '500 milliseconds'")
     return max(seconds, _INTERVAL_MIN_S)
-
-
-keep_released_names(__name__)

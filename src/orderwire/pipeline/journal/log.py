@@ -13,7 +13,6 @@ from typing import Any
 
 import msgspec
 
-from orderwire._moved import keep_released_names
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.journal.records import RECORDS as RECORDS
 from orderwire.pipeline.journal.records import Records, decode_versioned
@@ -126,6 +125,3 @@ class IngestLog:
         content = msgspec.json.encode(commit) + b"\n"
         put(self._folder / f"{batch}.json", content, sync=True)
         return {"ingest": msgspec.to_builtins(commit, str_keys=True)}
-
-
-keep_released_names(__name__)

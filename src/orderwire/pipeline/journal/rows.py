@@ -6,7 +6,6 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire._moved import keep_released_names
 from orderwire.pipeline.journal.log import Tally
 from orderwire.pipeline.log.topic_probe import RecordDigest
 from orderwire.pipeline.storage.lake import Lake
@@ -75,6 +74,3 @@ def _scan(files: list[str], columns: list[str], **values: Any) -> Iterable[pa.Re
     for column, value in values.items():
         rows = rows.filter(pc.field(column) == value)
     return rows.to_batches(columns=columns) if files else ()
-
-
-keep_released_names(__name__)

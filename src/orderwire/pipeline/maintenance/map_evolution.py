@@ -5,7 +5,6 @@ from collections.abc import Iterator
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from orderwire._moved import keep_released_names
 from orderwire.pipeline.storage.snapshot import DELETED, Snapshot
 from orderwire.tabular.locations import locate, open_input
 
@@ -41,6 +40,3 @@ def _nested(kind: pa.DataType, path: _Path = ()) -> Iterator[tuple[_Path, pa.Dat
             yield from _nested(field.type, (*path, field.name))
     elif pa.types.is_nested(kind):
         yield from _nested(kind.item_type if pa.types.is_map(kind) else kind.value_type, path)
-
-
-keep_released_names(__name__)

@@ -25,7 +25,6 @@ from deltalake import CommitProperties, DeltaTable, Schema, Transaction
 from deltalake.exceptions import CommitFailedError
 from deltalake.transaction import AddAction
 
-from orderwire._moved import keep_released_names
 from orderwire.pipeline.errors import InterferenceError, LakeError, TableChangedError
 from orderwire.pipeline.storage import (
     batches,
@@ -582,6 +581,3 @@ def _detecting_interference(name: str) -> Iterator[None]:
         raise InterferenceError(
             f"table {name} was changed while its files were rewritten ({error}); run again"
         ) from None
-
-
-keep_released_names(__name__)

@@ -13,7 +13,6 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
-from orderwire._moved import keep_released_names
 from orderwire.kernel import LocalProtocolError, MembershipLostError, PersistenceError
 from orderwire.persistence.durability import RECORD_BYTES_DEFAULT, Persistent
 from orderwire.persistence.enrolled import owner_of
@@ -758,6 +757,3 @@ def raise_failures(streams: Iterable[Stream]) -> None:
         combined = kind(". Also, ".join(map(str, errors)))
         combined.unacknowledged = sum(each.unacknowledged for each in errors)
         raise combined
-
-
-keep_released_names(__name__)

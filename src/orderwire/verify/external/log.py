@@ -10,7 +10,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire._moved import keep_released_names
 from orderwire.tabular.arrays import I64, Bools, whole
 from orderwire.tabular.locations import Location
 from orderwire.trace.errors import TraceError
@@ -324,6 +323,3 @@ def split_names(text: str, known: Mapping[str, int]) -> list[str]:
         ]
         names = [name if name in known else name.strip("[]'\"") for name in names]
     return [name for name in names if name]
-
-
-keep_released_names(__name__)

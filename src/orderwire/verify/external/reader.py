@@ -18,7 +18,6 @@ import pyarrow.compute as pc
 import pyarrow.csv as pcsv
 import pyarrow.parquet as pq
 
-from orderwire._moved import keep_released_names
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.kernel.text import decode_text
 from orderwire.tabular.locations import Location, open_input
@@ -419,6 +418,3 @@ def _text(value: object) -> str:
     if isinstance(value, bytes):
         return value.decode(errors="backslashreplace")
     return "" if value is None else str(value)
-
-
-keep_released_names(__name__)

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire._released.batches import pack
 from orderwire.kernel import Instant, LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.ordering.total.pdu import Member
+from orderwire.participant.envelopes import pack_envelopes
 from orderwire.participant.total.payload import (
     MESSAGE_BYTES_MAX,
     Entry,
@@ -21,6 +21,7 @@ from orderwire.participant.total.payload import (
     require_size,
 )
 from orderwire.participant.total.seats import Seats
+from orderwire.persistence.samples import Envelope
 
 
 def member(process: int, incarnation: int = 1) -> Member:
@@ -100,7 +101,8 @@ def test_messages_round_trip() -> None:
     assert decode(encode_greeting(said)) == said
     stamp = encode_stamp(Instant(12))
     assert decode(head("a/b", several=False) + stamp + b"x") == Entry("a/b", Instant(12), (b"x",))
-    batch = decode(head("a/b", several=True) + stamp + pack(b"", [b"x", b"yy"], [1, 2]))
+    ((packed, _, _),) = pack_envelopes([Envelope(b"x"), Envelope(b"yy")], 100)
+    batch = decode(head("a/b", several=True) + stamp + packed)
     assert isinstance(batch, Entry)
     assert [*batch.data] == [b"x", b"yy"]
 

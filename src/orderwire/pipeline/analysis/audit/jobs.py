@@ -21,7 +21,6 @@ from pyspark import StorageLevel
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from orderwire._moved import keep_released_names
 from orderwire.pipeline.analysis.audit.rounds import (
     PAIRS_DDL,
     VIOLATIONS_DDL,
@@ -323,6 +322,3 @@ def _surveys(spark: SparkSession, groups: Sequence[RowGroup]) -> list[list[RowGr
 def _tasks(spark: SparkSession, events: int, events_per_task: int) -> int:
     """Return the number of tasks for `events` events: at least one per core."""
     return max(spark.sparkContext.defaultParallelism, events // events_per_task)
-
-
-keep_released_names(__name__)

@@ -13,7 +13,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire._moved import keep_released_names
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.conversion import plain
 from orderwire.pipeline.decoding.encodings.columns import Reader
@@ -108,6 +107,3 @@ def _shortened(value: Any, kind: Kind, path: str, defaults: Mapping[str, bytes])
         for name, (_, each) in kind.fields.items()
         if to_sorted_json(value.get(name)) != defaults.get(inner := f"{path}.{name}", b"null")
     }
-
-
-keep_released_names(__name__)

@@ -12,7 +12,6 @@ from operator import and_
 import pyarrow as pa
 import pyarrow.dataset as ds
 
-from orderwire._moved import keep_released_names
 from orderwire.pipeline.decoding.advice import warn_of_dead_letters
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
@@ -188,6 +187,3 @@ def _remove_undone(journal: CommitJournal, states: Mapping[str, IngestCommit]) -
                 f'and "offset" >= case "partition" {ends} end'
             )
             delete(lake, table, predicate)
-
-
-keep_released_names(__name__)

@@ -21,7 +21,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import SparkSession
 
-from orderwire._moved import keep_released_names
 from orderwire.pipeline.decoding import column_limit, evolution, kinds
 from orderwire.pipeline.decoding.advice import Advice
 from orderwire.pipeline.decoding.conversion import ColumnPath
@@ -415,6 +414,3 @@ def add_to_totals(totals: Totals, table: str, of_tasks: Iterable[Notes]) -> None
     for notes in of_tasks:
         for kind, counter in counters.items():
             counter[table] += sum(of_kind(notes, kind).values())
-
-
-keep_released_names(__name__)
