@@ -17,11 +17,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-import msgspec
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
-NOT_TOLD = -2
-"""Placeholder offset for a message that was acknowledged without one."""
+from orderwire.demo.history import NOT_TOLD, Moved, Sent
+
 PADDING = 60
 """Bytes of padding after each message's name."""
 CLIENT_SETTINGS: dict[str, Any] = {
@@ -37,31 +36,6 @@ _SENT_TO = re.compile(r"/(\d+): \S+ \[\d+\]: Produce MessageSet")
 """Patterns in librdkafka's log: a resend, and the broker that a message was sent to."""
 _BURST_MAX = 4
 _CONSUMED_MAX = 500
-
-
-class Sent(msgspec.Struct):
-    """A message passed to a producer, and its delivery report."""
-
-    name: str
-    partition: int
-    session: str
-    acks: int
-    sent_s: float
-    answered_s: float = 0.0
-    offset: int = -1
-    error: str = ""
-    sent_again: bool = False
-    """Whether librdkafka resent it, although the first attempt may have been stored."""
-
-
-class Moved(msgspec.Struct, frozen=True):
-    """A consumer advanced from `position` to `next_position` by reading these records."""
-
-    consumer: str
-    partition: int
-    position: int
-    next_position: int
-    records: tuple[tuple[int, str], ...]
 
 
 class Producing(threading.Thread):

@@ -18,10 +18,10 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.chaos.disks.files import Kind, Scope, flip_bit
 from orderwire.chaos.disks.rounds import DiskRounds
 from orderwire.chaos.disks.syscalls import FAILED_WRITES, HUNG_SYNCS, NO_FREE_BLOCKS, tampering
-from orderwire.chaos.evidence import partition_folder, segments
 from orderwire.chaos.metadata_loss import back_up, recover_once_stopped, replace_data
 from orderwire.chaos.moves import Moves
 from orderwire.chaos.wires import ZOOKEEPER, Wires, wire
+from orderwire.demo.evidence import partition_folder, segments
 from orderwire.trace.kafka_batches import batches_of
 
 SLOW_SYNC_US = 150_000

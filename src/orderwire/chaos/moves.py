@@ -12,8 +12,8 @@ import msgspec
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.net.addresses import split_address
-from orderwire.chaos.clients import Sent
 from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed, ClusterStatus, Place
+from orderwire.demo.history import Sent
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.alter_partition_reassignments import (

@@ -27,11 +27,10 @@ from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
 from orderwire.broker.coordination.layout import BROKERS
 from orderwire.broker.replication.settings import Mode
-from orderwire.chaos.clients import Consuming, Producing, Sent
+from orderwire.chaos.clients import Consuming, Producing
 from orderwire.chaos.disks.deployment import Cluster
 from orderwire.chaos.disks.rounds import DiskRounds, Violation
-from orderwire.chaos.evidence import folder_name as folder_name
-from orderwire.chaos.evidence import partition_folder, segments, stored_records
+from orderwire.chaos.evidence import stored_records
 from orderwire.chaos.faults import (
     DISKS,
     FAULTS,
@@ -42,7 +41,6 @@ from orderwire.chaos.faults import (
     unavailable,
     usable,
 )
-from orderwire.chaos.history import Life, histories
 from orderwire.chaos.moves import Moves
 from orderwire.chaos.status import HEAL_SECONDS_MAX as HEAL_SECONDS_MAX
 from orderwire.chaos.status import ChaosFailed as ChaosFailed
@@ -56,6 +54,8 @@ from orderwire.chaos.workloads import (
     TRANSACTIONAL,
     Workloads,
 )
+from orderwire.demo.evidence import folder_name, partition_folder, segments
+from orderwire.demo.history import Life, Sent, histories
 from orderwire.kernel import OrderwireError, stream
 from orderwire.pipeline.analysis.audit.replication_source import read_histories
 from orderwire.trace.errors import TraceError

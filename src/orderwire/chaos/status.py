@@ -9,9 +9,9 @@ from typing import Any, TypeAlias
 
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.chaos.history import Sample
 from orderwire.chaos.wires import Wires
 from orderwire.chaos.workloads import COMPACTED
+from orderwire.demo.history import Sample
 from orderwire.kernel import OrderwireError
 
 HEAL_SECONDS_MAX = 60.0

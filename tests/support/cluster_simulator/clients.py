@@ -13,9 +13,9 @@ from cluster_simulator.cluster import PORT
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, walk
 from orderwire.broker.wire.records import Record, build_batch, records_of_batch
 from orderwire.chaos import workloads
-from orderwire.chaos.clients import Moved, Sent
 from orderwire.chaos.moves import exchange
 from orderwire.chaos.run import TOPIC
+from orderwire.demo.history import Moved, Sent
 from orderwire.kafka.apis import APIS
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.produce import (

@@ -21,11 +21,12 @@ from cluster_simulator.machines import Loop
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.settings import Mode
-from orderwire.chaos.evidence import partition_folder, segments, stored_records
-from orderwire.chaos.history import Life, histories
+from orderwire.chaos.evidence import stored_records
 from orderwire.chaos.run import TOPIC
 from orderwire.chaos.status import is_healthy, is_quiescent
 from orderwire.chaos.workloads import COMPACTED, CONFIGS, PARTITIONS, TRANSACTIONAL
+from orderwire.demo.evidence import partition_folder, segments
+from orderwire.demo.history import Life, histories
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.verify.replicated.audit import judge_partition
 from orderwire.verify.replicated.visibility import ALL_PARTITIONS, Stored, Visibility

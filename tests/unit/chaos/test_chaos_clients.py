@@ -2,7 +2,8 @@
 
 from random import Random
 
-from orderwire.chaos.clients import Producing, Sent
+from orderwire.chaos.clients import Producing
+from orderwire.demo.history import Sent
 
 
 def producer_with(*partitions: int) -> Producing:

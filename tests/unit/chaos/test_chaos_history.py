@@ -6,10 +6,9 @@ import pytest
 
 from orderwire.broker.wire.batch import place
 from orderwire.broker.wire.records import Record, build_batch
-from orderwire.chaos.clients import Moved, Sent
-from orderwire.chaos.evidence import find, partition_folder
-from orderwire.chaos.history import Life, histories
 from orderwire.chaos.status import is_healthy, is_quiescent
+from orderwire.demo.evidence import find, partition_folder
+from orderwire.demo.history import Life, Moved, Sent, histories
 from orderwire.trace.kafka_batches import batches_of
 from orderwire.verify.replicated.history import Parts
 from orderwire.verify.replicated.invariants import (

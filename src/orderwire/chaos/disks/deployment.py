@@ -16,9 +16,10 @@ from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-def
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.chaos.evidence import folder_name, lost_offsets, partition_folder
+from orderwire.chaos.evidence import lost_offsets
 from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed, ClusterStatus, Place, Replicas
 from orderwire.chaos.wires import Wires
+from orderwire.demo.evidence import folder_name, partition_folder
 
 State = Literal["running", "stopped", "killed"]
 WAIT_SECONDS_MAX = 20.0

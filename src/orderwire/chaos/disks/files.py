@@ -7,7 +7,7 @@ from pathlib import Path
 from random import Random
 from typing import Literal, NamedTuple
 
-from orderwire.chaos.evidence import segments
+from orderwire.demo.evidence import segments
 from orderwire.trace.kafka_batches import HEADER, batches_of
 
 Kind = Literal["corrupt", "shorten"]

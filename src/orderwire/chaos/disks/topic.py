@@ -12,8 +12,8 @@ from orderwire.chaos.disks.checker import Observed, check
 from orderwire.chaos.disks.clients import BATCH_RECORDS, Clients
 from orderwire.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX, Deployment, until
 from orderwire.chaos.disks.transactions import Transactions
-from orderwire.chaos.evidence import segments
 from orderwire.chaos.status import ChaosFailed
+from orderwire.demo.evidence import segments
 from orderwire.trace.kafka_batches import records_of
 
 RECORDS = 20
