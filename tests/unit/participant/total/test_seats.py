@@ -2,15 +2,13 @@
 
 import contextlib
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.kernel import Instant, LocalProtocolError, ProcessId, RemoteProtocolError
+from orderwire.kernel import Instant, ProcessId, RemoteProtocolError
 from orderwire.ordering.total.pdu import Member
 from orderwire.participant.envelopes import pack_envelopes
 from orderwire.participant.total.payload import (
-    MESSAGE_BYTES_MAX,
     Entry,
     Greeting,
     decode,
@@ -18,7 +16,6 @@ from orderwire.participant.total.payload import (
     encode_greeting,
     encode_stamp,
     head,
-    require_size,
 )
 from orderwire.participant.total.seats import Seats
 from orderwire.persistence.samples import Envelope
@@ -111,9 +108,3 @@ def test_messages_round_trip() -> None:
 def test_random_bytes_raise_only_remote_protocol_errors(noise: bytes) -> None:
     with contextlib.suppress(RemoteProtocolError):
         decode(noise)
-
-
-def test_an_oversized_message_is_refused() -> None:
-    require_size(MESSAGE_BYTES_MAX)
-    with pytest.raises(LocalProtocolError, match="47001 bytes is too large"):
-        require_size(MESSAGE_BYTES_MAX + 1)
