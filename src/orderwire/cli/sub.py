@@ -2,7 +2,6 @@
 
 import asyncio
 import sys
-from datetime import datetime
 
 import click
 
@@ -15,6 +14,7 @@ from orderwire.cli.shell.output import EXIT_GOOD, progress
 from orderwire.cli.shell.pubsub import either_name, joined, report_incompatible
 from orderwire.cli.shell.running import run_until_stopped
 from orderwire.kernel.patterns import Patterns
+from orderwire.kernel.timestamps import parse_iso
 from orderwire.participant import Reader, Sample
 from orderwire.participant.subscriber.commands import adopt_writers, subscribe
 from orderwire.persistence.durability import Position, Start
@@ -27,7 +27,7 @@ def _parse_start(_context: click.Context, _: click.Parameter, text: str | None) 
     if text is None or text in ("earliest", "latest"):
         return text
     try:
-        return datetime.fromisoformat(text).astimezone()
+        return parse_iso(text).value.astimezone()
     except (ValueError, OverflowError):
         raise click.BadParameter(
             f"{text!r}: expected earliest, latest or a time such as 2026-01-31T09:30"

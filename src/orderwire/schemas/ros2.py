@@ -1,5 +1,6 @@
 """Finds the definitions of ROS 2 types in the user's files and in rosbags' standard types."""
 
+import io
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -8,6 +9,7 @@ from functools import cache, lru_cache
 from itertools import islice
 from pathlib import Path
 
+from orderwire.kernel.text import encoding_of
 from orderwire.schemas.choice import Choice
 from orderwire.schemas.definitions import (
     full_name,
@@ -237,7 +239,9 @@ def _combinations(
 
 
 def _text(file: Path) -> str:
-    return file.read_text("utf-8-sig", errors="replace")
+    """Read a definition. Only a comment may be in another character set, so none is refused."""
+    data = file.read_bytes()
+    return io.TextIOWrapper(io.BytesIO(data), encoding_of(data), "replace").read()
 
 
 def _read(file: Path, name: str) -> Definition | None:

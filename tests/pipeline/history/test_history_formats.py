@@ -75,11 +75,18 @@ LAYOUTS = {
 
 @pytest.mark.parametrize("name", SHEETS)
 def test_a_spreadsheet(plant, name):
-    assert plant.load(SHEETS[name], time_zone="Europe/Berlin", charset="cp1252").errors == []
+    charset = "cp1252" if name in ("cp1252", "bom and sep", "utf-16 in gzip") else None
+    assert plant.load(SHEETS[name], time_zone="Europe/Berlin", charset=charset).errors == []
     assert plant.rows("_time", "tag", "number", "text") == [
         ("2024-10-24 08:15:00", "note", None, 'a;"b"\nc'),
         ("2024-10-24 08:15:00", "°C", 21.5, None),
     ]
+
+
+def test_every_line_is_in_the_stated_character_set(plant):
+    content = f"time,a\n{AT},Â°\n{AT},°\n".encode("cp1252")  # the first value is valid UTF-8 too
+    assert plant.load(content, charset="cp1252").errors == []
+    assert set(plant.rows("text")) == {("Â°",), ("°",)}
 
 
 @pytest.mark.parametrize("name", LAYOUTS)

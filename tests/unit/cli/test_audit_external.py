@@ -111,6 +111,9 @@ def timed(early, late):
         ("31.01.2024 23:59", "01.02.2024 00:01"),
         ("1/2/2024 11:00 AM", "1/2/2024 1:00 PM"),
         ("Jan 31, 2024", "Feb 1, 2024"),
+        ("9:59:59.5", "10:00:00"),
+        ("2024-01-01 12:00:00 CEST", "2024-01-01 12:00:01 UTC"),
+        ("31/01/24 8:00:00.000000001", "31/01/24 8:00:00.000000002"),
     ],
 )
 def test_events_are_sorted_by_time(times):
@@ -122,6 +125,12 @@ def test_ambiguous_dates_need_a_format():
     log = timed("02/01/2024", "01/02/2024")
     assert "line 2: time '02/01/2024' is ambiguous" in run(log).stderr
     assert audited(log, "--time-format=%d/%m/%Y")["verdict"] == "VALID"
+
+
+def test_a_format_may_have_nanoseconds_and_no_year():
+    log = timed("Feb 29 08:00:00.000000001", "Feb 29 08:00:00.000000002")
+    assert audited(log, "--time-format=%b %d %H:%M:%S.%f")["verdict"] == "VALID"
+    assert "cannot read times as '%Q'" in run(log, "--time-format=%Q").stderr
 
 
 @pytest.mark.parametrize(

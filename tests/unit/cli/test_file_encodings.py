@@ -44,12 +44,18 @@ def path(tmp_path):
 
 @pytest.mark.parametrize(("read", "line", "wanted"), READERS)
 def test_marked_encodings_are_read_and_others_refused(read, line, wanted, path):
-    for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-32"):
         path.write_bytes(f"{line}\r\n".encode(encoding))
         assert read(path) == wanted
     path.write_bytes(f"{line}\r\n".encode("cp1252"))
     with pytest.raises((click.UsageError, LocalProtocolError), match=r"file, line 1: byte 0xe9"):
         read(path)
+
+
+def test_an_invalid_byte_of_utf_16_is_found_in_its_line(path):
+    path.write_bytes("a=\u0a0a\nb=\ud800c\n".encode("utf-16", "surrogatepass"))
+    with pytest.raises(click.UsageError, match="file, line 2: byte"):
+        users(path)
 
 
 def test_spaces_do_not_become_part_of_a_user_name(path):

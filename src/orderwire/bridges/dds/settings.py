@@ -10,6 +10,7 @@ from pathlib import Path
 from xml.sax.saxutils import quoteattr
 
 from orderwire.bridges.dds.interfaces import Interfaces, Network
+from orderwire.kernel.text import encoding_of
 
 _LOG = logging.getLogger(__name__)
 
@@ -187,9 +188,10 @@ def _selection(network: Network, settings: str) -> str:
 def _file_content(source: str) -> str:
     """Return the text of a file. Anything else is left for Cyclone to parse or to report."""
     try:
-        return Path(source.strip().removeprefix("file://")).read_text("utf-8-sig", "replace")
+        data = Path(source.strip().removeprefix("file://")).read_bytes()
     except OSError:
         return source
+    return data.decode(encoding_of(data), "replace")  # Cyclone allows any bytes in comments
 
 
 def _discovery(*, has_loopback: bool) -> list[str]:

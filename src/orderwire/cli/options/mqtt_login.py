@@ -10,8 +10,10 @@ import click
 
 from orderwire.aio.net.addresses import is_loopback
 from orderwire.cli.shell.output import progress
+from orderwire.kernel.text import decode_text
 
 PASSWORD_VARIABLE = "ORDERWIRE_MQTT_PASSWORD"
+_PASSWORD_FILE_BYTES_MAX = 65_536
 _PORTS = {"mqtt": 1883, "mqtts": 8883}
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
@@ -86,11 +88,12 @@ def _read_password(path: Path | None) -> str | None:
     if path is None:
         return os.environ.get(PASSWORD_VARIABLE) or None
     try:
-        with path.open(encoding="utf-8-sig") as file:
-            password = file.readline(65_535).rstrip("\r\n")
-    except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
-        raise click.UsageError(f"cannot read --password-file {path}: {why}") from None
+        with path.open("rb") as file:
+            data = file.read(_PASSWORD_FILE_BYTES_MAX)
+    except OSError as error:
+        raise click.UsageError(f"cannot read --password-file {path}: {error.strerror}") from None
+    text = decode_text(data, f"--password-file {path}", click.UsageError)
+    password = text.partition("\n")[0].rstrip("\r")
     if not password:
         raise click.UsageError(f"--password-file {path} has no password in its first line")
     return password

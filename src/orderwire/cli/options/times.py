@@ -2,11 +2,11 @@
 
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
 from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US
+from orderwire.kernel.timestamps import parse_iso, zone_named
 
 TIME_HELP = "TIME is ISO 8601, in UTC unless it has an offset, or milliseconds since 1970."
 ZONE = "orderwire.time_zone"
@@ -14,17 +14,15 @@ ZONE = "orderwire.time_zone"
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _LATEST_NS = 9 * 10**18
 """In the year 2255. Later times are reduced to it, so that they fit 64 bits."""
-_FRACTION = re.compile(r"[.,](\d+)")
 
 
 def time_zone(context: click.Context, _option: click.Parameter, name: str | None) -> None:
     """Apply an eager option to the command's other times."""
     try:
-        context.meta[ZONE] = UTC if name is None else ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+        context.meta[ZONE] = zone_named("Z" if name is None else name)
+    except ValueError:
         raise click.BadParameter(
-            f"{name!r} is not the name of a zone, such as Europe/Berlin; an offset belongs in "
-            "the time, as in 2024-03-09T10:00:00+01:00"
+            f"{name!r} is not the name of a zone, such as Europe/Berlin, or an offset like +01:00"
         ) from None
 
 
@@ -51,8 +49,7 @@ def instant_ns(
         return start_ns, start_ns + NS_PER_MS
     if not re.search(r"[T ]\d\d:?\d\d:?\d\d", text):
         raise click.BadParameter(f"{text!r} has no seconds; add them, or give --start and --end")
-    fraction = _FRACTION.search(text)
-    return start_ns, start_ns + NS_PER_S // 10 ** (len(fraction[1][:6]) if fraction else 0)
+    return start_ns, start_ns + NS_PER_S // 10 ** len(parse_iso(text.strip()).fraction[:6])
 
 
 def moment(at_ns: int) -> datetime:
@@ -63,18 +60,20 @@ def moment(at_ns: int) -> datetime:
 def _parse(text: str, zone: tzinfo) -> int:
     if re.fullmatch(r"\d{12,15}|0", text):
         return int(text) * NS_PER_MS
-    if not re.fullmatch(r"\d{4}-\d\d-\d\d([T ].+)?", text):
+    if text.isdigit():  # more likely a number in another unit than a date such as 20240309
         raise ValueError(text)
-    stated = datetime.fromisoformat(text)
-    first, second = (stated.replace(tzinfo=stated.tzinfo or zone, fold=fold) for fold in (0, 1))
+    stated = parse_iso(text)
+    if stated.value.tzinfo is None:
+        stated = stated._replace(value=stated.value.replace(tzinfo=zone))
+    first, second = stated.value, stated.value.replace(fold=1)
     if first.utcoffset() != second.utcoffset():
         raise click.BadParameter(
             f"the clocks of {zone} skip or repeat {text}; give {first.isoformat()} or "
             f"{second.isoformat()}"
         )
-    seconds = (first - _EPOCH) // timedelta(seconds=1)
-    fraction = _FRACTION.search(text)  # a datetime keeps only six of its digits
-    return seconds * NS_PER_S + (int(fraction[1][:9].ljust(9, "0")) if fraction else 0)
+    if stated.is_ambiguous:
+        raise click.BadParameter(f"the clocks of its zone skip or repeat {text}; give its offset")
+    return stated.unix_ns
 
 
 def check_window(start_ns: int | None, end_ns: int | None) -> None:

@@ -24,6 +24,7 @@ from orderwire.cli.shell.pubsub import joined, report_incompatible, wait_for_rea
 from orderwire.cli.shell.running import run_until_stopped
 from orderwire.kernel import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.kernel.text import is_utf8
 from orderwire.participant import Sample, Topic, Writer
 from orderwire.participant.persistent.spool_writer import SpoolWriter
 from orderwire.participant.subscriber.commands import subscribe
@@ -246,7 +247,7 @@ async def publish_lines(
         number += 1
         try:
             if number == 1:
-                if line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+                if not is_utf8(line):
                     raise ValueError("found a UTF-16 byte order mark; convert the input to UTF-8")
                 line = line.removeprefix(codecs.BOM_UTF8)
             write(line)

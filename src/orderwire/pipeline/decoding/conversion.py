@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import evolution, kinds
 from orderwire.pipeline.decoding.encodings import columns
 from orderwire.pipeline.decoding.kinds import (
@@ -173,10 +174,10 @@ def _scalars(values: pa.Array, old: Kind, new: Kind) -> pa.Array:
 
 
 def _rescaled(counts: pa.Array, old: str, new: str) -> pa.Array:
-    ratio = Decimal(kinds.EPOCH_MICROSECONDS[old]) / kinds.EPOCH_MICROSECONDS[new]
+    ratio = Decimal(EPOCH_MICROSECONDS[old]) / EPOCH_MICROSECONDS[new]
     if ratio >= 1:
         return pc.multiply_checked(counts, int(ratio))
-    divisor = int(Decimal(kinds.EPOCH_MICROSECONDS[new]) / kinds.EPOCH_MICROSECONDS[old])
+    divisor = int(Decimal(EPOCH_MICROSECONDS[new]) / EPOCH_MICROSECONDS[old])
     if not pc.multiply(whole := pc.divide(counts, divisor), divisor).equals(counts):
         raise OverflowError
     return whole

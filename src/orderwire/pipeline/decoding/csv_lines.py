@@ -4,6 +4,7 @@ import csv
 import io
 from collections.abc import Iterable
 
+from orderwire.kernel.text import csv_rows
 from orderwire.pipeline.decoding.kinds import Notation
 from orderwire.pipeline.decoding.values import UndecodableError
 
@@ -58,9 +59,7 @@ def _has_header(text: str, notation: Notation) -> bool:
 def _parsed(text: str, notation: Notation) -> tuple[list[str], list[list[str]]]:
     """Return the header, which may be empty, and the other lines."""
     delimiter = notation.csv_delimiter
-    reader = csv.reader(
-        io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True
-    )
+    reader = csv_rows(io.StringIO(text, newline=""), delimiter)
     try:
         lines = [[cell.strip() for cell in line] for line in reader]
     except csv.Error as error:

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json
 
+from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
 from orderwire.persistence.names import split_key
 from orderwire.pipeline.decoding import column_limit, kinds, unexpected
 from orderwire.pipeline.decoding.advice import oversized
@@ -23,7 +24,6 @@ from orderwire.pipeline.decoding.inference.places import Places
 from orderwire.pipeline.decoding.inference.rules import Inference, is_placeholder
 from orderwire.pipeline.decoding.kinds import (
     DECIMAL_DIGITS,
-    EPOCH_MICROSECONDS,
     SCALARS,
     VALUE_TEXT,
     Kind,

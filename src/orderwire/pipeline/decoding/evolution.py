@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import column_limit, kinds, versions
 from orderwire.pipeline.decoding.kinds import INTEGERS, TEMPORAL, UNKNOWN, Kind
 
@@ -131,7 +132,7 @@ def _with_unit(stored: Kind, written: Kind) -> Kind:
 
 
 def _finer(*units: str) -> str:
-    return min(filter(None, units), key=kinds.EPOCH_MICROSECONDS.__getitem__)
+    return min(filter(None, units), key=EPOCH_MICROSECONDS.__getitem__)
 
 
 def unit_of(time: Kind) -> str:

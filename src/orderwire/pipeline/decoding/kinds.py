@@ -5,13 +5,13 @@ import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from decimal import Decimal
 from itertools import count
 
 import msgspec
 import pyarrow as pa
 from msgspec.structs import replace
 
+from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding.inference.places import Place, overrules
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.arrow import HEADERS_TYPE
@@ -72,13 +72,6 @@ FILE_COLUMNS = (pa.field("_mcap_file", pa.string()), pa.field("_log_time_ns", pa
 """Only a table with rows from MCAP files has these columns."""
 NAME_COLUMNS = (pa.field("_topic_name", pa.string()), pa.field("_robot", pa.string()))
 """Only a fleet's tables, and those with rows from a shared Kafka topic, have these columns."""
-EPOCH_MICROSECONDS: dict[str, int | Decimal] = {
-    "d": 86_400_000_000,
-    "s": 1_000_000,
-    "ms": 1_000,
-    "us": 1,
-    "ns": Decimal("0.001"),
-}
 BASE64 = "base64"
 NULL_ANY_FIELD = "any"
 """For `Notation.bad_fields`: like `null`, but also for a writer's types. No table stores it."""

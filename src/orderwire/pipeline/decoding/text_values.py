@@ -1,11 +1,10 @@
 """Payloads that are text: their character set, a single value such as `ON`, and a line of CSV."""
 
-import codecs
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import cache
 from typing import Any
 
+from orderwire.kernel.text import encoding_of
 from orderwire.pipeline.decoding import csv_lines, spellings
 from orderwire.pipeline.decoding.kinds import NUMBERS, Kind, Notation
 from orderwire.pipeline.decoding.values import CHARSET_ADVICE, UndecodableError, to_json
@@ -27,23 +26,32 @@ def parse_text(payload: bytes, kind: Kind) -> tuple[Any, bool]:
     return text.strip(), True
 
 
-def _text_of(payload: bytes) -> str:
-    bare = payload.rstrip(b"\0")  # devices that are programmed in C send the terminator
-    try:
-        text = bare.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise UndecodableError(f"not UTF-8 text: {error}; {CHARSET_ADVICE}") from None
+def _text_of(payload: bytes, charset: str = "") -> str:
+    # Devices that are programmed in C send the terminator.
+    text = _decoded(payload, charset).rstrip("\0")
     if "\0" in text:
         raise UndecodableError("not text: the payload contains a NUL byte")
     return text
 
 
+def _decoded(payload: bytes, charset: str) -> str:
+    encoding = encoding_of(payload, charset)
+    try:
+        return payload.decode(encoding)
+    except UnicodeError as error:
+        if encoding == "utf-8":
+            raise UndecodableError(f"not UTF-8 text: {error}; {CHARSET_ADVICE}") from None
+        remedy = "correct --charset" if encoding == charset else "its byte order mark is wrong"
+        raise UndecodableError(f"not {encoding} text: {error}; {remedy}") from None
+
+
 def normalized(payload: bytes, notation: Notation) -> bytes:
     """Convert a payload to UTF-8, and a line of CSV to JSON. Raises UndecodableError."""
-    if notation.charset:
-        payload = _as_utf8(payload, notation.charset)
     if notation.csv_fields:
-        payload = to_json(csv_lines.record_of(_text_of(payload), notation))
+        return to_json(csv_lines.record_of(_text_of(payload, notation.charset), notation))
+    if notation.charset:
+        # Some codecs yield lone surrogates, which the JSON parser then rejects.
+        return _decoded(payload, notation.charset).encode(errors="surrogatepass")
     return payload
 
 
@@ -51,14 +59,13 @@ def csv_payloads(payload: bytes | None, notation: Notation) -> Sequence[bytes | 
     """Return a payload for each line of CSV. An invalid one stays whole, for its dead letter."""
     if payload is None or (b"\n" not in payload.rstrip() and b"\r" not in payload.rstrip()):
         return [payload]
-    charset = notation.charset or "utf-8"
     try:
-        lines = csv_lines.separated(_text_of(_as_utf8(payload, charset)), notation)
+        lines = csv_lines.separated(_text_of(payload, notation.charset), notation)
     except UndecodableError:
         return [payload]
     if len(lines) < 2:
         return [payload]
-    return [line.encode("utf-8" if is_single_byte(charset) else charset) for line in lines]
+    return [line.encode(encoding_of(payload, notation.charset)) for line in lines]
 
 
 def with_first_line(payload: bytes | None, first_line: bytes, notation: Notation) -> bytes | None:
@@ -66,27 +73,7 @@ def with_first_line(payload: bytes | None, first_line: bytes, notation: Notation
     if payload is None:
         return None
     with suppress(UndecodableError):
-        charset = notation.charset or "utf-8"
-        names, text = (_text_of(_as_utf8(each, charset)) for each in (first_line, payload))
+        names, text = (_text_of(each, notation.charset) for each in (first_line, payload))
         if csv_lines.reorders(names, text, notation):
             return first_line + b"\n" + payload
     return payload
-
-
-def _as_utf8(payload: bytes, charset: str) -> bytes:
-    """Devices of one plant differ, and text with one byte per character is hardly ever UTF-8."""
-    if is_single_byte(charset):
-        with suppress(UnicodeDecodeError):
-            payload.decode()
-            return payload
-    try:
-        return payload.decode(charset).encode()
-    except UnicodeError as error:
-        raise UndecodableError(f"not {charset} text: {error}; correct --charset") from None
-
-
-@cache
-def is_single_byte(charset: str) -> bool:
-    """Return whether a character set has one byte per character."""
-    new_decoder = codecs.getincrementaldecoder(charset)
-    return all(new_decoder("replace").decode(bytes([byte])) for byte in range(256))

@@ -3,13 +3,13 @@
 A value is read as text, whatever the type of its column, so the result does not depend on other
 records. The text comes from the column, or from the payload where the column may not have the
 value as it was sent. Times are arrays of microseconds since 1970.
+
+`kernel.timestamps` has the rules. For speed, Arrow reads the common spellings of a whole array.
 """
 
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
-from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 
@@ -19,8 +19,16 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.kernel.timestamps import (
+    UNIT_BY_DIGITS,
+    UNIX_NUMBER,
+    match_unix_number,
+    offsets_us,
+    parse_moment,
+    unix_number_us,
+    unix_us,
+)
 from orderwire.pipeline.decoding.kinds import (
-    EPOCH_MICROSECONDS,
     SCALARS,
     UNKNOWN,
     Kind,
@@ -28,7 +36,6 @@ from orderwire.pipeline.decoding.kinds import (
     is_stored,
 )
 from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
-from orderwire.pipeline.decoding.spellings import parse_moment, zone_named
 from orderwire.pipeline.decoding.text_values import normalized
 from orderwire.pipeline.decoding.values import UndecodableError, parse_leniently
 
@@ -47,11 +54,6 @@ _SKEW_MAX = 15 * _MINUTE
 """How far a device's clock is assumed to be ahead at most, to decide a repeated local time."""
 Zones = str | np.ndarray
 """The zone of all rows, or that of each. An empty one is UTC."""
-_EPOCH = datetime(1970, 1, 1)
-_MICROSECOND = timedelta(microseconds=1)
-_NUMBER = r"^\+?0*(?P<whole>[1-9]\d*)(?:[.,](?P<fraction>\d*))?(?:[eE]\+?(?P<exponent>\d\d?))?$"
-_UNIT_DIGITS = (10, 13, 16, 19)
-"""The digits of a time from September 2001 on, in seconds, milli-, micro- and nanoseconds."""
 _MICROSECOND_DIGITS = 16
 _LOCAL = r"^[12]\d{3}-\d\d-\d\d[T ]\d\d:\d\d:[0-5]\d(\.\d+)?"
 _COMMON = {
@@ -59,7 +61,6 @@ _COMMON = {
     "timestamp_ntz": _LOCAL + "$",
 }
 """The spellings of ISO 8601 that Arrow reads, with and without an offset."""
-_match_number = re.compile(_NUMBER, re.ASCII).fullmatch
 _TIME_CHARACTERS_MAX = 128
 _parse_json = msgspec.json.Decoder(float_hook=str).decode
 
@@ -145,20 +146,13 @@ def read_time(text: str, zone: str, unit: str, recorded: int) -> int:
 @lru_cache(4_096)
 def _occurrences(text: str, zone: str, unit: str) -> tuple[int, int]:
     """Return a time with the offsets from before and after a change of the clocks."""
-    if _match_number(text):
-        number = Decimal(text.replace(",", "."))
-        digits = number.adjusted() + 1
-        if unit or digits in _UNIT_DIGITS:
-            scale = EPOCH_MICROSECONDS.get(unit) or Decimal(10) ** (_MICROSECOND_DIGITS - digits)
-            time = min(int(number * scale), YEAR_2262)
-            return time, time
+    if (number := match_unix_number(text)) and (time := unix_number_us(number, unit)) is not None:
+        return min(time, YEAR_2262), min(time, YEAR_2262)
     time, is_local = _moment(text)
     if not (is_local and zone and 0 < time < YEAR_2262):
         return time, time
-    clock = _EPOCH + time * _MICROSECOND
-    offsets = (zone_named(zone).utcoffset(clock.replace(fold=fold)) for fold in (0, 1))
-    first, second = (time - (offset or timedelta()) // _MICROSECOND for offset in offsets)
-    return first, second
+    before, after = offsets_us(time, zone)
+    return time - before, time - after
 
 
 def _count(notes: Notes, note: Note, mask: np.ndarray) -> None:
@@ -263,22 +257,22 @@ def _times(texts: pa.Array, zones: Zones, recorded: np.ndarray) -> tuple[np.ndar
 
 def _since_epoch(texts: pa.Array) -> np.ndarray:
     """Read numbers. In every unit, the first 16 digits of a time are its microseconds."""
-    whole, fraction, exponent = pc.extract_regex(texts, _NUMBER).flatten()
+    whole, fraction, exponent = pc.extract_regex(texts, UNIX_NUMBER).flatten()
     length = pc.add(pc.binary_length(whole), pc.utf8_lpad(exponent, 1, "0").cast(pa.int32()))
     digits = pc.binary_join_element_wise(whole, fraction, "0" * _MICROSECOND_DIGITS, "")
     times = pc.utf8_slice_codeunits(digits, 0, _MICROSECOND_DIGITS).cast(pa.int64())
-    is_time = np.isin(length.fill_null(0), _UNIT_DIGITS)
+    is_time = np.isin(length.fill_null(0), list(UNIT_BY_DIGITS))
     microseconds: np.ndarray = np.where(is_time, times.fill_null(MISSING), MISSING)
-    return microseconds
+    return microseconds.clip(max=YEAR_2262)
 
 
 def _moment(text: str) -> tuple[int, bool]:
     """Read any other spelling of a time. Also return whether it is local."""
     try:
         value = parse_moment(text).value
-    except (ValueError, OverflowError):
+    except ValueError:
         return MISSING, False
-    return (value - _EPOCH.replace(tzinfo=value.tzinfo and UTC)) // _MICROSECOND, not value.tzinfo
+    return unix_us(value), not value.tzinfo
 
 
 def _in_zone(local: np.ndarray, zone: str, recorded: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -288,16 +282,8 @@ def _in_zone(local: np.ndarray, zone: str, recorded: np.ndarray) -> tuple[np.nda
     was made shortly after its second occurrence.
     """
     minutes, inverse = np.unique(local // _MINUTE, return_inverse=True)
-    clocks = [_EPOCH + timedelta(minutes=each) for each in minutes.tolist()]
-    rules = zone_named(zone)
-
-    def in_utc(fold: int) -> np.ndarray:
-        offsets = [rules.utcoffset(each.replace(fold=fold)) for each in clocks]
-        times: np.ndarray = local - np.array(offsets, "timedelta64[us]").astype(np.int64)[inverse]
-        return times
-
-    first = in_utc(0)
-    second = in_utc(1)
+    offsets = np.array([offsets_us(each * _MINUTE, zone) for each in minutes.tolist()], np.int64)
+    first, second = local - offsets[inverse].T
     return np.where(_is_second(first, second, recorded), second, first), first != second
 
 

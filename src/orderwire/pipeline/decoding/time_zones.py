@@ -6,8 +6,8 @@ from functools import lru_cache
 import numpy as np
 import pyarrow as pa
 
+from orderwire.kernel.timestamps import zone_named
 from orderwire.persistence.names import split_key, topic_name
-from orderwire.pipeline.decoding.spellings import zone_named
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.exclusion import Exclusion
 

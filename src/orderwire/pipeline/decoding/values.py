@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from orderwire.kernel.timestamps import EPOCH_MICROSECONDS, parse_date, parse_moment
 from orderwire.pipeline.decoding.advice import INVALID_JSON
 from orderwire.pipeline.decoding.inference.layouts import Layout
 from orderwire.pipeline.decoding.inference.places import is_earlier
@@ -22,7 +23,6 @@ from orderwire.pipeline.decoding.json_text import to_json as to_json
 from orderwire.pipeline.decoding.kinds import (
     ANY_DECIMAL,
     BASE64,
-    EPOCH_MICROSECONDS,
     NULL_ANY_FIELD,
     NUMBERS,
     SCALARS,
@@ -44,14 +44,10 @@ from orderwire.pipeline.decoding.numbers import (
 from orderwire.pipeline.decoding.spellings import (
     is_non_finite,
     is_number,
-    iso_day,
     parse_boolean,
-    parse_moment,
     parse_number,
 )
 
-DOUBLE_DIGITS = 17
-"""Significant digits that identify a double. A number with more was not a double."""
 ARRAY_CELLS_MAX = 20_000_000
 """Per record, and for those that are decoded at once. Each object in an array takes memory for all
 fields, also for those that it lacks."""
@@ -257,7 +253,7 @@ class Converter:
             case "timestamp" | "timestamp_ntz":
                 return (str,), partial(self._timestamp, kind, path)
             case "date":
-                return (str,), lambda text: date.fromisoformat(iso_day(text))
+                return (str,), parse_date
             case "binary":
                 return (str,), partial(base64.b64decode, validate=True)
             case "string":
@@ -396,7 +392,7 @@ class Converter:
     def _since_epoch(self, kind: Kind, path: str, value: str | int | Decimal) -> date | datetime:
         if isinstance(value, str) and not _NUMBER.fullmatch(value):
             if kind.name == "date":
-                return date.fromisoformat(iso_day(value))
+                return parse_date(value)
             return self._timestamp(kind, path, value)
         exact = _WIDE.multiply(Decimal(value), Decimal(EPOCH_MICROSECONDS[kind.encoding]))
         whole = exact_integer(1 << 63, exact.to_integral_value(ROUND_FLOOR))
@@ -408,14 +404,14 @@ class Converter:
 
     def _timestamp(self, kind: Kind, path: str, text: str) -> datetime:
         own_zone = self._inference.zone if kind.name == "timestamp" and kind.declared else ""
-        value, is_rounded, is_ambiguous = parse_moment(text, own_zone or kind.zone)
-        if value.tzinfo and kind.name != "timestamp":
+        moment = parse_moment(text, own_zone or kind.zone)
+        if moment.value.tzinfo and kind.name != "timestamp":
             raise ValueError(text)
-        if is_rounded:
+        if moment.is_rounded:
             self._complete = False
-        if is_ambiguous:
+        if moment.is_ambiguous:
             self._note(NoteKind.AMBIGUOUS, path)
-        return value
+        return moment.value
 
 
 def _misfit(path: str, value: Any, problem: str, kind: Kind) -> UndecodableError:

@@ -19,7 +19,7 @@ import pyarrow.csv as pcsv
 import pyarrow.parquet as pq
 
 from orderwire.kernel.parsing import UNREADABLE
-from orderwire.kernel.text import decode_text
+from orderwire.kernel.text import csv_rows, decode_text, is_utf8
 from orderwire.tabular.locations import Location, open_input
 from orderwire.trace.errors import TraceError
 
@@ -37,6 +37,7 @@ TEXT_SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson")
 LIST_SEPARATOR = "\x1e"
 """Joins the items of a JSON or Parquet list."""
 TITLE_LINES_MAX = 20
+_HEADER_CHARACTERS_MAX = 128 << 10
 _CHUNK_ROWS = 2_048
 _SCHEMA = pa.schema([*((name, pa.string()) for name in FIELDS), ("line", pa.int64())])
 _CODECS = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\x28\xb5\x2f\xfd": "zstd"}
@@ -90,7 +91,7 @@ def pieces_of(file: LogFile, rows: int, text_bytes: int) -> list[tuple[int, int]
                     if held >= rows or group == footer.num_row_groups - 1:
                         bounds.append(group + 1)
                         held = 0
-        elif not magic.startswith((*_CODECS, b"\xff\xfe", b"\xfe\xff")) and size > text_bytes:
+        elif is_utf8(magic) and not magic.startswith(tuple(_CODECS)) and size > text_bytes:
             head = _head(opened)
             if not ((start := _JSON_START.match(head)) and start[1]):
                 bounds += [*range(len(head) + text_bytes, size, text_bytes), size]
@@ -372,7 +373,7 @@ def _csv_header(
     lines: io.TextIOBase, part: Part, columns: Mapping[str, str]
 ) -> tuple[int, str, list[str]]:
     """Return the number of title lines, the separator and the column names."""
-    top = [line[: csv.field_size_limit()] for line in islice(lines, TITLE_LINES_MAX + 1)]
+    top = [line[:_HEADER_CHARACTERS_MAX] for line in islice(lines, TITLE_LINES_MAX + 1)]
     candidates = [
         (at, separator, next(csv.reader([line], delimiter=separator, skipinitialspace=True), []))
         for at, line in enumerate(top)
@@ -392,7 +393,7 @@ def _csv_header(
 def _csv_rows(
     body: Iterable[str], origin: str, separator: str, header: list[str], first: int
 ) -> Iterator[tuple[list[str], int]]:
-    reader = csv.reader(body, delimiter=separator, skipinitialspace=True, strict=True)
+    reader = csv_rows(body, separator)
     width, line = len(header), first
     try:
         for row in reader:

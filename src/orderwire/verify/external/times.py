@@ -1,14 +1,16 @@
 """Sorting a log's times, however they are spelled. Only their order matters to the audit."""
 
 import re
-import warnings
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import datetime
+from functools import partial
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.kernel.timestamps import parse_moment, unix_us
 from orderwire.tabular.arrays import I64
 from orderwire.trace.errors import TraceError
 
@@ -16,7 +18,11 @@ _DECIMAL = pa.decimal256(60, 30)
 _NUMBER = (
     r"^[+-]?(\d*|\d{{1,3}}([{group} '’\xa0\x{{202f}}]\d{{3}})+)([{point}]\d+)?([eE][+-]?\d\d?)?$"
 )
-_NUMERIC_DATE = r"^(\d\d?)[./-](\d\d?)[./-](\d{4}|\d\d)\b,?"
+_NUMERIC_DATE = re.compile(r"\d\d?[./-]\d\d?[./-](\d{4}|\d\d)\b")
+_TIME_OF_DAY = re.compile(r"\d\d?:\d\d")
+_ZONE_NAME = re.compile(r" (?![AP]M$)[A-Z]{2,5}$")
+_NANOSECONDS = re.compile(r"(?<=[.,]\d{6})\d{1,3}")
+_NS_MAX = 2**63 - 1
 
 
 def time_ranks(times: pa.Array, time_format: str | None, where: Callable[[int], str]) -> I64:
@@ -44,7 +50,7 @@ def time_ranks(times: pa.Array, time_format: str | None, where: Callable[[int], 
 def time_readings(times: pa.Array, time_format: str | None) -> tuple[str, list[pa.Array]]:
     """Return the name of the times' spelling, and one or two readings, null where they fail."""
     if time_format is not None:
-        return "format", [_dates(times, time_format)]
+        return "format", [_dates(times, _formatted_reader(time_format))]
     for kind in (pa.int64(), _DECIMAL, pa.timestamp("ns"), pa.timestamp("ns", "UTC")):
         with suppress(pa.ArrowInvalid):
             times[:1].cast(kind)  # A cast that fails for every row is slow.
@@ -64,13 +70,10 @@ def _ranks(values: pa.Array) -> I64:
 def _readings(times: pa.Array) -> tuple[str, list[pa.Array]]:
     if any(not _numbers(times[:1], *marks).null_count for marks in (".,", ",.")):
         return "grouped", [_numbers(times, *marks) for marks in (".,", ",.")]
-    times = pc.replace_substring_regex(times, r"(:\d\d),(\d)", r"\1.\2")
-    if not (date := re.match(_NUMERIC_DATE, times[0].as_py())):
-        return "date", [_dates(times, "mixed")]
-    year = r"\3" if len(date[3]) == 4 else r"20\3"
-    return f"year of {len(date[3])} digits", [
-        _dates(pc.replace_substring_regex(times, _NUMERIC_DATE, year + rest), "mixed")
-        for rest in (r"-\2-\1", r"-\1-\2")
+    if not _NUMERIC_DATE.match(times[0].as_py()):
+        return "date", [_dates(times, partial(_written_ns, date_order=""))]
+    return "day and month", [
+        _dates(times, partial(_written_ns, date_order=each)) for each in ("dmy", "mdy")
     ]
 
 
@@ -83,15 +86,44 @@ def _numbers(times: pa.Array, point: str, group: str) -> pa.Array:
         return pa.nulls(len(times))
 
 
-def _dates(times: pa.Array, time_format: str) -> pa.Array:
-    import pandas as pd  # type: ignore[import-untyped,unused-ignore]
+def _dates(times: pa.Array, read: Callable[[str], int]) -> pa.Array:
+    """Read each distinct time as nanoseconds since 1970, or as null if that raises ValueError."""
 
-    # pandas would swap an impossible month with the day, row by row.
-    impossible = pc.match_substring_regex(times, r"^\d{4}-(1[3-9]|[23]\d)-")
-    texts = pc.if_else(impossible, None, times) if time_format == "mixed" else times
-    with warnings.catch_warnings(action="ignore"):  # about names of time zones
+    def read_or_none(text: str) -> int | None:
         try:
-            read = pd.to_datetime(texts.to_pandas(), format=time_format, errors="coerce", utc=True)
-        except (ValueError, re.error) as error:
+            time_ns = read(text)
+        except ValueError:
+            return None
+        return time_ns if abs(time_ns) <= _NS_MAX else None
+
+    distinct = pc.unique(times)
+    values = pa.array(map(read_or_none, distinct.to_pylist()), pa.timestamp("ns", "UTC"))
+    return values.take(pc.index_in(times, distinct))
+
+
+def _written_ns(text: str, date_order: str) -> int:
+    """Read a date, or a time of day. The name of a zone is ignored, because it is not unique."""
+    if _TIME_OF_DAY.match(text):
+        text = f"1970-01-01 {text}"
+    return parse_moment(_ZONE_NAME.sub("", text), date_order=date_order).unix_ns
+
+
+def _formatted_reader(time_format: str) -> Callable[[str], int]:
+    """Return a reader for a format of `strptime`, whose `%f` may have nanoseconds."""
+    dated = "" if re.search("%[YyGcx]", time_format) else "%Y "
+
+    def read(text: str) -> int:
+        extra = _NANOSECONDS.search(text) if "%f" in time_format else None
+        if extra:
+            text = text[: extra.start()] + text[extra.end() :]
+        # Without a year, 29 February needs a leap year.
+        value = datetime.strptime(dated.replace("%Y", "2000") + text, dated + time_format)
+        return unix_us(value) * 1_000 + (int(extra[0].ljust(3, "0")) if extra else 0)
+
+    try:
+        read("")
+    except (ValueError, re.error) as error:
+        # strptime has no class of its own for a wrong format.
+        if not str(error).startswith("time data"):
             raise TraceError(f"cannot read times as {time_format!r}: {error}") from None
-    return pa.array(read)
+    return read

@@ -4,6 +4,7 @@ import io
 import json
 from collections import Counter
 from datetime import UTC, date, datetime, timedelta
+from random import Random
 
 import fastavro
 import msgspec
@@ -23,6 +24,7 @@ from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.rows import RowMaker
+from orderwire.pipeline.decoding.time_fields import MISSING, read_time, read_times
 from orderwire.pipeline.errors import OptionError
 from orderwire.schemas import Schema
 
@@ -234,3 +236,33 @@ def test_dates_whose_form_fixes_the_order(text, expected):
 def test_the_order_of_day_and_month_is_never_guessed(text):
     for column in (TIMESTAMP, types.DateType()):
         assert "day.month.year with dots" in stored(text, column)
+
+
+def random_time(rng):
+    """Spell a time near a change of the clocks, and sometimes damage one character."""
+    at = datetime(*rng.choice([(2024, 3, 31), (2024, 10, 27)])) + timedelta(hours=4 * rng.random())
+    fraction = rng.choice(["", f"{rng.choice('..,')}{rng.randrange(10 ** rng.randrange(1, 12))}"])
+    if rng.random() < 0.4:
+        whole = rng.randrange(10 ** rng.choice([1, 9, 10, 11, 13, 16, 19]))
+        exponent = rng.choice(["", "", "e3", "E+09", "e12"])
+        text = f"{rng.choice(['', '', '+', '00'])}{whole}{fraction}{exponent}"
+    else:
+        form = rng.choice(["%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M:%S", "%d.%m.%Y %H:%M:%S"])
+        text = f"{at:{form}}{fraction}{rng.choice(['', '', 'Z', '+02:00', '-0330', '+01'])}"
+    if rng.random() < 0.2:
+        where = rng.randrange(len(text))
+        text = text[:where] + rng.choice("0123456789:-T") + text[where + 1 :]
+    return text
+
+
+@pytest.mark.parametrize("zone", ["", BERLIN, "-03:00"])
+def test_arrow_reads_times_by_the_rules_for_a_single_one(zone):
+    rng, read = Random(zone), []
+    for _ in range(100):  # Arrow refuses a whole array for one impossible date
+        texts = [random_time(rng) for _ in range(20)]
+        recorded = [1_729_987_200_000_000 + rng.randrange(10**10) for _ in texts]
+        times = read_times(pa.array(texts), zone, "", np.array(recorded)).tolist()
+        for text, at, time in zip(texts, recorded, times, strict=True):
+            assert time == read_time(text, zone, "", at), text
+        read += times
+    assert 100 < read.count(MISSING) < 1_000

@@ -15,6 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.kinds import DEPTH_MAX, FIELDS_MAX, SCALARS, Kind
 from orderwire.schemas import Schema, json_text
@@ -225,7 +226,7 @@ def since_epoch(name: str, unit: str) -> Column:
     def build(values: list[Any], rows: Rows) -> pa.Array:
         counts = np.array(values, np.int64)
         if unit != "ns":
-            unit_us = int(kinds.EPOCH_MICROSECONDS[unit])
+            unit_us = int(EPOCH_MICROSECONDS[unit])
             return moments(name, counts, unit_us, nanos=0, rows=rows)
         return moments(name, counts // 1_000, unit_us=1, nanos=counts % 1_000, rows=rows)
 

@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import advice, evolution, kinds, unexpected, versions
 from orderwire.pipeline.decoding.conversion import ColumnPath, InexactError, converted, plain
 from orderwire.pipeline.decoding.decoder import PIECES, Decoder, by_row, stored_column
@@ -16,7 +17,7 @@ from orderwire.pipeline.decoding.encodings.columns import Reader, Rows
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.inference import screening
 from orderwire.pipeline.decoding.inference.places import Places
-from orderwire.pipeline.decoding.kinds import EPOCH_MICROSECONDS, Kind, Notation
+from orderwire.pipeline.decoding.kinds import Kind, Notation
 from orderwire.pipeline.decoding.notes import Note, NoteKind
 from orderwire.pipeline.decoding.text_values import normalized
 from orderwire.pipeline.decoding.values import UndecodableError, to_json

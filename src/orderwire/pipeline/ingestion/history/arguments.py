@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from orderwire.bags.files import HEAD_BYTES, is_bag_content
+from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding.declarations import charset_name
 from orderwire.pipeline.decoding.formats.csv import delimiter_of
 from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
-from orderwire.pipeline.decoding.kinds import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding.time_zones import checked_zones
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.history.blocks import TextFile

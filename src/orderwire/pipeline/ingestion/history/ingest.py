@@ -114,7 +114,7 @@ def import_history(
             digits decides.
         csv_delimiter: One character, or `tab`. By default, the header shows it.
         decimal_comma: Whether `1,234` has a fraction and `1.234` has none.
-        charset: The character set of files that are not UTF-8 and have no byte order mark.
+        charset: The character set of all files that have no byte order mark. Default: UTF-8.
         tag_list: As in `ingest_table`, for JSON payloads.
         tag: Templates for the tags, in which `{field}` is a reading's name in the file. One such
             as `ENERGY_*=ENERGY.*` is for the fields that match, and takes precedence.

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from orderwire.kernel.text import csv_rows
 from orderwire.pipeline.ingestion.history.findings import LineError
 from orderwire.pipeline.ingestion.history.text_files import LINE_CHARACTERS_MAX
 
@@ -79,9 +80,8 @@ def cells_of(text: str, delimiter: str) -> list[str]:
     text = text.rstrip(" \r\n")
     if '"' not in text and delimiter != " ":
         return text.split(delimiter)
-    csv.field_size_limit(max(csv.field_size_limit(), len(text)))
     try:
-        return next(csv.reader([text], delimiter=delimiter, skipinitialspace=True, strict=True))
+        return next(csv_rows([text], delimiter))
     except csv.Error:
         raise LineError(
             "the quotes in {} do not match; close them, and double those within a field", text

@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from orderwire.kernel.timestamps import is_only_date
 from orderwire.pipeline.ingestion.history.findings import LineError
-from orderwire.pipeline.ingestion.history.times import is_only_date
 
 _FLAGS = re.ASCII | re.IGNORECASE
 _HALF_DAY = r"[ap]\.?m\.?"

@@ -1,16 +1,14 @@
 """The lines of a text file, whatever its compression, character set and line ends are."""
 
-import codecs
 import gzip
 import io
 import re
 import zlib
 from collections.abc import Generator, Iterator
-from contextlib import suppress
 from typing import Any
 
 from orderwire.bags.files import is_bag_content
-from orderwire.pipeline.decoding.text_values import is_single_byte
+from orderwire.kernel.text import PACKED, encoding_of
 from orderwire.pipeline.ingestion.history.findings import FileError, LineError
 from orderwire.tabular.locations import Location, open_input
 
@@ -18,14 +16,6 @@ LINE_CHARACTERS_MAX = 16 << 20
 _BUFFER_BYTES = 1 << 20
 _HEAD_BYTES = 64
 _GZIP = b"\x1f\x8b"
-_BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",  # it starts with UTF-16's
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-    codecs.BOM_UTF8: "utf-8",
-}
-_CONTAINERS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"BZh9", b"\xfd7zXZ", b"7z\xbc", b"\x28\xb5\x2f")
 _UNDECODED = re.compile("[\udc80-\udcff]")
 
 
@@ -37,7 +27,7 @@ def read_lines(path: Location, charset: str) -> Generator[str]:
             content: Any = gzip.GzipFile(fileobj=stored) if is_compressed else stored
             encoding = _encoding(content.peek(_HEAD_BYTES)[:_HEAD_BYTES], charset)
             with io.TextIOWrapper(content, encoding, "surrogateescape", newline="") as text:
-                yield from _lines(text, charset if encoding == "utf-8" else "")
+                yield from _lines(text)
     except (EOFError, zlib.error, gzip.BadGzipFile, UnicodeError) as error:
         raise FileError(f"it is truncated or corrupt ({error}); copy it again") from None
     except OSError as error:
@@ -59,33 +49,21 @@ def check_text(line: str) -> None:
 
 
 def _encoding(head: bytes, charset: str) -> str:
-    if head.startswith(_CONTAINERS):
+    if head.startswith(PACKED):
         raise FileError("it is a workbook or an archive; save it as CSV, or unpack it")
     if is_bag_content(head):
         raise FileError("it is a bag or a database; omit --table for a bag, or else export CSV")
-    for mark, encoding in _BYTE_ORDER_MARKS.items():
-        if head.startswith(mark):
-            return encoding
-    if charset and not is_single_byte(charset):
-        return charset
-    if b"\0" in head[:2]:
+    encoding = encoding_of(head, charset)
+    if b"\0" in head[:2] and not encoding.startswith(("utf-16", "utf-32")):
         raise FileError("it is not UTF-8 text; name its encoding, such as --charset utf-16-le")
-    return "utf-8"
+    return encoding
 
 
-def _lines(text: io.TextIOWrapper, fallback: str) -> Iterator[str]:
-    """Yield the lines of a text, and cut off those that are too long.
-
-    As for payloads, `fallback`, a character set with one byte per character, applies only to a line
-    that is not valid UTF-8.
-    """
+def _lines(text: io.TextIOWrapper) -> Iterator[str]:
+    """Yield the lines of a text, and cut off those that are too long."""
     while line := text.readline(LINE_CHARACTERS_MAX + 1):
         rest = line
         while len(rest) > LINE_CHARACTERS_MAX and not rest.endswith(("\n", "\r")):
             rest = text.readline(LINE_CHARACTERS_MAX + 1)
-        if not line.isascii() and len(line) <= LINE_CHARACTERS_MAX:
-            line = line.removeprefix("\ufeff")  # joined files have one each
-            if fallback and _UNDECODED.search(line):
-                with suppress(UnicodeError):
-                    line = line.encode(errors="surrogateescape").decode(fallback)
-        yield line
+        is_cut = len(line) > LINE_CHARACTERS_MAX
+        yield line if is_cut else line.removeprefix("\ufeff")  # joined files have one each

@@ -1,0 +1,237 @@
+"""Times that people and devices write as text: ISO 8601, calendar dates and Unix numbers.
+
+Every other spelling of a date is first respelled as ISO 8601, so `24 Oct 2024 8:15 PM` becomes
+`2024-10-24T20:15:00`. The order of day and month is never guessed. Callers decide which times are
+plausible, and what to do with a local time that occurs twice. The parsers raise ValueError.
+"""
+
+import re
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from decimal import Decimal
+from functools import lru_cache
+from typing import NamedTuple
+from zoneinfo import ZoneInfo
+
+EPOCH_MICROSECONDS: dict[str, int | Decimal] = {
+    "d": 86_400_000_000,
+    "s": 1_000_000,
+    "ms": 1_000,
+    "us": 1,
+    "ns": Decimal("0.001"),
+}
+"""The length of each unit in which a Unix time may count."""
+UNIT_BY_DIGITS = {10: "s", 13: "ms", 16: "us", 19: "ns"}
+"""The digits that a Unix time has in each unit, from September 2001 until 2286."""
+UNIX_NUMBER = r"^\+?0*(?P<whole>\d+)(?:[.,](?P<fraction>\d*))?(?:[eE]\+?(?P<exponent>\d\d?))?$"
+"""Arrow uses this pattern too, so it must be valid in RE2."""
+EVIDENT = "evident"
+"""The `date_order` that reads `24/10/2024` and `10/24/2024`, whose numbers allow only one order."""
+
+_EPOCH = datetime(1970, 1, 1)
+_EPOCH_UTC = _EPOCH.replace(tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
+_YEAR_PIVOT = 69
+"""As in POSIX, a year with two digits lies between 1969 and 2068."""
+_MONTHS = (
+    *("january", "february", "march", "april", "may", "june", "july", "august", "september"),
+    *("october", "november", "december"),
+)
+_FLAGS = re.ASCII | re.IGNORECASE
+_OFFSET = r"[+-]\d\d(?::?[0-5]\d(?::?[0-5]\d)?)?"
+_ZONE = r"(?:\[!?(?P<zone>[\w/+:-]{1,64})\])?"
+_ISO = re.compile(
+    r"(?P<day>\d{4}-(?:\d\d-\d\d|W\d\d-\d)|\d{4}(?:\d{4}|W\d{3}))"
+    r"(?:[T ](?P<time>\d\d(?::?\d\d(?::?\d\d(?:[.,](?P<fraction>\d+))?)?)?))?"
+    rf" ?(?P<offset>Z|{_OFFSET})?{_ZONE}",
+    _FLAGS,
+)
+"""ISO 8601, and a zone in brackets as Java appends it. Python alone would read an offset after a
+date as a time, a fraction of an hour as one of a second, and the Unix time 1701011212345 as a day
+in the year 1701."""
+_DATE = (
+    r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?"
+    r"(?P<first>\d{1,4}|[a-z]{3,9})(?P<mark>[-/. ]) ?(?P<second>\d\d?|[a-z]{3,9})[-/., ] ?"
+    r"(?P<third>\d{1,4})\.?"
+)
+_WRITTEN = re.compile(
+    # In ISO 8601, T08.25 is a quarter past eight.
+    rf"{_DATE}(?:(?:,? | - |_|T(?!\d\d\.\d\d(?!\.)))(?P<hour>\d\d?)[:.](?P<minute>\d\d)"
+    r"(?:[:.](?P<seconds>\d\d(?:[.,]\d+)?))? ?(?:(?P<half>[ap])\.?m\.?)?)?"
+    # mosquitto_sub writes a local time with both a Z and its offset.
+    rf" ?(?P<utc>Z|UTC|GMT)?(?P<offset>{_OFFSET})?(?(offset)(?: [a-z]{{3,5}})?){_ZONE}",
+    _FLAGS,
+)
+_LEAP_SECOND = re.compile(r"(T\d\d:?\d\d:?)60([.,]\d+)?")
+
+match_unix_number = re.compile(UNIX_NUMBER, re.ASCII).fullmatch
+is_only_date = re.compile(rf"{_DATE}|(?:19|20)\d{{6}}", _FLAGS).fullmatch
+
+
+class AmbiguousDateError(ValueError):
+    """Countries read this date differently, and no order was stated."""
+
+
+class DateOrderError(ValueError):
+    """In the stated order, the date has no such month."""
+
+
+class Moment(NamedTuple):
+    """A time that was read from text."""
+
+    value: datetime
+    """In UTC if its zone is known, and otherwise naive."""
+    fraction: str
+    """All digits of the fraction of a second."""
+    is_leap: bool
+    """It is in a leap second, and `value` is the last microsecond before that."""
+    is_ambiguous: bool
+    """The zone's clocks skipped or repeated this time. It has the offset from before the change."""
+
+    @property
+    def is_rounded(self) -> bool:
+        """Whether `value` is not the exact time."""
+        return self.is_leap or bool(self.fraction[6:].strip("0"))
+
+    @property
+    def unix_ns(self) -> int:
+        """The nanoseconds since 1970, in UTC if the zone is unknown."""
+        return unix_us(self.value) * 1_000 + int(self.fraction[6:9].ljust(3, "0"))
+
+
+def parse_moment(text: str, default_zone: str = "", date_order: str = "") -> Moment:
+    """Read a date with an optional time of day.
+
+    Args:
+        text: ISO 8601, or a spelling such as `24.10.2024 8:15` and `Oct 24, 2024 8:15 AM`.
+        default_zone: Applies if the text has neither an offset nor a zone in brackets.
+        date_order: `dmy`, `mdy`, `ymd` or `EVIDENT`. Without it, the date's form must fix the
+            order: it starts with the year, names the month, or is like `01.02.2024`.
+    """
+    return _moment(_ISO.fullmatch(text) or _respelled(text, date_order), default_zone)
+
+
+def parse_iso(text: str, default_zone: str = "") -> Moment:
+    """Like `parse_moment`, but only for ISO 8601."""
+    if (found := _ISO.fullmatch(text)) is None:
+        raise ValueError(text)
+    return _moment(found, default_zone)
+
+
+def parse_date(text: str) -> date:
+    """Read a date that has no time of day and no zone."""
+    found = _ISO.fullmatch(text) or _respelled(text, "")
+    if found["day"] != found[0]:
+        raise ValueError(text)
+    return date.fromisoformat(found[0].upper())
+
+
+def unix_number_us(number: re.Match[str], unit: str = "") -> int | None:
+    """Convert a match of `UNIX_NUMBER`. Return None if neither `unit` nor its size gives a unit."""
+    digits = len(number["whole"]) + int(number["exponent"] or 0)
+    if not (unit := unit or UNIT_BY_DIGITS.get(digits, "")):
+        return None
+    return int(Decimal(number[0].replace(",", ".")) * EPOCH_MICROSECONDS[unit])
+
+
+def unix_us(value: datetime) -> int:
+    """Return the microseconds since 1970. A naive time counts as UTC."""
+    return (value - (_EPOCH_UTC if value.tzinfo else _EPOCH)) // _MICROSECOND
+
+
+def offsets_us(local_us: int, zone: str) -> tuple[int, int]:
+    """Return a local time's offsets from before and after a change of the clocks.
+
+    They differ only if the clocks skipped or repeated it.
+    """
+    clock, rules = _EPOCH + local_us * _MICROSECOND, zone_named(zone)
+    before, after = (rules.utcoffset(clock.replace(fold=fold)) or timedelta() for fold in (0, 1))
+    return before // _MICROSECOND, after // _MICROSECOND
+
+
+@lru_cache(256)
+def zone_named(name: str) -> tzinfo:
+    """Return a zone of the IANA database, or a fixed offset such as `+01:00`."""
+    if re.fullmatch(f"Z|{_OFFSET}", name):
+        return time.fromisoformat(f"00:00{name}").tzinfo or UTC
+    try:
+        return ZoneInfo(name)
+    except (LookupError, OSError):
+        raise ValueError(name) from None
+
+
+def _moment(found: re.Match[str], default_zone: str) -> Moment:
+    day, clock, fraction, offset, zone = found.groups("")
+    iso = f"{day}T{clock or '00'}{offset}".upper()
+    is_leap = is_ambiguous = False
+    try:
+        value = datetime.fromisoformat(iso)
+    except ValueError:
+        value, is_leap = datetime.fromisoformat(_LEAP_SECOND.sub(r"\g<1>59.999999", iso)), True
+    if not offset and (zone := zone or default_zone):
+        value = value.replace(tzinfo=zone_named(zone))
+        is_ambiguous = value.utcoffset() != value.replace(fold=1).utcoffset()
+    if value.tzinfo:
+        try:
+            value = value.astimezone(UTC)
+        except OverflowError:
+            raise ValueError(found[0]) from None
+        if is_leap and value.time() != time.max:
+            raise ValueError(found[0])
+    return Moment(value, fraction, is_leap, is_ambiguous)
+
+
+def _respelled(text: str, date_order: str) -> re.Match[str]:
+    """Return the match of `_ISO` for a time as people and spreadsheets write it."""
+    if (found := _WRITTEN.fullmatch(" ".join(text.split()))) is None:
+        raise ValueError(text)
+    order = _order(found, date_order)
+    parts = dict(zip(order, found.group("first", "second", "third"), strict=True))
+    year, month = parts["y"], _month(parts["m"])
+    if month > len(_MONTHS) and order == date_order:
+        raise DateOrderError(text)
+    if len(year) == 2:
+        year = ("19" if int(year) >= _YEAR_PIVOT else "20") + year
+    iso = f"{year}-{month:02}-{int(parts['d']):02}"
+    if found["hour"]:
+        iso += f"T{_hour(found):02}:{found['minute']}:{found['seconds'] or '00'}"
+    iso += found["offset"] or ("Z" if found["utc"] else "")
+    if (respelled := _ISO.fullmatch(f"{iso}[{found['zone']}]" if found["zone"] else iso)) is None:
+        raise ValueError(text)
+    return respelled
+
+
+def _order(found: re.Match[str], date_order: str) -> str:
+    first, second, third = found.group("first", "second", "third")
+    if first.isalpha():
+        return "mdy"
+    if len(first) == 4:
+        return "ymd"
+    if second.isalpha() and len(third) == 4:
+        return "dmy"
+    if date_order not in ("", EVIDENT):
+        return date_order
+    # Dots mean that the day comes first, but AM or PM suggests a country in which the month does.
+    if len(third) == 4 and found["mark"] == "." and (date_order or not found["half"]):
+        return "dmy"
+    if len(third) == 4 and date_order == EVIDENT:
+        if int(first) > len(_MONTHS) or int(first) == int(second):
+            return "dmy"
+        if int(second) > len(_MONTHS):
+            return "mdy"
+    raise AmbiguousDateError(found[0])
+
+
+def _month(text: str) -> int:
+    for number, name in enumerate(_MONTHS if text.isalpha() else (), 1):
+        if name.startswith(text.lower()):
+            return number
+    return int(text)
+
+
+def _hour(found: re.Match[str]) -> int:
+    hour = int(found["hour"])
+    if not found["half"]:
+        return hour
+    if hour > 12:
+        raise ValueError(found[0])
+    return hour % 12 + (12 if found["half"] in "pP" else 0)
