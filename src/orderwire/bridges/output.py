@@ -9,6 +9,7 @@ from orderwire.bridges.adapter import Adapter
 from orderwire.bridges.membership import Membership, attempts, log_failure
 from orderwire.bridges.outbound import Outbound, send_log
 from orderwire.kernel import ClosedError, MembershipLostError
+from orderwire.kernel.caches import remember
 from orderwire.kernel.errors import TopicRecreatedError
 from orderwire.participant import Participant, Reader, Sample
 from orderwire.participant.subscriber.commands import subscribe
@@ -112,9 +113,8 @@ class Output:
             history, sequence = origin
             if sequence <= self._queued_earlier.get(history, 0):
                 return None
-            self._newest[history] = max(sequence, self._newest.pop(history, 0))
-            if len(self._newest) > HISTORIES_MAX:
-                self._newest.popitem(last=False)
+            newest = max(sequence, self._newest.get(history, 0))
+            remember(self._newest, history, newest, HISTORIES_MAX)
         return self._outbound.put(sample)
 
     async def _flush_at_stop(self) -> None:

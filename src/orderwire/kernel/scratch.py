@@ -8,7 +8,6 @@ removes every folder whose lock is free. Killed services thus leave no growing n
 """
 
 import atexit
-import fcntl
 import logging
 import os
 import shutil
@@ -20,6 +19,7 @@ from itertools import count
 from pathlib import Path
 
 from orderwire.kernel.files import SCRATCH
+from orderwire.kernel.locks import try_lock, wait_for_lock
 from orderwire.kernel.state import state_directories
 
 _LOG = logging.getLogger(__name__)
@@ -98,7 +98,8 @@ def _private(folder: Path) -> Path:
 def _emptied(lock: Path) -> Iterator[Path]:
     """Take a lock, remove its folder and yield that path. Raises BlockingIOError if it is held."""
     with lock.open("ab") as file:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if not try_lock(file):
+            raise BlockingIOError(f"{lock} is locked")
         shutil.rmtree(lock.with_suffix(""), ignore_errors=True)
         yield lock.with_suffix("")
 
@@ -108,7 +109,7 @@ def _never_aged(folder: Path) -> Iterator[None]:
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         with suppress(OSError):  # not every file system can lock a directory
-            fcntl.flock(descriptor, fcntl.LOCK_SH)
+            wait_for_lock(descriptor, shared=True)
         yield
     finally:
         os.close(descriptor)

@@ -18,6 +18,7 @@ from orderwire.bridges.dds.cyclone import Endpoint, Profile
 from orderwire.bridges.dds.graph_edges import IGNORED, Edges, Member, Origin
 from orderwire.bridges.dds.graph_edges import TopicRole as TopicRole
 from orderwire.bridges.report import Report
+from orderwire.kernel.caches import trim
 from orderwire.persistence.node_graph import REPEAT_NS, REVISION, Graph, GraphNode, encode_graph
 
 LINGER_S = 600.0
@@ -117,8 +118,7 @@ class NodeGraph:
                 self._detach(member)
                 member.node_name = name
                 self._edges.add(member)
-        while len(self._names) > NAMES_MAX:
-            self._names.popitem(last=False)
+        trim(self._names, NAMES_MAX)
 
     def expire(self, now_s: float) -> None:
         """Forget the endpoints that left long ago."""

@@ -17,6 +17,7 @@ import msgspec
 from orderwire.bridges.dds.cyclone import Profile
 from orderwire.bridges.report import Report
 from orderwire.bridges.state_files import Checked, StateFile
+from orderwire.kernel.caches import remember
 from orderwire.kernel.state import state_directories
 
 FILE = "dds-topics.json"
@@ -77,10 +78,8 @@ class KnownTopics:
     def add(self, profile: Profile) -> None:
         """Record that a writer has appeared."""
         key = _key(profile)
-        self._file.is_outdated |= self._profiles.pop(key, None) != profile
-        self._profiles[key] = profile
-        if len(self._profiles) > TOPICS_MAX:
-            del self._profiles[next(iter(self._profiles))]
+        self._file.is_outdated |= self._profiles.get(key) != profile
+        remember(self._profiles, key, profile, TOPICS_MAX)
 
     def open(self, directory: Path) -> None:
         """Load the topics of earlier runs with this directory, once."""

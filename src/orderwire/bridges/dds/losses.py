@@ -14,6 +14,7 @@ from orderwire.bridges.dds.receiver import DEPARTED_MAX, Receiver, Taken
 from orderwire.bridges.dds.source import Source
 from orderwire.bridges.report import Report
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.caches import remember
 from orderwire.persistence.status.records import STARTUP
 
 SHORT_LIVED_S = 3.0
@@ -157,10 +158,7 @@ class Losses:
     def forget(self, source: Source) -> None:
         """Keep the time of a departed writer's last sample, in case it comes back."""
         if source.sequence:
-            self._departed_s.pop(source.writer, None)
-            self._departed_s[source.writer] = self._last_sample_s(source, 0)
-            if len(self._departed_s) > DEPARTED_MAX:
-                self._departed_s.popitem(last=False)
+            remember(self._departed_s, source.writer, self._last_sample_s(source, 0), DEPARTED_MAX)
 
     def check_start(self, source: Source, now_s: float) -> None:
         """List a starting node's volatile writer if no sample shows what it has published."""

@@ -11,6 +11,7 @@ from orderwire.bridges.dds.definitions.learned import Learned
 from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.names import topic_name
 from orderwire.bridges.report import Report
+from orderwire.kernel.caches import trim
 from orderwire.persistence.records import TYPE_TICKET, TYPE_VERIFIED
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.choice import Choice
@@ -170,8 +171,7 @@ class Naming:
     def learn(self, described: TypeId, schema: Schema) -> None:
         """Remember the definition that has this type hash."""
         self._verified.setdefault(described, schema)
-        if len(self._verified) > VERIFIED_MAX:
-            del self._verified[next(iter(self._verified))]
+        trim(self._verified, VERIFIED_MAX)
 
     def is_verified(self, wanted: TypeId) -> bool:
         """Return whether a definition with this type hash has been found."""

@@ -14,6 +14,7 @@ from collections import OrderedDict
 
 from orderwire.bridges.dds.cyclone import Endpoint
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.caches import remember
 from orderwire.persistence.node_graph import participant_of
 
 CREATED_BY_EVERY_NODE = ("rt/parameter_events", "rt/rosout")
@@ -48,10 +49,8 @@ class NodeStarts:
         """Record the start of a node, if a new writer is one that every node creates."""
         if writer.profile.topic in CREATED_BY_EVERY_NODE:
             participant = participant_of(writer.guid)
-            before_ns = self._started_ns.pop(participant, 0)
-            self._started_ns[participant] = max(before_ns, writer.created_ns)
-            if len(self._started_ns) > PARTICIPANTS_MAX:
-                self._started_ns.popitem(last=False)
+            started_ns = max(self._started_ns.get(participant, 0), writer.created_ns)
+            remember(self._started_ns, participant, started_ns, PARTICIPANTS_MAX)
 
     def includes(self, writer: Endpoint) -> bool:
         """Return whether a writer that has just appeared was created by a starting node."""

@@ -16,6 +16,7 @@ from collections.abc import Iterable
 
 from orderwire.bridges.host import hardware_addresses
 from orderwire.bridges.host import network_namespace as _network_namespace
+from orderwire.kernel.caches import trim
 from orderwire.persistence.bridged import DDS
 
 ORIGINS_MAX = 65_536
@@ -56,8 +57,7 @@ class Origins:
         """Add names of this domain."""
         for each in origins:
             self._learned[each] = None
-            if len(self._learned) > ORIGINS_MAX:
-                self._learned.popitem(last=False)
+            trim(self._learned, ORIGINS_MAX)
 
     def __contains__(self, origin: bytes) -> bool:
         return origin in self._own or origin in self._learned

@@ -24,6 +24,7 @@ from orderwire.bridges.dds import fast_path
 from orderwire.bridges.dds.endpoints import Profile, handle_of
 from orderwire.bridges.dds.endpoints import writer_id as writer_id
 from orderwire.bridges.dds.versions import VERSION, installed_layout
+from orderwire.kernel.caches import trim
 
 DEPARTED_MAX = 8_192
 """Writers whose last sequence number is remembered after they have left, in case they return."""
@@ -351,8 +352,7 @@ class Receiver:
             return
         self._present.discard(guid)
         self._departed[guid] = None
-        while len(self._departed) > DEPARTED_MAX:
-            oldest, _ = self._departed.popitem(last=False)
+        for oldest, _ in trim(self._departed, DEPARTED_MAX):
             was_settled = self._settled.pop(writer_id(oldest), None) is not None
             if self.counters.remove(writer_id(oldest)) or was_settled:
                 self.on_forget(oldest)

@@ -20,6 +20,7 @@ from orderwire.bridges.dds.cyclone import Node
 from orderwire.bridges.dds.node_starts import CREATED_BY_EVERY_NODE
 from orderwire.bridges.dds.source import Source
 from orderwire.bridges.report import Report
+from orderwire.kernel.caches import trim
 from orderwire.persistence.node_graph import participant_of
 
 VANISHED = "vanished"
@@ -115,8 +116,8 @@ class Silence:
             topics |= again.absence.topics
             seen_s = min(seen_s, again.absence.since_s)
         self._absent[prefix] = Absence(frozenset(topics), seen_s)
-        if len(self._absent) > ABSENT_MAX:
-            self._cut_off.pop(self._absent.popitem(last=False)[0], None)
+        for oldest, _ in trim(self._absent, ABSENT_MAX):
+            self._cut_off.pop(oldest, None)
         self._list(topics, seen_s)
         active = {each.channel.name: now_s for each in sources if _is_active(each)}
         if active and any(seen_s <= each.before_s for each in self._outages.values()):

@@ -17,6 +17,7 @@ import msgspec
 
 from orderwire.bridges.mqtt.connection import Connection
 from orderwire.bridges.mqtt.packets import Message
+from orderwire.kernel.caches import remember, trim
 
 INDEX_BITS = 10
 """The low bits of a subscription identifier name the filter, and the others the set of filters."""
@@ -49,9 +50,8 @@ class LabelledCopies:
     def is_copy(self, message: Message) -> bool:
         """Return whether another filter has delivered this publication."""
         digest = _digest(message)
-        counts = self._counts[digest] = self._counts.pop(digest, Counter())
-        if len(self._counts) > TRACKED_MAX:
-            self._counts.popitem(last=False)
+        counts = self._counts.get(digest, Counter())
+        remember(self._counts, digest, counts, TRACKED_MAX)
         publications = max(counts.values(), default=0)
         counts.update(message.subscriptions)
         return max(counts.values()) == publications
@@ -121,8 +121,7 @@ class UnlabelledCopies:
                 return self._extend(run, message)
             self._end_short(run)
         if filters > 1:
-            if len(self._runs) >= TRACKED_MAX:
-                del self._runs[next(iter(self._runs))]
+            trim(self._runs, TRACKED_MAX - 1)
             run = self._runs[message.topic] = _Run(message, filters, time.monotonic())
             self._newest = run if message.qos else self._newest
             if self._evidence[message.retain].sends is not _Sends.ONE:

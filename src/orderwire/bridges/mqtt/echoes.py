@@ -10,6 +10,7 @@ import time
 from collections import OrderedDict
 
 from orderwire.bridges.mqtt.connection import Connection
+from orderwire.kernel.caches import trim
 
 ECHO_S = 30.0
 ECHOES_MAX = 65_536
@@ -48,8 +49,7 @@ class Echoes:
         count, until = self._expected.pop(digest, (0, 0.0))
         now = time.monotonic()
         self._expected[digest] = (count + 1 if now < until else 1), now + ECHO_S
-        if len(self._expected) > ECHOES_MAX:
-            self._expected.popitem(last=False)
+        trim(self._expected, ECHOES_MAX)
 
     def cancel(self, topic: str, payload: bytes) -> bool:
         """Return whether this arrival is an echo."""

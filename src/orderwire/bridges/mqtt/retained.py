@@ -32,6 +32,7 @@ from orderwire.bridges.mqtt.names import matches
 from orderwire.bridges.mqtt.packets import Message
 from orderwire.bridges.mqtt.sessions import CLIENT_ID_MAX
 from orderwire.bridges.report import Report
+from orderwire.kernel.caches import remember
 from orderwire.kernel.files import make_directories, write_atomically
 from orderwire.persistence.bridged import REPLAYED, SUPERSEDED
 from orderwire.persistence.status.records import SERVER_QUEUE
@@ -99,7 +100,7 @@ class Values:
         if (replaced := self._values.get(topic)) is not None:
             self._replaced += topic + replaced
             del self._replaced[: -CHANGES_KEPT * _PAIR_BYTES]
-        _put(self._values, topic, value)
+        remember(self._values, topic, value, TOPICS_MAX)
 
     def add(self, message: Message) -> None:
         """Record a message that has just been written."""
@@ -151,7 +152,7 @@ class Values:
         start = max(0, len(data) - CHANGES_KEPT * _PAIR_BYTES)
         values: dict[bytes, bytes] = {}
         for topic, value in _pairs_of(data[:start]):
-            _put(values, topic, value)
+            remember(values, topic, value, TOPICS_MAX)
         pairs = b"".join(topic + value for topic, value in values.items()) + data[start:]
         write_atomically(path, HEADER + pairs, sync=False)
         self._pairs = len(pairs) // _PAIR_BYTES
@@ -176,13 +177,6 @@ def _pairs_of(data: bytes) -> Iterator[tuple[bytes, bytes]]:
     for at in range(0, len(data), _PAIR_BYTES):
         middle = at + _DIGEST_BYTES
         yield data[at:middle], data[middle : at + _PAIR_BYTES]
-
-
-def _put(values: dict[bytes, bytes], topic: bytes, value: bytes) -> None:
-    values.pop(topic, None)
-    values[topic] = value
-    if len(values) > TOPICS_MAX:
-        del values[next(iter(values))]
 
 
 class Replay:

@@ -10,7 +10,6 @@ in which messages may be waiting.
 """
 
 import contextlib
-import fcntl
 import hashlib
 import logging
 import os
@@ -24,6 +23,7 @@ import msgspec
 from orderwire.bridges.mqtt.names import unshared
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.files import make_directories, write_atomically
+from orderwire.kernel.locks import try_lock
 from orderwire.kernel.names import overlap
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.kernel.patterns import Pattern
@@ -51,7 +51,7 @@ class Session(msgspec.Struct, frozen=True):
 
 
 def derived_id(owner: str, patterns: Sequence[str]) -> str:
-    """Return the client id of a new session. Release 0.3.0 derives the same one."""
+    """Return the client id of a new session. Servers store it, so it must never change."""
     digest = hashlib.sha256(repr((owner, sorted(patterns))).encode()).hexdigest()
     return f"orderwire{digest}"[:CLIENT_ID_MAX]
 
@@ -197,18 +197,16 @@ class Sessions:
         try:
             make_directories(self._directory)
             self._lock = self._path(session, "lock").open("ab")
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:  # `save` reports an unusable directory
-            return not isinstance(error, BlockingIOError)
-        return True
+            return try_lock(self._lock)
+        except OSError:  # `save` reports an unusable directory
+            return True
 
     def _is_free(self, session: Session) -> bool:
         try:
             with self._path(session, "lock").open("rb") as file:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            return not isinstance(error, BlockingIOError)
-        return True
+                return try_lock(file)
+        except OSError:
+            return True
 
     def close(self) -> None:
         """Release the lock."""

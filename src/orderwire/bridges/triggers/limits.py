@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from orderwire.bridges.triggers.rules import Firing, Trigger
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.caches import trim
 
 TRIGGERS_MAX = 4_096
 """With more, the oldest series is forgotten, and further triggers of a rule share one account."""
@@ -48,8 +49,7 @@ class Storms:
         if now_ns > last_ns + self._window_ns:
             began_ns = now_ns
         self._series[trigger] = _Series(began_ns, now_ns)
-        if len(self._series) > TRIGGERS_MAX:
-            self._series.popitem(last=False)
+        trim(self._series, TRIGGERS_MAX)
         return now_ns - began_ns
 
 

@@ -13,6 +13,7 @@ from orderwire.bridges.report import Report
 from orderwire.bridges.triggers.evaluation import CdrEvaluator, JsonEvaluator
 from orderwire.bridges.triggers.items import ITEMS_MAX, Items, Reading
 from orderwire.bridges.triggers.syntax import Condition
+from orderwire.kernel.caches import remember
 from orderwire.kernel.patterns import Pattern
 from orderwire.schemas import Schema, SchemaError
 
@@ -56,10 +57,8 @@ class _Seen:
         self._triggers: OrderedDict[Trigger, bool] = OrderedDict()
 
     def fire(self, trigger: Trigger, now_ns: int) -> Sequence[Firing]:
-        is_first = self._triggers.pop(trigger, True)
-        self._triggers[trigger] = False
-        if len(self._triggers) > PUBLISHERS_MAX:
-            self._triggers.popitem(last=False)
+        is_first = self._triggers.get(trigger, True)
+        remember(self._triggers, trigger, False, PUBLISHERS_MAX)
         return [Firing(trigger, is_first, now_ns, now_ns)]
 
 

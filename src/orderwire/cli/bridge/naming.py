@@ -5,7 +5,6 @@ loop prevention compares names.
 """
 
 import contextlib
-import fcntl
 import hashlib
 import itertools
 import re
@@ -13,6 +12,7 @@ import socket
 from collections.abc import Iterator
 
 from orderwire.bridges.host import hardware_addresses, network_namespace
+from orderwire.kernel.locks import try_lock
 from orderwire.kernel.state import state_directories
 
 _NAME = re.compile(rb"bridge-[0-9a-f]{8}")
@@ -39,8 +39,7 @@ def _reserve(key: str, stack: contextlib.ExitStack) -> str:
     for number in itertools.count():
         path = directory / f"{key}-{number}"
         file = stack.enter_context(path.open("a+b", buffering=0))
-        with contextlib.suppress(BlockingIOError):
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if try_lock(file):
             break
     if _NAME.fullmatch(stored := path.read_bytes()):
         return stored.decode()

@@ -14,6 +14,7 @@ from orderwire.bridges.dds.definitions.service import TypeService
 from orderwire.bridges.dds.naming import Naming, TypeId, type_id
 from orderwire.bridges.dds.source import Source
 from orderwire.bridges.report import Report
+from orderwire.kernel.caches import remember
 from orderwire.schemas import Schema
 
 SERVICE_DISCOVERY_S = 2.0
@@ -49,9 +50,7 @@ class Lookups:
         self.due_s = 0.0
         if wanted.type_hash:
             missing = self._naming.missing
-            missing[wanted] = missing.pop(wanted, None)
-            if len(missing) > MISSING_MAX:
-                del missing[next(iter(missing))]
+            remember(missing, wanted, missing.get(wanted), MISSING_MAX)
 
     def remove(self, source: Source) -> None:
         """Forget a writer, or leave it without a definition."""
