@@ -8,6 +8,7 @@ import msgspec
 import pyarrow as pa
 import pytest
 from click.testing import CliRunner
+from discovery_pairs import discovery_pairs
 from protocol_harness.random_domains import arbitrary_trace
 from pyspark.sql import SparkSession
 
@@ -28,7 +29,7 @@ from orderwire.trace.events import Event
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.discovery_audit import discovery_pairs, open_domain
+from orderwire.verify.batch.discovery_audit import open_domain
 from orderwire.verify.batch.source import TableSource, settings_of
 from orderwire.verify.kernels.discovery_measures import PAIRS
 from orderwire.verify.kernels.survey import SURVEYED, survey

@@ -88,9 +88,6 @@ class BagChannel(msgspec.Struct, frozen=True, eq=False):
         return "" if _CHAR_FIELD.search(self.schema.definition) else stored
 
 
-Channel = BagChannel  # Released name.
-
-
 class Definitions(msgspec.Struct):
     """The library's schema and channel records of one file, by id. ROS bags have `BagChannel`s."""
 

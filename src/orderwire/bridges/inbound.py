@@ -113,9 +113,6 @@ class InboundChannel:
         """Decide whether a message opens a window of the black box."""
 
 
-Channel = InboundChannel  # Released name.
-
-
 class Shortcut(msgspec.Struct, frozen=True):
     """The values that `Inbound.write` derives for each keyless message of a persistent topic."""
 

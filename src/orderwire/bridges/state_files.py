@@ -16,7 +16,7 @@ class Checked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The content of such a file."""
 
     crc32: int | None = None
-    """Of the compact JSON without this key. Release 0.4.0 writes none, and ignores it."""
+    """Of the compact JSON without this key. Release 0.4.0 wrote none."""
 
 
 _T = TypeVar("_T", bound=Checked)

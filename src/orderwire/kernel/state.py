@@ -7,8 +7,8 @@ from pathlib import Path
 def state_directories() -> list[Path]:
     """Return the directory for new files, followed by any other that may have older ones.
 
-    systemd sets $STATE_DIRECTORY, to several paths if the unit names several. Release 0.4.0 knows
-    only the user's directory. A path is relative if the user has no home directory.
+    systemd sets $STATE_DIRECTORY, to several paths if the unit names several. Release 0.4.0 stored
+    its files only in the user's directory. A path is relative if the user has no home directory.
     """
     home = os.environ.get("XDG_STATE_HOME", "")
     if not os.path.isabs(home):

@@ -110,11 +110,11 @@ def parse_moment(text: str, default_zone: str = "", date_order: str = "") -> Mom
     return _moment(_ISO.fullmatch(text) or _respelled(text, date_order), default_zone)
 
 
-def parse_iso(text: str, default_zone: str = "") -> Moment:
+def parse_iso(text: str) -> Moment:
     """Like `parse_moment`, but only for ISO 8601."""
     if (found := _ISO.fullmatch(text)) is None:
         raise ValueError(text)
-    return _moment(found, default_zone)
+    return _moment(found, "")
 
 
 def parse_date(text: str) -> date:

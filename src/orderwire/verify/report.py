@@ -35,7 +35,6 @@ TITLES: Mapping[str, str] = {
     "D3": "freshness: no stale, invented or resurrected peer",
     "D4": "identity: ids are unique, incarnations and versions increase",
 }
-ALWAYS = ("W1", "C1", "C2", "O1", "O2")
 _ORDER_GUARANTEES: Mapping[str, frozenset[str]] = {
     "unordered": frozenset(),
     "fifo": frozenset({"O2"}),

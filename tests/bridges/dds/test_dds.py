@@ -345,4 +345,4 @@ def test_records_go_only_to_other_domains_after_a_restart(stack, tmp_path, dds, 
     assert [each.data for each in take(robot, 1)] == ["new"]
     until(lambda: (same.count("out", "looped"), other.count("out")) == (1, 2))
     assert same.count("out", "unknown_origin") == 1
-    assert "that a bridge of release 0.3.0 has logged" in same.log
+    assert "that do not name their DDS domain" in same.log

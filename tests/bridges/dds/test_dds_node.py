@@ -1,4 +1,4 @@
-"""`Node` can be used as in release 0.3.0, and can change its participant."""
+"""`Node` reads and writes samples, and can change its participant."""
 
 import gc
 import time
@@ -23,12 +23,12 @@ def test_its_endpoints_serve_as_the_packages_objects(stack, dds):
     talker.write(dds.types.String("one"))
     ((handle, found),) = until(lambda: list(node.discovered(writers=True)))
     reader = node.reader(found.profile, 10)
-    ((data, info),) = until(lambda: node.take(reader._ref, 10))
+    ((data, info),) = until(lambda: node.take(reader.id, 10))
     assert (data, info.publication_handle) == (cdr("one"), handle)
 
     listener = dds.reader("rt/out", dds.policy.Durability.TransientLocal)
     writer = matched(node.writer(Profile(topic="rt/out", type_name=STRING, durable=True)))
-    assert node.write(writer._ref, cdr("two")) == 0
+    assert node.write(writer.id, cdr("two")) == 0
     until(lambda: node.is_acknowledged(writer))
     assert take(listener, 1)[0].data == "two"
     node.delete(endpoint=writer)

@@ -4,6 +4,8 @@ from datetime import UTC, datetime
 
 import pytest
 
+from orderwire.pipeline.decoding.formats.tags.payloads import read_payload
+from orderwire.pipeline.decoding.kinds import Notation
 from orderwire.pipeline.ingestion.history.findings import LineError
 from orderwire.pipeline.ingestion.history.numbers import respelled
 from orderwire.pipeline.ingestion.history.options import ImportOptions
@@ -91,3 +93,9 @@ def test_a_number(cell, marks, comma, plain):
 def test_a_number_is_never_guessed(cell, marks):
     with pytest.raises(LineError, match="--decimal-comma"):
         respelled(cell, marks, decimal_comma=False)
+
+
+def test_the_character_set_of_live_payloads_does_not_apply_to_a_file():
+    settings = ImportOptions(remembered=Notation(charset="cp1252")).tag_settings()
+    (reading,) = read_payload("t", '{"°C":1}'.encode(), settings).readings
+    assert reading.tag == "°C"

@@ -412,12 +412,13 @@ class DdsAdapter(Adapter):
         via = [each for each in sample.headers.get(VIA, b"").split() if each.startswith(SCHEME)]
         if via:
             return "looped" if any(each in self._origins for each in via) else ""
+        # Release 0.3.0 logged no origins.
         # If its bridge were in this domain, discovery would have found that bridge's reader.
         if sample.stamp >= self._joined_ns and sample.source in self._member.members:
             return ""
         self.report.warn(
-            f"not sending records of {sample.topic!r} that a bridge of release 0.3.0 has logged: "
-            "they may be from this DDS domain"
+            f"not sending records of {sample.topic!r} that do not name their DDS domain: "
+            "they may be from this one"
         )
         return "unknown_origin"
 

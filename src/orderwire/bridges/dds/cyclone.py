@@ -59,8 +59,6 @@ class Local:
 
     def __init__(self, number: int, entity: Any) -> None:
         self.id = number
-        self._ref = number
-        """The package's name for the id, which programs of release 0.3.0 pass to `Node`."""
         self.entity = entity
         """The package's object, which belongs to the present participant."""
         self._filtered_before = self._rejected_before = 0

@@ -107,7 +107,7 @@ class Outgoing:
                 continue
             if self._on_reader is not None:
                 self._on_reader(endpoint)
-            if endpoint.bridge:  # release 0.3.0 names itself only in its endpoints
+            if endpoint.bridge:
                 self.bridges.add(endpoint.bridge)
             if (name := self._naming.topic(endpoint.profile.topic)) and name in self._topics:
                 self._serve(name, endpoint)

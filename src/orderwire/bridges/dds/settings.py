@@ -154,7 +154,7 @@ def _joined(*settings: str) -> str:
 
 
 def _interface_list(match: re.Match[str]) -> str:
-    """Translate the setting of older releases, which cannot be combined with further interfaces."""
+    """Translate Cyclone's deprecated setting, which cannot be combined with further interfaces."""
     if (value := match[1]).lower() == "auto":
         return ""
     attribute = "address" if value == "localhost" or value[:1].isdigit() else "name"

@@ -28,12 +28,10 @@ from orderwire.pipeline.spark.sizes import BATCH_BYTES
 class RowMaker:
     """Decodes batches of records to Arrow tables, and keeps what it learns about their types."""
 
-    def __init__(self, decoding: Decoding, decoder: PayloadDecoder | None = None) -> None:
+    def __init__(self, decoding: Decoding) -> None:
         self.decoding = decoding
         self.grouper = Grouper(decoding.schemas)
-        self.decoder = decoder or PayloadDecoder(
-            decoding.kind, declared_only=decoding.declared_only
-        )
+        self.decoder = PayloadDecoder(decoding.kind, declared_only=decoding.declared_only)
         self._format = decoding.format(
             decoder=self.decoder,
             grouper=self.grouper,

@@ -24,7 +24,6 @@ from orderwire.verify.kernels.discovery_measures import (
     AGE,
     FROM_BOTH,
     FROM_START,
-    PAIRS,
     Histogram,
     instants_of,
     lives_at,
@@ -36,7 +35,6 @@ from orderwire.verify.kernels.discovery_share import (
     Share,
     audit_share,
     join_shares,
-    pairs_of_share,
     plan_shares,
     share_columns,
     share_kinds,
@@ -210,17 +208,6 @@ def audit_discovery(
     rows = merge([more, judge_ids(domain.facts), *(part["violations"] for part in parts)])
     joined = join_shares(parts)
     return conclude_discovery(domain, joined, tally_found(rows), expect, base), rows
-
-
-def discovery_pairs(source: TraceSource, domain: Domain) -> pa.Table:
-    """Return when each participant first listed each other one: rows of `PAIRS`, sorted."""
-    tables = [
-        pairs_of_share(read_share(source, share, domain.assumed, domain.lives), domain.facts)
-        for share in domain.shares
-    ]
-    return pa.concat_tables([PAIRS.empty_table(), *tables]).sort_by(
-        [(name, "ascending") for name in ("process", "boot_ns", "of", "of_boot_ns")]
-    )
 
 
 def conclude_discovery(

@@ -156,7 +156,7 @@ def match_log(log: Log) -> Matches:
     index = np.full(len(columns), -1)
     index[sends] = np.arange(len(sends))
     intended = np.broadcast_to(np.False_, (len(sends), members))
-    return Matches(members, sends, intended, intended[:, 0], rows, index[columns.number[rows]])
+    return Matches(members, sends, intended, rows, index[columns.number[rows]])
 
 
 def integrity(

@@ -138,8 +138,8 @@ def order_of(process: I64, position: I64) -> I64 | None:
     return np.lexsort((position, process))
 
 
-def bits_of(masks: pa.Array, members: int) -> tuple[Bools, Bools]:
-    """Return a row of `members` bits for each mask, and which masks name a process beyond them."""
+def bits_of(masks: pa.Array, members: int) -> Bools:
+    """Unpack destination masks to (rows × members). Bits beyond the members are dropped."""
     count = len(masks)
     if masks.type != pa.binary():
         masks = masks.cast(pa.binary())
@@ -154,8 +154,7 @@ def bits_of(masks: pa.Array, members: int) -> tuple[Bools, Bools]:
         has = np.flatnonzero(sizes > at)
         matrix[has, at] = data[offsets[has] + at]
     bits = np.unpackbits(matrix, axis=1, bitorder="little").view(np.bool_)
-    strange = np.asarray(bits[:, members:].any(axis=1))
-    return bits[:, :members], strange
+    return bits[:, :members]
 
 
 def _lifetimes(table: pa.Table) -> I64 | None:

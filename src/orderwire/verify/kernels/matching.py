@@ -25,8 +25,6 @@ class Matches:
     """Row of each send."""
     intended: Bools
     """(sends × members): whether the member is a destination of the message."""
-    strange: Bools
-    """Sends that name a destination beyond the members."""
     rows: I64
     """Rows of deliveries, discards and receipts, ascending."""
     send: I64
@@ -52,7 +50,7 @@ def match(columns: Columns, members: int) -> Matches:
     again[1:] = (source[1:] == source[:-1]) & (number[1:] == number[:-1])
     if again.any():
         sends, source, number = sends[~again], source[~again], number[~again]
-    intended, strange = bits_of(columns.destinations.take(pa.array(sends)), members)
+    intended = bits_of(columns.destinations.take(pa.array(sends)), members)
     kind = columns.kind
     rows = np.flatnonzero(
         ((kind == DELIVER) | (kind == DISCARD) | (kind == RECEIVE))
@@ -60,7 +58,7 @@ def match(columns: Columns, members: int) -> Matches:
         & (columns.process < members)
     )
     found = _find(source, number, columns.source[rows], columns.number[rows], members)
-    return Matches(members, sends, intended, strange, rows, found)
+    return Matches(members, sends, intended, rows, found)
 
 
 def _find(source: I64, number: I64, wanted_source: I64, wanted_number: I64, members: int) -> I64:

@@ -123,8 +123,7 @@ def _owed(
 
 
 def _bits(columns: GroupColumns, rows: I64) -> Bools:
-    bits, _ = bits_of(columns.destinations.take(pa.array(rows)), columns.members)
-    return bits
+    return bits_of(columns.destinations.take(pa.array(rows)), columns.members)
 
 
 def _owed_table(

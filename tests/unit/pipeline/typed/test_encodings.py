@@ -18,6 +18,7 @@ from confluent_kafka import schema_registry as confluent
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
 from google.protobuf import json_format
+from lake_harness.payloads import decode_as
 from registry_harness.producers import (
     avro_bytes,
     framed_avro,
@@ -31,7 +32,6 @@ from registry_harness.server import RegistryServer
 from orderwire.aio.security.authority import Authority
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.encodings import proto_files
-from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.decoding.kinds import EMPTY, Kind
 from orderwire.pipeline.decoding.records import RECORD
@@ -392,7 +392,7 @@ def test_proto2_extensions_groups_and_defaults():
                     extensions 100 to 200; }
         extend M { optional string tag = 100; }"""
     schema = Schema("p.M", "protobuf", "protobuf", proto_files.from_texts({"m.proto": text}))
-    table, _ = PayloadDecoder(EMPTY).decode_as(pa.array([b"\x13\x08\x01\x14\xa2\x06\x01x"]), schema)
+    table, _ = decode_as(pa.array([b"\x13\x08\x01\x14\xa2\x06\x01x"]), schema)
     assert table.to_pylist() == [{"n": None, "g": {"b": True}, "p.tag": "x", "_raw": None}]
 
 
@@ -509,7 +509,7 @@ def test_cdr_messages():
         "is_bigendian": 255,
         "data": b"\xff",
     }
-    table, reasons = PayloadDecoder(EMPTY).decode_as(pa.array([b"", schema.encode(image)]), schema)
+    table, reasons = decode_as(pa.array([b"", schema.encode(image)]), schema)
     assert table.to_pylist() == [schema.decode(schema.encode(image)) | {"_raw": None}]
     assert list(reasons) == [0]
 
@@ -526,7 +526,7 @@ def test_datetime_and_decimal_fields_land_as_such(copies):
         b'{"at":"2024-03-09T16:00:00.123","price":"%s"}' % n for n in (b"30.50", b"0." + b"3" * 28)
     )
     values = pa.array([exact] * copies + [third, exact.replace(b"30.50", b"NaN")])
-    table, reasons = PayloadDecoder(EMPTY).decode_as(values, Schema.from_type(Sale))
+    table, reasons = decode_as(values, Schema.from_type(Sale))
     assert not reasons
     assert table["at"].unique().to_pylist() == [AT]
     assert table["price"].unique().to_pylist() == [Decimal("30.5"), Decimal("0." + "3" * 18), None]

@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
+from lake_harness.payloads import decode_as
 from registry_harness.producers import avro_bytes, framed_avro, logical, record, serialized
 from registry_harness.server import RegistryServer
 from registry_harness.tables import Table
@@ -201,7 +202,7 @@ def test_confluents_bytes_have_no_length(table, registry, tmp_path):
 
 
 def decoded(schema, *payloads):
-    rows, reasons = PayloadDecoder(EMPTY).decode_as(pa.array(payloads), schema)
+    rows, reasons = decode_as(pa.array(payloads), schema)
     return rows.to_pylist(), reasons
 
 

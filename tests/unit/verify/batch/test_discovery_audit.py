@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pyarrow as pa
 import pytest
+from discovery_pairs import discovery_pairs
 from protocol_harness.random_domains import SECONDS, S, trio
 
 from orderwire.research.generators.discovery_synthetic import (
@@ -20,7 +21,7 @@ from orderwire.trace.events import Event, EventKind, RunSettings
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import events_from_table, table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.discovery_audit import discovery_pairs, open_domain
+from orderwire.verify.batch.discovery_audit import open_domain
 from orderwire.verify.batch.source import ParquetSource, TableSource, settings_of
 from orderwire.verify.kernels.survey import SURVEYED, survey
 from orderwire.verify.oracles.discovery import Domain as Definitions

@@ -95,10 +95,6 @@ class PayloadDecoder(Decoder):
         advice.note_text_columns(table, self.kind, self.notes)
         return table, reasons
 
-    def decode_as(self, values: pa.Array, schema: Schema) -> tuple[pa.Table, dict[int, str]]:
-        """Like `decode`, for payloads of one schema, without nulls. Raises SchemaError."""
-        return self.decode_groups(values, [Group(reader_of(schema), np.arange(len(values)))])
-
     def conform(self, records: pa.Array, kind: Kind, raw: pa.Array) -> pa.Table:
         """Like `decode`, for structs of a fixed type. Raises OptionError unless all of them fit."""
         self.declare(kind, text=False)

@@ -40,7 +40,8 @@ class ImportOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
             decimal_comma=self.decimal_comma,
             tag_lists=self.tag_list,
         )
-        return TagSettings.of(given.after(remembered))
+        # The lines are already text, so the character set of live payloads does not apply.
+        return TagSettings.of(msgspec.structs.replace(given.after(remembered), charset=""))
 
     def naming(self) -> tuple[tuple[str, ...], str]:
         """Return the options that decide which tags a line has."""

@@ -122,9 +122,9 @@ class Message:
         self.wrong_times.setdefault(name, text)
         return None
 
-    def take_time(self, holder: dict[str, Any], key: str, unit: str = "") -> int | None:
+    def take_time(self, holder: dict[str, Any], key: str) -> int | None:
         """Remove and return an object's time. An unusable one stays, and so becomes a tag."""
-        time_us = self.time_of(key, holder.get(key), unit)
+        time_us = self.time_of(key, holder.get(key))
         if time_us is not None:
             del holder[key]
         return time_us
