@@ -275,8 +275,8 @@ def test_a_follower_does_not_read_past_runs_again_after_compaction(orderwire_bro
     produce(orderwire_broker, topic, records)
     fold = StatusFold({topic: TopicStatus(position=3, logged_ms=30)})
     with closing(StatusFollower(config, fold)) as follower:
-        consumer = follower._consumer
-        follower._consumer = Mock(wraps=consumer, consume=compacted)
+        consumer = follower._reader.consumer
+        follower._reader.consumer = Mock(wraps=consumer, consume=compacted, poll=lambda _: None)
         follower.read(DEADLINE_S)
     assert list(fold.topics[topic].runs) == [4]
 

@@ -7,6 +7,7 @@ import pyarrow as pa
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from lake_harness.memory_client import MemoryClient
 from pyspark.sql.datasource import InputPartition
 from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadMaxBytes, ReadMaxRows
 from pyspark.sql.types import StructType
@@ -19,7 +20,6 @@ from orderwire.pipeline.errors import (
     ReadStuckError,
     UnknownTopicError,
 )
-from orderwire.pipeline.log.client import MemoryClient
 from orderwire.pipeline.log.offsets import TopicPartition
 from orderwire.pipeline.source.options import parse_options
 from orderwire.pipeline.source.readers import (

@@ -7,15 +7,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from threading import Event, Lock
 
-from confluent_kafka import Consumer, TopicCollection, TopicPartition
+from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AdminClient
 
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.aio.net.kafka_reader import NO_END, KafkaReader
 from orderwire.broker.replication.settings import Mode
-from orderwire.chaos.clients import Moved, Sent
-from orderwire.chaos.history import Life, Sample, histories
 from orderwire.demo.children import ChildError
+from orderwire.demo.evidence import folder_name
+from orderwire.demo.history import Life, Moved, Sample, Sent, histories
 from orderwire.demo.replicas import FoundReplicas, Places, found_partitions
 from orderwire.kernel import OrderwireError
 from orderwire.verify.replicated.history import write_history
@@ -135,8 +136,6 @@ class Brokers:
     def _write_history(
         self, path: Path, topic: str, places: Places, sent: Sequence[Sent], prefix: str
     ) -> None:
-        from orderwire.chaos.run import folder_name  # Slow to import, and not needed earlier.
-
         said = places[topic, 0]
         admin = AdminClient({"bootstrap.servers": self.cluster.bootstrap, "log_level": 0})
         described = admin.describe_topics(TopicCollection([topic]))[topic]
@@ -192,32 +191,22 @@ class Brokers:
 
 def _read_back(bootstrap: str, topic: str, end: int) -> list[Moved]:
     """Read the topic's only partition up to `end` with a Kafka consumer. Keys are message names."""
-    consumer = Consumer(
-        {
-            "bootstrap.servers": bootstrap,
-            "group.id": "reader",
-            "enable.auto.commit": False,
-            "auto.offset.reset": "error",
-            "log_level": 0,
-        }
-    )
     moved: list[Moved] = []
     position = 0
     began = time.monotonic()
-    consumer.assign([TopicPartition(topic, 0, position)])
-    try:
+    reader = KafkaReader({"bootstrap.servers": bootstrap}, is_strict=True)
+    with contextlib.closing(reader):
+        # An open range hides no duplicate from the history's checker.
+        scan = reader.scan({(topic, 0): range(NO_END)}, waits=True, on_error=lambda _: None)
         while position < end and time.monotonic() - began < READ_SECONDS_MAX:
             records = [
-                (int(message.offset() or 0), bytes(message.key() or b"").decode().strip("<>"))
-                for message in consumer.consume(_CONSUMED_MAX, _LOOK_S)
-                if message.error() is None
+                (record.offset(), (record.key() or b"").decode().strip("<>"))
+                for record in scan.poll(_CONSUMED_MAX)
             ]
             if records:
                 next_position = records[-1][0] + 1
                 moved.append(Moved("reader", 0, position, next_position, tuple(records)))
                 position = next_position
-    finally:
-        consumer.close()
     return moved
 
 

@@ -9,10 +9,12 @@ import contextlib
 import importlib
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 import msgspec
 
+from orderwire.aio.net.kafka_reader import WHOLE, KafkaReader, key_of
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.enrolled import owner_of
@@ -27,8 +29,7 @@ SCHEMAS_TOPIC = "_orderwire_schemas"
 ARRAY = Schema("numpy.ndarray", "npy")
 READ_S = 10.0
 """Maximum wait for the next response while reading the schemas."""
-_POLL_S = 0.1
-_ENDS = ("_PARTITION_EOF", "UNKNOWN_TOPIC_OR_PART", DENIED)
+_ENDS = ("UNKNOWN_TOPIC_OR_PART", DENIED)
 _UNREQUESTED_BYTES_MAX = 16 << 20
 """Limit on the schemas of enrolled sources that are cached before a record needs them."""
 
@@ -92,11 +93,11 @@ class LogSchemas:
     """Reads schemas from the brokers on demand, and caches them. Its methods block.
 
     Args:
-        settings: librdkafka properties, or a function that creates a consumer with further ones.
+        settings: librdkafka properties, or a function that creates a reader.
     """
 
-    def __init__(self, settings: Mapping[str, Any] | Callable[[dict[str, Any]], Any]) -> None:
-        self._settings = settings if callable(settings) else dict(settings)
+    def __init__(self, settings: Mapping[str, Any] | Callable[[], KafkaReader]) -> None:
+        self._connect = settings if callable(settings) else partial(KafkaReader, dict(settings))
         self.known: dict[str, Schema] = {}
         """By `Schema.id`."""
         self.missing: set[str] = set()
@@ -171,31 +172,17 @@ class LogSchemas:
 
         wanted = set(schema_ids)
         late = set(awaited)
-        fixed = {
-            "group.id": "orderwire",
-            "enable.auto.commit": False,
-            "enable.partition.eof": True,
-            "allow.auto.create.topics": False,
-            "auto.offset.reset": "earliest",
-            "fetch.wait.max.ms": 10,
-        }
-        settings = self._settings
-        if callable(settings):
-            consumer = settings(fixed)
-        else:  # librdkafka would log a login that `close` interrupts as an authentication error
-            consumer = kafka.Consumer({"log_level": 0, **settings, **fixed})
+        reader = self._connect()
         try:
-            listed = set(consumer.list_topics(timeout=READ_S).topics)
-            topics = set(filter(is_schemas_topic, listed))
-            consumer.assign([kafka.TopicPartition(t, 0, kafka.OFFSET_BEGINNING) for t in topics])
-            self._read(consumer, topics, wanted, late)
+            listed = set(reader.consumer.list_topics(timeout=READ_S).topics)
+            self._read(reader, filter(is_schemas_topic, listed), wanted, late)
             unlisted = set(map(schemas_topic, listed)) - listed
             if wanted - self.known.keys():
-                self._find_hidden(consumer, unlisted)
+                self._find_hidden(reader.consumer, unlisted)
         except kafka.KafkaException as failure:
             raise SchemaError(f"cannot read {SCHEMAS_TOPIC}: {failure.args[0].str()}") from None
         finally:
-            consumer.close()
+            reader.close()
         self.missing |= wanted - self.known.keys()
         self.undefined |= late
 
@@ -206,29 +193,35 @@ class LogSchemas:
                 self.denied.add(name)
         self._unlisted = unlisted
 
-    def _read(self, consumer: Any, unread: set[str], wanted: set[str], late: set[Awaited]) -> None:
+    def _read(
+        self, reader: KafkaReader, topics: Iterable[str], wanted: set[str], late: set[Awaited]
+    ) -> None:
         """Read until the `wanted` ids are known and `late` is empty, or to the end."""
-        waited_s = 0.0
         problem = "timed out"
-        while unread and (late or not wanted <= self.known.keys()):
-            if (waited_s := waited_s + _POLL_S) > READ_S:
-                raise SchemaError(f"cannot read {min(unread)}: {problem}")
-            if (record := consumer.poll(_POLL_S)) is None:
-                continue
-            if (error := record.error()) is None:
-                waited_s = 0.0
+
+        def on_error(event: Any) -> None:
+            nonlocal problem
+            error = event.error()
+            if key_of(event) in scan.positions and error.name() in _ENDS:
+                scan.finish(key_of(event))
+                if error.name() == DENIED:
+                    self.denied.add(event.topic())
+            else:
+                problem = error.str()
+
+        ranges = {(topic, 0): WHOLE for topic in topics}
+        scan = reader.scan(ranges, stalled_s=READ_S, on_error=on_error)
+        while scan.positions and (late or not wanted <= self.known.keys()):
+            try:
+                records = scan.poll()
+            except TimeoutError:
+                raise SchemaError(f"cannot read {min(scan.positions)[0]}: {problem}") from None
+            for record in records:
                 with contextlib.suppress(*UNREADABLE):
                     value = record.value() or b""
                     schema = _decode(value)[1]
                     self._add(record.topic(), schema, len(value), wanted)
                     self._add_late(record.key() or b"", schema, late)
-            elif record.topic() in unread and error.name() in _ENDS:
-                if error.name() == DENIED:
-                    self.denied.add(record.topic())
-                waited_s = 0.0
-                unread.remove(record.topic())
-            else:
-                problem = error.str()
 
     def _add(self, topic: str, schema: Schema, size: int, wanted: set[str]) -> None:
         schema_id = schema.id  # not the key, which any client can write

@@ -10,6 +10,7 @@ from confluent_kafka import KafkaError, KafkaException
 from orderwire.aio.discovery.local import local_deployment
 from orderwire.aio.net.deployment import DEFAULT_DOMAIN, resolve
 from orderwire.aio.net.kafka_groups import Groups
+from orderwire.aio.net.kafka_reader import KafkaReader
 from orderwire.web.polling import UnavailableError
 
 REQUEST_S = 5.0
@@ -67,10 +68,11 @@ class Client:
 
     def metadata(self, topic: str | None = None) -> Any:
         """Return the metadata of one topic or all. Raises UnavailableError."""
+        api = self.api.consumer if isinstance(self.api, KafkaReader) else self.api
         try:
-            return self.api.list_topics(topic, timeout=REQUEST_S)
+            return api.list_topics(topic, timeout=REQUEST_S)
         except KafkaException as error:
-            self.api.poll(0)
+            api.poll(0)
             raise UnavailableError(
                 f"cannot reach the brokers at {self.servers}: {self._cause or error.args[0].str()}"
             ) from None

@@ -5,17 +5,10 @@ from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, TypeAlias
 
-from confluent_kafka import (
-    OFFSET_BEGINNING,
-    OFFSET_END,
-    Consumer,
-    KafkaError,
-    KafkaException,
-    TopicPartition,
-)
+from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaException, TopicPartition
 
+from orderwire.aio.net.kafka_reader import KafkaReader, key_of, raise_error
 from orderwire.kernel import LocalProtocolError
-from orderwire.persistence.decompression import with_read_limits
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
 from orderwire.persistence.shared_topics import SharedName
 from orderwire.web.client import REQUEST_S, Client
@@ -34,10 +27,11 @@ class UnknownTopicError(LocalProtocolError):
 
 
 class Log:
-    """One consumer."""
+    """One reader."""
 
     def __init__(self, client: Client) -> None:
-        self._client, self._consumer = client, client.api
+        self._client = client
+        self._reader: KafkaReader = client.api
         self._aliases: dict[str, str] | None = None
         """The Kafka topic of each alias; None until they are read."""
         self._latency_s = READ_S
@@ -69,7 +63,7 @@ class Log:
         return self._aliases
 
     def forget_aliases(self) -> None:
-        """Internal: make `aliases` read them again."""
+        """Make `aliases` read them again."""
         self._aliases = None
 
     def stored_as(self, topic: str) -> str:
@@ -92,7 +86,7 @@ class Log:
         return found
 
     def find_all(self, name: str) -> tuple[list[Any], list[str]]:
-        """Internal: like `find`, followed by the shared Kafka topics that may hold this name.
+        """Like `find`, followed by the shared Kafka topics that may hold this name.
 
         Also returns the names of the shared ones.
         """
@@ -112,7 +106,7 @@ class Log:
     def offsets(self, partitions: Iterable[Partition], time_ms: int) -> dict[Partition, int]:
         """Return the first offset with at least this timestamp, where there is one."""
         wanted = [TopicPartition(*each, time_ms) for each in partitions]
-        found = self._consumer.offsets_for_times(wanted, REQUEST_S) if wanted else []
+        found = self._reader.consumer.offsets_for_times(wanted, REQUEST_S) if wanted else []
         for each in found:
             if each.error is not None:
                 raise KafkaException(each.error)
@@ -125,47 +119,28 @@ class Log:
 
     def read(self, ranges: Mapping[Partition, range]) -> Generator[Any, None, None]:
         """Yield the records of these ranges, in offset order within each partition."""
-        pending = {key: offsets for key, offsets in ranges.items() if offsets}
-        if not pending:
+        if not any(ranges.values()):
             return
-        consumer, began = self._consumer, time.monotonic()
-        consumer.incremental_assign([TopicPartition(*key, pending[key].start) for key in pending])
 
-        def finish(keys: list[Partition]) -> None:
-            consumer.incremental_unassign([TopicPartition(*key) for key in keys])
-            for key in keys:
-                del pending[key]
+        def on_error(event: Any) -> None:
+            if key_of(event) not in scan.positions:
+                return
+            if event.error().code() != KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                raise_error(event)
+            self.denied.add(event.topic())
+            for key in ranges:
+                if key[0] == event.topic():
+                    scan.finish(key)
 
+        began = time.monotonic()
         try:
-            while pending:
-                for record in self._fetch():
-                    key, error = (record.topic(), record.partition()), record.error()
-                    if (offsets := pending.get(key)) is None:
-                        continue
-                    if error is None:
-                        if (offset := record.offset()) in offsets:
-                            yield record
-                        if offset >= offsets.stop - 1:
-                            finish([key])
-                    elif error.code() == KafkaError._PARTITION_EOF:
-                        finish([key])
-                    elif error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-                        self.denied.add(key[0])
-                        finish([each for each in pending if each[0] == key[0]])
-                    elif error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # none is needed
-                        raise KafkaException(error)
+            with self._reader.scan(ranges, stalled_s=READ_S, on_error=on_error) as scan:
+                yield from scan
+        except TimeoutError:
+            raise UnavailableError(f"the brokers sent no records for {READ_S:g} s") from None
         finally:
             self._duration_s = time.monotonic() - began
             self._latency_s = min(self._latency_s, self._duration_s)
-            if pending:
-                finish(list(pending))
-
-    def _fetch(self) -> list[Any]:
-        deadline = time.monotonic() + READ_S
-        while (first := self._consumer.poll(0.1)) is None:
-            if time.monotonic() > deadline:
-                raise UnavailableError(f"the brokers sent no records for {READ_S:g} s")
-        return [first, *self._consumer.consume(1_000, 0)]
 
 
 @contextmanager
@@ -174,18 +149,12 @@ def opened(
 ) -> Iterator[Log]:
     """Connect in order to read a topic. Raises UnavailableError."""
     reading = {
-        "group.id": "orderwire-console",  # required, but never joined
-        "enable.auto.commit": False,
-        "enable.auto.offset.store": False,
-        "enable.partition.eof": True,
-        "auto.offset.reset": "earliest",
         "fetch.wait.max.ms": 5,
-        "fetch.queue.backoff.ms": 5,
         "max.partition.fetch.bytes": 256 << 10,
         "queued.max.messages.kbytes": 4_096,
         "isolation.level": isolation,
     }
-    client = Client(Consumer, with_read_limits({**settings, **reading}))
+    client = Client(KafkaReader, {**settings, **reading})
     try:
         yield Log(client)
     except KafkaException as error:

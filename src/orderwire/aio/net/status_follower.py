@@ -4,6 +4,7 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from orderwire.aio.net.kafka_reader import NO_END, KafkaReader, key_of
 from orderwire.kernel.extras import optional_imports
 from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.records import PARTITION
@@ -19,26 +20,17 @@ from orderwire.persistence.status.topics import (
 from orderwire.persistence.stopped_brokers import list_topics
 
 with optional_imports("persistent"):
-    from confluent_kafka import OFFSET_INVALID, Consumer, KafkaException, TopicPartition
+    from confluent_kafka import OFFSET_INVALID, KafkaException, TopicPartition
     from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]
 
 _BATCH_RECORDS = 5_000
-_POLL_S = 0.01
+_PATIENCE_MIN_S = 0.01
 _FIRST_PATIENCE_S = 1.0
 _PAUSE_S = 0.2
 _LASTING = (DENIED, "UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC")
 RETIRED_MAX = 100_000
 NOT_AUTHORIZED = f"not authorized to read the status topic; {read_remedy(COMMON_TOPIC)}"
-_CONSUMER = {
-    "group.id": "orderwire-status",  # required, but the group is never joined
-    "enable.auto.commit": False,
-    "enable.partition.eof": True,
-    "auto.offset.reset": "earliest",
-    "allow.auto.create.topics": False,
-    "fetch.wait.max.ms": 10,
-    "fetch.queue.backoff.ms": 10,
-    "queued.max.messages.kbytes": 16_384,
-}
+_READER = {"fetch.wait.max.ms": 10, "queued.max.messages.kbytes": 16_384}
 
 
 class StatusFollower:
@@ -59,11 +51,7 @@ class StatusFollower:
         """Those of them that the user has no right to."""
         self._config = {"log_level": 0, **config}
         self._admin = AdminClient(self._config)
-        self._consumer = Consumer({"log_level": 0, **config, **_CONSUMER})
-        self._ends: dict[str, int] = {}
-        """The end offsets of the topics that are being read."""
-        self._resumed: set[str] = set()
-        """Topics whose next record should be the last one that the fold has."""
+        self._reader = KafkaReader({**config, **_READER})
         self._retired_end = 0
         """The end offset up to which the list of retired sources has been read."""
 
@@ -80,16 +68,10 @@ class StatusFollower:
         if self._read_retired(ends.pop(RETIRED_TOPIC, 0), deadline):
             changed.update(self.fold.topics)
         self.existing = ends.keys() | self.unreadable.keys()
-        if not (starts := self._starts(ends)):
-            return changed
-        self._ends = {each.topic: ends[each.topic] for each in starts}
-        self._consumer.assign(starts)
-        try:
-            while self._ends and time.monotonic() < deadline:
-                self._consume(changed, timeout_s)
-        finally:
-            self._consumer.unassign()  # or each append would cause a fetch from all topics
-        self.unreadable |= dict.fromkeys(self._ends, f"not read within {timeout_s:g} s")
+        starts, resumed = self._starts(ends)
+        while starts:
+            rewound = self._read_from(starts, ends, resumed, changed, deadline, timeout_s)
+            starts = self._offsets_at(rewound, timeout_s)
         return changed
 
     def announced_topics(self) -> set[str]:
@@ -113,7 +95,7 @@ class StatusFollower:
 
     def close(self) -> None:
         """Release the Kafka clients."""
-        self._consumer.close()
+        self._reader.close()
         vars(self).pop("_admin", None)  # it has no close method
 
     def _read_retired(self, end: int, deadline: float) -> bool:
@@ -121,31 +103,32 @@ class StatusFollower:
         if end in (0, self._retired_end):
             return False
         retired: dict[str, int] = {}
-        self._consumer.assign([TopicPartition(RETIRED_TOPIC, PARTITION, max(0, end - RETIRED_MAX))])
-        try:
-            while time.monotonic() < deadline:
-                messages: list[Any] = self._consumer.consume(_BATCH_RECORDS, _POLL_S)
-                for message in (each for each in messages if each.topic() == RETIRED_TOPIC):
-                    if (error := message.error()) is not None:
-                        if error.name() == DENIED:
-                            self.denied.add(RETIRED_TOPIC)
-                        if is_complete := bool(error.name() == "_PARTITION_EOF"):
-                            self._retired_end = end
-                            self.fold.retire(retired)
-                        return is_complete
-                    if message.value() == RETIRED_VALUE:
-                        name = (message.key() or b"").decode(errors="replace")
-                        retired[name] = message.timestamp()[1]
-        finally:
-            self._consumer.unassign()
-        return False
+        key = RETIRED_TOPIC, PARTITION
+
+        def on_error(event: Any) -> None:
+            if key_of(event) == key:
+                scan.finish(key)
+                if event.error().name() == DENIED:
+                    self.denied.add(RETIRED_TOPIC)
+
+        offsets = range(max(0, end - RETIRED_MAX), NO_END)
+        with self._reader.scan({key: offsets}, on_error=on_error) as scan:
+            while scan.positions and time.monotonic() < deadline:
+                for record in scan.poll(_BATCH_RECORDS):
+                    if record.value() == RETIRED_VALUE:
+                        name = (record.key() or b"").decode(errors="replace")
+                        retired[name] = record.timestamp()[1]
+        if is_complete := key in scan.log_ends:
+            self._retired_end = end
+            self.fold.retire(retired)
+        return is_complete
 
     def _end_offsets(self, timeout_s: float) -> dict[str, int]:
         self._admin.poll(0)
         latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]
         wanted = {}
         # The consumer would otherwise wait up to a second for the metadata of a new topic.
-        topics = list_topics(self._consumer, timeout_s).topics
+        topics = list_topics(self._reader.consumer, timeout_s).topics
         self.fold.enrolled = frozenset(filter(None, map(owner_of, topics)))
         self._find_hidden(set(topics), timeout_s)
         for name, topic in topics.items():
@@ -169,7 +152,7 @@ class StatusFollower:
         deadline = time.monotonic() + timeout_s
         patience_s = min(_FIRST_PATIENCE_S, timeout_s)
         offsets, failures = {}, {}
-        while wanted and patience_s >= _POLL_S:
+        while wanted and patience_s >= _PATIENCE_MIN_S:
             futures = self._admin.list_offsets(wanted, request_timeout=patience_s)
             left = {}
             for partition, future in futures.items():
@@ -199,60 +182,77 @@ class StatusFollower:
         self.denied = set(self._hidden)
         self.unreadable |= dict.fromkeys(sorted(known & self._hidden), NOT_AUTHORIZED)
 
-    def _starts(self, ends: Mapping[str, int]) -> list[TopicPartition]:
-        """Return where to read each topic that has changed."""
-        self._resumed.clear()
-        starts = []
+    def _starts(self, ends: Mapping[str, int]) -> tuple[dict[str, int], set[str]]:
+        """Return where to read each topic that has changed, and which of them are resumed.
+
+        The first record of a resumed topic should be the last one that the fold has.
+        """
+        starts, resumed = {}, set()
         for name, end in ends.items():
             known = self.fold.topics.get(name)
             position = 0 if known is None else known.position
             if 0 < position < end:
-                self._resumed.add(name)
-                starts.append(TopicPartition(name, PARTITION, position - 1))
+                resumed.add(name)
+                starts[name] = position - 1
             elif end not in (0, position):
-                starts.append(TopicPartition(name, PARTITION, 0))
-        return starts
+                starts[name] = 0
+        return starts, resumed
 
-    def _consume(self, changed: set[str], timeout_s: float) -> None:
+    def _read_from(
+        self,
+        starts: Mapping[str, int],
+        ends: Mapping[str, int],
+        resumed: set[str],
+        changed: set[str],
+        deadline: float,
+        timeout_s: float,
+    ) -> dict[str, int]:
+        """Fold these topics. Return those that must be read again, each with the time to start."""
         rewound: dict[str, int] = {}
-        """By topic, the time from which it must be read again."""
-        messages: list[Any] = self._consumer.consume(_BATCH_RECORDS, _POLL_S)
-        for message in messages:
-            name = message.topic()
-            if name not in self._ends or name in rewound:
-                continue
-            if (error := message.error()) is not None:
-                if error.name() == DENIED:
-                    self.denied.add(name)
-                    self.unreadable[name] = NOT_AUTHORIZED
-                elif error.name() != "_PARTITION_EOF":
-                    self.unreadable[name] = error.str()
-                del self._ends[name]
-                continue
-            offset, (_, logged_ms) = message.offset(), message.timestamp()
-            if name in self._resumed:
-                self._resumed.remove(name)
-                known = self.fold.topics[name]
-                if (known.position, known.logged_ms) != (offset + 1, logged_ms):
-                    # The topic was compacted or recreated. Either way, all that is new was logged
-                    # after the last known record, unless the brokers' clock was set back.
-                    may_be_compacted = offset >= known.position and logged_ms >= known.logged_ms
-                    rewound[name] = max(0, known.logged_ms) if may_be_compacted else 0
-                continue
-            self.fold.add(name, offset, logged_ms, message.value())
-            changed.add(name)
-            if offset + 1 >= self._ends[name]:
-                del self._ends[name]
-        if rewound:
-            self._rewind(rewound, timeout_s)
 
-    def _rewind(self, times_ms: Mapping[str, int], timeout_s: float) -> None:
-        """Continue at these times, so that compaction does not cause all past runs to be read."""
+        def on_error(event: Any) -> None:
+            if key_of(event) in scan.positions:
+                scan.finish(key_of(event))
+                if is_denied := event.error().name() == DENIED:
+                    self.denied.add(event.topic())
+                reason = NOT_AUTHORIZED if is_denied else event.error().str()
+                self.unreadable[event.topic()] = reason
+
+        # The ranges are open, because compaction may have replaced a last record by a newer one.
+        ranges = {(name, PARTITION): range(start, NO_END) for name, start in starts.items()}
+        with self._reader.scan(ranges, on_error=on_error) as scan:
+            while scan.positions and time.monotonic() < deadline:
+                for record in scan.poll(_BATCH_RECORDS):
+                    name, offset, logged_ms = record.topic(), record.offset(), record.timestamp()[1]
+                    if name in resumed:
+                        resumed.remove(name)
+                        if (time_ms := self._rewind_time(name, offset, logged_ms)) is not None:
+                            rewound[name] = time_ms
+                            scan.finish((name, PARTITION))
+                    elif name not in rewound:
+                        self.fold.add(name, offset, logged_ms, record.value())
+                        changed.add(name)
+                        if offset + 1 >= ends[name]:
+                            scan.finish((name, PARTITION))
+        self.unreadable |= {name: f"not read within {timeout_s:g} s" for name, _ in scan.positions}
+        return rewound
+
+    def _rewind_time(self, name: str, offset: int, logged_ms: int) -> int | None:
+        """Return from when to read a topic again, unless this record is the fold's last one."""
+        known = self.fold.topics[name]
+        if (known.position, known.logged_ms) == (offset + 1, logged_ms):
+            return None
+        # The topic was compacted or recreated. Either way, all that is new was logged after the
+        # last known record, unless the brokers' clock was set back.
+        may_be_compacted = offset >= known.position and logged_ms >= known.logged_ms
+        return max(0, known.logged_ms) if may_be_compacted else 0
+
+    def _offsets_at(self, times_ms: Mapping[str, int], timeout_s: float) -> dict[str, int]:
+        """Return the offsets of these times, so that compaction does not repeat all past runs."""
         wanted = {
             TopicPartition(name, PARTITION): OffsetSpec.for_timestamp(time_ms)
             for name, time_ms in times_ms.items()
             if time_ms
         }
         offsets, _ = self._list_offsets(wanted, timeout_s)
-        for name in times_ms:
-            self._consumer.seek(TopicPartition(name, PARTITION, max(0, offsets.get(name, 0))))
+        return {name: max(0, offsets.get(name, 0)) for name in times_ms}

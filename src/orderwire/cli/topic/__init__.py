@@ -2,8 +2,8 @@
 
 import functools
 import importlib
+import math
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
 from concurrent.futures import Future
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 import click
 import msgspec
 
+from orderwire.aio.net.kafka_reader import WHOLE, KafkaReader, key_of
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
@@ -25,7 +26,6 @@ from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_cont
 from orderwire.cli.topic.retention import AGE_KEYS, warn_of_restore
 from orderwire.kernel import NS_PER_MS, OrderwireError
 from orderwire.kernel.sizes import size_text
-from orderwire.persistence.decompression import with_read_limits
 from orderwire.persistence.names import ALIASES_TOPIC, any_name, kafka_name
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.shared_topics import SharedName
@@ -45,6 +45,7 @@ DELIVERY_SECONDS = 60.0
 """How long a written message may wait for its acknowledgement."""
 READ_SECONDS = 30.0
 """How long `read` waits for the next message before it times out."""
+_FOLLOW_WAIT_MS = 500
 _REPAIR = "the broker's log names the lost offsets, and `orderwire log repair` skips them"
 _BROKERS_DEFAULT = -1
 """Selects the brokers' default replication factor."""
@@ -63,12 +64,11 @@ class Servers(msgspec.Struct, frozen=True):
 
     def client(self, kind: Callable[[dict[str, Any]], C], **settings: Any) -> C:
         """Create a librdkafka client. Raises click.UsageError."""
-        from confluent_kafka import Consumer, KafkaException
+        from confluent_kafka import KafkaException
 
         ours: dict[str, Any] = {"bootstrap.servers": self.bootstrap, "log_level": 0}
-        settings = ours | self.more | settings
         try:
-            return kind(with_read_limits(settings) if kind is Consumer else settings)
+            return kind(ours | self.more | settings)
         except KafkaException as error:
             raise click.UsageError(f"--client-config: {error.args[0].str()}") from None
 
@@ -733,9 +733,7 @@ def _holders(servers: Servers, name: str, existing: Container[str]) -> tuple[lis
 
 def _decoding(servers: Servers) -> Callable[[Any], bytes | None]:
     """Return a function from a message to a line of JSON, if it has a binary schema."""
-    from confluent_kafka import Consumer
-
-    schemas = LogSchemas(lambda fixed: servers.client(Consumer, **fixed))
+    schemas = LogSchemas(lambda: servers.client(KafkaReader))
     decoder = Decoder()
 
     def show(message: Any) -> bytes | None:
@@ -758,60 +756,38 @@ def _messages(
     follow: bool,
     losses: "Losses | None" = None,
 ) -> Iterator[Any]:
-    from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+    corrupt: list[str] = []
 
-    settings = {
-        "group.id": "orderwire-topic-read",
-        "enable.auto.commit": False,
-        "enable.partition.eof": True,
-        "auto.offset.reset": "earliest",
-    }
-    if not follow:
-        settings["fetch.wait.max.ms"] = 10  # waited for at the end of each partition
-    consumer: Any = servers.client(Consumer, **settings)
-    ended: set[tuple[str | None, int | None]] = set()
-    lost = ""
-    try:
-        consumer.assign([TopicPartition(*each, OFFSET_BEGINNING) for each in partitions])
-        last = time.monotonic()
-        while follow or len(ended) < len(partitions):
-            for message in consumer.consume(num_messages=1_000, timeout=0.05):
-                last = time.monotonic()
-                error = message.error()
-                if error is None:
-                    if losses:
-                        losses.at_record(message)
-                    yield message
-                    continue
-                topic = message.topic() or partitions[0][0]
-                where = topic, message.partition()
-                if error.code() == KafkaError._PARTITION_EOF:
-                    ended.add(where)
-                    if losses:
-                        losses.at_end(message)
-                elif error.code() == KafkaError.INVALID_MSG:
-                    if not follow and where in ended:
-                        continue
-                    ended.add(where)  # the other partitions are still read
-                    lost += (
-                        f"{topic}-{message.partition()} is corrupt at offset {message.offset()}; "
-                    )
-                    if follow:
-                        raise click.ClickException(lost + _REPAIR)
-                elif error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # no group is joined
-                    raise click.ClickException(f"{topic}: {error.str()}")
-            if follow and losses:
-                losses.report()
-            if not follow and time.monotonic() - last > READ_SECONDS:
-                waiting = sorted(each for each in partitions if each not in ended)
-                topic = waiting[0][0]
-                indexes = [index for name, index in waiting if name == topic]
+    def on_error(event: Any) -> None:
+        topic, error = event.topic() or partitions[0][0], event.error()
+        if error.name() != "INVALID_MSG":
+            raise click.ClickException(f"{topic}: {error.str()}")
+        corrupt.append(f"{topic}-{event.partition()} is corrupt at offset {event.offset()}")
+        scan.finish(key_of(event))  # the other partitions are still read
+
+    settings = {"fetch.wait.max.ms": _FOLLOW_WAIT_MS} if follow else {}
+    with closing(servers.client(KafkaReader, **settings)) as reader:
+        ranges = dict.fromkeys(partitions, WHOLE)
+        stalled_s = math.inf if follow else READ_SECONDS
+        scan = reader.scan(ranges, waits=follow, stalled_s=stalled_s, on_error=on_error)
+        while scan.positions and not (follow and corrupt):
+            try:
+                records = scan.poll()
+            except TimeoutError:
+                topic = min(scan.positions)[0]
+                indexes = sorted(index for name, index in scan.positions if name == topic)
                 progress(
                     f"{topic}: timed out after {READ_SECONDS} s without a message; partitions"
                     f" {indexes} are offline or wait for a repair"
                 )
                 sys.exit(EXIT_FAILED)
-        if lost:
-            raise click.ClickException(lost + _REPAIR)
-    finally:
-        consumer.close()
+            for record in records:
+                if losses:
+                    losses.at_record(record)
+                yield record
+            if losses:
+                losses.at_ends(scan.log_ends)
+                if follow:
+                    losses.report()
+    if corrupt:
+        raise click.ClickException("; ".join([*corrupt, _REPAIR]))

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 import click
 
+from orderwire.aio.net.kafka_reader import Key, key_of
 from orderwire.cli.shell.output import progress
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.log.kafka_client import FIXED_SETTINGS, KafkaClient, Polled
@@ -17,20 +18,21 @@ class Losses:
         self.found: list[OffsetRange] = []
         self._config = {key: value for key, value in config.items() if key not in FIXED_SETTINGS}
         self._client: KafkaClient | None = None
-        self._positions: dict[tuple[str, int], int] = {}
+        self._positions: dict[Key, int] = {}
         self._unchecked: dict[TopicPartition, range] = {}
         """From the first to the last gap since the last report."""
 
     def at_record(self, record: Polled) -> None:
         """Advance past a record."""
-        self._advance(record, 1)
+        self._advance(key_of(record), record.offset(), 1)
 
-    def at_end(self, event: Polled) -> None:
-        """Advance to the end of a partition."""
-        self._advance(event, 0)
+    def at_ends(self, ends: Mapping[Key, int]) -> None:
+        """Advance to the ends of these partitions, unless later records have passed them."""
+        for key, end in ends.items():
+            if end > self._positions.get(key, 0):
+                self._advance(key, end, 0)
 
-    def _advance(self, message: Polled, records: int) -> None:
-        key, offset = (message.topic(), message.partition()), message.offset()
+    def _advance(self, key: Key, offset: int, records: int) -> None:
         position = self._positions.get(key, 0)
         self._positions[key] = offset + records
         if position < offset:

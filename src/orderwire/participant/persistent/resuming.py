@@ -1,16 +1,18 @@
 """Checks that the log still has every sample after a token."""
 
-import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
+from orderwire.aio.net.kafka_reader import NO_END, KafkaReader, Key, Scan, key_of
 from orderwire.kernel import PersistenceError
-from orderwire.participant.persistent.fetching import FETCH_RECORDS, Key
 from orderwire.persistence.one_history import MARKED
 from orderwire.persistence.records import RecordHeader
 from orderwire.persistence.tokens import Token
 from orderwire.recorder.spool.scan import group_of, header_of
-from orderwire.recorder.upload.brokers import RETRY_S, Brokers, kafka
+from orderwire.recorder.upload.brokers import Brokers
+from orderwire.recorder.upload.worker import worker_for
 
 
 class Resumption:
@@ -77,7 +79,11 @@ class Resumption:
         if deleted > sum(mark.ahead for mark in self.marks.values()):
             return False
         remaining: dict[int, set[int]] = {}
-        await self._scan(offsets, ends, lambda message: self._add_record(remaining, message))
+        ranges = {key: range(offset, ends[key]) for key, offset in offsets.items()}
+        async with self._scan(ranges, waits=True) as scan:
+            while scan.positions:
+                for record in await scan.poll_async():
+                    self._add_record(remaining, record)
         self.verifiable = {stream: self.marks[stream] for stream in remaining}
         return deleted <= sum(
             mark.ahead - len(remaining.get(stream, ()))
@@ -92,10 +98,12 @@ class Resumption:
         empty, the group's next record lists the last deleted ones, and stops a reader without them.
         """
         firsts: dict[Key, Any] = {}
-        limits = {key: min(offset + 1, ends[key]) for key, offset in offsets.items()}
-        await self._scan(
-            offsets, limits, lambda it: firsts.setdefault((it.topic(), it.partition()), it)
-        )
+        ranges = {key: range(start, NO_END) for key, start in offsets.items() if start < ends[key]}
+        async with self._scan(ranges, waits=False) as scan:
+            while scan.positions:
+                for record in await scan.poll_async():
+                    firsts.setdefault(key_of(record), record)
+                    scan.finish(key_of(record))
         if len(firsts) < len(offsets) and MARKED not in self.token.lost_causes:
             return False
         headers = [header_of(each) if group_of(each) else None for each in firsts.values()]
@@ -111,36 +119,11 @@ class Resumption:
                 return cause.sequence <= consumed.get(cause.stream, 0)
         return True
 
-    async def _scan(
-        self, offsets: Mapping[Key, int], ends: Mapping[Key, int], include: Callable[[Any], object]
-    ) -> None:
-        settings = {
-            "group.id": "orderwire",
-            "enable.auto.commit": False,
-            "enable.partition.eof": True,
-            "auto.offset.reset": "error",
-            "fetch.wait.max.ms": 100,
-        }
-        unread = {key for key, offset in offsets.items() if offset < ends[key]}
-        consumer = self._brokers.client(kafka().Consumer, settings)
-        try:
-            consumer.assign([kafka().TopicPartition(*key, offsets[key]) for key in unread])
-            while unread:
-                messages = consumer.consume(FETCH_RECORDS, 0)
-                for message in messages:
-                    key = message.topic(), message.partition()
-                    error = message.error()
-                    if error is None:
-                        include(message)
-                    elif error.name() == "GROUP_AUTHORIZATION_FAILED":
-                        continue  # the group is never used
-                    elif error.name() != "_PARTITION_EOF":
-                        raise kafka().KafkaException(error)
-                    if message.offset() + 1 >= ends[key]:
-                        unread.discard(key)
-                await asyncio.sleep(0 if messages else RETRY_S / 10)
-        finally:
-            await asyncio.to_thread(consumer.close)
+    @asynccontextmanager
+    async def _scan(self, ranges: Mapping[Key, range], *, waits: bool) -> AsyncIterator[Scan]:
+        reader = self._brokers.client(partial(KafkaReader, is_strict=True), {})
+        async with worker_for(reader):
+            yield reader.scan(ranges, waits=waits)
 
     def _add_record(self, found: dict[int, set[int]], message: Any) -> None:
         """Add a marked stream, and the record if `Mark.ahead` counts it."""

@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import force_setattr
 
+from orderwire.aio.net.kafka_reader import KafkaReader
 from orderwire.participant.samples import Sample
 from orderwire.persistence.records import TYPE_HASH_HEADER
 from orderwire.persistence.schemas import (
@@ -16,7 +17,7 @@ from orderwire.persistence.schemas import (
     awaited_by,
     reference_of,
 )
-from orderwire.recorder.upload.brokers import Brokers, kafka
+from orderwire.recorder.upload.brokers import Brokers
 from orderwire.schemas import Schema
 
 _LOG = logging.getLogger(__name__)
@@ -32,7 +33,7 @@ class SchemaResolver:
         """`call` runs a function in a worker thread."""
         self.pending: dict[str, list[Sample]] = {}
         """By schema id, the samples that wait for that schema."""
-        self._log = LogSchemas(lambda fixed: brokers.client(kafka().Consumer, {}, fixed))
+        self._log = LogSchemas(lambda: brokers.client(KafkaReader, {}))
         self._call = call
         self._header = b""
         """The last schema header that was resolved. `_schema` is its result."""

@@ -9,17 +9,17 @@ import logging
 import os
 import threading
 import time
-from bisect import bisect_left
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeAlias, cast
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, TopicCollection
+from confluent_kafka import KafkaError, KafkaException, TopicCollection
 from confluent_kafka import TopicPartition as ClientPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType  # type: ignore[attr-defined]
 from msgspec.structs import replace
 
-from orderwire.persistence.decompression import describe_failure, with_read_limits
+from orderwire.aio.net.kafka_reader import KafkaReader, Key, key_of
+from orderwire.persistence.decompression import describe_failure
 from orderwire.persistence.rights import hidden_topics, read_remedy
 from orderwire.persistence.stopped_brokers import await_responses, list_topics
 from orderwire.pipeline.errors import (
@@ -86,35 +86,17 @@ _NO_TOPIC_ID = "A" * 22
 _REJECTED = (KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE)
 _CORRUPT = KafkaError.INVALID_MSG
 _UNPACKING = KafkaError._BAD_COMPRESSION
-_RANGE_ENDS = (
-    KafkaError._PARTITION_EOF,
-    KafkaError._UNKNOWN_PARTITION,
-    _CORRUPT,
-    _UNPACKING,
-    *_REJECTED,
-)
+_RANGE_ENDS = (KafkaError._UNKNOWN_PARTITION, _CORRUPT, *_REJECTED)
 
 _INTERNAL_TOPICS = {"__consumer_offsets", "__share_group_state", "__transaction_state"}
 
-_DEFAULTS = {
-    "client.id": "orderwire-source",
-    "isolation.level": "read_committed",  # a group's voters abort what they have not delivered
-    "enable.auto.commit": "false",
-    "fetch.wait.max.ms": "5",  # applies only at the end of a log, where a range ends too
-    "queued.max.messages.kbytes": "65536",
-    "fetch.queue.backoff.ms": "10",  # by default, a full queue pauses fetching for a second
-    "log_level": "0",  # errors come through error_cb; librdkafka would print them on stderr
-}
 _ADMIN: dict[str, Any] = {
     "log_level": 0,
     "allow.auto.create.topics": False,  # or a reconnection would recreate a deleted topic
     "reconnect.backoff.max.ms": 500,
 }
-FIXED_SETTINGS = {
-    "auto.offset.reset": "error",  # a deleted range must be detected, not skipped
-    "enable.partition.eof": "true",  # an idle partition ends its range at once
-    "enable.auto.offset.store": "false",
-}
+FIXED_SETTINGS = {"auto.offset.reset", "enable.partition.eof", "enable.auto.offset.store"}
+"""A deleted range must be detected, and an idle partition must end its range at once."""
 
 Epochs: TypeAlias = Mapping[TopicPartition, int | None]
 """`ReadLimits.epoch_max` for each of several ranges."""
@@ -177,10 +159,8 @@ def _check_epoch(record: Polled, end: int, epoch_max: int | None) -> None:
         raise replaced(TopicPartition(record.topic(), record.partition()), why)
 
 
-def _check_decompression(event: Polled, wanted: OffsetRange | None) -> None:
-    """Raise DecompressionError, unless the batch that has failed follows the range."""
-    if wanted is not None and event.offset() < wanted.end:
-        raise DecompressionError(describe_failure(event))
+def _ranges(wanted: Iterable[OffsetRange]) -> dict[Key, range]:
+    return {(each.topic, each.partition): range(each.start, each.end) for each in wanted}
 
 
 class KafkaClient:
@@ -188,7 +168,7 @@ class KafkaClient:
 
     def __init__(self, configuration: Iterable[tuple[str, str]]) -> None:
         given = dict(configuration)
-        clash = sorted(set(given) & set(FIXED_SETTINGS))
+        clash = sorted(set(given) & FIXED_SETTINGS)
         if clash:
             raise OptionError(
                 f"option kafka.{clash[0]} is set by the source and cannot be overridden"
@@ -196,13 +176,12 @@ class KafkaClient:
         self._last_error = "no error reported"
         self._is_login_refused = False
         """Whether the last error came from a TLS handshake or a login."""
-        settings = (
-            {"group.id": f"orderwire-source-{os.getpid()}"} | _DEFAULTS | given | FIXED_SETTINGS
-        )
+        settings = {"client.id": "orderwire-source", **given, "error_cb": self._record_error}
         try:
-            self._consumer = Consumer(with_read_limits(settings) | {"error_cb": self._record_error})
+            self._reader = KafkaReader(settings, is_strict=True)
         except (KafkaException, ValueError, TypeError) as error:
             raise OptionError(f"the Kafka client rejected its options: {error}") from None
+        self._consumer = self._reader.consumer
         self._servers = given.get("bootstrap.servers", "")
         self._given = given
         self._admin: AdminClient | None = None
@@ -271,41 +250,25 @@ class KafkaClient:
 
     def last_polled(self, wanted: list[OffsetRange]) -> dict[TopicPartition, Polled]:
         """Return the last record of each range that has one, reading all ranges at once."""
-        consumer = self._consumer
         limits = ReadLimits()
-        left = {TopicPartition(each.topic, each.partition): each for each in wanted}
-        last: dict[TopicPartition, Polled] = {}
-        consumer.assign([ClientPartition(*each[:3]) for each in wanted])
-        progress = time.monotonic()
-        try:
-            while left:
-                got = cast("Polled | None", consumer.poll(POLL_SECONDS_MAX))
-                error = None if got is None else got.error()
-                code = error and error.code()
-                if got is not None and code == _UNPACKING:
-                    its_range = left.get(TopicPartition(got.topic(), got.partition()))
-                    _check_decompression(got, its_range)
-                if got is None or code not in (None, *_RANGE_ENDS):
-                    first = next(iter(left.values()))
-                    if got is not None and code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-                        raise access_error(got.topic() or first.topic, self._servers)
-                    if error:
-                        self._record_error(error)
-                    if time.monotonic() - progress > limits.stuck_ms / 1000:
-                        raise stuck(first, first.start, limits, f"last error: {self._last_error}")
-                    continue
-                if (where := TopicPartition(got.topic(), got.partition())) not in left:
-                    continue
-                progress = time.monotonic()
-                end = left[where].end
-                if not error and got.offset() < end:
-                    last[where] = got
-                if error or got.offset() >= end - 1:
-                    del left[where]
-                    consumer.incremental_unassign([ClientPartition(*where)])
-        finally:
-            consumer.unassign()
-        return last
+        ranges = _ranges(wanted)
+        last: dict[Key, Polled] = {}
+
+        def on_error(event: Any) -> None:
+            if event.error().code() in _RANGE_ENDS:
+                scan.finish(key_of(event))
+            else:
+                self._on_read_error(event, wanted[0].topic)
+
+        with self._reader.scan(ranges, stalled_s=limits.stuck_ms / 1000, on_error=on_error) as scan:
+            try:
+                while scan.positions:
+                    scan.poll(wait_s=POLL_SECONDS_MAX)
+                    last |= scan.latest
+            except TimeoutError:
+                first = next(each for each in wanted if each.where in scan.positions)
+                raise stuck(first, first.start, limits, f"last error: {self._last_error}") from None
+        return {TopicPartition(*key): record for key, record in last.items()}
 
     def lost_offsets(self, read: Sequence[OffsetRange]) -> list[OffsetRange]:
         """Return the parts of these ranges that the brokers have lost to corruption."""
@@ -371,58 +334,37 @@ class KafkaClient:
 
     def read(self, wanted: OffsetRange, limits: ReadLimits) -> Iterator[Sequence[Message]]:
         """Yield the records of the range, until the position has reached its end."""
-        topic, number, position, end = wanted
-        consumer = self._consumer
-        consumer.assign([ClientPartition(topic, number, position)])
+        where, position, end = wanted.where, wanted.start, wanted.end
         waiting: list[Message] = []
         waiting_bytes = 0
         rejected = False
+
+        def on_error(event: Any) -> None:
+            nonlocal rejected
+            error = event.error()
+            if error.code() == _CORRUPT:
+                raise CorruptLogError(
+                    f"{where.topic}/{where.partition} is corrupt at offset "
+                    f"{max(position, event.offset())}. Restore the broker from a backup, or accept "
+                    "the loss with `orderwire log repair`"
+                )
+            if error.code() not in _REJECTED:
+                self._on_read_error(event, where.topic)
+            # librdkafka has no code of its own for a truncation found by leader epoch.
+            elif "truncation" in error.str() and limits.fail_on_data_loss:
+                raise replaced(where, f"was truncated while it was read ({error.str()})")
+            else:
+                rejected = True
+
         progress = looked = time.monotonic()
-        try:
+        with self._reader.scan(_ranges([wanted]), waits=True, on_error=on_error) as scan:
             while position < end:
                 room = min(limits.chunk_messages - len(waiting), end - position)
-                got = self._poll(room, min(POLL_SECONDS_MAX, limits.stuck_ms / 1000))
-                before = position
-                events: list[tuple[Polled, KafkaError]] = []
-                records = got
-                if got and any(map(type(got[0]).error, got)):
-                    events = [(m, error) for m in got if (error := m.error()) is not None]
-                    records = [m for m in got if m.error() is None]
-                if records and records[0].offset() < position:  # from an earlier assignment
-                    records = [m for m in records if m.offset() >= position]
-                if records:
-                    position = records[-1].offset() + 1
-                    if position > end:
-                        del records[bisect_left([m.offset() for m in records], end) :]
-                    if records:
-                        _check_epoch(records[-1], end, limits.epoch_max)
+                if records := scan.poll(room, min(POLL_SECONDS_MAX, limits.stuck_ms / 1000)):
+                    _check_epoch(records[-1], end, limits.epoch_max)
                     waiting += records
                     waiting_bytes += sum(map(len, records))
-                for event, error in events:
-                    code = error.code()
-                    if code == KafkaError._PARTITION_EOF:
-                        position = max(position, event.offset())
-                    elif code == _CORRUPT:
-                        position = max(position, event.offset())
-                        if position < end:
-                            raise CorruptLogError(
-                                f"{topic}/{number} is corrupt at offset {position}. Restore the "
-                                "broker from a backup, or accept the loss with `orderwire log "
-                                "repair`"
-                            )
-                    elif code == _UNPACKING:
-                        _check_decompression(event, wanted)
-                        position = max(position, event.offset())
-                    elif code in _REJECTED:
-                        # librdkafka has no code of its own for a truncation found by leader epoch.
-                        if "truncation" in error.str() and limits.fail_on_data_loss:
-                            why = f"was truncated while it was read ({error.str()})"
-                            raise replaced(TopicPartition(topic, number), why)
-                        rejected = True
-                    elif code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-                        raise metadata_error(topic, self._servers, error)
-                    else:
-                        self._record_error(error)
+                before, position = position, scan.positions.get(where, end)
                 if waiting and (
                     len(waiting) >= limits.chunk_messages
                     or waiting_bytes >= limits.chunk_bytes
@@ -446,11 +388,9 @@ class KafkaClient:
                     if found > position or rejected:
                         position = found
                         rejected = False
-                        consumer.assign([ClientPartition(topic, number, position)])
+                        scan.seek(where, position)
             if waiting:
                 yield waiting
-        finally:
-            consumer.unassign()
 
     def read_many(
         self,
@@ -463,65 +403,37 @@ class KafkaClient:
         Each partition's records are in order. After an error or a timeout, `read` takes over the
         unfinished ranges and finds the cause.
         """
-        consumer = self._consumer
         limits = limits or ReadLimits()
         epochs = epochs or {}
-        ends = {(each.topic, each.partition): each.end for each in wanted}
-        positions = {(each.topic, each.partition): each.start for each in wanted}
-        assigned = set(positions)
-        has_failed = False
-        consumer.assign([ClientPartition(*each[:3]) for each in wanted])
-        try:
-            progress = time.monotonic()
-            while positions and not has_failed and time.monotonic() - progress < _TOGETHER_SECONDS:
-                records = []
-                passed = set()
-                last = {}
-                for each in self._poll(limits.chunk_messages, POLL_SECONDS_MAX):
-                    where = (each.topic(), each.partition())
-                    offset = each.offset()
-                    error = each.error()
-                    if error and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
-                        continue  # the group is never used
-                    if error and error.code() != KafkaError._PARTITION_EOF:
-                        has_failed = True
-                        break
-                    if where not in positions:
-                        if not error:
-                            passed.add(where)
-                    elif offset >= ends[where]:
-                        del positions[where]
-                    elif not error and offset >= positions[where]:
-                        records.append(each)
-                        last[where] = each
-                        positions[where] = offset + 1
-                        if offset + 1 == ends[where]:
-                            del positions[where]
-                if passed := passed & assigned:  # or their backlog would be fetched
-                    consumer.incremental_unassign([ClientPartition(*where) for where in passed])
-                    assigned -= passed
-                for where, record in last.items():
-                    _check_epoch(record, ends[where], epochs.get(TopicPartition(*where)))
+        ranges = _ranges(wanted)
+        with (
+            self._reader.scan(ranges, waits=True, stalled_s=_TOGETHER_SECONDS) as scan,
+            contextlib.suppress(KafkaException, TimeoutError),
+        ):
+            while scan.positions:
+                records = scan.poll(limits.chunk_messages, POLL_SECONDS_MAX)
+                for key, record in scan.latest.items():
+                    _check_epoch(record, ranges[key].stop, epochs.get(TopicPartition(*key)))
                 if records:
                     yield records
-                    progress = time.monotonic()
-        finally:
-            consumer.unassign()
-        for where, position in positions.items():
-            own_limits = replace(limits, epoch_max=epochs.get(TopicPartition(*where)))
-            rest = self.read(OffsetRange(*where, position, ends[where]), own_limits)
+        for key, position in scan.positions.items():
+            own_limits = replace(limits, epoch_max=epochs.get(TopicPartition(*key)))
+            rest = self.read(OffsetRange(*key, position, ranges[key].stop), own_limits)
             yield from cast("Iterator[Sequence[Polled]]", rest)
 
-    def _poll(self, count_max: int, seconds: float) -> list[Polled]:
-        """Return the records and events that have arrived, or else wait for one."""
-        got = self._consumer.consume(count_max, 0.0)
-        if not got and (first := self._consumer.poll(seconds)) is not None:
-            got = [first]
-        return cast("list[Polled]", got)
+    def _on_read_error(self, event: Polled, topic: str) -> None:
+        """Raise an error that no retry overcomes, and note any other."""
+        error = event.error()
+        assert error is not None
+        if error.code() == _UNPACKING:
+            raise DecompressionError(describe_failure(event))
+        if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            raise access_error(event.topic() or topic, self._servers)
+        self._record_error(error)
 
     def close(self) -> None:
         """Close the connections."""
-        self._consumer.close()
+        self._reader.close()
         self._admin = None
 
     def _check_stalled_range(self, wanted: OffsetRange, position: int, limits: ReadLimits) -> int:

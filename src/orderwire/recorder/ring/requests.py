@@ -8,15 +8,17 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
+from orderwire.aio.net.kafka_reader import NO_END, KafkaReader
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.requests import decode_request, requests_topic
 from orderwire.recorder.ring.ledger import RequestPosition, Window
 from orderwire.recorder.ring.recorder import Ring
 from orderwire.recorder.status.run import RunStatus
 from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, is_denied, kafka
-from orderwire.recorder.upload.worker import Worker
+from orderwire.recorder.upload.worker import worker_for
 
 _LOG = logging.getLogger(__name__)
 
@@ -28,12 +30,6 @@ RECREATED_S = 600.0
 """A topic that was recreated with as many records as before is noticed within this time."""
 READ_MAX = 16
 """Requests per check."""
-_POLL_S = 0.02
-_CONSUMER = {
-    "group.id": "orderwire",
-    "enable.auto.commit": False,
-    "auto.offset.reset": "earliest",
-}
 
 
 class Requests:
@@ -124,22 +120,12 @@ class Requests:
 
     async def _read(self, start: int) -> list[Any]:
         """Return some records from this offset on, or none if the link is too slow for now."""
-        consumer = self._brokers.client(kafka().Consumer, {"fetch.wait.max.ms": 50}, _CONSUMER)
-        loop = asyncio.get_running_loop()
+        reader = self._brokers.client(KafkaReader, {"fetch.wait.max.ms": 50})
+        ranges = {(self._topic, PARTITION): range(start, NO_END)}
         records = list[Any]()
-        deadline = loop.time() + 15 * REQUEST_S
-        try:
-            consumer.assign([kafka().TopicPartition(self._topic, PARTITION, start)])
-            while not records and loop.time() < deadline:
-                await asyncio.sleep(_POLL_S)
-                for message in consumer.consume(READ_MAX, 0):
-                    if (error := message.error()) is None:
-                        records.append(message)
-                    elif error.name() != "GROUP_AUTHORIZATION_FAILED":  # the group is never used
-                        raise kafka().KafkaException(error)
-        finally:
-            worker = Worker()
-            closing = worker.call(consumer.close)
-            worker.close()
-            await asyncio.shield(closing)
+        async with worker_for(reader):
+            scan = reader.scan(ranges, stalled_s=15 * REQUEST_S)
+            with suppress(TimeoutError):
+                while scan.positions and not records:
+                    records = await scan.poll_async(READ_MAX)
         return records

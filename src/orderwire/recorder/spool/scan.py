@@ -7,16 +7,16 @@ Orderwire's broker does the search itself, and sends only the result. Other brok
 record, so the search ends where the log has clearly passed the time of the last upload.
 """
 
-import asyncio
 import logging
 import time
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from orderwire.aio.net.kafka_reader import NO_END, KafkaReader
 from orderwire.persistence.records import GROUP_HEADER, HEADER, RecordHeader, decode_header
 from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, kafka
-from orderwire.recorder.upload.worker import Worker
+from orderwire.recorder.upload.worker import Worker, worker_for
 
 _LOG = logging.getLogger(__name__)
 
@@ -27,7 +27,6 @@ LATER_BYTES = 256 << 10
 _FETCH_BYTES = 128 << 10
 _RECORD_BYTES = 100
 _RECORDS = 256
-_POLL_S = 0.005
 
 
 class Search(NamedTuple):
@@ -49,35 +48,25 @@ class Search(NamedTuple):
 async def last_logged(brokers: Brokers, search: Search) -> dict[int, dict[int, int]]:
     """Return each stream's last sequence number by partition. Raises `KafkaException`."""
     query = f"orderwire-streams:{search.claimant}:{','.join(map(str, search.streams))}"
-    consumer = brokers.client(
-        kafka().Consumer,
+    reader = brokers.client(
+        KafkaReader,
         {
             "fetch.wait.max.ms": 50,
-            "fetch.queue.backoff.ms": 20,
             "max.partition.fetch.bytes": _FETCH_BYTES,
             "queued.min.messages": 1,
         },
         {
             "client.rack": query,
-            "group.id": "orderwire",
-            "enable.auto.commit": False,
-            "enable.partition.eof": True,
-            "auto.offset.reset": "earliest",
             "isolation.level": "read_uncommitted",  # another client's transaction would hide some
         },
     )
-    worker = Worker()
-    try:
-        return await _Scan(consumer, worker, search).run()
-    finally:
-        closing = worker.call(consumer.close)
-        worker.close()
-        await asyncio.shield(closing)
+    async with worker_for(reader) as worker:
+        return await _Searcher(reader, worker, search).run()
 
 
-class _Scan:
-    def __init__(self, consumer: Any, worker: Worker, search: Search) -> None:
-        self._consumer = consumer
+class _Searcher:
+    def __init__(self, reader: KafkaReader, worker: Worker, search: Search) -> None:
+        self._reader = reader
         self._worker = worker
         self._search = search
         self._found: dict[int, dict[int, int]] = {stream: {} for stream in search.streams}
@@ -91,24 +80,17 @@ class _Scan:
         """The search lasts at least until this time; see `Search.quiet_s`."""
 
     async def run(self) -> dict[int, dict[int, int]]:
-        self._consumer.assign([self._position(*each) for each in self._search.offsets.items()])
+        topic, offsets = self._search.kafka_topic, self._search.offsets
+        ranges = {(topic, partition): range(start, NO_END) for partition, start in offsets.items()}
+        scan = self._reader.scan(ranges, waits=True)
         while self._unfinished or time.monotonic() < self._quiet_at:
-            messages = self._consumer.consume(_RECORDS, 0)
-            for message in messages:
-                if (error := message.error()) is None:
-                    self._include(message)
-                elif error.name() == "_PARTITION_EOF":
-                    self._unfinished.discard(message.partition())
-                elif error.name() != "GROUP_AUTHORIZATION_FAILED":  # the group is never used
-                    raise kafka().KafkaException(error)
+            for record in await scan.poll_async(_RECORDS):
+                self._include(record)
+            self._unfinished -= {partition for _, partition in scan.log_ends}
             for partition, size in list(self._later_bytes.items()):
                 if size >= LATER_BYTES:
                     await self._end_by_time(partition)
-            await asyncio.sleep(0 if messages else _POLL_S)
         return self._found
-
-    def _position(self, partition: int, offset: int) -> Any:
-        return kafka().TopicPartition(self._search.kafka_topic, partition, offset)
 
     def _include(self, message: Any) -> None:
         partition = message.partition()
@@ -132,9 +114,10 @@ class _Scan:
         del self._later_bytes[partition]
         if self._until_ms is None:
             return
-        wanted = [self._position(partition, self._until_ms + 1)]
-        self._consumer.pause(wanted)
-        (first,) = await self._worker.call(self._consumer.offsets_for_times, wanted, 15 * REQUEST_S)
+        consumer = self._reader.consumer
+        wanted = [kafka().TopicPartition(self._search.kafka_topic, partition, self._until_ms + 1)]
+        consumer.pause(wanted)
+        (first,) = await self._worker.call(consumer.offsets_for_times, wanted, 15 * REQUEST_S)
         if first.offset >= self._search.offsets[partition]:
             self._unfinished.discard(partition)
             return
@@ -144,7 +127,7 @@ class _Scan:
             self._search.kafka_topic,
         )
         self._until_ms = None
-        self._consumer.resume(wanted)
+        consumer.resume(wanted)
 
 
 def group_of(message: Any) -> bytes:

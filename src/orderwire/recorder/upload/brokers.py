@@ -8,11 +8,11 @@ from typing import Any, TypeVar
 
 from orderwire.aio.net.addresses import is_loopback, split_address
 from orderwire.aio.net.client_files import ClientFiles
+from orderwire.aio.net.kafka_reader import with_read_limits
 from orderwire.aio.net.renewal import Watched, files_of
 from orderwire.aio.net.tls import Credentials
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.extras import advice
-from orderwire.persistence.decompression import with_read_limits
 from orderwire.persistence.stopped_brokers import LOOKUP_S, look_up_controller
 
 _LOG = logging.getLogger(__name__)

@@ -2,8 +2,9 @@
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
+from contextlib import asynccontextmanager
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
@@ -44,3 +45,15 @@ class Worker:
                     finish = partial(future.set_exception, error)
             self._finished += 1
             finish()
+
+
+@asynccontextmanager
+async def worker_for(client: Any) -> AsyncIterator[Worker]:
+    """Yield a worker for a client's blocking calls. It closes the client, even after a cancel."""
+    worker = Worker()
+    try:
+        yield worker
+    finally:
+        closing = worker.call(client.close)
+        worker.close()
+        await asyncio.shield(closing)

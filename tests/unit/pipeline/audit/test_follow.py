@@ -9,13 +9,13 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
+from lake_harness.memory_client import MemoryClient, MemoryMessage
 
 from orderwire.cli.audit import follow as command
 from orderwire.cli.main import main
 from orderwire.pipeline import PipelineError, TopicChangedError, follow_audit
 from orderwire.pipeline.analysis.audit import follow, trace_cursor
 from orderwire.pipeline.analysis.audit.live import LiveAudit, Progress
-from orderwire.pipeline.log.client import MemoryClient, MemoryMessage
 from orderwire.pipeline.log.offsets import TopicPartition, Watermarks
 from orderwire.pipeline.storage.lake_files import exclusive
 from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table

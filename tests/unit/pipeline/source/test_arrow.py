@@ -7,11 +7,12 @@ import pyarrow as pa
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from lake_harness.memory_client import MemoryMessage
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log import arrow
 from orderwire.pipeline.log.arrow import COLUMNS, binary_array, check_columns, record_batches
-from orderwire.pipeline.log.client import TIMESTAMP_NONE, MemoryMessage
+from orderwire.pipeline.log.client import TIMESTAMP_NONE
 
 MESSAGES = [
     MemoryMessage(5, b"v5", b"k5", 1_700_000_000_123, pairs=(("h", b"1"), ("h", None))),

@@ -1,12 +1,12 @@
 """Names and patterns in the notations of Kafka, Orderwire, MQTT and ROS 2."""
 
 import pytest
+from lake_harness.memory_client import MemoryClient, MemoryMessage
 
 from orderwire.bridges.names import topic_name
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion import topic_source
-from orderwire.pipeline.log.client import MemoryClient, MemoryMessage
 from orderwire.pipeline.log.offsets import TopicPartition
 
 LONG = "num/" + "ж" * 40 + "/temp"

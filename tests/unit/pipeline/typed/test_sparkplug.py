@@ -12,6 +12,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.dataset as ds
 import pytest
+from lake_harness.memory_client import MemoryClient
 from msgspec.structs import replace
 from registry_harness.sparkplug import (
     BOOLEAN,
@@ -43,7 +44,6 @@ from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
 from orderwire.pipeline.log.arrow import record_batches
-from orderwire.pipeline.log.client import MemoryClient
 from orderwire.pipeline.log.offsets import TopicPartition
 
 AT_MS, AT = 1_710_000_000_123, datetime(2024, 3, 9, 16, 0, 0, 123000, UTC)

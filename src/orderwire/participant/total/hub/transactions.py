@@ -2,9 +2,11 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple
 
+from orderwire.aio.net.kafka_reader import KafkaReader
 from orderwire.participant.total.hub.register import Register, decode_register, encode_register
 from orderwire.persistence.durability import RECORD_BYTES_DEFAULT, Persistent
 from orderwire.persistence.records import PARTITION
@@ -144,41 +146,27 @@ class Transactions:
         self._claim_offset = message.offset()
 
     def _read_register(self, end: int) -> Register:
-        consumer = self._brokers.client(
-            kafka().Consumer,
-            {"fetch.wait.max.ms": 10},
-            {
-                "group.id": "orderwire",
-                "enable.auto.commit": False,
-                "auto.offset.reset": "earliest",
-                "isolation.level": "read_committed",
-            },
-        )
-        try:
-            consumer.list_topics(self._name, REQUEST_S)
+        committed = {"isolation.level": "read_committed"}
+        with closing(self._brokers.client(KafkaReader, {}, committed)) as reader:
+            reader.consumer.list_topics(self._name, REQUEST_S)
             count = _SEARCH_RECORDS
-            while (value := self._last_value(consumer, max(0, end - count), end)) is None:
+            while (value := self._last_value(reader, max(0, end - count), end)) is None:
                 if count >= end:
                     return Register()
                 count *= _SEARCH_RECORDS
             return decode_register(value, self._name)
-        finally:
-            consumer.close()
 
-    def _last_value(self, consumer: Any, start: int, end: int) -> bytes | None:
-        consumer.assign([kafka().TopicPartition(self._name, PARTITION, start)])
+    def _last_value(self, reader: KafkaReader, start: int, end: int) -> bytes | None:
+        """Return the last register before the claim at `end`, once that claim is visible."""
         value = None
-        while not self._is_closed:
-            if (message := consumer.poll(_CALL_S)) is None:
-                continue
-            if (error := message.error()) is not None:
-                if error.name() != "GROUP_AUTHORIZATION_FAILED":  # the group is never used
-                    raise kafka().KafkaException(error)
-            elif message.offset() >= end:
-                return value
-            elif message.key() == _REGISTER:
-                value = message.value()
-        raise kafka().KafkaException(kafka().KafkaError(kafka().KafkaError._DESTROY))
+        with reader.scan({(self._name, PARTITION): range(start, end + 1)}, waits=True) as scan:
+            while scan.positions:
+                if self._is_closed:
+                    raise kafka().KafkaException(kafka().KafkaError(kafka().KafkaError._DESTROY))
+                for record in scan.poll():
+                    if record.key() == _REGISTER:
+                        value = record.value()
+        return value
 
 
 def _on_delivery(errors: list[Any], error: Any, message: Any) -> None:
