@@ -3,7 +3,6 @@
 import asyncio
 import dataclasses
 import functools
-import json
 import subprocess
 import sys
 import time
@@ -53,9 +52,9 @@ from orderwire.participant.persistent.reader import yield_while_busy
 from orderwire.persistence.merge import MergeLimits
 from orderwire.persistence.records import (
     HEADER,
-    SCHEMA_HEADER,
     decode_header,
 )
+from orderwire.persistence.schemas import LogSchemas
 from orderwire.recorder.failures import AppendDeniedError, LoginRejectedError
 from orderwire.recorder.upload import appender
 
@@ -272,9 +271,9 @@ async def test_a_typed_topic_logs_json_with_its_schema_and_reads_tombstones(brok
         produce(brokers, name, [{"key": b"gone", "value": None}])
         value, tombstone = await take(ana.reader(topic, start="earliest"), 2)
     assert record.value() == b'{"bar":1.5}'
-    assert json.loads(dict(record.headers())[SCHEMA_HEADER])["$defs"]["Reading"]["required"] == [
-        "bar"
-    ]
+    schema = LogSchemas({"bootstrap.servers": brokers}).of(record.headers())
+    assert schema == topic.schema
+    assert b'"required":["bar"]' in schema.definition
     assert (value.data, value.headers, value.tombstone) == (Reading(1.5), {}, False)
     assert (tombstone.data, tombstone.key, tombstone.tombstone) == (None, b"gone", True)
 

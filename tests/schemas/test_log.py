@@ -1,7 +1,6 @@
 """Schemas of persistent topics."""
 
 import dataclasses
-import json
 import pickle
 
 import pydantic
@@ -76,15 +75,16 @@ async def test_a_changing_schema_outlasts_the_records_that_introduced_it(log, na
 
 
 @asynchronous
-async def test_only_some_records_of_a_dataclass_repeat_its_json_schema(log, name):
+async def test_records_refer_to_their_schema_and_stored_inline_schemas_are_read(log, name):
     topic = Topic(name, FIFO, type=Reading, durability=Persistent())
     async with Participant("ana", brokers=log) as ana:
         ana.writer(topic).write_many([Reading(1.0), Reading(2.0)])
     headers = [dict(each.headers())[SCHEMA_HEADER] for each in consume(log, name)]
-    assert ["$defs" in json.loads(each) for each in headers] == [True, False]
+    assert headers == [reference(topic.schema)] * 2
     schemas = LogSchemas({"bootstrap.servers": log})
     assert [schemas.of_header(each) for each in headers] == [topic.schema] * 2
     assert schemas.of_header(b'{"type":"integer"}').field_type().kind == "int64"  # as in 0.2.0
+    assert schemas.of_header(headers[0][:-1] + b',"type":"object"}') == topic.schema  # up to 0.8.0
 
 
 @asynchronous
@@ -118,7 +118,7 @@ async def test_a_missing_or_forged_schema_is_reported_and_the_sample_delivered(l
     assert f"without their schema {absent.id}" in caplog.text
 
 
-def test_without_access_to_the_schemas_a_dataclass_topic_keeps_working(tmp_path, caplog):
+def test_a_writer_without_access_to_the_schemas_fails(tmp_path):
     (users := tmp_path / "users").touch(0o600)
     users.write_text("root=secret-word\nguest=secret-word\n")
     options = [f"--users={users}", "--sasl=SCRAM-SHA-256", "--authorize", "--super-user=User:root"]
@@ -131,10 +131,8 @@ def test_without_access_to_the_schemas_a_dataclass_topic_keeps_working(tmp_path,
         rule = AclBinding(*subject, AclOperation.ALL, AclPermissionType.ALLOW)
         admin.create_acls([rule])[rule].result(DEADLINE_S)
         config = {"sasl.username": "guest", **login}
-        with sync.Participant("ben", brokers=broker.address, broker_config=config) as ben:
-            ben.writer(topic).write(Reading(1.0))
-            ben.flush(DEADLINE_S)
-            assert ben.reader(topic, start="earliest").take(DEADLINE_S).data == Reading(1.0)
-            with pytest.raises(PersistenceError, match=SCHEMAS_TOPIC):
-                ben.writer(Topic("t", FIFO, schema=TEXT, durability=Persistent())).flush(DEADLINE_S)
-    assert "readers of the log will lack it" in caplog.text
+        with (
+            sync.Participant("ben", brokers=broker.address, broker_config=config) as ben,
+            pytest.raises(PersistenceError, match=SCHEMAS_TOPIC),
+        ):
+            ben.writer(topic).flush(DEADLINE_S)

@@ -27,9 +27,8 @@ TYPE_TICKET = "?"
 SPARKPLUG_SEQ_HEADER = "sparkplug-seq"
 """Name of the header that holds the `seq` of a Sparkplug B message, in decimal."""
 SCHEMA_RECORDS = 1_000
-SCHEMA_S = 60.0
-"""A dataclass's JSON Schema is repeated in that header after this many records or seconds."""
 ARRAY_SCHEMA = b'{"contentMediaType":"application/x-npy"}'
+"""The whole `SCHEMA_HEADER` of an array, as release 0.2.0 wrote it."""
 PARTITION = 0
 """The partition of a stream that is not spread over partitions."""
 TOTAL_CAUSES_MAX = 64

@@ -78,13 +78,16 @@ def encode_schema(schema: Schema) -> bytes:
     return msgspec.msgpack.encode((1, schema))
 
 
-def reference(schema: Schema, inline: bytes = b"{}") -> bytes:
-    """Return a `SCHEMA_HEADER` value: the JSON Schema `inline`, with the id as its first key."""
-    return REFERENCE_PREFIX + schema.id.encode() + (b'"' if inline == b"{}" else b'",') + inline[1:]
+def reference(schema: Schema) -> bytes:
+    """Return a `SCHEMA_HEADER` value: a JSON Schema that has only an id."""
+    return REFERENCE_PREFIX + schema.id.encode() + b'"}'
 
 
 def reference_of(header: bytes | None) -> str | None:
-    """Return the id in a `SCHEMA_HEADER` value. Release 0.2.0 wrote none."""
+    """Return the id in a `SCHEMA_HEADER` value.
+
+    Release 0.2.0 wrote a JSON Schema without an id. Up to 0.8.0, one may follow the id.
+    """
     match = _REFERENCE.match(header or b"")
     return None if match is None else match[1].decode()
 

@@ -24,7 +24,7 @@ cdef class Stream:
     cdef public object ending, failure, sizes, schema, schema_header, router
     cdef public object may_overtake, timeline, timestamps, on_logged_elsewhere
     cdef public int64_t record_bytes_max, written, ordered, acknowledged, doubtful, produced, stamp
-    cdef public bint compacted, failure_raised, has_inline_schema, is_background, needs_authorisation
+    cdef public bint compacted, failure_raised, is_background, needs_authorisation
     cdef public double compression_ratio
     cdef public int64_t estimated_at
     cdef public list errors, outbox
@@ -32,10 +32,9 @@ cdef class Stream:
     cdef readonly Buffer buffer
     cdef list _records, _routes
     cdef dict _partitions_idle_at
-    cdef set _with_schema
     cdef int64_t _released, _encoded, _routed_in_flight
-    cdef double _idle_at, _schema_due
-    cdef object _checksum, _traced, _schema_reference, _on_report, _wide, _causes
+    cdef double _idle_at
+    cdef object _checksum, _traced, _on_report, _wide, _causes
     cdef str _start, _names, _trace, _causes_json
     cdef bint _is_traced
 

@@ -20,8 +20,6 @@ from orderwire.persistence.records import (
     HEADER,
     PARTITION,
     SCHEMA_HEADER,
-    SCHEMA_RECORDS,
-    SCHEMA_S,
     Cause,
     RecordHeader,
     SpreadHeader,
@@ -127,12 +125,8 @@ class Stream:
         source: str,
         schema: Schema | None,
         buffer: Buffer,
-        inline_schema: bytes | None = None,
     ) -> None:
-        """Create a stream with a new random id.
-
-        `inline_schema` is a JSON Schema that some records carry, for release 0.2.0's ingest.
-        """
+        """Create a stream with a new random id."""
         check_writer(topic, durability.kafka_topic)
         self.buffer = buffer
         self.id = secrets.randbelow(2**63 - 1) + 1
@@ -187,9 +181,7 @@ class Stream:
         self.sizes: deque[int] = deque()
         """One per sample that occupies the buffer."""
         self.schema = schema
-        self.has_inline_schema = inline_schema is not None
-        self._schema_reference = reference(schema) if schema else b""
-        self.schema_header = reference(schema, inline_schema or b"{}") if schema else b""
+        self.schema_header = reference(schema) if schema else b""
         self.timeline = Timeline(TimelineState())
         self.timestamps: Timestamps | None = None
         """Set once the settings of the Kafka topic are known."""
@@ -201,8 +193,6 @@ class Stream:
         self._routed_in_flight = 0
         self._partitions_idle_at: dict[int, float] = {}
         """`_idle_at` by partition. It is negative while the first record is in flight."""
-        self._with_schema: set[int] = set()
-        """The unreleased samples whose records carry the inline schema."""
         self._released = 0
         """The samples up to this one have left the buffer, so `_records` begins with the next."""
         self.produced = 0
@@ -211,8 +201,6 @@ class Stream:
         """The last sample that any producer has been given."""
         self._idle_at = 0.0
         """Until this `time.monotonic()`, the broker is assumed to know the producer."""
-        self._schema_due = 0.0
-        """When a record must next carry the inline schema."""
         self._checksum = 0
         """If it is traced: the sum of `record_checksum` over the samples up to `_encoded`."""
         self._traced = (0, 0, 0)
@@ -418,10 +406,8 @@ class Stream:
         Returns False if the producer's queue is full. Raises KafkaException.
         """
         headers = [(HEADER, self._encode_header(record, causes, route))]
-        if schema := self._schema_reference:
-            if self.has_inline_schema and self._has_schema(count, now):
-                schema = self.schema_header
-            headers.append((SCHEMA_HEADER, schema))
+        if self.schema_header:
+            headers.append((SCHEMA_HEADER, self.schema_header))
         if record.headers:
             headers += record.headers.items()
         if count > self._encoded:
@@ -490,17 +476,6 @@ class Stream:
         else:
             self.errors.append(error)
 
-    def _has_schema(self, sequence: int, now: float) -> bool:
-        """Return whether a record carries the inline schema.
-
-        This is decided only once per record, so that the trace's checksum holds if it is sent
-        again.
-        """
-        if sequence > self._encoded and (now >= self._schema_due or sequence % SCHEMA_RECORDS == 1):
-            self._schema_due = now + SCHEMA_S
-            self._with_schema.add(sequence)
-        return sequence in self._with_schema
-
     def _report(self, error: Any, message: Any) -> None:
         if error is None:
             self.acknowledged += 1
@@ -522,7 +497,6 @@ class Stream:
         self._released += count
         self._idle_at = time.monotonic() + IDLE_S
         del self._records[:count], self._routes[:count]
-        self._with_schema = {each for each in self._with_schema if each > self._released}
         self.buffer.change(-count, -sum(starmap(self.sizes.popleft, repeat((), count))))
         if not self.sizes:
             del self.buffer.active[self]

@@ -40,8 +40,6 @@ class Model:
             run="",
             process=0,
             schema=None,
-            schema_header=b"",
-            has_inline_schema=False,
             acknowledged=self.acknowledged[stream],
             offsets={0: self.acknowledged[stream]},
             topic_id="id",

@@ -30,7 +30,6 @@ from polling import DEADLINE_S
 from pydantic import BaseModel, Field
 
 from orderwire import Fifo, LocalProtocolError, Participant, PayloadTypeError, Service, Topic
-from orderwire.participant.serialization import inline_schema
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.decoder import Decoder
 
@@ -328,11 +327,10 @@ async def test_topics_and_services_carry_each_type():
 @each_type
 def test_a_pickled_topic_writes_what_its_schemas_describe(kind, values):
     topic = pickle.loads(pickle.dumps(topic_of(kind)))
-    for definition in (topic.schema.definition, inline_schema(kind, topic.schema)):
-        validator = jsonschema.Draft202012Validator(msgspec.json.decode(definition))
-        assert not validator.is_valid({})
-        for value in values:
-            validator.validate(topic.schema.decode(topic.encode(value)))
+    validator = jsonschema.Draft202012Validator(msgspec.json.decode(topic.schema.definition))
+    assert not validator.is_valid({})
+    for value in values:
+        validator.validate(topic.schema.decode(topic.encode(value)))
 
 
 @each_type

@@ -17,7 +17,6 @@ from orderwire.participant.persistent.tail import Tail
 from orderwire.participant.persistent.writer import PersistentWriter
 from orderwire.participant.reader import Overflow
 from orderwire.participant.routing.outlet import Outlet
-from orderwire.participant.serialization import inline_schema
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
 from orderwire.participant.total.group_domain import GroupDomain
@@ -232,8 +231,7 @@ class PersistentEndpoints:
             stream = None  # it has ended with a membership
         if stream is None or stream.failure:
             buffer = self._appender.buffer if self.spool is None else self.spool.incoming
-            inline = inline_schema(topic.type, topic.schema)
-            stream = Stream(name, topic.durability, self._name, topic.schema, buffer, inline)
+            stream = Stream(name, topic.durability, self._name, topic.schema, buffer)
             if self._run is not None:
                 stream.header.run = f"{self._run}/{topic.order.label}"
             stream.header.process = process

@@ -161,8 +161,6 @@ class Backlog:
             run=source.header.run,
             process=source.header.process,
             schema=source.schema,
-            schema_header=source.schema_header,
-            has_inline_schema=source.has_inline_schema,
             acknowledged=self.acknowledged,
             offsets=self.offsets,
             topic_id=self.topic_id,
@@ -430,6 +428,4 @@ def _stream_of(state: StreamState, buffer: Buffer) -> Stream:
     stream.id = stream.header.stream = state.id
     stream.header.run = state.run
     stream.header.process = state.process
-    stream.schema_header = state.schema_header
-    stream.has_inline_schema = state.has_inline_schema
     return stream

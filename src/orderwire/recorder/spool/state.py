@@ -23,8 +23,9 @@ class StreamState(msgspec.Struct, frozen=True, kw_only=True):
     run: str
     process: int
     schema: Schema | None
-    schema_header: bytes
-    has_inline_schema: bool
+    schema_header: bytes = b""
+    has_inline_schema: bool = False
+    """Both are unused. The format requires them: release 0.8.0 drops a stream that lacks them."""
     acknowledged: int
     """The samples up to this one need no upload."""
     offsets: dict[int, int] | None

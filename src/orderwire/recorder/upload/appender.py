@@ -695,10 +695,7 @@ class Appender:
             problem = refusal.in_context(
                 f"cannot write the schema of {stream.topic!r} to {topic!r}"
             )
-            if stream.has_inline_schema:  # such topics worked without that permission before
-                _LOG.warning("%s; readers of the log will lack it", problem)
-            else:
-                self.fail(stream, problem)
+            self.fail(stream, problem)
 
     async def _publish(
         self, topic: str, durability: Persistent, key: str, value: bytes

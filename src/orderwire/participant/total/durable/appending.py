@@ -160,9 +160,6 @@ class Takeover:
         upload.header.run = info.run
         upload.header.process = held.writer.member.process
         upload.timeline = Timeline.begin(self._wall)
-        if info.inline_schema_header:
-            upload.schema_header = info.inline_schema_header
-            upload.has_inline_schema = True
         appender.guard(upload, self._is_current)
         appender.open(upload)
         return upload
@@ -247,7 +244,6 @@ class Takeover:
         missing = remainder.missing()
         if (first := next(missing, None)) is None:
             return
-        upload.has_inline_schema &= first[0].sequence == 1
         if not remainder.held.is_refused:  # the writer's own earlier streams are not known here
             upload.may_overtake = lambda cause: False
         if (router := upload.router) is not None:

@@ -1,6 +1,6 @@
 """The messages with which members coordinate their log.
 
-A report is one envelope on `HANDOVER_TOPIC`, with metadata that older releases ignore.
+A report is one envelope on `HANDOVER_TOPIC`.
 """
 
 import time
@@ -31,17 +31,14 @@ class StreamInfo(msgspec.Struct, frozen=True, array_like=True):
     run: str
     schema: Schema | None
     inline_schema_header: bytes
-    """Empty if records only refer to the schema."""
+    """Unused. It keeps its position, because the stored state of voters has it."""
     is_spooled: bool
 
     @classmethod
     def of(cls, stream: Stream, *, is_spooled: bool) -> Self:
         """Describe an own stream."""
-        inline = stream.schema_header if stream.has_inline_schema else b""
         run = stream.header.run
-        return cls(
-            stream.id, stream.topic, stream.durability, run, stream.schema, inline, is_spooled
-        )
+        return cls(stream.id, stream.topic, stream.durability, run, stream.schema, b"", is_spooled)
 
     @property
     def kafka_topic(self) -> str:
