@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 LOST_CAUSE = 1 << 63
-"""Added to a stream's id in the mark of a lost cause. Older releases see an idle stream."""
+"""Added to a stream's id in the mark of a lost cause."""
 LOST_CAUSES_MAX = 32
 BYTES_MAX = 4_095
 """The default of Kafka's `offset.metadata.max.bytes`, less a NUL that the client may append."""
@@ -24,7 +24,7 @@ _PAGE_BYTES = BYTES_MAX - len(_PAGE)
 _MARK_BYTES_MAX = 34
 _EPOCHS_MAX = 4
 _SEPARATOR = "0:0"
-"""Ends the unlogged streams, and then the other needed ones. Older releases ignore it."""
+"""Ends the unlogged streams, and then the other needed ones."""
 _FORMAT = re.compile(
     r"orderwire(?:1|2 (?P<id>[^ ,]*)(?P<epochs>(?:,[0-9a-f]+:[0-9a-f]+)*)) "
     r"(?P<plain>[0-9a-f]+)(?P<marks>(?: [0-9a-f]+:[0-9a-f]+)*)"

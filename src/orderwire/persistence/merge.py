@@ -16,6 +16,7 @@ from itertools import islice, repeat, starmap
 from math import inf
 
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.caches import trim
 from orderwire.persistence.enrolled import covering_alias
 from orderwire.persistence.entries import Checkpoint as Checkpoint
 from orderwire.persistence.entries import Entry as Entry
@@ -813,8 +814,7 @@ class Merge:
         for stream, sequence, _, _ in effect.causes:
             if self.delivered.get(stream, 0) < sequence <= self._waived.get(stream, 0):
                 self._orphans.setdefault((stream, sequence), (effect.stream, effect.sequence))
-                if len(self._orphans) > ORPHANS_MAX:
-                    del self._orphans[next(iter(self._orphans))]
+                trim(self._orphans, ORPHANS_MAX)
 
     def _follow_latest(self, entry: Entry) -> bool:
         """Make an entry the last one released; return whether it belongs before the previous one.

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from orderwire.kernel.caches import trim
 from orderwire.persistence.past import STREAMS_MAX
 from orderwire.persistence.records import Cause, Spread
 
@@ -115,8 +116,7 @@ class Router:
                 past.pop(cause.stream, None)
                 past[cause.stream] = self._sequence, cause
                 self._changed_at = self._sequence
-        while len(past) > STREAMS_MAX:
-            del past[next(iter(past))]
+        trim(past, STREAMS_MAX)
 
     def _since(self, previous: int, causes: tuple[Cause, ...]) -> tuple[Cause, ...]:
         """Add the causes of the samples in other partitions, which the log may lack."""

@@ -19,6 +19,7 @@ from starlette.staticfiles import StaticFiles
 
 from orderwire.aio.monitoring.families import Family
 from orderwire.kernel import LocalProtocolError, OrderwireError
+from orderwire.kernel.caches import trim
 from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.schemas import Schema, SchemaError
@@ -366,8 +367,7 @@ class Console:
                 more = {key: value for key, value in client.items() if isinstance(value, str)}
                 result = run_audit(NamedTopic(query.source, more.pop("bootstrap.servers"), more))
         self._audits[user, query.source] = result
-        if len(self._audits) > AUDITS_MAX:
-            del self._audits[next(iter(self._audits))]
+        trim(self._audits, AUDITS_MAX)
         return result
 
     async def _audit(self, request: Request) -> Response:

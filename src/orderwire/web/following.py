@@ -19,6 +19,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from orderwire.kernel import NS_PER_MS, LocalProtocolError, OrderwireError, parsed
+from orderwire.kernel.caches import trim
 from orderwire.kernel.names import overlap
 from orderwire.kernel.patterns import Pattern
 from orderwire.participant.control import TOPICS_MAX
@@ -185,7 +186,7 @@ class Follower:
         request = TapRequest(patterns, session, after, frozenset(self._schemas))
         try:
             data = await self._observer.request(member, msgspec.msgpack.encode(request))
-            response = parsed(_decode, data, "it may run an older release")
+            response = parsed(_decode, data, "it may run another release")
         except (OrderwireError, OSError) as error:
             self._failures[member.address] = f"{member.name}: {error}"
             return
@@ -216,8 +217,7 @@ class Follower:
                     size += sum(len(name) + len(value) + 128 for name, value in headers)
                     number = next(self._numbers)
                     feed.add(_Message(number, of.name, writer, each.stamp, content, size))
-        while len(self._schemas) > SCHEMAS_MAX:
-            del self._schemas[next(iter(self._schemas))]
+        trim(self._schemas, SCHEMAS_MAX)
 
 
 def _rows(messages: list[_Message], wanted: Following, granted: tuple[str, ...]) -> list[Row]:

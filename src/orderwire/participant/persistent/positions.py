@@ -164,7 +164,7 @@ class PositionStore:
     async def renew(self) -> None:
         """Repeat the last commit while there is no new one, until cancelled.
 
-        Apache Kafka, and Orderwire's broker up to 0.5.0, delete offsets that are not renewed.
+        Apache Kafka deletes offsets that are not renewed.
         """
         while True:
             await asyncio.sleep(RENEW_S)

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.caches import trim
 from orderwire.persistence.status.claims import believed
 from orderwire.persistence.status.records import Heartbeat, Page, StatusRecord, decode_status
 from orderwire.persistence.status.runs import Run, Source, renamings
@@ -37,8 +38,7 @@ class TopicStatus(msgspec.Struct):
             pages[page.number] = page
             if run is not None and page.serial <= run.heartbeat.serial:
                 run.confirm()
-        if len(self.early_pages) > RUNS_MAX:
-            del self.early_pages[next(iter(self.early_pages))]
+        trim(self.early_pages, RUNS_MAX)
 
     def add_heartbeat(self, heartbeat: Heartbeat, offset: int, logged_ms: int) -> None:
         """Keep a heartbeat unless a later one is known."""
@@ -56,8 +56,7 @@ class TopicStatus(msgspec.Struct):
             return
         run.confirm()
         self.runs[run.id] = run
-        if len(self.runs) > RUNS_MAX:
-            del self.runs[next(iter(self.runs))]
+        trim(self.runs, RUNS_MAX)
 
     def sources(
         self,

@@ -127,7 +127,7 @@ class RingLedger(msgspec.Struct):
     forgotten_ns: int | None = None
     """Up to this record time, it is no longer known which overwritten samples were uploaded."""
     latches: dict[int, Latch] = {}
-    """By stream. Release 0.6.0 ignores and drops them; the segments then restore them."""
+    """By stream. A ledger of release 0.6.0 lacks them; the segments then restore them."""
 
 
 @lru_cache(1_024)

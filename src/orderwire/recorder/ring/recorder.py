@@ -11,6 +11,7 @@ from typing import Protocol
 from msgspec.structs import asdict, replace
 
 from orderwire.kernel import BufferFullError, Instant, LocalProtocolError, MessageTooLargeError
+from orderwire.kernel.caches import remember
 from orderwire.persistence.durability import Persistent, SpoolSettings
 from orderwire.persistence.records import RESERVED_HEADERS, encode_header
 from orderwire.persistence.samples import Envelope
@@ -88,14 +89,12 @@ class KeptTopic:
 
     def of_latched(self, writer: str) -> "KeptTopic":
         """Return the topic for one latched writer's samples, which get a stream of their own."""
-        if (own := self._writers.pop(writer, None)) is None:
+        if (own := self._writers.get(writer)) is None:
             own = copy(self)
             own.template = replace(self.template, latched_writer=writer, session=SESSION)
             own.group_origin_ns = None
             own._writers = {}
-        self._writers[writer] = own
-        if len(self._writers) > LATCHED_WRITERS_MAX:
-            del self._writers[next(iter(self._writers))]
+        remember(self._writers, writer, own, LATCHED_WRITERS_MAX)
         return own
 
     def record_bytes(self, envelope: Envelope) -> int:

@@ -1,7 +1,6 @@
 """The directory of a spool: its lock, the names of its segments, and the id of its cluster."""
 
 import contextlib
-import fcntl
 import logging
 import os
 import re
@@ -10,6 +9,7 @@ from pathlib import Path
 
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel.files import make_directories, write_atomically
+from orderwire.kernel.locks import close_locked, try_lock
 from orderwire.recorder.spool.frames import FrameReader
 from orderwire.recorder.spool.segment import FrameSegment, Name, Segment
 from orderwire.recorder.spool.version1 import (
@@ -46,14 +46,12 @@ class Directory:
                 self.path.chmod(0o700)
             descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                self._lock = os.dup(descriptor)
-            except BlockingIOError:
-                if time.monotonic() >= deadline:
-                    raise OSError(
-                        "another participant is using it; give each its own directory"
-                    ) from None
-                time.sleep(_LOCK_RETRY_S)
+                if try_lock(descriptor):
+                    self._lock = os.dup(descriptor)
+                elif time.monotonic() >= deadline:
+                    raise OSError("another participant is using it; give each its own directory")
+                else:
+                    time.sleep(_LOCK_RETRY_S)
             finally:
                 os.close(descriptor)
         close_on_fork(self._lock)
@@ -63,8 +61,7 @@ class Directory:
     def release(self) -> None:
         """Let another process become the owner."""
         if self._lock is not None:
-            fcntl.flock(self._lock, fcntl.LOCK_UN)  # a forked child may still have the descriptor
-            os.close(self._lock)
+            close_locked(self._lock)
             self._lock = None
 
     @property

@@ -141,7 +141,7 @@ class KafkaTopics:
         resource = admin.ConfigResource("topic", name)
         found = await self._request(self._admin().describe_configs, resource)
         config = {key: entry.value for key, entry in found.items() if entry.value is not None}
-        # An earlier release or another client may have created the topic, or recreated it.
+        # Another client may have created the topic, or recreated it.
         own = {key for key, entry in found.items() if entry.source == _TOPIC_SOURCE}
         wanted = {RETENTION_FROM: "arrival"}
         if _SIZE_LIMIT in own:

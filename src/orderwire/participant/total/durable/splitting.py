@@ -3,7 +3,7 @@
 The header's position in the order is the message's, so a body without a header is never delivered.
 Consecutive bodies share one message, `BODIES` and a list, and their headers take the next numbers.
 A header has the form of a whole message: one empty sample with the last sample's metadata, and one
-with `_HEADER`. A member of an older release that joins meanwhile therefore tracks the order too.
+with `_HEADER`.
 """
 
 import asyncio
