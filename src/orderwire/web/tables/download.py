@@ -4,12 +4,12 @@ import codecs
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import pyarrow as pa
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.text import csv_field
+from orderwire.kernel.timestamps import zone_named
 from orderwire.web.tables.scans import Scanner
 from orderwire.web.tables.selection import any_of, selection_of
 from orderwire.web.tables.view import View
@@ -39,8 +39,8 @@ def csv_pieces(table: Scanner, view: View) -> Iterator[bytes]:
 
 def _zone(name: str | None) -> tzinfo:
     try:
-        return UTC if name is None else ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+        return UTC if name is None else zone_named(name)
+    except ValueError:
         raise LocalProtocolError(
             f"unknown time zone {name!r}; give a name such as Europe/Berlin"
         ) from None
