@@ -56,7 +56,7 @@ _DATE = (
 _WRITTEN = re.compile(
     # In ISO 8601, T08.25 is a quarter past eight.
     rf"{_DATE}(?:(?:,? | - |_|T(?!\d\d\.\d\d(?!\.)))(?P<hour>\d\d?)[:.](?P<minute>\d\d)"
-    r"(?:[:.](?P<seconds>\d\d(?:[.,]\d+)?))? ?(?:(?P<half>[ap])\.?m\.?)?)?"
+    r"(?:[:.](?P<seconds>\d\d(?:[.,](?P<fraction>\d+))?))? ?(?:(?P<half>[ap])\.?m\.?)?)?"
     # mosquitto_sub writes a local time with both a Z and its offset.
     rf" ?(?P<utc>Z|UTC|GMT)?(?P<offset>{_OFFSET})?(?(offset)(?: [a-z]{{3,5}})?){_ZONE}",
     _FLAGS,
@@ -107,22 +107,22 @@ def parse_moment(text: str, default_zone: str = "", date_order: str = "") -> Mom
         date_order: `dmy`, `mdy`, `ymd` or `EVIDENT`. Without it, the date's form must fix the
             order: it starts with the year, names the month, or is like `01.02.2024`.
     """
-    return _moment(_ISO.fullmatch(text) or _respelled(text, date_order), default_zone)
+    return _moment(_parts(text, date_order), default_zone)
 
 
 def parse_iso(text: str) -> Moment:
     """Like `parse_moment`, but only for ISO 8601."""
     if (found := _ISO.fullmatch(text)) is None:
         raise ValueError(text)
-    return _moment(found, "")
+    return _moment(found.groups(""), "")
 
 
 def parse_date(text: str) -> date:
     """Read a date that has no time of day and no zone."""
-    found = _ISO.fullmatch(text) or _respelled(text, "")
-    if found["day"] != found[0]:
+    day, *others = _parts(text, "")
+    if any(others):
         raise ValueError(text)
-    return date.fromisoformat(found[0].upper())
+    return date.fromisoformat(day.upper())
 
 
 def unix_number_us(number: re.Match[str], unit: str = "") -> int | None:
@@ -159,8 +159,8 @@ def zone_named(name: str) -> tzinfo:
         raise ValueError(name) from None
 
 
-def _moment(found: re.Match[str], default_zone: str) -> Moment:
-    day, clock, fraction, offset, zone = found.groups("")
+def _moment(parts: tuple[str, ...], default_zone: str) -> Moment:
+    day, clock, fraction, offset, zone = parts
     iso = f"{day}T{clock or '00'}{offset}".upper()
     is_leap = is_ambiguous = False
     try:
@@ -174,51 +174,61 @@ def _moment(found: re.Match[str], default_zone: str) -> Moment:
         try:
             value = value.astimezone(UTC)
         except OverflowError:
-            raise ValueError(found[0]) from None
+            raise ValueError(iso) from None
         if is_leap and value.time() != time.max:
-            raise ValueError(found[0])
+            raise ValueError(iso)
     return Moment(value, fraction, is_leap, is_ambiguous)
 
 
-def _respelled(text: str, date_order: str) -> re.Match[str]:
-    """Return the match of `_ISO` for a time as people and spreadsheets write it."""
+def _parts(text: str, date_order: str) -> tuple[str, ...]:
+    """Return the groups of `_ISO`, also for a time as people and spreadsheets write it."""
+    if found := _ISO.fullmatch(text):
+        return found.groups("")
     if (found := _WRITTEN.fullmatch(" ".join(text.split()))) is None:
         raise ValueError(text)
-    order = _order(found, date_order)
-    parts = dict(zip(order, found.group("first", "second", "third"), strict=True))
+    written = found.groups("")
+    hour, minute, seconds, fraction, half, utc, offset, zone = written[4:]
+    day = _iso_day(*written[:4], date_order, bool(half))
+    if half:
+        if int(hour) > 12:
+            raise ValueError(text)
+        hour = str(int(hour) % 12 + (12 if half in "pP" else 0))
+    clock = hour and f"{hour:0>2}:{minute}:{seconds or '00'}"
+    return day, clock, fraction, offset or (utc and "Z"), zone
+
+
+@lru_cache(1_024)
+def _iso_day(first: str, mark: str, second: str, third: str, stated: str, has_half: bool) -> str:
+    """Respell a date. `has_half` says that its time has AM or PM."""
+    # Dots mean that the day comes first, but AM or PM suggests a country in which the month does.
+    is_dotted = mark == "." and (stated == EVIDENT or not has_half)
+    order = _order(first, second, third, stated, is_dotted)
+    parts = dict(zip(order, (first, second, third), strict=True))
     year, month = parts["y"], _month(parts["m"])
-    if month > len(_MONTHS) and order == date_order:
-        raise DateOrderError(text)
+    if month > len(_MONTHS) and order == stated:
+        raise DateOrderError(parts["m"])
     if len(year) == 2:
         year = ("19" if int(year) >= _YEAR_PIVOT else "20") + year
-    iso = f"{year}-{month:02}-{int(parts['d']):02}"
-    if found["hour"]:
-        iso += f"T{_hour(found):02}:{found['minute']}:{found['seconds'] or '00'}"
-    iso += found["offset"] or ("Z" if found["utc"] else "")
-    if (respelled := _ISO.fullmatch(f"{iso}[{found['zone']}]" if found["zone"] else iso)) is None:
-        raise ValueError(text)
-    return respelled
+    return f"{year}-{month:02}-{int(parts['d']):02}"
 
 
-def _order(found: re.Match[str], date_order: str) -> str:
-    first, second, third = found.group("first", "second", "third")
+def _order(first: str, second: str, third: str, stated: str, is_dotted: bool) -> str:
     if first.isalpha():
         return "mdy"
     if len(first) == 4:
         return "ymd"
     if second.isalpha() and len(third) == 4:
         return "dmy"
-    if date_order not in ("", EVIDENT):
-        return date_order
-    # Dots mean that the day comes first, but AM or PM suggests a country in which the month does.
-    if len(third) == 4 and found["mark"] == "." and (date_order or not found["half"]):
+    if stated not in ("", EVIDENT):
+        return stated
+    if len(third) == 4 and is_dotted:
         return "dmy"
-    if len(third) == 4 and date_order == EVIDENT:
+    if len(third) == 4 and stated == EVIDENT:
         if int(first) > len(_MONTHS) or int(first) == int(second):
             return "dmy"
         if int(second) > len(_MONTHS):
             return "mdy"
-    raise AmbiguousDateError(found[0])
+    raise AmbiguousDateError(first, second, third)
 
 
 def _month(text: str) -> int:
@@ -226,12 +236,3 @@ def _month(text: str) -> int:
         if name.startswith(text.lower()):
             return number
     return int(text)
-
-
-def _hour(found: re.Match[str]) -> int:
-    hour = int(found["hour"])
-    if not found["half"]:
-        return hour
-    if hour > 12:
-        raise ValueError(found[0])
-    return hour % 12 + (12 if found["half"] in "pP" else 0)

@@ -41,7 +41,7 @@ def _decoded(payload: bytes, charset: str) -> str:
     except UnicodeError as error:
         if encoding == "utf-8":
             raise UndecodableError(f"not UTF-8 text: {error}; {CHARSET_ADVICE}") from None
-        remedy = "correct --charset" if encoding == charset else "its byte order mark is wrong"
+        remedy = "correct --charset" if encoding == charset else "send it as UTF-8"
         raise UndecodableError(f"not {encoding} text: {error}; {remedy}") from None
 
 

@@ -147,7 +147,8 @@ def read_time(text: str, zone: str, unit: str, recorded: int) -> int:
 def _occurrences(text: str, zone: str, unit: str) -> tuple[int, int]:
     """Return a time with the offsets from before and after a change of the clocks."""
     if (number := match_unix_number(text)) and (time := unix_number_us(number, unit)) is not None:
-        return min(time, YEAR_2262), min(time, YEAR_2262)
+        time = min(time, YEAR_2262)
+        return time, time
     time, is_local = _moment(text)
     if not (is_local and zone and 0 < time < YEAR_2262):
         return time, time
