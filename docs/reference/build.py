@@ -31,11 +31,11 @@ SHARED_COMMANDS_MIN = 3
 """An option that this many commands describe in the same words is listed only once."""
 UNSUPPORTED_APIS = {
     "Delegation tokens; use SCRAM users": (38, 39, 40, 41),
-    "KRaft quorum and feature versions; ZooKeeper holds the metadata": (55, 57, 80, 81),
+    "KRaft quorum and feature versions; ZooKeeper holds the metadata": (55, 57, 80, 81, 94),
     "UnregisterBroker; use `orderwire cluster decommission`": (64,),
     "Client telemetry": (71, 72),
     "Share groups (queues)": (76, 77, 78, 79, 83, 84, 85, 86, 87, 90, 91, 92),
-    "The Streams rebalance protocol; Streams uses classic groups by default": (88, 89),
+    "The Streams rebalance protocol; Streams uses classic groups by default": (88, 89, 93),
 }
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from apache_kafka import SMALL_JVM
 from broker_harness.sealed_topic import TOPIC, VALUES
-from maven import KAFKA_CLIENTS, resolve_jars
+from maven import kafka_jars
 from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -23,7 +23,7 @@ SOURCE = Path(__file__).parent / "clients" / "JavaClient.java"
 def client(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     """The client's command line. It is compiled once, if there is a compiler."""
     assert shutil.which("java"), "java is missing: install Java 25"
-    class_path = os.pathsep.join(resolve_jars(KAFKA_CLIENTS))
+    class_path = os.pathsep.join(kafka_jars("kafka-clients"))
     java = ["java", *SMALL_JVM, "-cp"]
     if not shutil.which("javac"):
         return [*java, class_path, str(SOURCE)]

@@ -74,7 +74,7 @@ def java(*modules: str, options: Sequence[str] = SMALL_JVM) -> list[str]:
 
 def tool(name: str, address: str, *arguments: object) -> str:
     """Run a class of `org.apache.kafka.tools`, such as `TopicCommand`, and return its output."""
-    main = name if name.startswith("kafka.") else f"org.apache.kafka.tools.{name}"
+    main = f"org.apache.kafka.tools.{name}"
     command = [*java("kafka_2.13", "kafka-tools"), main, "--bootstrap-server", address]
     done = subprocess.run(
         [*command, *map(str, arguments)],

@@ -11,7 +11,7 @@ from pathlib import Path
 from isolation import exclusive, host_network
 from spark_versions import NEWEST, OLDEST
 
-KAFKA_VERSION = "4.1.1"
+KAFKA_VERSION = "4.4.0"
 KAFKA_MODULES = (
     "kafka_2.13",
     "kafka-tools",
@@ -20,7 +20,6 @@ KAFKA_MODULES = (
     "connect-runtime",
     "connect-file",
 )
-KAFKA_CLIENTS = "org.apache.kafka:kafka-clients:4.4.0"
 CONNECTOR = f"org.apache.spark:spark-sql-kafka-0-10_2.13:{NEWEST}"
 DELTA_CONNECTORS = {
     "4.0": "io.delta:delta-spark_4.0_2.13:4.4.1",
@@ -129,7 +128,6 @@ if __name__ == "__main__":
     connector_jars()
     for module in KAFKA_MODULES:
         kafka_jars(module)
-    resolve_jars(KAFKA_CLIENTS)
     s3a_jars()
     delta_jars()
     delta_jars(OLDEST)

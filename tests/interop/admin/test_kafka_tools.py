@@ -22,7 +22,7 @@ pytestmark = pytest.mark.needs("maven")
 
 CLASSES = {
     "topics": "org.apache.kafka.tools.TopicCommand",
-    "configs": "kafka.admin.ConfigCommand",
+    "configs": "org.apache.kafka.tools.ConfigCommand",
     "log-dirs": "org.apache.kafka.tools.LogDirsCommand",
     "offsets": "org.apache.kafka.tools.GetOffsetShell",
     "election": "org.apache.kafka.tools.LeaderElectionCommand",
@@ -84,7 +84,7 @@ acls --remove --force --allow-principal User:ann --operation Read --topic privat
 acls --list | ^$
 cluster cluster-id | ~Cluster ID
 cluster list-endpoints --include-fenced-brokers | ~unfenced +broker
-versions | ~DescribeLogDirs\(35\): 1 to 4 \[usable: 4\]
+versions | ~DeleteRecords\(21\): 0 to 2 \[usable: 2\]
 topics --delete --topic t | ^$
 topics --list --exclude-internal | ^\s*$
 """  # noqa: E501
