@@ -195,8 +195,8 @@ def test_files_that_the_driver_cannot_see_are_not_committed(
     assert lake.append_batch("dests", rows.where("false"), "job", 1).rows == 0
 
 
-def test_a_restored_checkpoint_and_a_slow_worker_lose_nothing(
-    spark: SparkSession, lake: Lake, traces: Traces, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_an_ingest_continues_a_query_and_survives_a_slow_worker(
+    spark: SparkSession, lake: Lake, traces: Traces, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def add(value: bytes) -> None:
         traces.junk(value)
@@ -209,12 +209,34 @@ def test_a_restored_checkpoint_and_a_slow_worker_lose_nothing(
     traces.junk(b"a")
     (query,) = start_ingest(spark, traces.source, lake, topics=[traces.name])
     query.awaitTermination()
-    backup = shutil.copytree(lake.root / CHECKPOINTS, tmp_path / "backup")
+    assert not (lake.root / CHECKPOINTS).exists()
     add(b"b")
-    shutil.rmtree(lake.root / CHECKPOINTS)
-    shutil.copytree(backup, lake.root / CHECKPOINTS)
     monkeypatch.setattr("orderwire.pipeline.storage.lake_files.reported_files", fail_once)
     add(b"c")
+    assert sorted(lake.read_arrow("raw_messages")["value"].to_pylist()) == [b"a", b"b", b"c"]
+
+
+def test_a_query_continues_an_ingest_and_is_not_restarted(
+    spark: SparkSession, lake: Lake, traces: Traces, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_once(*_: object) -> None:
+        monkeypatch.undo()
+        raise RuntimeError("Python worker failed to connect back.")
+
+    def run() -> None:
+        (query,) = start_ingest(spark, source, lake, topics=[traces.name])
+        query.awaitTermination()
+
+    source = TopicSource(bootstrap=traces.source.bootstrap, rows_max=1)
+    traces.junk(b"a")
+    ingest(spark, source, lake, topics=[traces.name])
+    traces.junk(b"b")
+    traces.junk(b"c")
+    monkeypatch.setattr("orderwire.pipeline.storage.lake_files.reported_files", fail_once)
+    with pytest.raises(StreamingQueryException, match="failed to connect back"):
+        run()
+    monkeypatch.setattr("orderwire.pipeline.storage.lake.LOCK_SECONDS", DEADLINE_S)
+    run()
     assert sorted(lake.read_arrow("raw_messages")["value"].to_pylist()) == [b"a", b"b", b"c"]
 
 

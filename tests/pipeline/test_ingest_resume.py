@@ -12,6 +12,7 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 from deltalake import DeltaTable
+from lake_harness.topic_writer import TopicWriter, open_writer
 from msgspec.structs import replace
 from polling import DEADLINE_S
 
@@ -30,8 +31,8 @@ from orderwire.pipeline.ingestion.checkpoints import (
     check_topic,
     start_checked,
 )
+from orderwire.pipeline.ingestion.progress import Totals
 from orderwire.pipeline.ingestion.resume import Recovery
-from orderwire.pipeline.ingestion.writer import TopicWriter, Totals, open_writer
 from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.log.client import ReadLimits
 from orderwire.pipeline.log.kafka_client import KafkaClient

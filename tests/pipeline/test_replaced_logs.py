@@ -9,6 +9,7 @@ import pytest
 from broker_harness.cluster_client import in_sync, until
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
+from lake_harness.topic_writer import open_writer, resume
 from loopback import free_members
 from polling import DEADLINE_S
 from pyspark.sql.streaming.datasource import ReadAllAvailable
@@ -16,8 +17,8 @@ from pyspark.sql.types import StructType
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.pipeline.errors import InterferenceError, OffsetsWentBackError, TopicChangedError
-from orderwire.pipeline.ingestion.resume import Recovery, resume
-from orderwire.pipeline.ingestion.writer import Totals, open_writer
+from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log.kafka_client import KafkaClient

@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 from broker_harness.transactional import begin, producer
 from broker_harness.voters_log import VotersLog
+from lake_harness import topic_writer
 from polling import DEADLINE_S
 
 from orderwire.persistence.names import topic_name
@@ -70,7 +71,7 @@ def test_a_position_inside_an_open_transaction_is_not_a_truncation(
     def resume_at(offset):
         recovery = resume.Recovery(accept_changed_topic=offset == 1)
         with closing(TopicSource(bootstrap=servers).probe(None, topic)) as probe:
-            plan = resume.resume(log, probe, json.dumps({topic: {"0": offset}}), recovery)
+            plan = topic_writer.resume(log, probe, json.dumps({topic: {"0": offset}}), recovery)
         return plan.state.partitions[0].end
 
     with pytest.raises(TopicChangedError):

@@ -161,9 +161,8 @@ def transformed(spark, table, transform, payload):
 @pytest.mark.parametrize(
     ("field", "transform"),
     [
-        ("at", lambda rows: rows.withColumnRenamed("at", "_time")),
+        ("at", lambda rows: rows.drop("_time").withColumnRenamed("at", "_time")),
         ("at", lambda rows: rows.withColumn("_time", F.col("at"))),
-        ("at", lambda rows: rows.selectExpr("*", "at as _time").where("_time > 0")),
         ("_time", lambda rows: rows.where("_time < 9")),
     ],
 )
@@ -171,6 +170,12 @@ def test_a_transform_keeps_its_own_time(spark, table, field, transform):
     for number in (1, 2):
         transformed(spark, table, transform, json.dumps({field: number}))
     assert table.column("_time") == [1, 2]
+
+
+@pytest.mark.spark
+def test_a_transform_that_returns_a_second_time_is_refused(spark, table):
+    with pytest.raises(OptionError, match="two columns named _time; drop the ingest's own"):
+        transformed(spark, table, lambda rows: rows.withColumnRenamed("at", "_time"), '{"at": 1}')
 
 
 @pytest.mark.spark

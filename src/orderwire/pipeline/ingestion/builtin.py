@@ -1,11 +1,11 @@
 """Ingests topics into the built-in tables, exactly once; see `ingestion.loop`."""
 
-import json
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from threading import Event
+from threading import Event, Lock
 
 import msgspec
 from pyspark.sql import DataFrame, SparkSession
@@ -16,7 +16,7 @@ from orderwire.persistence.names import any_name
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.checkpoints import CHECKPOINTS as CHECKPOINTS
 from orderwire.pipeline.ingestion.checkpoints import application_of as application_of
-from orderwire.pipeline.ingestion.checkpoints import end_offsets, release_after
+from orderwire.pipeline.ingestion.checkpoints import release_after
 from orderwire.pipeline.ingestion.failures import ATTEMPTS_MAX as ATTEMPTS_MAX
 from orderwire.pipeline.ingestion.failures import restarting as restarting
 from orderwire.pipeline.ingestion.loop import Destination, Loop
@@ -27,7 +27,6 @@ from orderwire.pipeline.ingestion.raw import raw_rows as raw_rows
 from orderwire.pipeline.ingestion.resume import Recovery as Recovery
 from orderwire.pipeline.ingestion.selection import NO_MATCH as NO_MATCH
 from orderwire.pipeline.ingestion.selection import Wanted
-from orderwire.pipeline.ingestion.status_watch import StatusWatch
 from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT as OWN_FORMAT
 from orderwire.pipeline.ingestion.topic_source import TopicSource as TopicSource
 from orderwire.pipeline.ingestion.traces import REJECTED as REJECTED
@@ -38,13 +37,13 @@ from orderwire.pipeline.ingestion.traces import dest_rows as dest_rows
 from orderwire.pipeline.ingestion.traces import event_rows as event_rows
 from orderwire.pipeline.ingestion.traces import land_trace as land_trace
 from orderwire.pipeline.ingestion.traces import new_events as new_events
-from orderwire.pipeline.ingestion.writer import TopicWriter, Totals, open_writer
-from orderwire.pipeline.journal.log import IngestLog, Skipped
+from orderwire.pipeline.journal.journal import RAW
+from orderwire.pipeline.journal.log import Skipped
 from orderwire.pipeline.log import names
 from orderwire.pipeline.maintenance.upkeep import Maintenance
 from orderwire.pipeline.spark.intervals import interval_seconds
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.lake_files import reset_folder, spark_path
+from orderwire.pipeline.storage.lake_files import spark_path
 
 _INTERVAL_MIN_S = 0.01
 
@@ -78,81 +77,70 @@ def start_ingest(
     `every` is the interval between micro-batches (`"1 second"`). With None, a query ends when it
     has read the records that existed at its start. Failed queries are not restarted. Raises
     PipelineError, and leaves no query running, if a topic cannot be continued exactly once.
+
+    A micro-batch runs the loop of `follow_ingest`, which reads the records itself. The query's
+    progress therefore counts no input rows.
     """
+    interval_s = None if every is None else _seconds(every)
+    options = IngestOptions(source=source, interval_s=interval_s, recovery=recovery or Recovery())
 
     def resolved(name: str) -> str:
         as_it_is = source.format != OWN_FORMAT or names.KAFKA_NAME.fullmatch(name)
         return any_name(name) if as_it_is else source.kafka_topic(name)
 
-    logs = [
-        IngestLog(lake, topic, trace=trace)
-        for given, trace in ((topics, False), (trace_topics, True))
+    work = [
+        (topic, kind(spark, source, lake))
+        for given, kind in ((topics, RawMessages), (trace_topics, Traces))
         for topic in dict.fromkeys(map(resolved, given))
     ]
     queries = []
     with ExitStack() as started:
-        for log in logs:
-            with ExitStack() as held:
-                probe = held.enter_context(closing(source.probe(spark, log.topic)))
-                starting = source.start_of(log.topic)
-                opening = open_writer(log, probe, starting, recovery or Recovery(), Totals())
-                writer = held.enter_context(opening)
-                queries.append(_start_query(spark, source, writer, every, held))
-                release_after(queries[-1], held.pop_all())
+        for topic, destination in work:
+            loop = Loop(spark, replace(options, stop=Event()))
+            queries.append(_start_query(loop, topic, destination, every))
             started.callback(queries[-1].stop)
         started.pop_all()
     return queries
 
 
 def _start_query(
-    spark: SparkSession,
-    source: TopicSource,
-    writer: TopicWriter,
-    every: str | None,
-    held: ExitStack,
+    loop: Loop, topic: str, destination: RawMessages, every: str | None
 ) -> StreamingQuery:
-    """Start a topic's streaming query, in which Spark chooses where batches end.
+    """Start a query that polls the loop at its start, and then whenever the topic has grown.
 
-    Its checkpoint serves only this query.
+    The table holds the position, so the query's checkpoint is temporary.
     """
-    log = writer.log
-    destination = (Traces if log.trace else RawMessages)(spark, source, log.lake)
-    destination.open(writer.planner)
-    destination.add_topics({log.topic: writer.plan})
-    if writer.planner.must_commit:
-        destination.land_frame(writer.planner.plan({}), None)
-    if isinstance(log.lake.root, Path):
-        checkpoint = log.lake.root / CHECKPOINTS / log.name
-    else:  # only the driver uses it
+    stop = loop.options.stop
+    polling = Lock()
+
+    def land(_messages: DataFrame, _batch: int) -> None:
+        with polling:
+            if not stop.is_set():
+                poll()
+
+    def finish() -> None:
+        with polling:  # Python may still run a micro-batch of a query that has terminated
+            pass
+
+    with ExitStack() as held:
+        poll = held.enter_context(loop.polled_by_caller((Wanted([topic]), destination)))
         checkpoint = Path(held.enter_context(TemporaryDirectory(prefix="orderwire-ingest-")))
-    reset_folder(checkpoint)
-
-    status = None
-    if not log.trace:
-        status = StatusWatch(source, writer.planner, Wanted([log.topic]).id, ())
-        held.callback(status.close)
-
-    def land(messages: DataFrame, batch: int) -> None:
-        ends = end_offsets(checkpoint, batch, log.topic)
-        if status:
-            status.read()
-        planned = writer.next_batch(ends)
-        if planned.ranges:
-            destination.land_frame(planned, messages)
-        if status:
-            status.save()
-
-    starting = json.dumps({log.topic: writer.offsets})
-    source = msgspec.structs.replace(source, starting=starting, starting_ms=None)
-    query = (
-        source.ingest_stream(spark, log.topic)
-        .writeStream.queryName(f"ingest {'trace' if log.trace else 'raw'} {log.topic}")
-        .foreachBatch(land)
-        .option("checkpointLocation", spark_path(checkpoint))
-    )
-    if every is None:
-        return query.trigger(availableNow=True).start()
-    return query.trigger(processingTime=every).start()
+        held.callback(finish)
+        held.callback(stop.set)
+        writer = (
+            loop.options.source.growth(loop.spark, topic)
+            .writeStream.queryName(
+                f"ingest {'raw' if destination.table == RAW else 'trace'} {topic}"
+            )
+            .foreachBatch(land)
+            .option("checkpointLocation", spark_path(checkpoint))
+        )
+        if every is None:
+            query = writer.trigger(availableNow=True).start()
+        else:
+            query = writer.trigger(processingTime=every).start()
+        release_after(query, held.pop_all())
+    return query
 
 
 def ingest(

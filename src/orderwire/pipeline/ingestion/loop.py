@@ -10,9 +10,10 @@ import re
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 from pyspark.sql import SparkSession
@@ -176,6 +177,18 @@ class Loop:
         with self._lag_reporter, described(self.spark, f"ingest into {titles}"):
             self._run_through_outages(work)
 
+    @contextmanager
+    def polled_by_caller(self, *work: tuple[Wanted, Destination]) -> Iterator[Callable[[], None]]:
+        """Open one attempt, and yield the function that polls. Raises PipelineError.
+
+        The caller decides when to poll, from any one thread at a time. Nothing is restarted.
+        """
+        prepare_executors(self.spark)
+        with self._lag_reporter, self._opened(work) as feeds:
+            for feed in feeds:
+                self._survey(feed)
+            yield partial(self._poll, feeds)
+
     def _run_through_outages(self, work: Sequence[tuple[Wanted, Destination]]) -> None:
         while True:
             try:
@@ -192,10 +205,14 @@ class Loop:
             if self.options.stop.wait(min(self._poll_s, OUTAGE_RETRY_SECONDS)):
                 return None
 
-    def _attempt(self, work: Sequence[tuple[Wanted, Destination]]) -> None:
+    @contextmanager
+    def _opened(self, work: Sequence[tuple[Wanted, Destination]]) -> Iterator[list[_Feed]]:
         with ExitStack() as held:
             brokers = held.enter_context(closing(self.options.source.brokers(self.spark)))
-            feeds = [self._open(*each, brokers, held) for each in work]
+            yield [self._open(*each, brokers, held) for each in work]
+
+    def _attempt(self, work: Sequence[tuple[Wanted, Destination]]) -> None:
+        with self._opened(work) as feeds:
             try:
                 self._poll_until_stopped(feeds)
             except FAILURES as error:
@@ -211,7 +228,6 @@ class Loop:
     def _poll_until_stopped(self, feeds: Sequence[_Feed]) -> None:
         while True:
             began = time.monotonic()
-            self._pace.start_poll(self._poll_s or 0)
             self._poll(feeds)
             if self._poll_s is None:
                 return
@@ -272,6 +288,7 @@ class Loop:
 
     def _poll(self, feeds: Sequence[_Feed]) -> None:
         """Commit everything that the topics hold now, unless a trigger lets it wait."""
+        self._pace.start_poll(self._poll_s or 0)
         polled_at = time.time()
         for feed in feeds:
             self._survey(feed)

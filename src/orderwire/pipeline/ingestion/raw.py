@@ -107,7 +107,7 @@ class RawMessages(Destination):
         return [(self.lake, table) for table in self.planner.journal.tables]
 
     def land(self, batch: Batch) -> None:
-        """Commit a batch. A failure has the type that it has in a query of `start_ingest`."""
+        """Commit a batch. Raises PipelineError, or else StreamingQueryException; see `ingest`."""
         try:
             if not batch.ranges:
                 self.land_frame(batch, None)

@@ -28,7 +28,7 @@ from orderwire.pipeline.journal.rows import stored_digests, tally_topics
 from orderwire.pipeline.journal.state import named, replaced_logs
 from orderwire.pipeline.log import offsets
 from orderwire.pipeline.log.offsets import TopicPartition, Watermarks
-from orderwire.pipeline.log.surveys import Survey, Surveyor
+from orderwire.pipeline.log.surveys import Survey
 from orderwire.pipeline.log.topic_probe import TopicProbe
 from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.delta_log import data_file_sizes
@@ -64,15 +64,6 @@ class Resume(msgspec.Struct, frozen=True, kw_only=True):
     rebuild_dests: bool
 
 
-def resume(log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery) -> Resume:
-    """Decide where to continue. Raises PipelineError if records would be lost or duplicated."""
-    journal = CommitJournal(log.lake, log.table)
-    check_table(journal, recovery)
-    brokers = Brokers(lambda _: probe)
-    survey = Surveyor(brokers.topic_ids).survey([log.topic], brokers.bounds)
-    return resume_topics(journal, brokers, survey, {log.topic: starting}, recovery)[log.topic]
-
-
 def check_table(journal: CommitJournal, recovery: Recovery) -> None:
     """Raise LakeError if the table is unwritable, or has lost files, or rows without consent."""
     lake = journal.lake
@@ -106,7 +97,7 @@ def resume_topics(
     starts: Mapping[str, str | None],
     recovery: Recovery,
 ) -> dict[str, Resume]:
-    """Like `resume`, for many topics at once.
+    """Decide where to continue. Raises PipelineError if records would be lost or duplicated.
 
     `starts` has the `startingOffsets` of each, which apply if it was never ingested. With None it
     starts at offset 0, so that its expired records are a gap.

@@ -96,10 +96,10 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         """A topic as a stream. With format `orderwire`, `schema` selects the columns."""
         return self._stream(spark, topic, schema, {"includeHeaders": str(headers).lower()})
 
-    def ingest_stream(self, spark: SparkSession, topic: str) -> DataFrame:
-        """Internal: a stream with the columns of `read_ranges`."""
-        columns = EXACT_COLUMNS if self.format == OWN_FORMAT else None
-        return self._stream(spark, topic, columns, _INGEST_OPTIONS)
+    def growth(self, spark: SparkSession, topic: str) -> DataFrame:
+        """Internal: a stream that only signals new records. The ingest loop checks for losses."""
+        from_now = msgspec.structs.replace(self, starting="latest", starting_ms=None, rows_max=None)
+        return from_now._stream(spark, topic, None, _INGEST_OPTIONS | {"failOnDataLoss": "false"})
 
     def _stream(
         self, spark: SparkSession, topic: str, schema: str | None, options: dict[str, str]

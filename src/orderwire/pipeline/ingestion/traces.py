@@ -5,7 +5,7 @@ Tracers publish at least once, so events are also deduplicated by (run, process,
 
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,6 @@ from orderwire.pipeline.ingestion.trace_records import (
     decode_trace_records,
     destination_rows,
 )
-from orderwire.pipeline.ingestion.writer import trace_lock
 from orderwire.pipeline.journal.journal import DESTS, EVENTS, RAW
 from orderwire.pipeline.journal.log import Skipped
 from orderwire.pipeline.journal.records import APPLICATION
@@ -36,6 +35,11 @@ from orderwire.trace.schema import IDENTITY_COLUMNS
 REJECTED = "_rejected"
 
 Land = Callable[[DataFrame, int], None]
+
+
+def trace_lock(lake: Lake) -> AbstractContextManager[None]:
+    """Serialize the batches of all trace topics, which deduplicate against the same table."""
+    return lake.files_lock("events")
 
 
 def decoded_events(messages: DataFrame, *, skip_bad: bool = False) -> DataFrame:

@@ -34,9 +34,9 @@ from orderwire.pipeline.ingestion.typed.late_definitions import LateDefinitions
 from orderwire.pipeline.ingestion.typed.latest.choice import Chooser, admit_by_time
 from orderwire.pipeline.ingestion.typed.target import Target
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS, DecodeTask, Part
-from orderwire.pipeline.ingestion.typed.transforms import apply_transform, with_trimmed_headers
+from orderwire.pipeline.ingestion.typed.transforms import with_trimmed_headers
 from orderwire.pipeline.ingestion.typed.upserts import Upserts
-from orderwire.pipeline.ingestion.writer import Append
+from orderwire.pipeline.journal.journal import Append
 from orderwire.pipeline.journal.key_order import KeyOrder
 from orderwire.pipeline.journal.log import TypedBatch
 from orderwire.pipeline.journal.records import APPLICATION
@@ -424,7 +424,7 @@ class TypedTable(Landing, Destination):
             return partial(lake.append_files, table, lake.schema(table), lambda _: ())
         try:
             records = read_parquet(self.spark, schema, [*map(str, files)])
-            rows = apply_transform(self.options.transform, records, schema)
+            rows = self.options.transform(records)
         except AnalysisException:
             if files or self.target.partition_by:
                 raise
@@ -433,6 +433,12 @@ class TypedTable(Landing, Destination):
             return partial(lake.append_files, table, kinds.RECORD_METADATA, lambda _: ())
         if not isinstance(rows, DataFrame):
             raise OptionError(f"the transform must return a DataFrame, not {type(rows).__name__}")
+        names = [name.lower() for name in rows.columns]
+        if repeated := [name for name in kinds.source_names(schema) if names.count(name) > 1]:
+            raise OptionError(
+                f"the transform returns two columns named {min(repeated)}; drop the ingest's own, "
+                "or replace it with withColumn"
+            )
         needed = {
             "_topic",
             "_key",

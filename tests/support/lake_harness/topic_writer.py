@@ -1,26 +1,22 @@
-"""The planner for one topic whose batches the caller chooses. Needs no Spark."""
+"""Drives the ingest's planner for one topic, with batches that a test chooses. Needs no Spark."""
 
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from functools import partial
 
 from msgspec import UNSET, UnsetType
 
 from orderwire.pipeline.ingestion.brokers import Brokers
 from orderwire.pipeline.ingestion.planner import Batch, Planner
-from orderwire.pipeline.ingestion.progress import Totals as Totals
-from orderwire.pipeline.ingestion.resume import Recovery
-from orderwire.pipeline.journal.journal import Append as Append
+from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.resume import Recovery, Resume, check_table, resume_topics
+from orderwire.pipeline.journal.journal import Append, CommitJournal
 from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.journal.state import IngestCommit, Position, Skipped, TypedBatch, named
+from orderwire.pipeline.log.surveys import Surveyor
 from orderwire.pipeline.log.topic_probe import TopicProbe
-from orderwire.pipeline.storage.lake import Appended, Lake
+from orderwire.pipeline.storage.lake import Appended
 from orderwire.pipeline.storage.tables import TABLES
-
-
-def trace_lock(lake: Lake) -> AbstractContextManager[None]:
-    """Serialize the batches of all trace topics, which deduplicate against the same table."""
-    return lake.files_lock("events")
 
 
 class TopicWriter:
@@ -97,3 +93,12 @@ def open_writer(
     """Lock the topic's ingest, and decide where it continues."""
     with log.lake.lock(log.name, f"ingest of topic {log.topic}"):
         yield TopicWriter(log, probe, starting, recovery, totals)
+
+
+def resume(log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery) -> Resume:
+    """Decide where to continue. Raises PipelineError if records would be lost or duplicated."""
+    journal = CommitJournal(log.lake, log.table)
+    check_table(journal, recovery)
+    brokers = Brokers(lambda _: probe)
+    survey = Surveyor(brokers.topic_ids).survey([log.topic], brokers.bounds)
+    return resume_topics(journal, brokers, survey, {log.topic: starting}, recovery)[log.topic]
