@@ -46,7 +46,6 @@ class Surveyed(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
     ends: dict[int, int]
     is_deleted: bool = False
     settled: Settled | None = None
-    """Releases up to 0.6.0 ignore it, and may then list a loss as pending."""
 
 
 class Reading(msgspec.Struct, kw_only=True):

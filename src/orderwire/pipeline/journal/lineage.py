@@ -80,21 +80,12 @@ def find_hole(records: Records, last: Record | None, removals: Sequence[str]) ->
     return None
 
 
-def effective_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]]:
+def effective_own_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]]:
     """Return the newest commit that no restore has undone, and later removals, newest first.
 
-    Raises LakeError if the table holds batches of the topic, but their records are lost.
+    Only commits under the topic's own application id count. Raises LakeError if the table holds
+    batches of the topic, but their records are lost.
     """
-    records = Records(log.lake, log.table)
-    record, removals = effective_record(records, log.lake.version(log.table) or 0)
-    for each in records.basis(record):
-        if log.topic in each.topics:
-            return each.topics[log.topic], removals
-    return effective_own_commit(log)
-
-
-def effective_own_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]]:
-    """Like `effective_commit`, among the commits under the topic's own application id."""
     lake = log.lake
     table = log.table
     commit, version, removals = _search(lake, table, lake.version(table) or 0, log.commit_in)

@@ -50,8 +50,6 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
     from pyspark.sql.types import StructType
 
-ROW_GROUP_ROWS = parts.ROW_GROUP_ROWS
-COMPRESSION = parts.COMPRESSION
 LOCK_SECONDS = 2.0
 """How long a writer waits for a predecessor that is shutting down."""
 FILES_LOCK_SECONDS = 3_600.0
@@ -226,7 +224,9 @@ class Lake(Catalog):
                 return []
             file = folder / f"part-{uuid.uuid4().hex}.parquet"
             output = pa.BufferOutputStream()
-            pq.write_table(rows, output, compression=COMPRESSION, row_group_size=ROW_GROUP_ROWS)
+            pq.write_table(
+                rows, output, compression=parts.COMPRESSION, row_group_size=parts.ROW_GROUP_ROWS
+            )
             put(file, output.getvalue().to_pybytes(), sync=False)
             return lake_files.reported_files(folder, {file.name: rows.num_rows})
 

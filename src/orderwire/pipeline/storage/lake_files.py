@@ -1,6 +1,5 @@
 """The lake's files: Parquet writes that are checked against the tasks' reports, and locks."""
 
-import fcntl
 import json
 import os
 import re
@@ -16,6 +15,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from orderwire.kernel.files import make_directories, sync_data, sync_directory
+from orderwire.kernel.locks import try_lock
 from orderwire.pipeline.errors import LakeError, WriterConflictError
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE
 from orderwire.pipeline.storage.objects import open_at_footer
@@ -208,18 +208,14 @@ def exclusive(path: Path, activity: str, wait_seconds: float) -> Iterator[None]:
     make_directories(path.parent)
     deadline = time.monotonic() + wait_seconds
     with path.open("a+") as file:
-        while True:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if time.monotonic() >= deadline:
-                    file.seek(0)
-                    raise WriterConflictError(
-                        f"another {activity} is running ({file.read()} holds the lock {path}); "
-                        "stop it or wait for it to finish"
-                    ) from None
-                time.sleep(LOCK_POLL_SECONDS)
+        while not try_lock(file):
+            if time.monotonic() >= deadline:
+                file.seek(0)
+                raise WriterConflictError(
+                    f"another {activity} is running ({file.read()} holds the lock {path}); "
+                    "stop it or wait for it to finish"
+                )
+            time.sleep(LOCK_POLL_SECONDS)
         file.truncate(0)
         file.write(f"process {os.getpid()} on {socket.gethostname()}")
         file.flush()

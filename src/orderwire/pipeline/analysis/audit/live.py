@@ -39,8 +39,6 @@ from orderwire.verify.report import Report, combine
 from orderwire.verify.streaming.audit import LiveRun
 
 _POLL_SECONDS = 0.2
-_WAITS = "Waiting for "
-"""The prefix of Spark's status message for an idle query."""
 _STEP_DDL = (
     "run_id string, state string, finished boolean, left_behind boolean, silent array<int>,"
     " late bigint, held bigint, violations binary"
@@ -251,20 +249,6 @@ class RunningAudit:
     def __init__(self, audit: LiveAudit, query: StreamingQuery) -> None:
         self.audit = audit
         self.query = query
-
-    def wait_until_reading(self, seconds: float) -> None:
-        """Wait until the source's worker has started and the existing records have been read.
-
-        Spark gives a worker ten seconds to start, which is too short if many other processes start
-        at the same time. Raises PipelineError on timeout, or the query's error if it fails.
-        """
-        deadline = time.monotonic() + seconds
-        while not self.query.status["message"].startswith(_WAITS):
-            if not self.query.isActive:
-                self.query.awaitTermination()  # raises the query's error
-            if time.monotonic() > deadline:
-                raise PipelineError(f"the audit did not start reading within {seconds} s")
-            time.sleep(_POLL_SECONDS)
 
     def finish(self, seconds: float) -> Report:
         """Wait until all expected runs or the query have ended; then stop the query and report.

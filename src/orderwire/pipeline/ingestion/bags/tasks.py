@@ -90,11 +90,6 @@ class Divided:
     """The same for all blocks."""
 
 
-def divide(finished: Any, share: Share) -> Divided:
-    """Like `divide_all`, for one share and without unfinished plans."""
-    return divide_all(finished, finished, [share])[0]
-
-
 def divide_all(finished: Any, planned: Any, shares: Sequence[Share]) -> list[Divided]:
     """Stage the messages of some shares of one file, except those that the tables hold.
 

@@ -37,7 +37,7 @@ from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
 from orderwire.pipeline.ingestion.typed.target import Target
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS, Decoded, DecodeTask, Part, Stored
 from orderwire.pipeline.log.shares import ONE_TASK_BYTES_MAX
-from orderwire.pipeline.spark.jobs import described, map_tasks
+from orderwire.pipeline.spark.jobs import map_tasks
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE
 from orderwire.pipeline.spark.steps import Steps, Tasks, run_alone
@@ -51,7 +51,7 @@ from orderwire.tabular.locations import Location
 _LOG = logging.getLogger(__name__)
 COMMIT_ATTEMPTS_MAX = 10
 _ONLY_BATCH = 0
-"""The batch number of `append_stored`, which commits once per application id."""
+"""The batch number of `appending`, which commits once per application id."""
 
 Inferred = tuple[Kind, list[Decoded]]
 """The type of a batch's records, and the reports of its tasks."""
@@ -65,27 +65,6 @@ def check_table_name(lake: Lake, table: str) -> None:
         lake.declare(name)
 
 
-def append_stored(
-    spark: SparkSession,
-    lake: Lake,
-    table: str,
-    parts: Sequence[Stored],
-    schemas: Iterable[Schema],
-    application: str,
-    extra: tuple[pa.Field, ...] = (),
-    verify: Callable[[], None] = lambda: None,
-) -> tuple[int, int]:
-    """Decode stored records into a typed table, in one commit per application id.
-
-    Returns the rows and the dead letters added; none if this has been committed before. `verify`
-    raises if the table must not take them. No other commit can come between it and this one.
-    """
-    landing = Landing(spark, lake, table, SchemaSources({}))
-    landing.sources.add_logged(schemas)
-    with described(spark, f"ingest into table {table}; {application}"):
-        return run_alone(spark, appending(landing, parts, application, extra, verify))
-
-
 def appending(
     landing: "Landing",
     parts: Sequence[Stored],
@@ -94,8 +73,10 @@ def appending(
     verify: Callable[[], None],
     reduce: Callable[[pa.Schema, list[Location]], Steps[Sequence[Stored] | None]] | None = None,
 ) -> Steps[tuple[int, int]]:
-    """The steps of `append_stored`.
+    """Decode stored records into a typed table, in one commit per application id.
 
+    Returns the rows and the dead letters added; none if this has been committed before. `verify`
+    raises if the table must not take them. No other commit can come between it and this one.
     `reduce` gets the decoded files, and may return fewer records to decode instead.
     """
     lake = landing.lake

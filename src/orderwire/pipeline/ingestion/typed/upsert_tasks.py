@@ -17,19 +17,15 @@ from orderwire.pipeline.decoding.encodings.keys import (
 from orderwire.pipeline.decoding.kinds import METADATA
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.ingestion.typed.rewrites import Rewrite, Rewritten, StoredFile
-from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
 from orderwire.pipeline.log.offsets import OffsetRange
 from orderwire.pipeline.log.shares import Share
 from orderwire.pipeline.storage.parts import (
     UPSERT_FILE_ROWS,
     PartitionWriter,
-    PartWriter,
     dataset,
     searched,
 )
-from orderwire.tabular.locations import Location
 
-TOMBSTONE_REASON = "a tombstone, kept so that a retry does not restore its key"
 _POSITION = ["_partition", "_offset", "_timestamp_ms", "_tombstone"]
 _DECODED = pa.schema([*METADATA, *((name, pa.string()) for name in KEY_COLUMNS)])
 
@@ -169,25 +165,3 @@ class Reread:
         """Yield the wanted records that the log still has."""
         for batch in Share(self.client, [self.span]).read(RECORD):
             yield batch.filter(pc.field("offset").isin(self.offsets))
-
-
-@dataclass(frozen=True)
-class Tombstones:
-    """Copies the tombstones of keys that have dead letters, in the form of dead letters."""
-
-    folder: Location
-    topic: str
-    dead: tuple[str, ...]
-    batch: int
-
-    def __call__(self, staged: list[str]) -> dict[str, int]:
-        """Copy the tombstones from these staged files, and return the rows per file written."""
-        names = [f"_{name}" for name in RECORD.names[:-1]]
-        rows = dataset(staged, METADATA).to_table(names, filter=pc.field("_tombstone"))
-        wanted = (pc.field("topic") == self.topic) & pc.field("key").isin(rows["_key"])
-        keys = dataset(self.dead, DEAD_LETTERS).to_table(["key"], filter=wanted)["key"]
-        rows = rows.filter(pc.is_in(rows["_key"], keys))
-        writer = PartWriter(self.folder)
-        rest = ([each] * len(rows) for each in (None, TOMBSTONE_REASON, self.batch))
-        writer.write(pa.table([*rows.columns, *rest], DEAD_LETTERS))
-        return writer.close()

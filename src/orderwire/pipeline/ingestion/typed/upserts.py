@@ -16,7 +16,7 @@ import pyarrow as pa
 from orderwire.pipeline.decoding.kinds import METADATA
 from orderwire.pipeline.ingestion.typed.rewrites import StoredFile, added_files
 from orderwire.pipeline.ingestion.typed.target import Target
-from orderwire.pipeline.ingestion.typed.upsert_tasks import Tombstones, Upsert
+from orderwire.pipeline.ingestion.typed.upsert_tasks import Upsert
 from orderwire.pipeline.storage.lake import Appended
 from orderwire.pipeline.storage.lake_files import reset_folder
 from orderwire.pipeline.storage.parts import dataset
@@ -41,12 +41,6 @@ class Upserts:
         """Write the last record of each key, unless it is a tombstone."""
         task = Upsert(folder, schema, (), self.topic, self.staged, chosen=self.chosen)
         return added_files(folder, self.target.run(task, [(file, {}) for file in self.staged]))
-
-    def tombstones(self, dead: Sequence[str], folder: Location, batch: int) -> dict[str, int]:
-        """Write as dead letters the tombstones of the keys in these files of dead letters."""
-        task = Tombstones(folder, self.topic, tuple(dead), batch)
-        reports = self.target.run(task, self.staged) if dead else []
-        return {name: rows for report in reports for name, rows in report.items()}
 
     def commit(
         self,

@@ -23,7 +23,7 @@ _TEXTS = {
     **{each.name: _WITHOUT_GRAPH.format(each.title) for each in SYSTEMS if not each.has_node_graph},
     "plain": "there is no basis for causes, because the row is a plain Kafka record or from a bag",
     "no_graph": "there is no basis for a message's own causes, because the lake has no node graph "
-    "of its writer; ROS 2 and DDS bridges after release 0.5.0 log one",
+    "of its writer; ROS 2 and DDS bridges log one",
     "no_causes": "its writer recorded no cause in the window; it records only what it has read "
     "from topics with the same DeltaCausal or SelectiveTotal settings",
     "not_dds": "a message is not from a DDS bridge, so the inference stops there",
