@@ -125,7 +125,7 @@ class Site:
 def start_ours(site: Site) -> None:
     init_plant(site.folder, f"mqtt://{MQTT[0]}:{MQTT[1]}")
     configure(site.folder / "ingest.toml", {"trigger": f"{site.trigger_s}s"})
-    configure(site.folder / "up.toml", dict.fromkeys(("gauge", "http", "sql", "sql-dialect")))
+    configure(site.folder / "up.toml", dict.fromkeys(("gauge", "http", "sql")))
     site.start(*ORDERWIRE, "up", "--config=up.toml")
 
 

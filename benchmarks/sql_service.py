@@ -2,7 +2,7 @@
 
 The tag table has 200 million rows: 2,000 tags of 200 topics, in two files per day that are sorted
 and encoded as by a merge. Each query selects another tag, and the client is PyMySQL. DuckDB reads
-the same files in this process, and must return the same rows. `--dialect` is the service's.
+the same files in this process, and must return the same rows.
 
 means      hourly means, as Grafana's macros request them
 committed  the same directly after a commit, as beside a running ingest
@@ -13,7 +13,7 @@ These queries name no tag, and cover the whole table:
 
 newest     the ten newest readings
 topics     the distinct topics, as for a dashboard's variable
-last       each tag's last value, by the guide's recipe, or with max(struct()) in Spark's dialect
+last       each tag's last value, by the guide's recipe
 
 `first` is the first query of a new service. Five more warm it up, and the others are medians.
 The maxima show what a query takes before the service has summarised the files.
@@ -121,9 +121,7 @@ def timed(cursor: Any, query: str) -> tuple[float, Any]:
     return time.perf_counter() - began, rows
 
 
-def measure(
-    lake: Lake, ours: Any, dialect: str, repeats: int
-) -> tuple[dict[str, float], dict[str, float]]:
+def measure(lake: Lake, ours: Any, repeats: int) -> tuple[dict[str, float], dict[str, float]]:
     random, peer = np.random.default_rng(0), duckdb.connect()
     peer.read_parquet(lake.files("plant")).create_view("plant")
 
@@ -134,7 +132,7 @@ def measure(
             f"topic = '{random.choice(TOPICS)}' AND tag = '{random.choice(TAGS)}' AND _time "
             f"BETWEEN FROM_UNIXTIME({START_S}) AND FROM_UNIXTIME({START_S + span_s})"
         )
-        our_s, found = timed(ours, in_mysql(query) if dialect == "mysql" else query)
+        our_s, found = timed(ours, in_mysql(query))
         for spelling, theirs in AS_DUCKDB.items():
             query = query.replace(spelling, theirs)
         their_s, expected = timed(peer, query)
@@ -162,17 +160,15 @@ def measure(
     return results, peers
 
 
-def serve_and_measure(
-    lake: Lake, dialect: str, repeats: int
-) -> tuple[dict[str, float], dict[str, float]]:
+def serve_and_measure(lake: Lake, repeats: int) -> tuple[dict[str, float], dict[str, float]]:
     command = [sys.executable, "-m", "orderwire", "lake", "serve", "--listen=127.0.0.1:0", "--json"]
-    command += f"--lake={lake.root}", f"--dialect={dialect}"
+    command.append(f"--lake={lake.root}")
     with subprocess.Popen(command, stdout=subprocess.PIPE) as service:
         try:
             host, port = json.loads(service.stdout.readline())["listen"].split(":")
             parent = psutil.Process(service.pid)
             with pymysql.connect(host=host, port=int(port)) as client:
-                results, peers = measure(lake, client.cursor(), dialect, repeats)
+                results, peers = measure(lake, client.cursor(), repeats)
             processes = [parent, *parent.children(recursive=True)]
             results["memory_mb"] = sum(each.memory_full_info().pss for each in processes) / 1e6
         finally:
@@ -183,14 +179,13 @@ def serve_and_measure(
 def main() -> None:
     parser = arguments(__doc__, repeats=9)
     parser.add_argument("--lake", help="keep the generated table in this folder, and reuse it")
-    parser.add_argument("--dialect", choices=("mysql", "spark"), default="mysql")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         lake = Lake(given.lake or scratch)
         if "plant" in lake.tables() and lake.recorded("plant", "benchmark") is None:
             parser.error(f"{lake.root} has another table named plant; choose an empty folder")
         fill(lake, ROWS // 100 if given.quick else ROWS)
-        results, peers = serve_and_measure(lake, given.dialect, given.repeats)
+        results, peers = serve_and_measure(lake, given.repeats)
         rows = lake.rows("plant")
     report(
         "sql_service",
@@ -200,7 +195,6 @@ def main() -> None:
         repeats=given.repeats,
         as_json=given.json,
         rows=rows,
-        dialect=given.dialect,
     )
 
 

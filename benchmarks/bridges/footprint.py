@@ -138,7 +138,7 @@ class Site:
 
     def _start_server(self):
         if not self._has_lake:
-            configure(self._folder / "up.toml", dict.fromkeys(("ingest", "sql", "sql-dialect")))
+            configure(self._folder / "up.toml", dict.fromkeys(("ingest", "sql")))
         self._server = self._start(*ORDERWIRE, "up", "--config=up.toml")
         curl = "curl", "-sf", "-o", os.devnull
 

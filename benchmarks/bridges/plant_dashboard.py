@@ -208,7 +208,7 @@ def first_answer(lake, statement):
         return None
 
     address, began = free_members("sql")["sql"], time.perf_counter()
-    options = f"--lake={lake}", "--dialect=mysql", f"--listen={address}"
+    options = f"--lake={lake}", f"--listen={address}"
     command = [*footprint.ORDERWIRE, "lake", "serve", *options]
     service = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     try:

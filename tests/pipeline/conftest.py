@@ -17,7 +17,6 @@ from pyspark.sql import SparkSession
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.log.kafka_client import CLIENTS
-from orderwire.pipeline.queries.statements import worker_settings
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
 
 CONNECT_SERVER = {
@@ -34,7 +33,10 @@ NO_DIAGNOSTICS = {
 """By default Spark records the call site of each column expression, and a text of each plan."""
 FEW_ROWS = {"spark.sql.codegen.wholeStage": "false"}
 """Compiling a query takes longer than running it. Commands that start Spark still compile."""
-PRELOADED_WORKERS = worker_settings("local")
+PRELOADED_WORKERS = {
+    "spark.python.daemon.module": "lake_harness.daemon",
+    "spark.executorEnv.PYTHONPATH": str(Path(__file__).parents[1] / "support"),
+}
 """Otherwise each new worker imports pandas, and scans it for garbage after every task."""
 
 

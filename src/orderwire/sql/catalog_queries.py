@@ -20,12 +20,12 @@ _TOKENS_MAX = 10_000
 
 
 def rewritten(statement: Sequence[Token]) -> Sequence[Token]:
-    """Return a statement that both dialects read as MySQL does, which is usually the same."""
+    """Return a statement that the translation reads as MySQL does, which is usually the same."""
     if not any(each.word.strip("`") == "information_schema" for each in statement):
         return statement
     if len(dialect.joined(statement)) > PARSED_CHARACTERS_MAX:
         return statement
-    with suppress(SqlglotError, RecursionError):  # the backend then reports the mistake
+    with suppress(SqlglotError, RecursionError):  # the translation then reports the mistake
         inlined = _without_variables(statement)
         given = sqlglot.parse_one(dialect.joined(inlined), "mysql")
         if isinstance(given, exp.Select) and _reads_only_catalog(given):
@@ -91,7 +91,7 @@ def _filter_by_having(select: exp.Select) -> None:
 def _order_by_aliases(select: exp.Select) -> None:
     """Replace the keys of ORDER BY with their aliases in a SELECT DISTINCT.
 
-    After DISTINCT, Spark knows a column only by its alias.
+    After DISTINCT, a column is known only by its alias.
     """
     if select.args.get("distinct") and (order := select.args.get("order")):
         aliases = {each.unalias(): each.args["alias"] for each in select.expressions if each.alias}

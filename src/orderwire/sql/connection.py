@@ -12,7 +12,6 @@ from mysql_mimic.types import Commands, uint_len
 
 from orderwire.aio.waiting import first_of
 from orderwire.kernel import LocalProtocolError, OrderwireError
-from orderwire.pipeline.queries.rows import Rows
 from orderwire.sql.catalog import columns_of
 from orderwire.sql.engine import Engine
 from orderwire.sql.errors import Code, SqlError
@@ -21,6 +20,7 @@ from orderwire.sql.limits import IDLE_S, LOGIN_S
 from orderwire.sql.prepared import PreparedStatements, decoded
 from orderwire.sql.session import SqlSession
 from orderwire.sql.stream import Stream
+from orderwire.sql.text_rows import TextRows
 from orderwire.sql.values import binary_packets, column_packet, text_packets
 
 _OK = packets.make_ok(CAPABILITIES, STATUS)
@@ -65,7 +65,7 @@ class Connection:
         self._others = others
         """The server's connections by number, for KILL."""
         self._session = SqlSession(engine, number, self._kill)
-        self._prepared = PreparedStatements(is_mysql=engine.is_mysql)
+        self._prepared = PreparedStatements()
         self._killed = asyncio.Event()
         """Set by KILL QUERY, and cleared when a statement begins."""
 
@@ -148,10 +148,12 @@ class Connection:
 
     async def _reset(self) -> None:
         await self._session.reset()
-        self._prepared = PreparedStatements(is_mysql=self._engine.is_mysql)
+        self._prepared = PreparedStatements()
         await self._stream.write(_OK)
 
-    async def _execute(self, text: str, encoded: Callable[[Rows], Iterator[list[bytes]]]) -> None:
+    async def _execute(
+        self, text: str, encoded: Callable[[TextRows], Iterator[list[bytes]]]
+    ) -> None:
         last = error_packet(SqlError("KILL has ended the query", Code.INTERRUPTED))
 
         async def respond() -> None:
@@ -171,7 +173,7 @@ class Connection:
         await first_of(respond(), self._killed.wait())
         await self._stream.write(last)
 
-    async def _send(self, rows: Rows, batches: Iterator[list[bytes]]) -> None:
+    async def _send(self, rows: TextRows, batches: Iterator[list[bytes]]) -> None:
         if not rows.columns:
             raise SqlError("the query selects no column")
         described = (column_packet(*column) for column in rows.columns)

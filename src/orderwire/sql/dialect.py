@@ -1,8 +1,4 @@
-"""Splits a statement into tokens, and respells for Spark the parts of MySQL that tools generate.
-
-The rest stays as it is, because Spark's dialect keeps the meaning of Spark's own SQL.
-Nothing here is a safeguard: the plan of the resulting text is checked.
-"""
+"""Splits a statement into MySQL's tokens, and spells values as its literals."""
 
 import math
 import re
@@ -12,7 +8,6 @@ from decimal import Decimal
 from typing import NamedTuple
 
 from orderwire.sql.errors import SqlError
-from orderwire.sql.limits import NESTING_MAX
 
 _TOKEN = re.compile(
     r"""
@@ -31,35 +26,6 @@ _VERSION = 80029
 _ESCAPES = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a"}
 _ESCAPES |= {"%": r"\%", "_": r"\_"}
 _DECIMAL_DIGITS_MAX = 81
-_CASTS = {"signed": "BIGINT", "unsigned": "BIGINT", "char": "STRING", "datetime": "TIMESTAMP"}
-_COLLATION = re.compile(r"utf8(?:mb[34])?_\w*?(ci|cs|bin)")
-_ODBC_LITERALS = {"d": "DATE", "ts": "TIMESTAMP"}
-_DATE_FIELDS = {
-    "Y": "yyyy",
-    "y": "yy",
-    "m": "MM",
-    "c": "M",
-    "b": "MMM",
-    "M": "MMMM",
-    "d": "dd",
-    "e": "d",
-    "j": "DDD",
-    "a": "EEE",
-    "W": "EEEE",
-    "H": "HH",
-    "k": "H",
-    "h": "hh",
-    "I": "hh",
-    "l": "h",
-    "p": "a",
-    "i": "mm",
-    "s": "ss",
-    "S": "ss",
-    "f": "SSSSSS",
-    "T": "HH:mm:ss",
-    "r": "hh:mm:ss a",
-    "%": "%",
-}
 
 
 class Token:
@@ -111,7 +77,7 @@ def tokens(statement: str) -> list[Token]:
             start = match.start("unclosed")
             raise SqlError(f"a quote or a comment is not closed: {statement[start : start + 40]}")
         if text := match["text"]:
-            space = re.sub(r"[^\n\t]", " ", match["space"])  # Spark's errors keep their positions
+            space = re.sub(r"[^\n\t]", " ", match["space"])  # errors keep their positions
             found.append(Token(space, text, _unquoted(text) if text[0] in "'\"" else None))
     while found and found[-1].text == ";":
         found.pop()
@@ -133,38 +99,17 @@ def joined(parts: Sequence[Token]) -> str:
 
 
 def quoted_name(name: str) -> str:
-    """Return an identifier that MySQL and Spark read alike."""
+    """Return an identifier in backquotes."""
     return "`" + name.replace("`", "``") + "`"
 
 
 def literal(value: object) -> str:
-    """Return Spark's expression with exactly this value, whatever characters it has."""
+    """Return an expression with exactly this value. Raises ValueError if MySQL lacks the number."""
     match value:
         case None:
             return "NULL"
-        case int() | Decimal():
-            return f"({value})" if str(value).startswith("-") else str(value)
-        case float():
-            return f"double('{value!r}')"
-        case bytes():
-            return f"X'{value.hex()}'"
-        case datetime():
-            return f"TIMESTAMP '{value}'"
-        case date():
-            return f"DATE '{value}'"
-        case timedelta():
-            raise ValueError("Spark has no type TIME; send text")
-    text = str(value)
-    try:
-        text.encode()
-    except UnicodeError:  # drivers send bytes as strings
-        return literal(text.encode(errors="surrogateescape"))
-    return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"
-
-
-def mysql_literal(value: object) -> str:
-    """Like `literal`, in MySQL's dialect. Raises ValueError for a number that MySQL lacks."""
-    match value:
+        case int():
+            text = str(value)
         case float() if math.isfinite(value):
             text = repr(value) if "e" in repr(value) else f"{value!r}e0"
         case Decimal() if abs(value.adjusted()) <= _DECIMAL_DIGITS_MAX:
@@ -176,9 +121,23 @@ def mysql_literal(value: object) -> str:
             clock = f"{seconds // 3_600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
             fraction = f".{micros:06}" if micros else ""
             return f"TIME '{'-' if value < timedelta() else ''}{clock}{fraction}'"
+        case bytes():
+            return f"X'{value.hex()}'"
+        case datetime():
+            return f"TIMESTAMP '{value}'"
+        case date():
+            return f"DATE '{value}'"
         case _:
-            return literal(value)
+            return _text_literal(str(value))
     return f"({text})" if text.startswith("-") else text
+
+
+def _text_literal(text: str) -> str:
+    try:
+        text.encode()
+    except UnicodeError:  # drivers send bytes as strings
+        return literal(text.encode(errors="surrogateescape"))
+    return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
 
 def bound(statement: Sequence[Token], literals: Iterator[str]) -> str:
@@ -187,68 +146,6 @@ def bound(statement: Sequence[Token], literals: Iterator[str]) -> str:
         each.space + (f" {next(literals)} " if each.text == "?" else each.text)
         for each in statement
     )
-
-
-def for_spark(
-    statement: Sequence[Token], variable: Callable[[str], object], functions: Mapping[str, object]
-) -> str:
-    """Return Spark's SQL. `functions` has the results of calls such as `DATABASE()`."""
-    levels: list[list[Token]] = [[]]
-    for token in statement:
-        if token.text == "(":
-            if len(levels) > NESTING_MAX:
-                raise SqlError(f"the query has over {NESTING_MAX} levels of parentheses")
-            levels.append([token])
-        elif token.text == ")" and len(levels) > 1:
-            opening, *inner = levels.pop()
-            outer = levels[-1]
-            if outer and (call := _call(outer[-1].word, inner, functions)):
-                outer[-1] = Token(outer[-1].space, call)
-            else:
-                outer.append(Token(opening.space, f"({joined(inner)}{token.space})"))
-        else:
-            _append(levels[-1], token, variable)
-    text = "".join(map(joined, levels))
-    try:
-        text.encode()
-    except UnicodeError:
-        raise SqlError("the query is not UTF-8; use the character set utf8mb4") from None
-    return text
-
-
-def _append(before: list[Token], token: Token, variable: Callable[[str], object]) -> None:
-    text = token.text
-    last = before[-1].word if before else ""
-    if token.value is not None:
-        is_alias = last == "as" or last.endswith(")")
-        text = quoted_name(token.value) if is_alias else literal(token.value)
-    elif text.startswith("@@"):
-        text = literal(variable(text))
-    elif token.word.startswith("_binary") and text.endswith("'"):
-        text = literal(_unquoted(text[text.index("'") :]).encode(errors="surrogateescape"))
-    elif last == "_binary" and token.word.startswith("x'"):
-        before[-1] = Token(before[-1].space, "")
-    elif last == "," and len(before) > 2 and before[-3].word == "limit" and text.isdigit():
-        text = f" {text} OFFSET {before[-2].text}"
-        del before[-2:]
-    elif last == "collate" and (found := _COLLATION.fullmatch(token.word)):
-        text = "UTF8_LCASE" if found[1] == "ci" else "UTF8_BINARY"
-    elif text == "}" and _is_odbc_literal(before[-3:]):
-        text = f" {_ODBC_LITERALS[before[-2].word]} {before[-1].text}"
-        del before[-3:]
-    elif (last, token.word) == ("from", "dual"):
-        before.pop()
-        return
-    elif text == last.strip() == "-":
-        text = " -"  # Spark would take the rest of `1--2` for a comment
-    elif text == "?":
-        raise SqlError("a question mark needs a prepared statement and a parameter")
-    before.append(Token(token.space, text, token.value))
-
-
-def _is_odbc_literal(start: Sequence[Token]) -> bool:
-    """Whether these tokens are like `{ts '2026-01-31 08:00:00'`."""
-    return len(start) == 3 and start[0].text == "{" and start[1].word in _ODBC_LITERALS
 
 
 def items(inner: Sequence[Token]) -> Iterator[Sequence[Token]]:
@@ -260,48 +157,3 @@ def items(inner: Sequence[Token]) -> Iterator[Sequence[Token]]:
             start = at + 1
     if inner:
         yield inner[start:]
-
-
-def _call(name: str, inner: Sequence[Token], functions: Mapping[str, object]) -> str | None:
-    """Return the replacement of a function's name and arguments, if it needs one."""
-    match name, list(items(inner)):
-        case _, [] if name in functions:
-            return literal(functions[name])
-        case "now" | "current_timestamp", [_]:
-            return "now()"
-        case "utc_timestamp", [] | [_]:
-            return "convert_timezone('UTC', localtimestamp())"
-        case "convert_tz", [time, source, target]:
-            return f"convert_timezone({joined(source)}, {joined(target)}, {joined(time)})"
-        case "from_unixtime", [seconds]:
-            # Spark's returns text, which is ambiguous in the hour that ends summer time.
-            return f"timestamp_seconds({joined(seconds)})"
-        case "date_add" | "date_sub", [time, [first, *_] as span] if first.word == "interval":
-            return f"(({joined(time)}) {'+' if name == 'date_add' else '-'} {joined(span)})"
-        case "date_format" | "from_unixtime" | "str_to_date", [time, [Token(value=str(form))]]:
-            if "%" in form:
-                function = "try_to_timestamp" if name == "str_to_date" else name
-                return f"{function}({joined(time)}, {literal(_date_pattern(form))})"
-        case "convert", [value, [first, *_]] if first.word in _CASTS:
-            return f"CAST({joined(value)} AS {_CASTS[first.word]})"
-        case "convert", [[*value, using, _]] if using.word == "using":
-            return f"CAST({joined(value)} AS STRING)"
-        case "cast", [_]:
-            for at, token in enumerate(inner[:-1]):
-                if token.word == "as" and (kind := _CASTS.get(inner[at + 1].word)):
-                    return f"CAST({joined(inner[:at])} AS {kind})"
-    return None
-
-
-def _date_pattern(form: str) -> str:
-    """Spark would read `%m` as a percent sign and the minute."""
-
-    def respelt(found: re.Match[str]) -> str:
-        if found[1] is None:
-            is_plain = re.fullmatch(r"[-:./ ]+", found[0])
-            return found[0] if is_plain else "'" + found[0].replace("'", "''") + "'"
-        if found[1] not in _DATE_FIELDS:
-            raise SqlError(f"{found[0]} in {form!r} is not supported; use date_trunc or extract")
-        return _DATE_FIELDS[found[1]]
-
-    return re.sub(r"%(.)|[^%]+", respelt, form)

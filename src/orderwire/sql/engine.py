@@ -1,18 +1,18 @@
 """Runs the service's queries: a few at a time, within limits, and cancellably.
 
-Each worker is a thread. A `Backend` does the work of one dialect. A query has these states:
+Each worker is a thread. A query has these states:
 
 - *Waiting*: it gets the next idle worker. It is refused if `WAITING_MAX` others wait already.
 - *Running*: a worker executes its job. A result frees the worker at once.
-- *Ending*: it has failed, timed out or been cancelled while running. The caller has its error, but
-  the worker stays occupied until nothing of the job runs any more.
+- *Ending*: it has timed out or been cancelled while running. The caller has its error, but
+  the worker stays occupied until the job has stopped.
 
-While `Engine.failure` is awaited, it probes the lake and the backend. The engine is then:
+While `Engine.failure` is awaited, it probes the lake and DuckDB. The engine is then:
 
 - *Ready*: `unready` is empty, as at the start and after each successful probe.
 - *Unready*: the lake cannot be listed, or a probe has failed. Queries are still attempted.
 - *Failed*: `failure` has returned. That follows `PROBES_FAILED_MAX` failed probes without a
-  success, a query that is still ending after `CANCEL_S`, an unresponsive backend, or a `_problem`.
+  success, a query that is still ending after `CANCEL_S`, or the loss of the temporary folder.
 """
 
 import asyncio
@@ -22,130 +22,60 @@ from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
-
-import msgspec
-from mysql_mimic.errors import MysqlError
+from typing import Any, TypeVar
 
 from orderwire.aio.monitoring.families import Family, by, counter, gauge
 from orderwire.kernel import OrderwireError, scratch
-from orderwire.pipeline.queries.names import VirtualTables, table_names
-from orderwire.pipeline.queries.rows import ResultTooLargeError, Rows
+from orderwire.pipeline.queries.names import table_names
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.sql.dialect import Statement
+from orderwire.pipeline.storage.reader.database import Reader
+from orderwire.sql.dialect import Statement, tokens
 from orderwire.sql.errors import Code, OutOfMemoryError, SqlError
+from orderwire.sql.jobs import Job, Query
 from orderwire.sql.limits import (
     CANCEL_S,
     LISTING_S,
     PROBE_S,
     PROBES_FAILED_MAX,
-    UNLIMITED,
     WAITING_MAX,
     Limits,
 )
+from orderwire.sql.text_rows import TextRows
 
 _LOG = logging.getLogger(__name__)
 _CHECK_S = 1.0
 _CATALOG_THREADS = 4
 _CANCEL_POLL_S = 0.05
+_PROBE = "SELECT n, count(*) FROM (SELECT 1 AS n) AS t WHERE n > 0 GROUP BY 1 ORDER BY 1"
 _T = TypeVar("_T")
-
-
-class Query(msgspec.Struct, frozen=True):
-    """A query with its circumstances."""
-
-    statement: Statement | str
-    """A client's statement, or a text that needs nothing of a connection."""
-    time_zone: str = "UTC"
-    virtual: VirtualTables = {}
-    limits: Limits = UNLIMITED
-    first_rows: int | None = None
-    """The client wants only this many."""
-
-
-class Job(Protocol):
-    """One execution of a query."""
-
-    def run(self) -> Rows:
-        """Return the complete result. Raises OrderwireError; any other exception is a bug."""
-
-    def cancel(self) -> bool:
-        """Stop the work, and return whether some runs outside `run`. Another thread repeats it."""
-
-
-class Backend(Protocol):
-    """Executes the queries of one dialect."""
-
-    lake: Lake
-    is_mysql: bool
-    probe: str
-    """A query without a table, which succeeds if the backend works."""
-
-    def job(self, query: Query, worker: str) -> Job:
-        """Return a job that has not started. A worker runs one at a time."""
-
-    def problem(self) -> str | None:
-        """Return why only a restart can help, if that is so."""
-
-
-class _Worker:
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.thread = ThreadPoolExecutor(1, name)
-
-    def run(self, job: Job, limits: Limits) -> Rows:
-        """A Java exception gets its text from the JVM, so it must not leave this thread."""
-        try:
-            return job.run()
-        except ResultTooLargeError as error:
-            limit = f"{limits.mib:,} MiB (--max-mib)"
-            if error.args[0] == "rows":
-                limit = f"{limits.rows:,} rows (--max-rows)"
-            raise SqlError(
-                f"the result exceeds the limit of {limit}; select less, aggregate, or add LIMIT",
-                Code.RESULT_TOO_LARGE,
-            ) from None
-        except (OrderwireError, MysqlError):
-            raise
-        except Exception:
-            _LOG.exception("a query has failed with an unexpected error")
-            message = "the query has failed with an unexpected error; the log has the cause"
-            raise SqlError(message, Code.FAILED) from None
 
 
 class Engine:
     """The queries of all clients. Use it on one event loop, and close it."""
 
-    def __init__(self, backend: Backend, limits: Limits) -> None:
-        self.lake = backend.lake
-        self.is_mysql = backend.is_mysql
+    def __init__(self, lake: Lake, limits: Limits, memory_mib: int | None = None) -> None:
+        self.lake = lake
         self.limits = limits
+        self.running = 0
+        """The number of queries that occupy a worker."""
         self.waiting = 0
         """The number of queries that wait for a worker."""
         self.unready: list[str] = []
         """Why queries fail at present, as `failure` has found."""
-        self._backend = backend
-        self._control = ThreadPoolExecutor(1, "sql-control")
-        """Cancels jobs and checks the backend, also while all workers are busy."""
+        self._reader = Reader(lake, memory_mib=memory_mib)
         self._catalog = ThreadPoolExecutor(_CATALOG_THREADS, "sql-catalog")
         self._reads: set[Future[Any]] = set()
         """Unfinished reads of the catalog, which nothing can interrupt."""
         self._had_tables = False
         """Whether a probe has found a table. An empty lake then counts as unreadable."""
         self._is_closed = False
-        self._workers = [_Worker(f"sql-{each}") for each in range(limits.queries)]
-        self._idle = list(self._workers)
+        self._workers = ThreadPoolExecutor(limits.queries, "sql-worker")
         self._vacancies = asyncio.Semaphore(limits.queries)
         self._ending: dict[asyncio.Task[None], float] = {}
-        """Queries that were cancelled or have failed, with the time by which they must stop."""
+        """Queries that were cancelled, with the time by which they must stop."""
         self._outcomes = Counter({"ok": 0, "error": 0})
         self._has_failed = asyncio.Event()
         """Set when a query's failure may be that of the service, so that a probe follows soon."""
-
-    @property
-    def running(self) -> int:
-        """The number of queries that occupy a worker."""
-        return len(self._workers) - len(self._idle)
 
     @property
     def is_busy(self) -> bool:
@@ -153,10 +83,10 @@ class Engine:
         return bool(self.running or self._reads)
 
     async def probe(self) -> None:
-        """Run a small query. The first one takes Spark several seconds. Raises OrderwireError."""
-        (await self._run(Query(self._backend.probe))).close()
+        """Run a small query. Raises OrderwireError."""
+        (await self._run(Query(Statement(tokens(_PROBE), str, {})))).close()
 
-    async def run(self, query: Query) -> Rows:
+    async def run(self, query: Query) -> TextRows:
         """Return a complete result. Cancelling this call cancels the job. Raises OrderwireError."""
         outcome = "error"
         try:
@@ -196,22 +126,21 @@ class Engine:
             Code.TIMEOUT,
         )
 
-    async def _run(self, query: Query) -> Rows:
-        worker = await self._acquire()
-        job = self._backend.job(query, worker.name)
-        result = asyncio.wrap_future(worker.thread.submit(worker.run, job, query.limits))
+    async def _run(self, query: Query) -> TextRows:
+        await self._acquire()
+        job = Job(self.lake, self._reader, query)
+        result = asyncio.wrap_future(self._workers.submit(job.run))
+        result.add_done_callback(self._release)
         try:
             await asyncio.wait([result])
-            rows = result.result()
-        except BaseException:
-            ending = asyncio.create_task(self._end(worker, job, result))
+        except asyncio.CancelledError:
+            ending = asyncio.create_task(self._end(job, result))
             self._ending[ending] = time.monotonic() + CANCEL_S
             ending.add_done_callback(self._ending.pop)
             raise
-        self._release(worker)
-        return rows
+        return result.result()
 
-    async def _acquire(self) -> _Worker:
+    async def _acquire(self) -> None:
         if self._vacancies.locked() and self.waiting >= WAITING_MAX:
             raise SqlError(
                 f"too many queries: {self.limits.queries} are running (--max-queries) and "
@@ -223,51 +152,38 @@ class Engine:
             await self._vacancies.acquire()
         finally:
             self.waiting -= 1
-        return self._idle.pop()  # the latest, whose views are the most likely to be current
+        self.running += 1
 
-    def _release(self, worker: _Worker) -> None:
-        self._idle.append(worker)
+    def _release(self, _result: asyncio.Future[TextRows]) -> None:
+        self.running -= 1
         self._vacancies.release()
 
-    async def _end(self, worker: _Worker, job: Job, result: asyncio.Future[Rows]) -> None:
-        """Release the worker once nothing of its query runs any more."""
+    async def _end(self, job: Job, result: asyncio.Future[TextRows]) -> None:
+        """Interrupt a job until it has stopped."""
         result.add_done_callback(_discard)
-        # DuckDB forgets an interrupt that comes before its query.
         while not (result.done() or self._is_closed):
-            await self._call(job.cancel)
+            job.cancel()
             await asyncio.wait([result], timeout=_CANCEL_POLL_S)
-        while not self._is_closed:
-            if not await self._call(job.cancel):
-                self._release(worker)
-                return
-            await asyncio.sleep(_CANCEL_POLL_S)
-
-    async def _call(self, function: Callable[[], _T]) -> _T:
-        return await asyncio.wrap_future(self._control.submit(function))
 
     async def failure(self) -> str:
         """Wait until only a restart can help, and return the reason."""
         probing = asyncio.create_task(self._keep_probing())
         try:
-            while not (reason := await asyncio.wait_for(self._call(self._problem), CANCEL_S)):
-                if any(time.monotonic() > deadline for deadline in self._ending.values()):
-                    reason = f"a cancelled query has not stopped within {CANCEL_S:g} s"
-                    break
+            while not (reason := self._problem(probing)):
                 await asyncio.wait([probing], timeout=_CHECK_S)
-                if probing.done():
-                    reason = probing.result()
-                    break
-        except TimeoutError:
-            reason = f"the query engine has not responded for {CANCEL_S:g} s"
         finally:
             probing.cancel()
         self.unready = [reason]
         return reason
 
-    def _problem(self) -> str | None:
+    def _problem(self, probing: asyncio.Task[str]) -> str | None:
+        if probing.done():
+            return probing.result()
         if scratch.is_lost():
             return "the service's temporary folder has been removed"
-        return self._backend.problem()
+        if any(time.monotonic() > deadline for deadline in self._ending.values()):
+            return f"a cancelled query has not stopped within {CANCEL_S:g} s"
+        return None
 
     async def _keep_probing(self) -> str:
         """Probe regularly, and after a query has failed. Return once the probe keeps failing."""
@@ -316,14 +232,16 @@ class Engine:
         ]
 
     async def close(self) -> None:
-        """Give cancelled queries a moment to stop, and end the threads that are idle."""
+        """Give cancelled queries a moment to stop, and close DuckDB unless one still runs."""
         if self._ending:
             await asyncio.wait(list(self._ending), timeout=_CHECK_S)
         self._is_closed = True
-        for thread in (self._control, self._catalog, *(worker.thread for worker in self._workers)):
-            thread.shutdown(wait=False)
+        self._catalog.shutdown(wait=False)
+        self._workers.shutdown(wait=False)
+        if not self.running:
+            self._reader.close()
 
 
-def _discard(result: asyncio.Future[Rows]) -> None:
+def _discard(result: asyncio.Future[TextRows]) -> None:
     if result.exception() is None:
         result.result().close()

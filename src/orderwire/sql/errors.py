@@ -38,15 +38,6 @@ class SqlError(OrderwireError):
         self.code = code
 
 
-class QueryError(SqlError):
-    """A query is invalid or has failed, as it would without the service."""
-
-    def __init__(self, kind: str, message: str, code: Code) -> None:
-        super().__init__(message, code)
-        self.kind = kind
-        """The class name of the cause."""
-
-
 class OutOfMemoryError(SqlError):
     """A query needs more memory than the others have left."""
 

@@ -8,8 +8,6 @@ WAITING_MAX = 100
 STATEMENT_BYTES_MAX = 1 << 20
 PARSED_CHARACTERS_MAX = 8_192
 """The length of a statement that sqlglot parses, such as a SET on the event loop."""
-NESTING_MAX = 200
-"""Levels of parentheses in a query."""
 PREPARED_MAX = 1_000
 PREPARED_BYTES_MAX = 4 << 20
 """The prepared statements of one connection, with the parameters that were sent ahead."""

@@ -50,8 +50,7 @@ class _Statement:
 class PreparedStatements:
     """The prepared statements of one connection. Each method takes the payload of its command."""
 
-    def __init__(self, *, is_mysql: bool = False) -> None:
-        self._is_mysql = is_mysql
+    def __init__(self) -> None:
         self._statements: dict[int, _Statement] = {}
         self._ids = count(1)
 
@@ -72,8 +71,7 @@ class PreparedStatements:
                 f"{PREPARED_BYTES_MAX >> 20} MiB in all; close some",
                 Code.TOO_MANY_PREPARED,
             )
-        text = decoded(data)
-        statement = _Statement(dialect.uncommented(text) if self._is_mysql else text)
+        statement = _Statement(dialect.uncommented(decoded(data)))
         number = next(self._ids)
         if statement.parameters > _PARAMETERS_MAX:
             raise SqlError(f"a statement may have {_PARAMETERS_MAX:,} parameters")
@@ -109,8 +107,7 @@ class PreparedStatements:
                     f"the parameters exceed the limit of {STATEMENT_BYTES_MAX:,} bytes",
                     Code.PACKET_TOO_LARGE,
                 )
-            literal = dialect.mysql_literal if self._is_mysql else dialect.literal
-            literals = map(literal, _parameters(statement, packet))
+            literals = map(dialect.literal, _parameters(statement, packet))
             return dialect.bound(dialect.tokens(statement.text), literals)
         except (ValueError, ArithmeticError, IndexError) as error:
             raise SqlError(f"a parameter is invalid: {error}", Code.MALFORMED_PACKET) from None

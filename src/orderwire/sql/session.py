@@ -6,7 +6,6 @@ import glob
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from datetime import datetime
 from typing import TypeVar
 
 import pyarrow as pa
@@ -17,20 +16,17 @@ from mysql_mimic.session import Query as Intercepted
 from sqlglot import exp
 from sqlglot.errors import SqlglotError
 
-from orderwire.pipeline.decoding.spellings import zone_named
 from orderwire.pipeline.queries.names import DATABASE, VirtualTables
-from orderwire.pipeline.queries.rows import Rows
 from orderwire.sql import catalog, catalog_queries, dialect
 from orderwire.sql.dialect import Statement, Token
-from orderwire.sql.engine import Engine, Query
+from orderwire.sql.engine import Engine
 from orderwire.sql.errors import SqlError
+from orderwire.sql.jobs import Query
 from orderwire.sql.limits import PARSED_CHARACTERS_MAX, Limits
+from orderwire.sql.text_rows import TextRows
 from orderwire.sql.variables import new_variables
 
-_UTC_OFFSET = "selecttimediff(now(),utc_timestamp())"
-"""Connector/NET, which Power BI and Excel use, sends this when it connects."""
 _TRANSACTION = re.compile(r"(begin|commit|rollback)( work)?|start transaction[ a-z,]*")
-_OTHER_QUOTING = re.compile("ansi|no_backslash_escapes", re.IGNORECASE)
 _LIMIT_MAX = 2**31 - 1
 _Statement = TypeVar("_Statement", exp.Set, exp.Show)
 
@@ -43,23 +39,23 @@ class SqlSession(Session):  # type: ignore[misc]
 
         `kill` takes a connection's number, and whether to end only its query.
         """
-        super().__init__(new_variables(is_mysql=engine.is_mysql))
+        super().__init__(new_variables())
         self._engine = engine
         self._number = number
         self._kill = kill
 
     async def reset(self) -> None:
         """Restore the variables, as a connection pool requests."""
-        self.variables = new_variables(is_mysql=self._engine.is_mysql)
+        self.variables = new_variables()
 
     async def use(self, database: str) -> None:
         """Handle USE. Raises SqlError for any database but the lake."""
         catalog.check_database(database)
 
-    async def execute(self, text: str) -> Rows | None:
+    async def execute(self, text: str) -> TextRows | None:
         """Return a statement's rows, if it has any. Raises OrderwireError, MysqlError."""
         is_short = len(text) <= PARSED_CHARACTERS_MAX
-        tokens = self._tokens(text) if is_short else await asyncio.to_thread(self._tokens, text)
+        tokens = _tokens(text) if is_short else await asyncio.to_thread(_tokens, text)
         words = [each.word for each in tokens]
         if not words or _TRANSACTION.fullmatch(" ".join(words)):
             return None
@@ -79,18 +75,10 @@ class SqlSession(Session):  # type: ignore[misc]
             case ["describe" | "desc", _, *rest] if set(rest[::2]) <= {"."}:
                 table = "".join(each.text.strip("`") for each in tokens[1:])
                 return _rows(await self._shown("COLUMNS", table))
-            case _ if "".join(words) == _UTC_OFFSET and not self._engine.is_mysql:
-                offset = f"{datetime.now(zone_named(self.variables['time_zone'])):%z}"
-                return Rows.of(
-                    [("offset", "time")], [[f"{offset[:3].lstrip('+')}:{offset[3:]}:00"]]
-                )
             case _:
                 virtual = catalog.information_schema(self._engine.lake)
                 return self._constants(tokens) or await self._run(tokens, virtual)
         return None
-
-    def _tokens(self, text: str) -> list[Token]:
-        return dialect.tokens(dialect.uncommented(text) if self._engine.is_mysql else text)
 
     def _variable(self, reference: str) -> object:
         scope, _, name = reference.removeprefix("@@").lower().rpartition(".")
@@ -106,7 +94,7 @@ class SqlSession(Session):  # type: ignore[misc]
             "version": self.variables["version"],
         }
 
-    def _constants(self, tokens: Sequence[Token]) -> Rows | None:
+    def _constants(self, tokens: Sequence[Token]) -> TextRows | None:
         """Answer `SELECT 1` or `SELECT @@version`, so that clients connect to a busy service."""
         if tokens[0].word != "select":
             return None
@@ -130,9 +118,9 @@ class SqlSession(Session):  # type: ignore[misc]
                     return None
             columns.append((name, "bigint" if isinstance(value, int) else "string"))
             row.append(value)
-        return Rows.of(columns, [row]) if row else None
+        return TextRows.of(columns, [row]) if row else None
 
-    async def _run(self, tokens: Sequence[Token], virtual: VirtualTables) -> Rows:
+    async def _run(self, tokens: Sequence[Token], virtual: VirtualTables) -> TextRows:
         if any("information_schema" in each.word for each in tokens):
             tokens = await asyncio.to_thread(catalog_queries.rewritten, tokens)
         statement = Statement(tokens, self._variable, self._functions())
@@ -164,16 +152,10 @@ class SqlSession(Session):  # type: ignore[misc]
             raise SqlError(f"SET cannot use this value: {error}") from None
 
     def _set_variable(self, setitem: exp.SetItem) -> None:
-        """Set a variable. In Spark's dialect, `sql_mode` is only checked for other quoting."""
-        if setitem.this.left.name.lower() != "sql_mode":
-            super()._set_variable(setitem)
-        elif self._engine.is_mysql:
-            value = setitem.this.right
-            if value.sql().upper() != "DEFAULT":
-                value.replace(exp.Literal.string(self._text(value)))
-            super()._set_variable(setitem)
-        elif mode := _OTHER_QUOTING.search(setitem.this.right.sql()):
-            raise SqlError(f"the sql_mode {mode[0]} is not supported; use MySQL's default quoting")
+        value = setitem.this.right
+        if setitem.this.left.name.lower() == "sql_mode" and value.sql().upper() != "DEFAULT":
+            value.replace(exp.Literal.string(self._text(value)))
+        super()._set_variable(setitem)
 
     def _text(self, value: exp.Expression) -> str:
         """Evaluate an expression with which drivers add modes for writing."""
@@ -187,12 +169,11 @@ class SqlSession(Session):  # type: ignore[misc]
         raise SqlError(f"SET cannot evaluate {value.sql('mysql')[:80]}; give a list of modes")
 
     def _set_names(self, item: exp.SetItem) -> None:
-        """Drivers name a collation when they connect. MySQL's dialect keeps `utf8mb4_bin`."""
-        if self._engine.is_mysql:
-            item.set("collate", exp.var(self.variables["collation_connection"]))
+        """Drivers name a collation when they connect. The service keeps `utf8mb4_bin`."""
+        item.set("collate", exp.var(self.variables["collation_connection"]))
         super()._set_names(item)
 
-    async def _show_statement(self, tokens: Sequence[Token]) -> Rows:
+    async def _show_statement(self, tokens: Sequence[Token]) -> TextRows:
         where = next((at for at, each in enumerate(tokens) if each.word == "where"), len(tokens))
         show = _parsed(tokens[:where], exp.Show)
         kind = show.name.upper()
@@ -215,6 +196,10 @@ class SqlSession(Session):  # type: ignore[misc]
         return _rows(listed, show.text("like") or "%")
 
 
+def _tokens(text: str) -> list[Token]:
+    return dialect.tokens(dialect.uncommented(text))
+
+
 def _has_limit(tokens: Sequence[Token]) -> bool:
     """Whether a query ends with a LIMIT, which takes precedence over `sql_select_limit`."""
     return any(each.word == "limit" for each in tokens[-4:]) and tokens[-1].text.isdigit()
@@ -230,7 +215,7 @@ def _parsed(tokens: Sequence[Token], kind: type[_Statement]) -> _Statement:
     raise SqlError(f"the SQL service does not support the statement {text.strip()[:80]!r}")
 
 
-def _rows(listed: pa.Table, like: str = "%") -> Rows:
+def _rows(listed: pa.Table, like: str = "%") -> TextRows:
     """Return the rows whose first value matches. Unlike `re`, fnmatch never backtracks for long."""
     wildcards = {"%": "*", "_": "?"}
     parts = re.findall(r"(?s)\\?.", like.lower())
@@ -238,4 +223,4 @@ def _rows(listed: pa.Table, like: str = "%") -> Rows:
     rows = zip(*(column.to_pylist() for column in listed.columns), strict=True)
     columns = [(f.name, "bigint" if f.type == pa.int64() else "string") for f in listed.schema]
     matches = re.compile(fnmatch.translate(pattern)).match
-    return Rows.of(columns, (row for row in rows if matches(row[0].lower())))
+    return TextRows.of(columns, (row for row in rows if matches(row[0].lower())))

@@ -2,6 +2,7 @@
 
 import math
 import re
+import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
@@ -24,6 +25,12 @@ Batch = Sequence[tuple[Any, ...]]
 
 class TextRows(Rows):
     """Rows whose file has Arrow's record batches, with binary columns."""
+
+    @classmethod
+    def of(cls, columns: Columns, rows: Iterable[Iterable[object]]) -> Self:
+        """Return a small result from Python's texts and integers."""
+        batch = [tuple(None if value is None else str(value) for value in row) for row in rows]
+        return cls.stored(columns, [batch] if batch else [], sys.maxsize, sys.maxsize)
 
     @classmethod
     def stored(

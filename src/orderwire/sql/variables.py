@@ -25,24 +25,6 @@ def _count(value: object) -> int:
     return value
 
 
-_SCHEMA = SYSTEM_VARIABLES | {
-    "character_set_client": (_character_set, "utf8mb4", True),
-    "character_set_results": (_character_set, "utf8mb4", True),
-    "license": (str, "Apache-2.0", False),
-    "max_allowed_packet": (int, STATEMENT_BYTES_MAX, False),
-    "max_execution_time": (_count, 0, True),
-    "net_read_timeout": (int, IDLE_S, True),
-    "session_track_schema": (bool, False, True),
-    "session_track_system_variables": (str, "", True),
-    "sql_mode": (str, "ONLY_FULL_GROUP_BY", True),
-    "sql_select_limit": (_count, None, True),
-    "time_zone": (_time_zone, "UTC", True),
-    "tx_isolation": SYSTEM_VARIABLES["transaction_isolation"],
-    "version_comment": (str, "Orderwire", False),
-    "wait_timeout": (int, IDLE_S, True),
-}
-
-
 def _fixed(name: str, default: object) -> tuple[Callable[[object], object], object, bool]:
     """Describe a variable whose other values would change MySQL's answers."""
 
@@ -86,13 +68,26 @@ _FIXED = {
     "group_concat_max_len": 1_024,
     "lc_time_names": "en_US",
 }
-_MYSQL_SCHEMA = _SCHEMA | {
+_SCHEMA = SYSTEM_VARIABLES | {
+    "character_set_client": (_character_set, "utf8mb4", True),
+    "character_set_results": (_character_set, "utf8mb4", True),
+    "license": (str, "Apache-2.0", False),
+    "max_allowed_packet": (int, STATEMENT_BYTES_MAX, False),
+    "max_execution_time": (_count, 0, True),
+    "net_read_timeout": (int, IDLE_S, True),
+    "session_track_schema": (bool, False, True),
+    "session_track_system_variables": (str, "", True),
+    "sql_select_limit": (_count, None, True),
+    "time_zone": (_time_zone, "UTC", True),
+    "tx_isolation": SYSTEM_VARIABLES["transaction_isolation"],
+    "version_comment": (str, "Orderwire", False),
+    "wait_timeout": (int, IDLE_S, True),
     **{name: _fixed(name, default) for name, default in _FIXED.items()},
     "character_set_connection": (_text_character_set, "utf8mb4", True),
     "sql_mode": (_sql_mode, ",".join(_DEFAULT_MODES), True),
 }
 
 
-def new_variables(*, is_mysql: bool) -> SessionVariables:
+def new_variables() -> SessionVariables:
     """Return the variables of a new connection. Setting any other is an error."""
-    return SessionVariables(GlobalVariables(_MYSQL_SCHEMA if is_mysql else _SCHEMA))
+    return SessionVariables(GlobalVariables(_SCHEMA))

@@ -39,7 +39,7 @@ class Up:
 
     def __init__(self, stack, folder, **changes):
         self.http = free_members("http")["http"]
-        unused = dict.fromkeys(("ingest", "sql", "sql-dialect", "gauge"))
+        unused = dict.fromkeys(("ingest", "sql", "gauge"))
         configure(folder / "up.toml", unused | {"http": self.http, "no-web": True} | changes)
         self._log = folder / "up.log"
         command = sys.executable, "-m", "orderwire", "up", f"--config={folder}/up.toml", "--json"

@@ -14,7 +14,7 @@ def test_the_service_finds_new_readings_and_nothing_else_in_the_bucket(bucket):
     lake, other = Lake(bucket / "mysql"), Lake(bucket / "other")
     append(other, "secret", tag_rows([(0, "boiler", "bar", 0)]), 0)
     query = "SELECT max(number) FROM lake.plant WHERE topic = 'boiler' AND tag = 'bar'"
-    with serving(None, lake.root) as service, service.connect() as client:
+    with serving(lake.root) as service, service.connect() as client:
         assert refusal(fetch, client, query).startswith("1146")
         for batch in range(2):
             rows = tag_rows([(batch, "boiler", "bar", batch), (batch, "pump", "bar", 9)])

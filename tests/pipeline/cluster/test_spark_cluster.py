@@ -39,7 +39,6 @@ from orderwire.pipeline import TopicSource, ingest_fleet
 from orderwire.pipeline.journal.fleet_layout import POSITION, home_of
 from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.scans import LOOKUP_ROWS_MIN
 from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.schemas import Schema
 from orderwire.tabular.locations import files_under, put
@@ -295,9 +294,9 @@ def test_lab(run):
 
 
 @pytest.mark.needs("maven", "root", "seaweedfs")
-def test_workers_search_a_tag_table(run, lake):
+def test_workers_read_a_tag_table(run, lake):
     rows = tag_rows([(1, "boiler", "bar", 5), (2, "boiler", "bar", 6), (1, "pump", "rpm", 7)])
-    append(lake, "tags", rows.take([1, 2] + [0] * LOOKUP_ROWS_MIN), 0)
+    append(lake, "tags", rows, 0)
     query = "SELECT topic, max_by(number, _time) AS number FROM tags GROUP BY 1 ORDER BY 1"
     assert document(run(f"lake sql --lake {lake.root} '{query}'"))["rows"] == [
         {"topic": "boiler", "number": 6},

@@ -18,7 +18,7 @@ def service(mysql, tmp_path_factory):
     root = tmp_path_factory.mktemp("lake")
     with mysql.connect() as connection:
         load_tables(root, connection)
-    with serving(None, root) as service:
+    with serving(root) as service:
         yield service
 
 

@@ -14,7 +14,6 @@ import pyarrow as pa
 import pytest
 from click.testing import CliRunner
 from deltalake import write_deltalake
-from lake_harness.sql_service import serving
 
 from orderwire.cli.lake import formats
 from orderwire.cli.main import main
@@ -188,25 +187,3 @@ def test_versions_plans_and_time_zones(sql, tmp_path):
     assert "no version 2" in sql("FROM big VERSION AS OF 2", *options, status=2)
     assert "give VERSION AS OF" in sql("FROM big TIMESTAMP AS OF '2026'", *options, status=2)
     assert "unknown time zone" in sql("SELECT 1", "--time-zone=Berlin", status=2)
-
-
-def test_a_running_service_gives_the_same_output(sql, spark, lake, monkeypatch):
-    statuses = {
-        f"SELECT {', '.join(VALUES)} FROM range(2)": 0,
-        "DESCRIBE imu.data": 0,
-        "SELECT 1 / (n - 1) FROM imu": 1,
-        "SELECT * FROM t1": 1,
-        "SELECT * FROM imus": 2,
-        "DROP TABLE imu": 2,
-    }
-
-    def outputs():
-        printed = (sql(q, "--time-zone=Asia/Tokyo", status=s) for q, s in statuses.items())
-        return [each.removeprefix("starting Spark …\n") for each in printed]
-
-    expected = outputs()
-    with serving(spark, lake, rows=1):
-        refused = "SELECT reflect('java.lang.Math', 'abs', -1) AS n"
-        assert sql(refused, "--format=csv") == "n\n1\n"
-        monkeypatch.delattr(session, "spark_session")
-        assert outputs() == expected

@@ -123,7 +123,7 @@ def run(request, tmp_path):
             for file in lake.files("plant"):
                 Path(file).unlink()
         append(lake, "plant", rows, 2)
-        with serving(None, lake.root) as service, service.connect() as client:
+        with serving(lake.root) as service, service.connect() as client:
             fetch(client, f"SET time_zone = '{ZONE.key}'")
             return fetch(client, dated)
 

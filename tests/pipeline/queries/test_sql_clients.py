@@ -4,6 +4,7 @@ import math
 import os
 import shutil
 import subprocess
+from contextlib import ExitStack
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 
@@ -21,37 +22,35 @@ from orderwire.aio.net.renewal import TlsFiles
 from orderwire.sql.handshake import Access
 from orderwire.web.logins import Logins
 
-SPARK = pytest.param("spark", marks=pytest.mark.spark)
-only_spark = pytest.mark.parametrize("service", [SPARK], indirect=True)
 START = datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
 """Berlin's clocks show 02:30 at this time, and again an hour later."""
 START_S = int(START.timestamp())
 TIME_FILTER = f"_time BETWEEN FROM_UNIXTIME({START_S}) AND FROM_UNIXTIME({START_S + 3_600})"
 TIME_GROUP = 'UNIX_TIMESTAMP(_time) DIV 300 * 300 AS "time"'
 TEXT = "🤖 ' \" \\ \\' ? `\n\x0012 \\u0041 ${java.home} -- \\"
-VALUES = {  # with what PyMySQL returns, and the type and value in Go
-    "0.1d + 0.2d": (0.1 + 0.2, "DOUBLE", "0.30000000000000004"),
-    "4.9e-324": (5e-324, "DOUBLE", "5e-324"),
-    "double('-inf')": (-math.inf, "DOUBLE", "-Inf"),
-    "double('nan')": (math.nan, "DOUBLE", "NaN"),
-    "float(0.1)": (0.1, "FLOAT", "0.1"),
-    "-128y": (-128, "TINYINT", "-128"),
-    "-5s": (-5, "SMALLINT", "-5"),
-    "true": (1, "TINYINT", "1"),
-    "9223372036854775807": (2**63 - 1, "BIGINT", "9223372036854775807"),
-    "0.000000000000000000010": (Decimal("1.0e-20"), "DECIMAL", "0.000000000000000000010"),
-    "timestamp'0001-01-02 03:04:05.000006'": (
-        datetime(1, 1, 2, 3, 4, 5, 6),
-        *("DATETIME", "0001-01-02T03:04:05.000006Z"),
+VALUES = [  # each stored value, with what PyMySQL returns, and the type and value in Go
+    ([0.1 + 0.2], 0.1 + 0.2, "DOUBLE", "0.30000000000000004"),
+    ([5e-324], 5e-324, "DOUBLE", "5e-324"),
+    ([-math.inf], -math.inf, "DOUBLE", "-Inf"),
+    ([math.nan], math.nan, "DOUBLE", "NaN"),
+    (pa.array([0.1], pa.float32()), 0.1, "FLOAT", "0.1"),
+    (pa.array([-128], pa.int8()), -128, "TINYINT", "-128"),
+    (pa.array([-5], pa.int16()), -5, "SMALLINT", "-5"),
+    ([True], 1, "TINYINT", "1"),
+    ([2**63 - 1], 2**63 - 1, "BIGINT", "9223372036854775807"),
+    ([Decimal("1.0e-20")], Decimal("1.0e-20"), "DECIMAL", "0.000000000000000000010"),
+    (
+        [datetime(1, 1, 2, 3, 4, 5, 6, UTC)],
+        *(datetime(1, 1, 2, 3, 4, 5, 6), "DATETIME", "0001-01-02T03:04:05.000006Z"),
     ),
-    "date'1582-10-10'": (date(1582, 10, 10), "DATE", "1582-10-10T00:00:00Z"),
-    "x'00ff'": (b"\x00\xff", "BLOB", "00ff"),
-    "'null🤖'": ("null🤖", "VARCHAR", "null🤖"),
-    "''": ("", "VARCHAR", ""),
-    "int(null)": (None, "INT", None),
-    "map('a', array(1, null))": ('{"a":[1,null]}', "JSON", '{"a":[1,null]}'),
-}
-SELECT_VALUES = f"SELECT {', '.join(VALUES)}"
+    ([date(1582, 10, 10)], date(1582, 10, 10), "DATE", "1582-10-10T00:00:00Z"),
+    ([b"\x00\xff"], b"\x00\xff", "BLOB", "00ff"),
+    (["null🤖"], "null🤖", "VARCHAR", "null🤖"),
+    ([""], "", "VARCHAR", ""),
+    (pa.array([None], pa.int32()), None, "INT", None),
+    ([{"a": [1, None]}], '{"a": [1, null]}', "JSON", '{"a": [1, null]}'),
+]
+SELECT_VALUES = "SELECT * FROM typed"
 
 
 @pytest.fixture(scope="module")
@@ -59,9 +58,8 @@ def authority(tmp_path_factory):
     return Authority(tmp_path_factory.mktemp("certificates"), "plant")
 
 
-@pytest.fixture(scope="module", params=[SPARK, "mysql"])
-def service(request, authority, tmp_path_factory):
-    spark = request.getfixturevalue("spark") if request.param == "spark" else None
+@pytest.fixture(scope="module")
+def service(authority, tmp_path_factory):
     root = tmp_path_factory.mktemp("lake")
     times = [START + timedelta(minutes=minutes) for minutes in (0, 4, 60)]
     rows = {"_time": times, "topic": ["plant/boiler"] * 3, "tag": ["celsius"] * 3}
@@ -69,8 +67,25 @@ def service(request, authority, tmp_path_factory):
     write_deltalake(root / "imu.data", pa.table({"n": [1]}))
     tls = TlsFiles(*authority.issue("sql")).server
     access = Access(Logins({"ana": "secret"}, (), {}), tls, requires_tls=True)
-    with serving(spark, root, access) as service:
+    with serving(root, access) as service:
         yield service
+
+
+@pytest.fixture
+def store(service):
+    """Yield a function that adds a table for this test."""
+    with ExitStack() as stack:
+
+        def store(name, **columns):
+            write_deltalake(service.engine.lake.root / name, pa.table(columns))
+            stack.callback(shutil.rmtree, service.engine.lake.root / name)
+
+        yield store
+
+
+@pytest.fixture
+def typed(store):
+    store("typed", **{f"c{at}": stored for at, (stored, *_) in enumerate(VALUES)})
 
 
 @pytest.fixture
@@ -91,41 +106,39 @@ def go(service, go_program):
     return lambda *statements, options="": go_program(address + options, statements)
 
 
-@only_spark
-def test_values_and_types_are_exact(client):
+def test_values_and_types_are_exact(client, typed):
     with client.cursor() as cursor:
         cursor.execute(SELECT_VALUES)
-        assert repr(cursor.fetchall()) == repr((tuple(each[0] for each in VALUES.values()),))
+        assert repr(cursor.fetchall()) == repr((tuple(each[1] for each in VALUES),))
         described = cursor.description
         assert cursor.execute(f"{SELECT_VALUES} WHERE false") == 0
         assert cursor.description == described
     given = (TEXT, b"\xff'\0\\", -3)
     assert fetch(client, "SELECT %s, %s, 1-%s", *given) == [(*given[:2], 4)]
-    assert "no year" in refusal(fetch, client, "SELECT make_date(10000, 1, 1)")
 
 
-@only_spark
-def test_a_long_result_keeps_each_value_in_its_row(client):
+def test_a_long_result_keeps_each_value_in_its_row(client, store):
     """Escapes, long texts and nulls each occur in only some parts of the result."""
-    text = "decode(id, 3000, chr(34), 6000, space(251), 9000, NULL, 'null')"
-    query = f"SELECT id, {text}, nullif(id % 3, 0) = 1, timestamp_micros(id) FROM range(10000)"
     unusual = {3_000: '"', 6_000: " " * 251, 9_000: None}
+    ids = range(10_000)
+    times = pa.array(ids, pa.timestamp("us", "UTC"))
+    store("mixed", id=ids, text=[unusual.get(n, "null") for n in ids], time=times)
+    query = "SELECT id, text, nullif(id % 3, 0) = 1, time FROM mixed ORDER BY id"
     assert fetch(client, query) == [
         (n, unusual.get(n, "null"), (None, 1, 0)[n % 3], datetime(1970, 1, 1, microsecond=n))
         for n in range(10_000)
     ]
 
 
-@only_spark
-def test_a_row_may_fill_a_packet(client):
+def test_a_row_may_fill_a_packet(client, store):
     size = 0xFFFFFF - 4
-    rows = fetch(client, f"SELECT repeat('x', {size} + int(id)) FROM range(2)")
+    store("large", n=[0, 1], text=["x" * size, "x" * (size + 1)])
+    rows = fetch(client, "SELECT text FROM large ORDER BY n")
     assert [len(text) for (text,) in rows] == [size, size + 1]
 
 
 @pytest.mark.needs("go")
-@only_spark
-def test_go_gets_the_same_values_in_both_protocols(go):
+def test_go_gets_the_same_values_in_both_protocols(go, typed):
     long = "é" * 1_000  # the driver sends it ahead, in parts
     text, prepared, echoed = go(
         [SELECT_VALUES],
@@ -133,18 +146,16 @@ def test_go_gets_the_same_values_in_both_protocols(go):
         ["SELECT '?', ?, /* ? */ ?, 1-?, ?", TEXT, None, -0.1, long],
         options="&maxAllowedPacket=1024",
     )
-    _, types, values = map(list, zip(*VALUES.values(), strict=True))
+    _, _, types, values = map(list, zip(*VALUES, strict=True))
     assert text == prepared == {"types": types, "rows": [values]}
     assert echoed["rows"] == [["?", TEXT, None, "1.1", long]]
 
 
 @pytest.mark.needs("go")
-def test_the_statements_of_grafana(service, go):
+def test_the_statements_of_grafana(go):
     # Both ends of the filter are 02:30, and MySQL compares local times.
-    is_mysql = service.engine.is_mysql
-    first = "1" if is_mysql else "1.5"
-    means = [[str(START_S), "celsius", first], [str(START_S + 3_600), "celsius", "4"]]
-    seconds = [f"{START_S + each}.000000" for each in (0, 3_600)] if is_mysql else [str(START_S)]
+    means = [[str(START_S), "celsius", "1"], [str(START_S + 3_600), "celsius", "4"]]
+    seconds = [f"{START_S + each}.000000" for each in (0, 3_600)]
     series = f'tag AS metric, AVG(number) AS "mean" FROM lake.plant WHERE {TIME_FILTER} GROUP BY'
     expected = {
         # The query builder.
@@ -180,8 +191,7 @@ def test_the_mariadb_client(service, authority):
         "USE lake; SHOW TABLES LIKE 'p%'; DESC imu.data; SELECT sum(number), '温🤖' FROM plant;"
     )
     printed = subprocess.check_output(command, input=script.encode()).decode()
-    total = "7" if service.engine.is_mysql else "7.0"
-    assert printed.splitlines() == ["plant", "n\tbigint\tYES\t\tNULL\t", f"{total}\t温🤖"]
+    assert printed.splitlines() == ["plant", "n\tbigint\tYES\t\tNULL\t", "7\t温🤖"]
 
 
 @pytest.mark.needs("maven")
@@ -217,7 +227,7 @@ def test_an_odbc_driver_describes_and_reads_the_tables(service, authority):
     assert value == ["4"]
 
 
-def test_the_catalog_follows_the_rules_of_mysql(service, client):
+def test_the_catalog_follows_the_rules_of_mysql(client):
     tables = "FROM information_schema.tables"
     for statement, rows in {
         f"SELECT table_name {tables} WHERE 1 AND table_name = BINARY 'plant'": [("plant",)],
@@ -234,12 +244,8 @@ def test_the_catalog_follows_the_rules_of_mysql(service, client):
     doubling = ", ".join(f"@v{n + 1} := @v{n} + @v{n}" for n in range(100))
     refused = refusal(fetch, client, f"SELECT @v0 := 1, {doubling} {tables}")
     any_case = "SELECT count(*) FROM plant WHERE tag COLLATE utf8mb4_general_ci = 'CELSIUS'"
-    if service.engine.is_mysql:
-        assert refused.startswith("1064")
-        assert "LOWER ignores case" in refusal(fetch, client, any_case)
-    else:
-        assert "Syntax error" in refused
-        assert fetch(client, any_case) == [(3,)]
+    assert refused.startswith("1064")
+    assert "LOWER ignores case" in refusal(fetch, client, any_case)
 
 
 @pytest.mark.filterwarnings("ignore:pandas only supports SQLAlchemy")

@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pyarrow as pa
@@ -57,7 +56,7 @@ def is_refused(client):
     return False
 
 
-def test_up_serves_with_the_logins_of_the_console_and_restarts_a_dead_spark(tmp_path):
+def test_up_serves_with_the_logins_of_the_console_and_restarts_a_dead_service(tmp_path):
     authority, lake = Authority(tmp_path, "plant"), tmp_path / "lake"
     cert, key = authority.issue("server")
     (tmp_path / "users").touch(0o600)
@@ -78,20 +77,13 @@ def test_up_serves_with_the_logins_of_the_console_and_restarts_a_dead_spark(tmp_
             revoke("ana", ready["address"], authority.ca)
             until(lambda: is_refused(client))
         assert "do not accept" in refusal(pymysql.connect, user="ana", **login)
-        result = CliRunner().invoke(main, ["lake", "sql", f"--lake={lake}", "TABLE t", "--json"])
-        assert (json.loads(result.stdout)["rows"], result.stderr) == ([{"n": 1}], "")
         until(lambda: Scrape(ready["http"])("sql_queries_total", outcome="ok"))
 
         [service] = [p for p in psutil.Process(up.pid).children() if "serve" in p.cmdline()]
-        [jvm] = service.children()
-        jvm.suspend()  # so that it dies during a call
-        with pymysql.connect(user="admin", **login) as client, ThreadPoolExecutor(1) as thread:
-            error = thread.submit(refusal, fetch, client, "SELECT n FROM t")
-            until(lambda: Scrape(ready["http"])("sql_active_queries", state="running"))
-            jvm.kill()
-            assert "Spark has stopped" in error.result() or "Lost connection" in error.result()
+        service.kill()
         log = tmp_path / "orderwire-data/sql.log"
-        until(lambda: log.read_text().count("starting Spark") == 2)
-        assert "Spark's JVM has ended" in log.read_text()
+        until(lambda: log.read_text().count(ready["sql"]) == 2)
+        with pymysql.connect(user="admin", **login) as client:
+            assert fetch(client, "SELECT n FROM t") == [(1,)]
         assert "Traceback" not in log.read_text()
     assert up.returncode == 0

@@ -1,4 +1,4 @@
-"""What holds in both dialects of the SQL service, and the first use of its Spark."""
+"""The two dialects of `lake sql`, and what the SQL service shares with other commands."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -7,8 +7,7 @@ from contextlib import nullcontext
 import pytest
 from click.testing import CliRunner
 from lake_filters import append
-from lake_harness.sql_service import fetch, refusal, serving
-from py4j.protocol import Py4JError
+from lake_harness.sql_service import fetch, serving
 from web_harness.lakes import tag_rows
 
 from orderwire.cli.main import main
@@ -32,20 +31,6 @@ def test_threads_get_one_copy_of_a_java_class(spark, tmp_path):
     assert [first.equals(each) for each in others] == [True] * len(others)
 
 
-def test_an_unexpected_error_is_logged_and_is_no_stopped_spark(
-    spark, tmp_path, monkeypatch, caplog
-):
-    def broken(*_):
-        raise Py4JError("Method enable does not exist")
-
-    with serving(spark, tmp_path) as service, service.connect() as client:
-        with monkeypatch.context() as patched:
-            patched.setattr("orderwire.pipeline.queries.statements.LakeSession.run", broken)
-            assert "unexpected error; the log has the cause" in refusal(fetch, client, "SELECT 2")
-        assert fetch(client, "SELECT 2") == [(2,)]
-    assert "Method enable does not exist" in caplog.text
-
-
 def test_erased_rows_are_gone_at_once(spark, tmp_path, monkeypatch):
     monkeypatch.setattr(session, "spark_session", lambda _: nullcontext(spark))
     lake = Lake(tmp_path)
@@ -55,15 +40,10 @@ def test_erased_rows_are_gone_at_once(spark, tmp_path, monkeypatch):
         "SELECT topic, tag, max(_time) FROM plant GROUP BY topic, tag ORDER BY 1",
         "SELECT topic FROM plant WHERE topic IN ('kept', 'secret') AND tag = 'bar' ORDER BY 1",
     ]
-    with (
-        serving(spark, tmp_path) as on_spark,
-        serving(None, tmp_path) as on_duckdb,
-        on_spark.connect() as first,
-        on_duckdb.connect() as second,
-    ):
+    with serving(tmp_path) as service, service.connect() as client:
 
         def topics():
-            results = (fetch(each, query) for each in (first, second) for query in queries)
+            results = (fetch(client, query) for query in queries)
             return {tuple(row[0] for row in rows) for rows in results}
 
         assert topics() == {("kept", "secret")}
@@ -77,6 +57,6 @@ def test_the_command_keeps_sparks_dialect_beside_a_mysql_service(spark, tmp_path
     append(Lake(tmp_path), "plant", tag_rows([(0, "boiler", "bar", 1)]), 0)
     command = ["lake", "sql", f"--lake={tmp_path}", "--format=csv"]
     command += ["SELECT least(number, NULL) AS n FROM plant"]
-    with serving(None, tmp_path):
+    with serving(tmp_path):
         assert CliRunner().invoke(main, command).stdout == "n\n1.0\n"
         assert CliRunner().invoke(main, [*command, "--dialect=mysql"]).stdout == 'n\n""\n'

@@ -1,4 +1,4 @@
-"""Who may log in to the SQL service. No query runs, so these tests need no Spark."""
+"""Who may log in to the SQL service."""
 
 import asyncio
 import socket

@@ -7,7 +7,6 @@ import socket
 import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from datetime import UTC, date, datetime
 from decimal import Decimal
 
@@ -24,7 +23,6 @@ from orderwire.cli.main import main
 from orderwire.pipeline import Lake
 from orderwire.pipeline.queries import names
 from orderwire.sql import engine
-from orderwire.sql.duckdb_backend import DuckdbBackend
 from orderwire.sql.errors import SqlError
 from orderwire.sql.limits import Limits
 from orderwire.sql.session import SqlSession
@@ -49,7 +47,7 @@ TYPED = {
 @pytest.fixture(scope="module")
 def service(tmp_path_factory):
     root = tmp_path_factory.mktemp("served") / "lake"
-    with serving(None, root, rows=ROWS, mib=1, queries=1) as service:
+    with serving(root, rows=ROWS, mib=1, queries=1) as service:
         with service.connect() as client:
             assert fetch(client, "SHOW TABLES") == []
         write_deltalake(root / "t", pa.table({"n": [1]}))
@@ -313,9 +311,9 @@ def test_a_broken_database_is_not_ready_and_calls_for_a_restart(tmp_path, monkey
         raise RuntimeError("no thread can start")
 
     async def run():
-        with closing(DuckdbBackend(Lake(tmp_path))) as backend:
-            running = engine.Engine(backend, Limits())
-            await running.probe()
+        running = engine.Engine(Lake(tmp_path), Limits())
+        await running.probe()
+        running._reader.close()
         monkeypatch.setattr("duckdb.connect", broken)
         try:
             return await running.failure(), running.unready
@@ -356,5 +354,4 @@ def test_a_lake_that_hangs_or_vanishes_is_not_ready_until_it_returns(tmp_path, m
         assert failure.cancel()
         await running.close()
 
-    with closing(DuckdbBackend(Lake(root))) as backend:
-        asyncio.run(run(engine.Engine(backend, Limits())))
+    asyncio.run(run(engine.Engine(Lake(root), Limits())))

@@ -76,23 +76,9 @@ def check_dashboard(address):
     assert found == [[(time, n) for time in times] for n in range(PANELS)]
 
 
-def test_a_cold_spark_serves_a_dashboard_and_exits_once_no_query_can_run(home):
-    with started(home, "lake", "serve") as (server, ready):
-        check_dashboard(ready["listen"])
-        [blocks] = home.rglob("blockmgr-*")
-        shutil.rmtree(blocks)
-        blocks.touch()  # so that Spark cannot create it again
-        assert refusal(ask, ready["listen"], "SELECT 1 + 1").startswith("1105")
-        while (found := get(ready["http"], "/readyz")) == (200, "ok\n"):
-            assert refusal(ask, ready["listen"], "SELECT 1 + 1").startswith("1105")
-        assert (found[0], found[1].partition(":")[0]) == (503, "no query can run")
-        assert server.wait(DEADLINE_S) == 1
-    assert "a query has failed" in (home / "log").read_text()
-
-
 def test_mysql_needs_no_java_no_pandas_and_no_shared_temporary_folder(home):
     variables = WITHOUT_JAVA | {"PYTHONPROFILEIMPORTTIME": "1"}
-    with started(home, "lake", "serve", "--dialect=mysql", **variables) as (server, ready):
+    with started(home, "lake", "serve", **variables) as (server, ready):
         address = ready["listen"]
         check_dashboard(address)
         assert len(ask(address, "DESCRIBE plant")) == 3
@@ -130,7 +116,7 @@ def test_memory_is_bounded_and_a_running_query_does_not_delay_the_exit(home):
             assert running.result().startswith("2013")
 
 
-def test_up_selects_the_dialect(home):
+def test_up_starts_with_the_dialect_that_an_earlier_init_wrote(home):
     settings = 'sql = "127.0.0.1:0"\nsql-dialect = "mysql"\nsql-option = ["--lake=lake"]\n'
     (home / "up.toml").write_text(settings)
     with started(home, "up", "--config=up.toml", "--no-web", **WITHOUT_JAVA) as (up, ready):
@@ -141,15 +127,15 @@ def test_up_selects_the_dialect(home):
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("lake serve --dialect=mysql --master=local[2]", "--master needs Spark"),
         ("lake sql --dialect=mysql --master=local[2] SELECT", "--master needs Spark"),
-        ("lake serve --memory-mib=128", "Spark needs at least 512"),
         ("lake sql --memory-mib=128 SELECT", "Spark needs at least 512"),
-        ("up --sql-dialect=mysql", "--sql-dialect needs --sql"),
-        ("up --sql=127.0.0.1:0 --sql-dialect=mysql --sql-option=--master=local", "needs Spark"),
+        ("lake serve --dialect=spark", "run Spark SQL with `orderwire lake sql`"),
+        ("up --sql=127.0.0.1:0 --sql-dialect=spark", "run Spark SQL with `orderwire lake sql`"),
+        ("up --config=up.toml", "--sql-dialect is set by the key 'sql-dialect' in up.toml"),
     ],
 )
 def test_an_option_of_the_other_dialect_is_refused(line, message, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    (tmp_path / "up.toml").write_text('sql-dialect = "spark"\n')
     result = CliRunner().invoke(main, line.split())
     assert (result.exit_code, message in result.stderr) == (2, True), result.output

@@ -80,9 +80,8 @@ def check_queries(spark, lake):
 
 def check_java_sources(spark):
     """Some of them have a slower fallback, which would hide an error."""
-    sources = {file.stem: file for file in Path(compat.__file__).parents[1].rglob("*.java")}
-    for file in sources.values():
-        compiled_class(compat.jvm(spark), file, sources["LakeScan"])
+    for file in Path(compat.__file__).parents[1].rglob("*.java"):
+        compiled_class(compat.jvm(spark), file)
 
 
 def check_gaps(spark, lake):

@@ -1,9 +1,9 @@
-"""The SQL service on a thread of the test process, so that tests share one Spark."""
+"""The SQL service on a thread of the test process."""
 
 import asyncio
 import socket
 import threading
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import NamedTuple
 
 import pymysql
@@ -11,12 +11,10 @@ import pytest
 
 from orderwire.aio.waiting import first_of
 from orderwire.pipeline import Lake
-from orderwire.sql.duckdb_backend import DuckdbBackend
 from orderwire.sql.engine import Engine
 from orderwire.sql.handshake import Access
 from orderwire.sql.limits import Limits
 from orderwire.sql.server import Server
-from orderwire.sql.spark_backend import SparkBackend
 from orderwire.web.logins import Logins
 
 
@@ -29,18 +27,9 @@ class Service(NamedTuple):
 
 
 @contextmanager
-def serving(spark, root, access=None, **limits):
-    """Yield a `Service`, whose time limit by default exceeds that of a test.
-
-    If `spark` is None, it has MySQL's dialect.
-    """
-    lake = Lake(root)
-    started = nullcontext(SparkBackend(spark, lake)) if spark else closing(DuckdbBackend(lake))
-    with started as backend:
-        yield from _serving(Engine(backend, Limits(**{"seconds": 3_600, **limits})), access)
-
-
-def _serving(engine, access):
+def serving(root, access=None, **limits):
+    """Yield a `Service`, whose time limit by default exceeds that of a test."""
+    engine = Engine(Lake(root), Limits(**{"seconds": 3_600, **limits}))
     listener, stop = socket.create_server(("127.0.0.1", 0)), threading.Event()
     server = Server(engine, access or Access(Logins({}, (), {})), listener)
 

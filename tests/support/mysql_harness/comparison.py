@@ -17,7 +17,7 @@ import pymysql
 from pymysql.constants import FIELD_TYPE
 from pymysql.converters import encoders
 
-from orderwire.sql import duckdb_backend
+from orderwire.sql import jobs
 from orderwire.sql.errors import Code
 
 NOW = datetime(2026, 10, 26, 23, 15, 30, 654_321, UTC)
@@ -181,7 +181,7 @@ def connected(service, mysql):
     with (
         service.connect(database="lake", conv=encoders, autocommit=True) as ours,
         mysql.connect(conv=encoders) as theirs,
-        patch.object(duckdb_backend, "datetime", _StoppedClock),
+        patch.object(jobs, "datetime", _StoppedClock),
     ):
         theirs.query(f"SET timestamp = {NOW.timestamp()}")
         yield Servers(ours, theirs)

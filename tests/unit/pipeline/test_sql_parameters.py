@@ -1,15 +1,10 @@
-"""Prepared statements as drivers other than Go's bind them, and the trust of `lake sql`."""
+"""Prepared statements as drivers other than Go's bind them."""
 
-import asyncio
-import os
-import socket
 import struct
 
 import pytest
 from mysql_mimic.types import ColumnType
 
-from orderwire.pipeline import Lake
-from orderwire.sql import local
 from orderwire.sql.errors import SqlError
 from orderwire.sql.limits import PREPARED_MAX
 from orderwire.sql.prepared import PreparedStatements
@@ -47,12 +42,3 @@ def test_wrong_or_excessive_parameters_are_refused():
         statements.add_data(struct.pack("<IH", 1, 0) + bytes(1 << 20))
     with pytest.raises(SqlError, match="exceed the limit"):
         statements.bind(EXECUTE + bytes([1, ColumnType.STRING, 0]))
-
-
-@pytest.mark.needs("root")
-def test_another_user_gets_nothing_from_the_local_socket(tmp_path, monkeypatch):
-    monkeypatch.setattr(local, "_peer_user", lambda _: os.geteuid() + 1)
-    accepted, client = socket.socketpair()
-    with client:
-        asyncio.run(local.respond(accepted, Lake(tmp_path), pytest.fail))
-        assert client.recv(1) == b""

@@ -19,8 +19,6 @@ TASK_MODULES = (
     "pipeline.ingestion.shares",
     "pipeline.maintenance.tasks",
     "pipeline.spark.workers",
-    "pipeline.storage.extremes",
-    "pipeline.storage.lookups",
     "pipeline.analysis.metrics",
     "pipeline.queries.order.reach",
     "pipeline.queries.order.slices",

@@ -218,7 +218,6 @@ def _up_keys(broker: str, console: str, sql: str, http: str, *, systemd: bool) -
         Key("ingest", ["ingest.toml"], "Also run this ingest, which copies the log into a table."),
         set_up.console_key(console),
         Key("sql", sql, "Grafana, Excel and other tools connect here as they would to MySQL."),
-        Key("sql-dialect", "mysql", "Queries give MySQL's answers. The other dialect is spark."),
         set_up.http_key(http),
         Key(
             "gauge",

@@ -5,8 +5,6 @@ import logging
 import os
 import socket
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,12 +13,11 @@ import click
 from orderwire.aio.monitoring.families import Source
 from orderwire.aio.net.addresses import is_loopback, join_address, looked_up, split_address
 from orderwire.aio.waiting import first_of
-from orderwire.cli.lake.dialects import check_dialect, dialect_options
 from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.dialect import DUCKDB_MIB_MIN, only_mysql
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.options.server import monitor, server_command
-from orderwire.cli.options.spark import chosen_master, given_memory_mib, session
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
@@ -31,7 +28,6 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.sql.limits import Limits
 
 if TYPE_CHECKING:
-    from orderwire.sql.engine import Backend
     from orderwire.sql.handshake import Access
 
 _DEFAULTS = Limits()
@@ -39,8 +35,12 @@ _DEFAULTS = Limits()
 
 @server_command(
     "lake serve",
-    epilog="Example:  orderwire lake serve --lake lake --dialect mysql --listen 127.0.0.1:3306",
-    sections={OWN: "--listen --dialect", "Limits": "--max-*", "Security": "--table-user --brokers"},
+    epilog="Example:  orderwire lake serve --lake lake --listen 127.0.0.1:3306",
+    sections={
+        OWN: "--listen",
+        "Limits": "--max-* --memory-mib",
+        "Security": "--table-user --brokers",
+    },
 )
 @click.option(
     "--lake",
@@ -105,22 +105,25 @@ _DEFAULTS = Limits()
     show_default=True,
     help="Queries that run at the same time. Others wait.",
 )
-@dialect_options
+@click.option(
+    "--memory-mib",
+    type=click.IntRange(DUCKDB_MIB_MIN),
+    help="DuckDB's memory for all queries. Default: 1,024.",
+)
+@only_mysql("--dialect")
 @click.option("--json", "as_json", is_flag=True, help="Print the address as JSON once ready.")
 @END_WITH_INPUT
 def command(
-    location: str, listen: str, master: str, as_json: bool, tied: bool, **given: Any
+    location: str, listen: str, memory_mib: int | None, as_json: bool, tied: bool, **given: Any
 ) -> None:
     """Serve read-only SQL over MySQL's protocol, for Grafana, Excel or pandas.
 
-    The database is named lake. Spark's dialect needs Java. Runs until SIGINT or SIGTERM, and exits
-    with 1 if it can no longer run queries.
+    Queries are in MySQL's dialect, and the database is named lake. Runs until SIGINT or SIGTERM,
+    and exits with 1 if it can no longer run queries.
     """
     limits = Limits(**{name: given[f"max_{name}"] for name in Limits.__struct_fields__})
     check_options(listen=listen, **given)
-    is_mysql = given["dialect"] == "mysql"
-    if is_mysql:
-        sys.meta_path.insert(0, _WithoutPandas())
+    sys.meta_path.insert(0, _WithoutPandas())
     with optional_imports("spark"):
         from orderwire.sql.engine import Engine
         from orderwire.sql.server import Server
@@ -137,8 +140,7 @@ def command(
     listen = join_address(split_address(listen)[0], listener.getsockname()[1])
     if isinstance(lake.root, Path) and not lake.root.exists():
         progress(f"{lake.root} does not exist yet; its tables will appear as they are created")
-    for library in ("py4j", "sqlglot"):
-        logging.getLogger(library).setLevel(logging.CRITICAL)
+    logging.getLogger("sqlglot").setLevel(logging.CRITICAL)
 
     async def serve(engine: Engine, stop: asyncio.Event) -> None:
         try:
@@ -156,7 +158,7 @@ def command(
     async def work(stop: asyncio.Event) -> int:
         if tied:
             end_with_input(asyncio.get_running_loop(), stop)
-        engine = Engine(backend, limits)
+        engine = Engine(lake, limits, memory_mib)
         failure = asyncio.create_task(engine.failure())
         await first_of(serve(engine, stop), asyncio.wait([failure]), stop.wait())
         has_failed = not failure.cancel()
@@ -165,10 +167,10 @@ def command(
         if has_failed:
             progress(f"error: {failure.result()}; restart the service")
         if has_failed or engine.is_busy:
-            abandon(status)
+            os._exit(status)  # a normal exit would wait for the threads of stuck queries
         return status
 
-    with listener, _duckdb(lake) if is_mysql else _spark(lake, master) as (backend, abandon):
+    with listener:
         run_until_stopped(work)
 
 
@@ -178,32 +180,6 @@ class _WithoutPandas:
     def find_spec(self, name: str, *_: object) -> None:
         if name == "pandas":
             raise ModuleNotFoundError("the SQL service does not load pandas", name=name)
-
-
-_Started = Iterator[tuple["Backend", Callable[[int], None]]]
-"""A backend, and a function that ends its stuck queries. It takes the process's exit status."""
-
-
-@contextmanager
-def _duckdb(lake: Lake) -> _Started:
-    with optional_imports("spark"):
-        from orderwire.sql.duckdb_backend import DuckdbBackend
-
-    with closing(DuckdbBackend(lake, given_memory_mib())) as backend:
-        yield backend, os._exit  # a normal exit would wait for their threads
-
-
-@contextmanager
-def _spark(lake: Lake, master: str) -> _Started:
-    with optional_imports("spark"):
-        from orderwire.pipeline.queries.statements import disable_error_logs
-        from orderwire.pipeline.spark.session import kill_jvm
-        from orderwire.sql.spark_backend import SparkBackend, spark_settings
-
-    more = spark_settings(chosen_master(master))
-    with session("sql", master, more=more, optimizing=True) as spark:
-        disable_error_logs(spark)
-        yield SparkBackend(spark, lake), lambda _status: kill_jvm()
 
 
 def _read_users(users: Path | None) -> dict[str, str]:
@@ -220,11 +196,9 @@ def check_options(
     tls_key: Path | None,
     users: Path | None,
     table_users: tuple[str, ...],
-    dialect: str,
     **_: Any,
 ) -> None:
     """Validate the options before the start. Raises click.UsageError."""
-    check_dialect(dialect)
     try:
         host, _port = split_address(listen)
     except LocalProtocolError as error:

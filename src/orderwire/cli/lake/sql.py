@@ -1,36 +1,36 @@
 """`orderwire lake sql`: query a lake's tables by name."""
 
 import asyncio
-import codecs
 import logging
+import os
 import sys
 from collections.abc import Iterable
 from contextlib import closing
 
 import click
+from click.core import ParameterSource
 
-from orderwire.cli.lake.dialects import check_dialect, dialect_options
 from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.lake.formats import FORMATS
+from orderwire.cli.options.dialect import DUCKDB_MIB_MIN
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import (
+    HEAP_MIB_MIN,
     JSON,
-    chosen_master,
-    fail,
     given_memory_mib,
-    has_session_options,
     session,
+    session_options,
 )
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.kernel import OrderwireError
+from orderwire.kernel.text import decode_text
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.queries.names import SHOW_TABLES, checked_time_zone, table_names
 from orderwire.pipeline.queries.rows import Rows
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.sql.errors import Code, QueryError, SqlError
+from orderwire.sql.errors import Code, SqlError
 from orderwire.sql.limits import UNLIMITED
-from orderwire.sql.local import from_service
 
 
 @click.command("sql", cls=SectionedCommand)
@@ -57,7 +57,18 @@ from orderwire.sql.local import from_service
     help="Zone of the times and days in the query and its result, such as Europe/Berlin.",
 )
 @JSON
-@dialect_options
+@click.option(
+    "--dialect",
+    type=click.Choice(["spark", "mysql"]),
+    default="spark",
+    show_default=True,
+    help="mysql gives MySQL's answers, and runs on DuckDB, which is faster and needs no Java.",
+)
+@session_options(
+    DUCKDB_MIB_MIN,
+    f"Heap of Spark's driver and executors: at least {HEAP_MIB_MIN}, by default 768. With "
+    "--dialect mysql, DuckDB's memory, by default 1,024.",
+)
 def command(
     query: str,
     location: str,
@@ -71,7 +82,7 @@ def command(
 
     QUERY is a SELECT, EXPLAIN SELECT, SHOW TABLES or DESCRIBE TABLE_NAME; or - to read it from
     standard input. Put a table's name in backquotes if it has a hyphen. EXPLAIN needs Spark's
-    dialect. A `lake serve` in that dialect saves Spark's start, unless you give a Spark option.
+    dialect.
 
     Exit status: 0 on success, 1 if the query fails while it runs, 2 if it is invalid.
 
@@ -79,7 +90,7 @@ def command(
     """
     if as_json and output_format not in (None, "json"):
         raise click.UsageError(f"give --json or --format {output_format}, not both")
-    check_dialect(dialect)
+    _check_dialect(dialect)
     format_lines = FORMATS["json" if as_json else output_format or "table"]
     statement = _statement(query)
     try:
@@ -91,13 +102,13 @@ def command(
         if not any(table_names(lake)):
             raise no_tables(lake)
         if dialect == "mysql":
-            rows: Rows | None = asyncio.run(_with_duckdb(lake, statement, time_zone))
+            rows = asyncio.run(_with_duckdb(lake, statement, time_zone))
+        elif SHOW_TABLES.fullmatch(statement):
+            rows = Rows.of([("table", "string")], ([name] for name in table_names(lake)))
         else:
-            rows = _without_spark(lake, statement, time_zone)
-        with closing(rows or _with_spark(lake, statement, time_zone, master)) as rows:
+            rows = _with_spark(lake, statement, time_zone, master)
+        with closing(rows):
             _print(format_lines([name for name, _ in rows.columns], rows))
-    except QueryError as error:
-        fail(error.kind, str(error))
     except KeyboardInterrupt:
         progress("interrupted")
         sys.exit(130)
@@ -107,56 +118,50 @@ def command(
         raise click.ClickException(str(error)) from None
 
 
+def _check_dialect(dialect: str) -> None:
+    """Raise click.UsageError if the command has an option that the dialect cannot use."""
+    if dialect == "mysql":
+        source = click.get_current_context().get_parameter_source("master")
+        if source is not ParameterSource.DEFAULT:
+            raise click.UsageError("--master needs Spark, which --dialect mysql does not use")
+    elif (mib := given_memory_mib()) and mib < HEAP_MIB_MIN:
+        raise click.UsageError(f"--memory-mib is {mib}, but Spark needs at least {HEAP_MIB_MIN}")
+
+
 async def _with_duckdb(lake: Lake, statement: str, time_zone: str) -> Rows:
     from mysql_mimic.errors import MysqlError
 
-    from orderwire.sql.duckdb_backend import DuckdbBackend
     from orderwire.sql.engine import Engine
     from orderwire.sql.session import SqlSession
 
     logging.getLogger("sqlglot").setLevel(logging.CRITICAL)
-    with closing(DuckdbBackend(lake, given_memory_mib())) as backend:
-        engine = Engine(backend, UNLIMITED)
-        connection = SqlSession(engine, 1, kill=lambda _number, _only_query: None)
-        connection.variables.set("time_zone", time_zone)
-        try:
-            rows = await connection.execute(statement)
-        except (SqlError, MysqlError, OptionError) as error:
-            failed = getattr(error, "code", None) == Code.FAILED
-            raise (click.ClickException if failed else click.UsageError)(str(error)) from None
-        finally:
-            await engine.close()
+    engine = Engine(lake, UNLIMITED, given_memory_mib())
+    connection = SqlSession(engine, 1, kill=lambda _number, _only_query: None)
+    connection.variables.set("time_zone", time_zone)
+    try:
+        rows = await connection.execute(statement)
+    except (SqlError, MysqlError, OptionError) as error:
+        failed = getattr(error, "code", None) == Code.FAILED
+        raise (click.ClickException if failed else click.UsageError)(str(error)) from None
+    finally:
+        await engine.close()
     if rows is None:
         raise click.UsageError("the statement returns no rows; give a SELECT, SHOW or DESCRIBE")
     return rows
 
 
-def _without_spark(lake: Lake, statement: str, time_zone: str) -> Rows | None:
-    if SHOW_TABLES.fullmatch(statement):
-        return Rows.of([("table", "string")], ([name] for name in table_names(lake)))
-    return None if has_session_options() else from_service(lake, statement, time_zone)
-
-
 def _with_spark(lake: Lake, statement: str, time_zone: str, master: str) -> Rows:
     from orderwire.pipeline.queries.results import stored_rows
-    from orderwire.pipeline.queries.statements import (
-        disable_error_logs,
-        run_statement,
-        worker_settings,
-    )
+    from orderwire.pipeline.queries.statements import disable_error_logs, run_statement
 
-    with session("sql", master, more=worker_settings(chosen_master(master))) as spark:
+    with session("sql", master) as spark:
         disable_error_logs(spark)
         return stored_rows(run_statement(spark, lake, statement, time_zone), time_zone)
 
 
 def _statement(query: str) -> str:
-    try:
-        encoded = sys.stdin.buffer.read() if query == "-" else query.encode()
-        is_utf16 = encoded.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        statement = encoded.decode("utf-16" if is_utf16 else "utf-8-sig")
-    except UnicodeError as error:
-        raise click.UsageError(f"the query is not UTF-8: {error}") from None
+    data = sys.stdin.buffer.read() if query == "-" else os.fsencode(query)
+    statement = decode_text(data, "the query", click.UsageError)
     if not statement.strip():
         raise click.UsageError("the query is empty; try 'SHOW TABLES'")
     return statement

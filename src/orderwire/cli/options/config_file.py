@@ -22,6 +22,10 @@ CONFIG_PATH = "orderwire.config"
 """Key in `Context.meta` of the path of --config."""
 
 
+class StoredOption(click.Option):
+    """A hidden option that a file may still set, because an earlier `init` wrote its key."""
+
+
 class ConfiguredCommand(SectionedCommand):
     """Adds --config. Every visible option falls back on the key of its name in that file."""
 
@@ -30,7 +34,8 @@ class ConfiguredCommand(SectionedCommand):
         self._options = {
             key_of(option): option
             for option in self.params
-            if isinstance(option, click.Option) and not option.hidden
+            if isinstance(option, click.Option)
+            and (not option.hidden or isinstance(option, StoredOption))
         }
         self._config = click.Option(
             ["--config"],

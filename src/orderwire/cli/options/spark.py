@@ -81,13 +81,12 @@ def session(
     *,
     failure_is_usage: bool = False,
     more: Mapping[str, str] | None = None,
-    optimizing: bool = False,
 ) -> Iterator[Any]:
     """Start a SparkSession for a command; end the command with one sentence when the work fails.
 
     `advice` adds a way forward per error class. Invalid arguments raise click.UsageError, and
     so does every failure with `failure_is_usage`, for commands whose status 1 is a verdict.
-    `more` and `optimizing` are as in `SessionSettings`.
+    `more` is as in `SessionSettings`.
     """
     from orderwire.pipeline.spark.failures import FAILURES, cause_of
     from orderwire.pipeline.spark.session import SessionSettings, spark_session
@@ -96,9 +95,7 @@ def session(
     logging.getLogger().addFilter(_is_not_from_py4j)
     master = chosen_master(master)
     chosen = {**(more or {}), "spark.master": master}
-    settings = SessionSettings(
-        name=f"orderwire-{name}", master=master, more=chosen, optimizing=optimizing
-    )
+    settings = SessionSettings(name=f"orderwire-{name}", master=master, more=chosen)
     if memory_mib := given_memory_mib():
         # Even the default size must replace that of Spark's own settings.
         heaps = {f"spark.{role}.memory": f"{memory_mib}m" for role in ("driver", "executor")}
@@ -133,9 +130,3 @@ def fail(
         sentence = f"{sentence.rstrip('.')}. {advice[kind]}"
     progress(f"failed: {sentence} ({kind})")
     sys.exit(EXIT_FAILED)
-
-
-def has_session_options() -> bool:
-    """Return whether the running command was given --master or --memory-mib."""
-    sources = map(click.get_current_context().get_parameter_source, ("master", "memory_mib"))
-    return any(source not in (None, ParameterSource.DEFAULT) for source in sources)

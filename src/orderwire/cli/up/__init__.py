@@ -28,6 +28,7 @@ from orderwire.aio.waiting import first_of
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.broker_security import DEFAULT_SUPER_USER, login_options, read_users
+from orderwire.cli.options.dialect import only_mysql
 from orderwire.cli.options.gauges import checked_gauges, gauge_options
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
@@ -145,12 +146,7 @@ GAUGE_FILE = "gauges.json"
     metavar="HOST:PORT",
     help="Serve the lake of --ingest to MySQL clients here, with the console's logins.",
 )
-@click.option(
-    "--sql-dialect",
-    type=click.Choice(["spark", "mysql"]),
-    help="Dialect of --sql. mysql gives MySQL's answers, is faster and needs no Java. "
-    "Default: spark.",
-)
+@only_mysql("--sql-dialect")
 @click.option(
     "--sql-option",
     "sql_options",
@@ -186,7 +182,6 @@ def command(
     sql: str | None = None,
     sql_options: tuple[str, ...] = (),
     gauge_lists: tuple[str, ...] = (),
-    sql_dialect: str | None = None,
     bridge_files: tuple[Path, ...] = (),
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
@@ -209,12 +204,9 @@ def command(
         files = {"https-cert": tls_cert, "https-key": tls_key, "users": users}
         console = [f"--{name}={file}" for name, file in files.items() if file]
         console += [*_console_users(users, broker_options), *web_options]
-        if sql_dialect is not None:
-            sql_options = (f"--dialect={sql_dialect}", *sql_options)
         sql_service = checked_sql(sql, sql_options, console, [ingest.lake for ingest in ingests])
-    elif sql_options or sql_dialect:
-        flag = "--sql-option" if sql_options else "--sql-dialect"
-        raise click.UsageError(f"{flag} needs --sql HOST:PORT")
+    elif sql_options:
+        raise click.UsageError("--sql-option needs --sql HOST:PORT")
     if checked_gauges(gauges, gauge_lists).gauges:
         web_options = (
             *(f"--gauge={text}" for text in gauges),

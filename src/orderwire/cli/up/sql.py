@@ -12,7 +12,6 @@ from orderwire.aio.launch.console import client_options
 from orderwire.aio.launch.supervisor import Supervisor, SupervisorSettings
 from orderwire.aio.net.addresses import join_address, looked_up, split_address
 from orderwire.kernel.extras import advice
-from orderwire.kernel.java import JavaMissingError, find_java
 
 _FROM_CONSOLE = {
     "--https-cert": "--tls-cert",
@@ -59,8 +58,6 @@ def checked_sql(
         return _checked(listen, [*_inherited(console_options), *options], lakes)
     except click.UsageError as error:
         raise click.UsageError(f"--sql: {error.format_message()}") from None
-    except JavaMissingError as error:
-        raise click.UsageError(f"--sql: {error}") from None
 
 
 def _inherited(console_options: Sequence[str]) -> list[str]:
@@ -69,14 +66,13 @@ def _inherited(console_options: Sequence[str]) -> list[str]:
 
 
 def _checked(listen: str, options: list[str], lakes: Sequence[str]) -> SupervisedSql:
-    for module in ("duckdb", "mysql_mimic", "pyspark"):
+    for module in ("duckdb", "mysql_mimic"):
         if find_spec(module) is None:
             raise click.UsageError(str(advice(ModuleNotFoundError(name=module), "spark")))
     from orderwire.cli.lake.serve import check_options, command
 
     with command.make_context("orderwire lake serve", [*options, f"--listen={listen}"]) as context:
         check_options(**context.params)
-        needs_java = context.params["dialect"] == "spark"
         has_lake, has_http = (
             context.get_parameter_source(name) is not ParameterSource.DEFAULT
             for name in ("location", "http")
@@ -87,6 +83,4 @@ def _checked(listen: str, options: list[str], lakes: Sequence[str]) -> Supervise
                 f"it serves one lake, but --ingest names {count}; add --sql-option=--lake=LAKE"
             )
         options.append(f"--lake={lakes[0]}")
-    if needs_java:
-        find_java("Spark")
     return SupervisedSql(listen, options, has_http)

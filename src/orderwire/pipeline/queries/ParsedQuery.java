@@ -4,8 +4,6 @@ import java.util.*;
 
 import com.fasterxml.jackson.databind.ObjectMapper;
 import org.apache.spark.sql.catalyst.analysis.*;
-import org.apache.spark.sql.catalyst.expressions.Expression;
-import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.parser.ParseException;
 import org.apache.spark.sql.catalyst.plans.logical.*;
 import org.apache.spark.sql.catalyst.trees.TreeNode;
@@ -21,9 +19,6 @@ public class ParsedQuery {
     SparkSession session;
     LogicalPlan plan;
     boolean isQuery = true;
-    private final Set plans = new TreeSet();
-    private final Set expressions = new TreeSet();
-    private final Set calls = new LinkedHashSet();
     private final List references = new ArrayList();
     private final List defined = new ArrayList();
     private final Set visited = Collections.newSetFromMap(new IdentityHashMap());
@@ -38,7 +33,7 @@ public class ParsedQuery {
             }
         });
         visit(plan);
-        Object[] outline = {isQuery, plans, expressions, calls, references, defined};
+        Object[] outline = {isQuery, references, defined};
         return JSON.writeValueAsString(outline);
     }
 
@@ -76,20 +71,8 @@ public class ParsedQuery {
     }
 
     private void describe(Object node) {
-        if (node instanceof Expression) {
-            expressions.add(node.getClass().getName());
-        } else {
-            plans.add(node.getClass().getSimpleName());
-        }
         if (node instanceof Command || node instanceof ParsedStatement || node instanceof InsertIntoDir) {
             isQuery = false;  // such as FROM a INSERT INTO b, which starts as a query
-        } else if (node instanceof UnresolvedFunction) {
-            addCall(((UnresolvedFunction) node).nameParts().mkString("."), ((UnresolvedFunction) node).arguments());
-        } else if (node instanceof UnresolvedGenerator) {
-            addCall(((UnresolvedGenerator) node).name().unquotedString(), ((UnresolvedGenerator) node).children());
-        } else if (node instanceof UnresolvedTableValuedFunction) {
-            UnresolvedTableValuedFunction function = (UnresolvedTableValuedFunction) node;
-            addCall(function.name().mkString("."), function.functionArgs());
         } else if (node instanceof UnresolvedRelation) {
             addReference((UnresolvedRelation) node, (TreeNode) node, null);
         } else if (node instanceof RelationTimeTravel) {
@@ -107,18 +90,7 @@ public class ParsedQuery {
         }
     }
 
-    private void addCall(String name, Seq arguments) {
-        List literals = new ArrayList();
-        for (scala.collection.Iterator each = arguments.iterator(); each.hasNext();) {
-            Object argument = each.next();
-            literals.add(argument instanceof Literal ? argument.toString() : null);
-        }
-        calls.add(Arrays.asList(new Object[] {name, literals}));
-    }
-
     private void addReference(UnresolvedRelation relation, TreeNode last, Object version) {
-        if (relation.isStreaming()) plans.add("STREAM");
-        if (!relation.options().isEmpty()) plans.add("WITH (options)");
         Object start = relation.origin().startIndex().get();
         int end = ((Integer) last.origin().stopIndex().get()).intValue() + 1;
         references.add(new Object[] {start, end, relation.multipartIdentifier().mkString("."), version});

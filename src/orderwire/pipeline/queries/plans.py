@@ -29,23 +29,10 @@ class Reference(NamedTuple):
     """The value of `VERSION AS OF`. It is empty for `TIMESTAMP AS OF`."""
 
 
-class Call(NamedTuple):
-    """A call of a function by its name."""
-
-    name: str
-    literals: list[str | None]
-    """The text of each argument that is a literal."""
-
-
 class Outline(NamedTuple):
     """What occurs in a plan, including its subqueries."""
 
     is_query: bool
-    plans: list[str]
-    """The simple class names of the plan's nodes."""
-    expressions: list[str]
-    """The qualified class names of its expressions."""
-    calls: list[Call]
     references: list[Reference]
     defined: list[str]
     """The names that WITH clauses define."""

@@ -4,18 +4,16 @@ Spark writes the JSON, because Python lacks some of its types and years, and wou
 timestamps to the local zone.
 """
 
-import sys
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
 
-from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType
 
-from orderwire.pipeline.queries.rows import ResultTooLargeError, Rows
+from orderwire.pipeline.queries.rows import Rows
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.janino import compiled_class
 
@@ -25,8 +23,6 @@ _JSON_OPTIONS = {
     "timestampFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSSXXXXX",
     "timestampNTZFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSS",
 }
-_POSITION_IN_TASK = f"monotonically_increasing_id() % {1 << 33}"
-_TOO_MANY_ROWS = "a task has exceeded the limit on rows"
 
 
 def json_rows(result: DataFrame) -> Iterator[list[str]]:
@@ -35,30 +31,16 @@ def json_rows(result: DataFrame) -> Iterator[list[str]]:
         yield from rows
 
 
-def stored_rows(
-    result: DataFrame,
-    time_zone: str = "UTC",
-    rows_max: int = sys.maxsize,
-    bytes_max: int = sys.maxsize,
-) -> Rows:
-    """Run a query to its end. No process holds its rows in memory. Raises ResultTooLargeError."""
+def stored_rows(result: DataFrame, time_zone: str = "UTC") -> Rows:
+    """Run a query to its end. No process holds its rows in memory."""
     types = [field.dataType for field in result.schema]
     names = [f"c{at}" for at in range(len(types))]
     values = [(name, F.col(name), given) for name, given in zip(names, types, strict=True)]
     line = json_object(values, time_zone).cast("binary")
-    is_allowed = F.expr(f"{_POSITION_IN_TASK} < {rows_max}")
-    checked_line = F.when(is_allowed, line).otherwise(F.raise_error(_TOO_MANY_ROWS))
-    lines = result.toDF(*names).select(checked_line.alias("line"))
+    lines = result.toDF(*names).select(line.alias("line"))
     writer = compiled_class(compat.jvm(result.sparkSession), _SOURCE).newInstance()
     with tempfile.NamedTemporaryFile(prefix="orderwire-result-") as file:
-        try:
-            exceeded = writer.write(compat.java_frame(lines), file.name, rows_max, bytes_max)
-        except PySparkException as error:
-            if _TOO_MANY_ROWS not in str(error):
-                raise
-            exceeded = "rows"
-        if exceeded:
-            raise ResultTooLargeError(exceeded)
+        writer.write(compat.java_frame(lines), file.name)
         return Rows(result.dtypes, Path(file.name).open("rb"))
 
 

@@ -6,31 +6,26 @@ takes `imu.data` for the table `data` of a database `imu`, the query's text gets
 
 import logging
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import pyarrow as pa
 from pyspark.errors import AnalysisException
 from pyspark.logger import PySparkLogger
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.types import StringType
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.queries.names import (
     DATABASE,
     SHOW_TABLES,
-    VirtualTables,
     find_table,
     unknown_table,
 )
 from orderwire.pipeline.queries.names import table_names as table_names
 from orderwire.pipeline.queries.plans import Outline, ParsedQuery, Reference
 from orderwire.pipeline.spark import compat
-from orderwire.pipeline.spark.session import worker_daemon
 from orderwire.pipeline.spark.user_settings import user_settings
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.scans import LOOKUPS
-from orderwire.pipeline.storage.snapshot import Snapshot
 
 _PARTITIONS = "spark.sql.shuffle.partitions"
 _DESCRIBE = re.compile(
@@ -43,7 +38,6 @@ _EXPLAIN = re.compile(
 _TEXT_OR_COMMENT = (
     r"""\br'[^']*'|\br"[^"]*"|'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|--[^\n]*|/\*.*?\*/"""
 )
-_CASELESS_TEXT = StringType("UTF8_LCASE")
 _VERSION = re.compile(r"[0-9]{1,18}")
 
 
@@ -52,13 +46,6 @@ class _Source(NamedTuple):
 
     table: str
     version: int | None = None
-    make: Callable[[], pa.Table] | None = None
-    """Returns the rows of a virtual table."""
-
-
-def worker_settings(master: str) -> dict[str, str]:
-    """Return Spark's settings for the Python workers of queries. A cluster may lack Orderwire."""
-    return worker_daemon(master, "orderwire.pipeline.queries.daemon")
 
 
 def disable_error_logs(spark: SparkSession) -> None:
@@ -75,25 +62,12 @@ def run_statement(
 
 
 class LakeSession:
-    """A Spark session with its own views and settings, for one statement at a time.
+    """A Spark session with its own views and settings, for one statement."""
 
-    It keeps the last statement's views, and reuses those whose tables have not changed.
-    """
-
-    def __init__(
-        self, spark: SparkSession, lake: Lake, check: Callable[[Outline], None] = lambda _: None
-    ) -> None:
-        """Create the session.
-
-        `check` may refuse a query by raising, before any part of it is evaluated.
-        """
+    def __init__(self, spark: SparkSession, lake: Lake) -> None:
         self._lake = lake
-        self._check = check
-        self._views: dict[str, Snapshot | None] = {}
-        """The newest version that each view shows; None for an older one or a virtual table."""
         self._session = spark.newSession()
         settings = {
-            LOOKUPS: "true",
             "spark.sql.variable.substitute": "false",
             "spark.sql.parser.eagerEvalOfUnresolvedInlineTable": "false",
         }
@@ -103,24 +77,21 @@ class LakeSession:
         for name, value in settings.items():
             self._session.conf.set(name, value)
 
-    def run(
-        self, statement: str, time_zone: str | None = None, virtual: VirtualTables | None = None
-    ) -> DataFrame:
-        """See `run_statement`. Use the result before the next call."""
+    def run(self, statement: str, time_zone: str | None = None) -> DataFrame:
+        """See `run_statement`."""
         statement = statement.rstrip("; \t\r\n")
-        virtual = virtual or {}
         if time_zone is not None:
             self._session.conf.set("spark.sql.session.timeZone", time_zone)
         try:
             if SHOW_TABLES.fullmatch(statement):
                 return self._texts(table=list(table_names(self._lake)))
             if described := _DESCRIBE.fullmatch(statement):
-                types = dict(self._query(f"SELECT * FROM {described[1]}", virtual).dtypes)
+                types = dict(self._query(f"SELECT * FROM {described[1]}").dtypes)
                 return self._texts(column=list(types), type=list(types.values()))
             if explained := _EXPLAIN.match(statement):
-                result = self._query(statement[explained.end() :], virtual)
+                result = self._query(statement[explained.end() :])
                 return self._texts(plan=_explanation(result, explained[1] or "simple"))
-            return self._query(statement, virtual)
+            return self._query(statement)
         except AnalysisException as error:
             first_line = str(error).strip().partition("\n")[0]  # the plan follows
             raise OptionError(first_line.removesuffix(";")) from None
@@ -133,14 +104,9 @@ class LakeSession:
         arrays = {name: pa.array(values, pa.string()) for name, values in columns.items()}
         return self._session.createDataFrame(pa.table(arrays))
 
-    def _parse(self, query: str) -> ParsedQuery:
+    def _query(self, query: str) -> DataFrame:
         parsed = ParsedQuery(self._session, query)
-        self._check(parsed.outline)
-        return parsed
-
-    def _query(self, query: str, virtual: VirtualTables) -> DataFrame:
-        parsed = self._parse(query)
-        views = self._create_views(parsed.outline, virtual)
+        views = self._create_views(parsed.outline)
         renamed = [each for each in views if not _is_plain(each)]
         if not renamed:
             return parsed.analyse()
@@ -152,17 +118,17 @@ class LakeSession:
         for each in sorted(renamed, reverse=True):
             query = f"{query[: each.start]}`{views[each]}`{query[each.end :]}"
         try:
-            return self._parse(query).analyse()
+            return ParsedQuery(self._session, query).analyse()
         except AnalysisException:
-            return self._parse(_with_quoted_qualifiers(query, qualifiers)).analyse()
+            return ParsedQuery(self._session, _with_quoted_qualifiers(query, qualifiers)).analyse()
 
-    def _create_views(self, outline: Outline, virtual: VirtualTables) -> dict[Reference, str]:
+    def _create_views(self, outline: Outline) -> dict[Reference, str]:
         """Return the view of each reference. It has the table's name unless that is taken."""
         defined = {name.lower() for name in outline.defined}
         sources: dict[str, _Source] = {}
         views = {}
         for reference in sorted(outline.references, key=_is_plain, reverse=True):
-            if (source := self._source(reference, virtual)) is None:
+            if (source := self._source(reference)) is None:
                 if _is_plain(reference) and reference.name.lower() in defined:
                     continue
                 raise unknown_table(self._lake, reference.name)
@@ -176,17 +142,13 @@ class LakeSession:
                     "ignores; query them separately"
                 )
             views[reference] = view
-        for view in self._views.keys() - sources.keys():
-            self._session.catalog.dropTempView(view)
-            del self._views[view]
         for view, source in sources.items():
-            self._update_view(view, source)
+            rows = self._lake.read(self._session, source.table, version=source.version)
+            rows.createOrReplaceTempView(f"`{view}`")
         return views
 
-    def _source(self, reference: Reference, virtual: VirtualTables) -> _Source | None:
+    def _source(self, reference: Reference) -> _Source | None:
         database, _, unqualified = reference.name.partition(".")
-        if reference.version is None and (make := virtual.get(reference.name.lower())):
-            return _Source(unqualified.lower(), make=make)
         table = find_table(self._lake, reference.name)
         if table is None and database.lower() == DATABASE:
             table = find_table(self._lake, unqualified)
@@ -202,21 +164,6 @@ class LakeSession:
                 f"table {table} has no {wanted}; give VERSION AS OF with a number up to {newest}"
             )
         return _Source(table, int(reference.version))
-
-    def _update_view(self, view: str, source: _Source) -> None:
-        newest = None
-        if source.make is not None:
-            rows = self._session.createDataFrame(source.make())
-            texts = (name for name, kind in rows.dtypes if kind == "string")
-            rows = rows.withColumns({name: rows[name].cast(_CASELESS_TEXT) for name in texts})
-        elif source.version is not None:
-            rows = self._lake.read(self._session, source.table, version=source.version)
-        elif (newest := self._lake.snapshot(source.table)) and newest is self._views.get(view):
-            return
-        else:
-            rows = self._lake.read(self._session, source.table)
-        rows.createOrReplaceTempView(f"`{view}`")
-        self._views[view] = newest
 
 
 def _is_plain(reference: Reference) -> bool:

@@ -9,20 +9,17 @@ _compiling = RLock()
 """Two copies of a class are different types to Java, so each must be compiled only once."""
 
 
-def compiled_class(jvm: Any, source: Path, uses: Path | None = None) -> Any:
+def compiled_class(jvm: Any, source: Path) -> Any:
     """Return the class that has the file's name. Executors cannot load it. Raises Py4JJavaError.
 
-    The compiler is Spark's own Janino, which has neither generics nor lambdas. The source may
-    refer to the public members of the file that it `uses`.
+    The compiler is Spark's own Janino, which has neither generics nor lambdas.
     """
     with _compiling:
-        return _compiled(jvm, source, uses)
+        return _compiled(jvm, source)
 
 
 @lru_cache(maxsize=8)
-def _compiled(jvm: Any, source: Path, uses: Path | None) -> Any:
+def _compiled(jvm: Any, source: Path) -> Any:
     compiler = jvm.org.codehaus.janino.SimpleCompiler()
-    if uses is not None:
-        compiler.setParentClassLoader(compiled_class(jvm, uses).getClassLoader())
     compiler.cook(source.read_text(encoding="utf-8"))
     return compiler.getClassLoader().loadClass(source.stem)

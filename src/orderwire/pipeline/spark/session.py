@@ -10,7 +10,6 @@ import shlex
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -39,7 +38,6 @@ _JAVA_OPTIONS = "spark.driver.extraJavaOptions"
 _EXIT_OUT_OF_MEMORY = 52
 _EXIT_SECONDS = 30
 """Longest wait for the exit status of a JVM that is shutting down."""
-_killed = threading.Event()
 
 
 class SessionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -158,7 +156,7 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
     with ExitStack() as held:
         scratch = Path(settings.scratch or held.enter_context(temporary_folder("orderwire-spark-")))
         (scratch / "tmp").mkdir(parents=True, exist_ok=True)
-        workers = held.enter_context(_worker_sockets(master)) | worker_daemon(master)
+        workers = held.enter_context(_worker_sockets(master)) | _worker_daemon(master)
         for name, value in _merged_settings(settings, scratch, workers).items():
             builder = builder.config(name, value)
         session = builder.getOrCreate()
@@ -166,18 +164,10 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
             with _explaining_jvm_failure(session):
                 yield session
         finally:
-            if not _killed.is_set():
-                with _explaining_jvm_failure(session):
-                    for query in session.streams.active:
-                        query.stop()
-                    session.stop()
-
-
-def kill_jvm() -> None:
-    """Internal: end a JVM that is stuck, and the calls that wait for it. The process must exit."""
-    if process := compat.jvm_process():
-        _killed.set()
-        process.kill()
+            with _explaining_jvm_failure(session):
+                for query in session.streams.active:
+                    query.stop()
+                session.stop()
 
 
 @contextmanager
@@ -208,14 +198,14 @@ def _explaining_jvm_failure(session: SparkSession) -> Iterator[None]:
         raise
 
 
-def worker_daemon(master: str, module: str = "orderwire.pipeline.spark.daemon") -> dict[str, str]:
-    """Internal: return the setting for one of our daemons, if the workers run this interpreter.
+def _worker_daemon(master: str) -> dict[str, str]:
+    """Return the setting for our daemon, if the workers run this interpreter.
 
     Spark ignores it for the workers that plan a data source.
     """
     if master.partition("[")[0] != "local" or is_submitted():
         return {}
-    return {"spark.python.daemon.module": module}
+    return {"spark.python.daemon.module": "orderwire.pipeline.spark.daemon"}
 
 
 @contextmanager

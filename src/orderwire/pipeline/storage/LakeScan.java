@@ -40,8 +40,6 @@ public class LakeScan implements FileIndex {
     private String root;
     private StructType partitionSchema;
     private long decodedBytes;
-    /** The relation through which Lookups.java reads this table, if it may. */
-    public Delegated lookup;
     private final List files = new ArrayList();
 
     /** `listing` has the path, size, time, partition and statistics of each file, as deflated JSON. */
@@ -429,10 +427,7 @@ public class LakeScan implements FileIndex {
     }
 
     public static class Delegated extends BaseRelation implements CatalystScan {
-        public final LakeScan scan;
-        /** What the reader gets in addition; null if it reads every row of the files. */
-        public Map search;
-        private List conditions;
+        private final LakeScan scan;
         private final SparkSession spark;
         private final StructType schema;
         private final Consumer reader;
@@ -444,16 +439,7 @@ public class LakeScan implements FileIndex {
             this.reader = reader;
         }
 
-        /** Return a relation that searches the files which may meet these conditions. */
-        public Delegated searching(Map search, List conditions) {
-            Delegated searching = new Delegated(scan, spark, schema, reader);
-            searching.search = search;
-            searching.conditions = conditions;
-            return searching;
-        }
-
         public RDD buildScan(Seq required, Seq filters) {
-            if (search != null) filters = LakeScan.seq(conditions);
             List columns = new ArrayList();
             for (int at = 0; at < required.size(); at++) {
                 columns.add(schema.fieldIndex(((Attribute) required.apply(at)).name()));
@@ -461,7 +447,7 @@ public class LakeScan implements FileIndex {
             List indexes = new ArrayList();
             for (Object file : scan.candidates(filters)) indexes.add(((DataFile) file).index);
             List request = new ArrayList();
-            request.add(LakeScan.JSON.valueToTree(new Object[] {columns, indexes, search}).toString());
+            request.add(LakeScan.JSON.valueToTree(new Object[] {columns, indexes}).toString());
             reader.accept(request);
             return ((Dataset) request.get(1)).queryExecution().toRdd();
         }
@@ -470,6 +456,6 @@ public class LakeScan implements FileIndex {
         public StructType schema() { return schema; }
         public long sizeInBytes() { return scan.sizeInBytes(); }
         public boolean needConversion() { return false; }
-        public String toString() { return search == null ? scan.toString() : scan + " " + LakeScan.JSON.valueToTree(search); }
+        public String toString() { return scan.toString(); }
     }
 }

@@ -7,7 +7,6 @@ Arrow tasks read those that the JVM cannot open.
 
 import json
 import logging
-import math
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
@@ -20,31 +19,18 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
-from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.janino import compiled_class
 from orderwire.pipeline.spark.shipping import prepare_executors
-from orderwire.pipeline.spark.workers import run_partition
 from orderwire.pipeline.storage import delta_log, features
-from orderwire.pipeline.storage.extremes import Extremes, read_extremes
 from orderwire.pipeline.storage.hadoop import hadoop_path
 from orderwire.pipeline.storage.lake_files import read_parquet, spark_path
-from orderwire.pipeline.storage.lookups import read_matches
 from orderwire.pipeline.storage.parts import PartitionValues
-from orderwire.pipeline.storage.row_groups import FOOTERS_MAX, Selection
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.statistics import partition_strings
 
 _LOG = logging.getLogger(__name__)
-LOOKUPS = "spark.orderwire.lookups"
-"""Internal: if this setting is true, `lookups` and `extremes` search large tag tables.
-
-That replaces the session's extra optimizer rules, so it is only for a session of our own.
-"""
-LOOKUP_ROWS_MIN = 1_000_000
 _SCAN_SOURCE = Path(__file__).with_name("LakeScan.java")
-_LOOKUPS_SOURCE = Path(__file__).with_name("Lookups.java")
 _CATALOG = "spark.sql.catalog.spark_catalog"
 _DELTA_CATALOGS = ("DeltaCatalog", "UCSingleCatalog")
 _Partitions = Mapping[str, PartitionValues]
@@ -130,50 +116,24 @@ def _scan(
     rows = table.files.column("num_records")
     total_rows = sum(rows[path] or 0 for path in files)
     index.estimateSize(total_rows, java_columns)
-    has_lookups = (
-        is_tag_table(schema.names)
-        and schema.field(TIME.name).type == TIME.type  # a transform may have changed it
-        and not partition_columns
-        and total_rows >= LOOKUP_ROWS_MIN
-        and spark.conf.get(LOOKUPS, None) == "true"
-    )
-    if has_lookups or not local:
+    if local:
+        relation = index.parquet(session, java_columns)
+    else:
         compat.start_callback_server(spark)
         reader = _Consumer(partial(_plan, spark, schema, files))
         relation = index.delegated(session, java_columns, reader)
-    if has_lookups and (rule := _compiled(jvm, _LOOKUPS_SOURCE, _SCAN_SOURCE)):
-        rule.newInstance().enable(relation)
-    if local:
-        relation = index.parquet(session, java_columns)
     return compat.python_frame(spark, session.baseRelationToDataFrame(relation))
 
 
 def _plan(spark: SparkSession, schema: pa.Schema, files: _Partitions, request: Any) -> None:
     """Add to a request of the JVM the rows of the columns and files that it lists."""
-    columns, indexes, search = json.loads(request.get(0))
+    columns, indexes = json.loads(request.get(0))
     # Arrow batches without a column lose their length, so a count reads one that no file has.
     fields = [schema.field(at).with_nullable(True) for at in columns] or [("\0", pa.bool_())]
     listed = list(files.items())
     chosen = dict(listed[at] for at in indexes)
-    if search:
-        rows = _look_up(spark, pa.schema(fields), list(chosen), search)
-    else:
-        rows = read_parquet(spark, pa.schema(fields), list(chosen), chosen)
+    rows = read_parquet(spark, pa.schema(fields), list(chosen), chosen)
     request.add(compat.java_frame(rows))
-
-
-def _look_up(
-    spark: SparkSession, schema: pa.Schema, files: list[str], search: Mapping[str, Any]
-) -> DataFrame:
-    columns = compat.spark_schema(schema)
-    wanted = compat.arrow_schema(columns)
-    selection = Selection(search["names"], search["times_us"])
-    read = partial(read_matches, selection=selection)
-    if search["extremes"]:
-        read = partial(read_extremes, selection=selection, extremes=Extremes(*search["extremes"]))
-    task = partial(run_partition, partial(read, files=files, schema=wanted))
-    tasks = max(spark.sparkContext.defaultParallelism, math.ceil(len(files) / FOOTERS_MAX))
-    return spark.range(len(files), numPartitions=tasks).mapInArrow(task, columns)
 
 
 class _Consumer:
@@ -185,10 +145,10 @@ class _Consumer:
 
 
 @lru_cache(maxsize=2)
-def _compiled(jvm: Any, *sources: Path) -> Any:
+def _compiled(jvm: Any, source: Path) -> Any:
     """Like `compiled_class`, but None if this version of Spark lacks something that it uses."""
     try:
-        return compiled_class(jvm, *sources)
+        return compiled_class(jvm, source)
     except Py4JJavaError as error:
         _LOG.warning("this Spark cannot skip the rows of a table: %s", error.java_exception)
         return None

@@ -6,7 +6,7 @@ from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
 
-from orderwire.pipeline.decoding.spellings import zone_named
+from orderwire.kernel.timestamps import zone_named
 from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql.values import NULL, Kind, Value, integer, text, unsupported
 from orderwire.sql.mysql.zones import Zone, timestamp

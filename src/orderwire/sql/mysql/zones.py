@@ -4,7 +4,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from orderwire.pipeline.decoding.spellings import zone_named
+from orderwire.kernel.timestamps import zone_named
 from orderwire.pipeline.storage.reader.spelling import literal
 from orderwire.sql.mysql.templates import failure, fill
 

@@ -1,4 +1,4 @@
-"""Runs the service's queries in MySQL's dialect: translates them, and gives them to DuckDB."""
+"""Runs one query of the service: translates it, gives it to DuckDB, and explains its failure."""
 
 import logging
 import re
@@ -7,18 +7,21 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 import duckdb
+import msgspec
 import pyarrow as pa
+from mysql_mimic.errors import MysqlError
 
+from orderwire.kernel import OrderwireError
 from orderwire.pipeline.errors import InterferenceError, LakeError
 from orderwire.pipeline.queries.names import VirtualTables
-from orderwire.pipeline.queries.rows import Rows
+from orderwire.pipeline.queries.rows import ResultTooLargeError
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.reader.database import Reader, Reading
 from orderwire.pipeline.storage.reader.scans import Scan
 from orderwire.pipeline.storage.reader.spelling import quoted
 from orderwire.sql import catalog, dialect
-from orderwire.sql.engine import Query
 from orderwire.sql.errors import Code, OutOfMemoryError, SqlError
+from orderwire.sql.limits import UNLIMITED, Limits
 from orderwire.sql.mysql.context import Context
 from orderwire.sql.mysql.templates import failure_message
 from orderwire.sql.mysql.translation import translate
@@ -35,26 +38,15 @@ _MISTAKES: dict[type[Exception], str] = {
 """DuckDB's own messages would quote the translated query."""
 
 
-class DuckdbBackend:
-    """The `Backend` of MySQL's dialect. Close it."""
+class Query(msgspec.Struct, frozen=True):
+    """A query with its circumstances."""
 
-    is_mysql = True
-    probe = "SELECT n, count(*) FROM (SELECT 1 AS n) AS t WHERE n > 0 GROUP BY 1 ORDER BY 1"
-
-    def __init__(self, lake: Lake, memory_mib: int | None = None) -> None:
-        self.lake = lake
-        self._reader = Reader(lake, memory_mib=memory_mib)
-
-    def job(self, query: Query, worker: str) -> "_Job":
-        """Return a job that has not started."""
-        return _Job(self.lake, self._reader, query)
-
-    def problem(self) -> None:
-        """Report nothing, because only the probe shows whether DuckDB still works."""
-
-    def close(self) -> None:
-        """Close the database. No job may be running."""
-        self._reader.close()
+    statement: dialect.Statement
+    time_zone: str = "UTC"
+    virtual: VirtualTables = {}
+    limits: Limits = UNLIMITED
+    first_rows: int | None = None
+    """The client wants only this many."""
 
 
 class _Tables:
@@ -86,7 +78,9 @@ class _Tables:
         return self._reading.values([sql])[0]
 
 
-class _Job:
+class Job:
+    """One execution of a query."""
+
     def __init__(self, lake: Lake, reader: Reader, query: Query) -> None:
         self._lake = lake
         self._reader = reader
@@ -94,20 +88,23 @@ class _Job:
         self._reading: Reading | None = None
         """That of the latest attempt, which `cancel` interrupts; None before the first."""
 
-    def run(self) -> Rows:
+    def run(self) -> TextRows:
+        """Return the complete result. Raises OrderwireError, MysqlError."""
         try:
             return self._reader.run(self._run)
-        except (duckdb.Error, LakeError, InterferenceError, OSError) as error:
+        except Exception as error:
             if explained := self._explained(error):
                 raise explained from None
-            raise
+            if isinstance(error, OrderwireError | MysqlError):
+                raise
+            _LOG.exception("a query has failed with an unexpected error")
+            message = "the query has failed with an unexpected error; the log has the cause"
+            raise SqlError(message, Code.FAILED) from None
 
-    def _run(self, reading: Reading) -> Rows:
+    def _run(self, reading: Reading) -> TextRows:
         self._reading = reading
         query = self._query
         given = query.statement
-        if isinstance(given, str):
-            given = dialect.Statement(dialect.tokens(given), str, {})
         tables = _Tables(self._lake, reading, query.virtual)
         now = datetime.now(UTC)
         context = Context(tables, query.time_zone, now, given.variable, given.functions)
@@ -117,6 +114,10 @@ class _Job:
 
     def _explained(self, error: Exception) -> SqlError | None:
         """Return a sentence without the translated query and without paths, if there is one."""
+        if isinstance(error, ResultTooLargeError):
+            return _too_large(error, self._query.limits)
+        if not isinstance(error, duckdb.Error | LakeError | InterferenceError | OSError):
+            return None
         sentence = str(error).partition("\n")[0]
         if isinstance(error, duckdb.Error):
             sentence = sentence.partition(" Error: ")[2]
@@ -140,10 +141,20 @@ class _Job:
             return SqlError(sentence if _ONLY_WORDS.fullmatch(sentence) else _MISTAKES[type(error)])
         return None
 
-    def cancel(self) -> bool:
+    def cancel(self) -> None:
+        """Interrupt `run` from another thread. Repeat it, because DuckDB forgets an early one."""
         if self._reading is not None:
             self._reading.interrupt()
-        return False
+
+
+def _too_large(error: ResultTooLargeError, limits: Limits) -> SqlError:
+    limit = f"{limits.mib:,} MiB (--max-mib)"
+    if error.args[0] == "rows":
+        limit = f"{limits.rows:,} rows (--max-rows)"
+    return SqlError(
+        f"the result exceeds the limit of {limit}; select less, aggregate, or add LIMIT",
+        Code.RESULT_TOO_LARGE,
+    )
 
 
 def _first(batches: Iterable[Batch], count: int | None) -> Iterator[Batch]:

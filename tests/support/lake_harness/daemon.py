@@ -1,7 +1,4 @@
-"""PySpark's daemon, with the libraries of a query's tasks loaded before it forks its workers.
-
-Spark ends a worker that has been idle for a minute, and a new one would import them for seconds.
-"""
+"""PySpark's daemon, with pandas loaded before it forks its workers."""
 
 import importlib
 
@@ -12,8 +9,6 @@ _PRELOADED = (
     "pyarrow.pandas_compat",
     "pyspark.worker",
     "orderwire.pipeline.spark.workers",
-    "orderwire.pipeline.storage.extremes",
-    "orderwire.pipeline.storage.lookups",
 )
 
 if __name__ == "__main__":
