@@ -40,8 +40,8 @@ _SHOWN_PER_ROUND = 10
 _OWN_OPTIONS = {
     "broker": "mode partitions session_ms compaction transactions pause_ms history engine master"
     " first_round",
-    "pubsub": "encryption first_round older_python",
-    "edge": "first_round parallel older_python",
+    "pubsub": "encryption first_round",
+    "edge": "first_round parallel",
     "disks": "mode session_ms first_round",
 }
 _FAULTS = {
@@ -71,12 +71,6 @@ _FAULTS = {
     show_default=True,
     type=click.Choice(["both", "on", "off"]),
     help="pubsub: with both, even rounds are encrypted and run alongside the odd ones.",
-)
-@click.option(
-    "--older-python",
-    type=click.Path(exists=True, dir_okay=False, executable=True),
-    help="pubsub: a Python with an older release (0.4.0 or later), which runs one or two members "
-    "of each round. edge: the release (0.5.0 or later) from which a bridge is upgraded.",
 )
 @click.option(
     "--first-round",
@@ -185,14 +179,13 @@ def command(
     engine: str,
     master: str,
     as_json: bool,
-    compaction: bool = True,
-    transactions: bool | None = None,
-    pause_ms: int = 30,
-    workload: str = "broker",
-    encryption: str = "both",
-    first_round: int = 1,
-    parallel: int = 1,
-    older_python: str | None = None,
+    compaction: bool,
+    transactions: bool | None,
+    pause_ms: int,
+    workload: str,
+    encryption: str,
+    first_round: int,
+    parallel: int,
 ) -> None:
     """Inject random faults into a cluster and audit the result.
 
@@ -223,7 +216,6 @@ def command(
             faults=fault or _FAULTS[workload],
             encryption=encryption,
             seconds_max=seconds,
-            older_python=older_python,
         )
         rules: Sequence[str]
         if workload == "edge":

@@ -1,15 +1,12 @@
 """What devices publish reaches its table, or is reported, in `orderwire chaos --workload edge`."""
 
 import json
-import sys
 
 import pytest
 from bridge_harness.processes import program
 from click.testing import CliRunner
-from release_harness.installations import install_release
 
 from orderwire.chaos.edge.plan import (
-    COVERAGE_FAULTS,
     FAULTS,
     INCIDENT_FAULTS,
     MQTT_STOP_FAULTS,
@@ -23,6 +20,8 @@ from orderwire.cli.main import main
 
 pytestmark = [pytest.mark.serial, pytest.mark.network, pytest.mark.needs("mosquitto")]
 
+COVERAGE_FAULTS = ("stall-bridge", "restart-bridge", "new-publisher", "restore-log")
+"""They show whether the lake's account reaches from the publisher to the table."""
 SILENT = [f"--fault={kind}" for kind in SILENT_FAULTS]
 COVERAGE = [f"--fault={kind}" for kind in COVERAGE_FAULTS]
 OTHERS = SILENT_FAULTS + COVERAGE_FAULTS + WINDOW_FAULTS + VIEWER_FAULTS + MQTT_STOP_FAULTS
@@ -83,19 +82,11 @@ def valid_round(folder, *options):
             id="a restored log",
         ),
         pytest.param(
-            ["--seed=1", "--first-round=3", *COVERAGE],
+            ["--seed=2960", "--first-round=4", *COVERAGE],
             {"stall-bridge", "new-publisher"},
             ["lost_in_short_queues", "unknown_gaps"],
             {},
             id="stalls and a new publisher",
-        ),
-        pytest.param(
-            ["--fault=upgrade"],
-            {"upgrade"},
-            ["unknown_gaps"],
-            {"duplicates": 0},
-            id="an upgrade",
-            marks=pytest.mark.needs("git", "packages"),
         ),
         pytest.param(
             [
@@ -133,10 +124,7 @@ def valid_round(folder, *options):
     ],
 )
 def test_a_round_of_reported_faults_is_valid(tmp_path, options, faults, positive, exact):
-    older = sys.executable  # without one, a seed would choose among other faults
-    if "upgrade" in faults:
-        older = install_release("0.5.0", "ros2,mqtt,persistent,metrics,tls", tmp_path)
-    report = valid_round(tmp_path / "run", f"--older-python={older}", *options)
+    report = valid_round(tmp_path, *options)
     assert report["faults"].keys() == faults
     counts = report["exercised"]
     assert [name for name in positive if counts[name] <= 0] == []

@@ -22,7 +22,6 @@ from orderwire.chaos.pubsub.plan import (
     ORDERS,
     SERVER_FAULTS,
     draw,
-    with_older_members,
 )
 
 
@@ -509,15 +508,6 @@ def test_an_alarm_waits_only_for_the_bytes_in_flight():
     assert story.broken == {"urgent"}
     story.events[-1]["at"] -= 2.5  # before the third bulk sample
     assert story.broken == set()
-
-
-def test_older_members_leave_enough_current_ones_for_each_scene():
-    plans = [with_older_members(draw(7, number, FAULTS)) for number in range(1, 101)]
-    assert {len(plan.older) for plan in plans} == {1, 2}
-    for plan in plans:
-        for fault in filter(plan.runs_alone, plan.faults):
-            assert fault.member in plan.current
-            assert len(plan.current) >= (3 if fault.kind == "stop-viewer" else 2)
 
 
 @pytest.mark.parametrize(

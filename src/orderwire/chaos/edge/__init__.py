@@ -31,8 +31,7 @@ faults from the seed, and `rounds` executes it. `checker`, `gap_checker`, `windo
   and the offsets have no hole. This bridge has `--brokers`.
 - `stall-bridge`: A bridge is suspended for 4 to 12 s. In such a round, Mosquitto queues only about
   3 s of messages.
-- `restart-bridge`, `upgrade`: A bridge stops in order and starts again. Before an upgrade it runs
-  the release of `--older-python`, without which that fault is skipped.
+- `restart-bridge`: A bridge stops in order and starts again.
 - `new-publisher`: The robot creates a writer of a new topic, and publishes without waiting for the
   bridge.
 - `restore-log`: The deployment goes back to a backup after the tables have got later records. Such

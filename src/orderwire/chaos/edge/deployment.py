@@ -24,8 +24,7 @@ _READ_S = 1.0
 class Deployment:
     """Rounds that kill the same program at the same time share one outage."""
 
-    def __init__(self, servers: Servers, trigger_s: int, older_python: str | None = None) -> None:
-        self.older_python = older_python
+    def __init__(self, servers: Servers, trigger_s: int) -> None:
         self.servers, self._trigger_s = servers, trigger_s
         self.killed_at = 0.0
         """When the broker or the ingest was last killed."""

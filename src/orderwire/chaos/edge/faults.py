@@ -164,8 +164,6 @@ async def _restart_bridge(sites: Sites, fault: Fault) -> None:
     async with sites.bridge_down(fault.member, kill=fault.kind == "kill-bridge"):
         if fault.kind == "change-patterns":
             sites.changed.add(fault.member)
-        elif fault.kind == "upgrade":
-            del sites.pythons[fault.member]
         await asyncio.sleep(fault.seconds / 4)
 
 
@@ -256,9 +254,7 @@ async def _poison(sites: Sites, fault: Fault) -> None:
 
 _FAULTS: dict[str, Callable[[Sites, Fault], Awaitable[None]]] = {
     **dict.fromkeys(LINK_FAULTS, _cut_uplink),
-    **dict.fromkeys(
-        ("kill-bridge", "change-patterns", "restart-bridge", "upgrade"), _restart_bridge
-    ),
+    **dict.fromkeys(("kill-bridge", "change-patterns", "restart-bridge"), _restart_bridge),
     **dict.fromkeys(VIEWER_FAULTS, slow_viewer),
     **dict.fromkeys(MQTT_STOP_FAULTS, _stop_mqtt_bridge),
     "stall-bridge": _stall_bridge,

@@ -1,5 +1,6 @@
 """The computer of a site: its uplink, its clock and its boots."""
 
+import sys
 import time
 import uuid
 from collections.abc import Iterator
@@ -54,11 +55,12 @@ class Host:
             "CYCLONEDDS_URI": cyclone,
         }
 
-    def orderwire(self, python: str) -> list[str]:
+    def orderwire(self) -> list[str]:
         """Return the command `orderwire` with this host's clock and boot id."""
         private = ["unshare", "--mount", "--propagation=private"]
         boot = ["sh", "-c", _WITH_BOOT_ID, str(self._runtime / "boot_id")]
-        return [*private, *boot, python, "-P", host_clock.__file__, str(self.home / "clock")]
+        python = [sys.executable, "-P", host_clock.__file__, str(self.home / "clock")]
+        return [*private, *boot, *python]
 
     @contextmanager
     def cut_off(self) -> Iterator[None]:

@@ -49,8 +49,6 @@ MEASURING_FAULTS = ("slow-uplink", "busy-fleet", *VIEWER_FAULTS)
 SILENT_FAULTS = ("delete-spool", "remove-records", "delete-rows")
 """No component reports their losses."""
 LOSSLESS_FAULTS = ("cut-uplink", "kill-broker", "kill-ingest", "step-clock")
-COVERAGE_FAULTS = ("stall-bridge", "restart-bridge", "upgrade", "new-publisher", "restore-log")
-"""They show whether the lake's account reaches from the publisher to the table."""
 WINDOW_FAULTS = ("trigger", "fetch")
 ADDRESS_FAULTS = ("lose-address", "change-address", "boot-offline")
 ROBOT_FAULTS = (*ADDRESS_FAULTS, "small-buffers")
@@ -71,7 +69,7 @@ HOSTS = {
     "kill-broker": (SERVER,),
     "kill-ingest": (SERVER,),
     **dict.fromkeys((*CLOCK_FAULTS, "corrupt-spool", *MEASURING_FAULTS, *SILENT_FAULTS), SITES),
-    **dict.fromkeys(("stall-bridge", "restart-bridge", "upgrade"), SITES),
+    **dict.fromkeys(("stall-bridge", "restart-bridge"), SITES),
     "new-publisher": (ROBOT,),
     "restore-log": (SERVER,),
     **dict.fromkeys(MQTT_STOP_FAULTS, (PLANT,)),
@@ -104,9 +102,6 @@ _CONFLICTING_GROUPS = [
     ),
     # DDS discovery has the true time, because C libraries do not get the simulated clock.
     (["new-publisher", "small-buffers"], CLOCK_FAULTS),
-    # Release 0.5.0 does not report what these cost.
-    (["upgrade"], ["stall-bridge", "new-publisher", *VIEWER_FAULTS, *MQTT_STOP_FAULTS]),
-    (["upgrade"], ["lose-sessions", *ROBOT_FAULTS]),
     # A server has one set-up, and the limits on what a kill costs hold only for the default one.
     (MQTT_STOP_FAULTS, [*MQTT_STOP_FAULTS, "kill-mosquitto", "lose-sessions"]),
     # A short queue does not deserve trust.

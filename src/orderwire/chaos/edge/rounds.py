@@ -38,8 +38,6 @@ class Round:
         self._began = time.monotonic()
         self._folder = deployment.servers.folder / plan.name
         self._sites = Sites(plan, deployment.servers, self._folder, slot)
-        if deployment.older_python is not None:
-            self._sites.pythons |= dict.fromkeys(plan.having("upgrade"), deployment.older_python)
         (self._folder / "plan.json").write_bytes(msgspec.json.encode(plan))
         self._log = Log(plan, deployment, self._sites.journal)
         self._violations: list[Violation] = []

@@ -36,11 +36,6 @@ def run(
     if problem := network.obstacle():
         raise ChaosFailed(f"the edge workload keeps DDS off the network, but {problem}")
     kinds = [kind for kind in FAULTS if kind in settings.faults]
-    skipped = {}
-    if "upgrade" in kinds and settings.older_python is None:
-        kinds.remove("upgrade")
-        skipped["upgrade"] = "it needs --older-python"
-        progress(f"skipping the fault upgrade: {skipped['upgrade']}")
     if not kinds:
         raise ChaosFailed("none of the requested faults is available")
     numbers = range(settings.first_round, settings.first_round + settings.rounds)
@@ -52,10 +47,9 @@ def run(
         hosts.stop_multicast()  # or one robot's DDS traffic would count on the others' uplinks
         servers = Servers(folder.absolute(), hosts, encrypted=False, brokers=1, options=_UP_OPTIONS)
         # A batch costs seconds of processor time. Only the last round's wait prolongs a run.
-        deployment = Deployment(servers, min(2 * len(plans), 10), settings.older_python)
+        deployment = Deployment(servers, min(2 * len(plans), 10))
         rounds = _Run(deployment, parallel, settings.seconds_max, progress)
         asyncio.run(rounds.run(plans))
-    rounds.result.skipped.update(skipped)
     rounds.result.rounds.sort(key=lambda each: each.number)
     return rounds.result
 

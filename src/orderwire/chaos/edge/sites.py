@@ -42,7 +42,6 @@ NOTICE_S = 25.0
 """Time for a bridge to notice an outage or a full spool."""
 LONG_CUT_S = 8.0
 """A longer cut lasts until /readyz fails, or for `NOTICE_S`."""
-BRIDGE_PYTHON = sys.executable
 _SOME_MESSAGES = 60
 _QUIET_S = 1.0
 _SMALL_SPOOL_MIB = {ROBOT: 32, PLANT: 1}
@@ -81,8 +80,6 @@ class Sites:
         self._commanding: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.changed: set[str] = set()
         """The sites whose bridges start with their second set of patterns."""
-        self.pythons: dict[str, str] = {}
-        """The interpreters of the bridges that have not been upgraded yet."""
         self._running: dict[tuple[str, str], tuple[Process, Path]] = {}
         """By site and program, its process and its log file."""
         self._starts: Counter[tuple[str, str]] = Counter()
@@ -201,9 +198,8 @@ class Sites:
         if site not in plan.having("busy-fleet"):  # a position asks for the whole Kafka topic
             options.append(f"--position={prefix.replace('/', '-')}")
         self.journal.record("started", process=site)
-        python = self.pythons.get(site, BRIDGE_PYTHON)
         cyclone = ros.DEFAULT_BUFFERS if site in plan.having("small-buffers") else ""
-        self._spawn(site, "bridge", [*host.orderwire(python), "bridge", *options], cyclone=cyclone)
+        self._spawn(site, "bridge", [*host.orderwire(), "bridge", *options], cyclone=cyclone)
 
     @asynccontextmanager
     async def bridge_down(self, site: str, *, kill: bool = False) -> AsyncIterator[None]:

@@ -38,7 +38,4 @@ reader opens on each durable topic. The values of `--fault` are:
 
 The last six precede a round's other faults, because their guarantees do not cover kills and long
 outages. Other writes pause meanwhile.
-
-With `--older-python`, only current members reopen readers and take part in those transfers.
-`overlap` and `namesake` are then skipped, because older releases identify writers by name.
 """

@@ -17,8 +17,6 @@ from orderwire.recorder.upload.appender import PARTITIONS_S
 
 _CHILD_S = 90.0
 _OPEN_S = 20.0
-_OLDER_REOPEN_S = 1.0
-"""A writer of release 0.4.0 must learn of a closed reader within half of the pause."""
 _REGROWTH_SAMPLES = 60
 """Per member and topic, so that a truncated log grows past the positions of its readers."""
 
@@ -64,9 +62,9 @@ async def _slow_reader(members: Members, fault: Fault, _: Random) -> None:
 async def _reopen(members: Members, fault: Fault, rng: Random) -> None:
     """Replace a member's volatile readers several times, while samples are in flight to them."""
     for _ in range(round(fault.seconds) + 1):
-        members.send(rng.choice(members.plan.current), "pace")
+        members.send(rng.choice(MEMBERS), "pace")
         await asyncio.sleep(rng.uniform(0, 0.1))
-        pause_s = _OLDER_REOPEN_S if members.plan.older else rng.choice((0, 0.01, 0.03, 0.1))
+        pause_s = rng.choice((0, 0.01, 0.03, 0.1))
         members.send(fault.member, "reopen", pause_s)
         await asyncio.sleep(pause_s + 0.7)
 

@@ -24,9 +24,7 @@ _CLOSE_S = 60.0
 class Members:
     """Starts, commands and restarts the members, and collects their events."""
 
-    def __init__(
-        self, plan: Plan, servers: Servers, folder: Path, older_python: str | None = None
-    ) -> None:
+    def __init__(self, plan: Plan, servers: Servers, folder: Path) -> None:
         folder.mkdir()
         self.plan = plan
         self.servers = servers
@@ -34,7 +32,6 @@ class Members:
         self.events = Journals(folder).read
         self.wall_offsets_s: dict[str, float] = {}
         self._folder = folder
-        self._older_python = older_python
         self._written: list[str] = []
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         """The latest incarnation of each name."""
@@ -54,9 +51,7 @@ class Members:
         resumes = not any(each.startswith(f"{name}.") for each in self._namesakes)
         incarnation, folder = self._incarnations[name], str(self._folder)
         spec = Spec(name, incarnation, self.plan, folder, options, offset_s, resumes)
-        python = self._older_python if name in self.plan.older else sys.executable
-        assert python is not None
-        module = (python, "-P", "-m", "orderwire.chaos.pubsub.member")
+        module = (sys.executable, "-P", "-m", "orderwire.chaos.pubsub.member")
         command = [*module, msgspec.json.encode(spec).decode()]
         log = self._folder / f"{self.process(name)}.log"
         # Without namespaces, only this variable keeps a member on the network.
@@ -99,8 +94,8 @@ class Members:
             self.send(name, "write", durabilities)
 
     def probe(self) -> None:
-        """Let the members of this release write only small samples."""
-        for name in *self.plan.current, *self._namesakes:
+        """Let all members write only small samples."""
+        for name in *MEMBERS, *self._namesakes:
             self.send(name, "probe")
 
     def signal(self, name: str, number: int) -> None:

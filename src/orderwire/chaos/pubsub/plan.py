@@ -17,8 +17,6 @@ GROUPS = ("network", "local", "mixed")
 
 MEMBER_FAULTS = ("kill", "stop", "block", "slow-reader", "fork", "clock", "reopen", "overlap")
 SCENES = ("hold", "stop-viewer", "urgent", "namesake", "first-write", "overtake")
-NAMESAKE_FAULTS = ("overlap", "namesake")
-"""These run two processes with one name."""
 NETWORK_FAULTS = ("cut", "loss", "rate")
 PARTITION_FAULTS = ("add-partitions", "stall-broker", "trim-partition")
 SERVER_FAULTS = (
@@ -86,20 +84,6 @@ class Plan(msgspec.Struct, frozen=True):
     """How long durable topics are written after the faults. Later samples can hide a lost one."""
     local: list[str] = []
     """The members that share a host, and therefore use local links."""
-    older: list[str] = []
-    """The members that run an older release."""
-
-    @property
-    def current(self) -> list[str]:
-        """The members that run this release."""
-        return [each for each in MEMBERS if each not in self.older]
-
-    def runs_alone(self, fault: Fault) -> bool:
-        """Return whether a fault precedes the overlapping ones.
-
-        A reopened reader estimates its start at older writers, which needs a working connection.
-        """
-        return fault.kind in SCENES or (fault.kind == "reopen" and bool(self.older))
 
     @property
     def group(self) -> str:
@@ -141,15 +125,6 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     blocking = sorted(rng.sample(MEMBERS, len(MEMBERS) // 2))
     own_seed, cooldown_s = rng.getrandbits(32), rng.choice((0.0, 1.0))
     return Plan(number, own_seed, channels, blocking, faults, cooldown_s, _local(seed, number))
-
-
-def with_older_members(plan: Plan) -> Plan:
-    """Let one or two members run an older release, but none that needs this release's commands."""
-    rng = stream(plan.seed, "releases")
-    needed = {each.member for each in plan.faults if each.kind in (*SCENES, "reopen")}
-    count = 1 if plan.faults[0].kind == "stop-viewer" else rng.randint(1, 2)
-    older = rng.sample([each for each in MEMBERS if each not in needed], count)
-    return msgspec.structs.replace(plan, older=sorted(older))
 
 
 def _local(seed: int, number: int) -> list[str]:

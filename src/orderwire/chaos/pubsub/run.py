@@ -4,7 +4,6 @@ import asyncio
 import math
 import shutil
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -21,13 +20,12 @@ from orderwire.chaos.pubsub.plan import (
     FAULTS,
     GROUPS,
     MEMBERS,
-    NAMESAKE_FAULTS,
     NETWORK_FAULTS,
+    SCENES,
     SERVER,
     Fault,
     Plan,
     draw,
-    with_older_members,
 )
 from orderwire.chaos.pubsub.servers import Servers, until
 from orderwire.chaos.status import ChaosFailed
@@ -51,8 +49,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     encryption: str = "both"
     """`on`, `off`, or `both`: even rounds are encrypted, and run alongside the odd ones."""
     seconds_max: float = 3_600.0
-    older_python: str | None = None
-    """An interpreter with an older release, for one or two members of each round."""
 
 
 class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,14 +76,10 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Result:
     """Run the rounds. The histories and logs of invalid rounds stay in `folder`."""
-    if settings.older_python is not None:
-        _require_release(settings.older_python)
     problem = network.obstacle()
     unavailable = dict.fromkeys(NETWORK_FAULTS, problem) if problem else {}
     if not (is_linux := Path("/proc/self/stat").exists()):
         unavailable |= dict.fromkeys(_PROC_FAULTS, "finding the services needs Linux's /proc")
-    if settings.older_python is not None:
-        unavailable |= dict.fromkeys(NAMESAKE_FAULTS, "older releases identify writers by name")
     skipped = {kind: why for kind, why in unavailable.items() if kind in settings.faults}
     kinds = [kind for kind in FAULTS if kind in settings.faults and kind not in skipped]
     for kind, why in skipped.items():
@@ -107,7 +99,7 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
                 await servers.start()
                 for plan in plans:
                     kept = folder.absolute() / f"round-{plan.number}"
-                    outcome = await _round(plan, servers, kept, settings.older_python)
+                    outcome = await _round(plan, servers, kept)
                     result.rounds.append(outcome)
                     progress(describe(outcome))
                     if time.monotonic() > deadline:
@@ -125,8 +117,6 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
             plan = draw(settings.seed, number, kinds)
             if not is_linux:  # Other systems have no local links.
                 plan = msgspec.structs.replace(plan, local=[])
-            if settings.older_python is not None:
-                plan = with_older_members(plan)
             plans.setdefault(encrypted, []).append(plan)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(deployment(own, encrypted=on)) for on, own in plans.items()]
@@ -144,12 +134,6 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
     return result
 
 
-def _require_release(python: str) -> None:
-    command = [python, "-P", "-c", "import orderwire.chaos.pubsub.local"]
-    if subprocess.run(command, capture_output=True, check=False).returncode:
-        raise ChaosFailed(f"{python} cannot run members; install Orderwire 0.4.0 or later for it")
-
-
 def describe(outcome: RoundResult) -> str:
     """Return one line about a round."""
     rules = ", ".join(dict.fromkeys(each.rule for each in outcome.violations))
@@ -159,11 +143,9 @@ def describe(outcome: RoundResult) -> str:
     return f"round {outcome.number}{group}: {verdict} after {outcome.seconds:.0f} s; {faults}"
 
 
-async def _round(
-    plan: Plan, servers: Servers, folder: Path, older_python: str | None
-) -> RoundResult:
+async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:
     began = time.monotonic()
-    members = Members(plan, servers, folder, older_python)
+    members = Members(plan, servers, folder)
     (folder / "plan.json").write_bytes(msgspec.json.encode(plan))
     try:
         violations = await _exercise(members)
@@ -192,7 +174,6 @@ async def _round(
             "resumed_readers": sum(map(bool, history.committed_before.values())),
             "replies": len(history.of["reply"]),
             **{f"{each}_rounds": int(each == plan.group) for each in GROUPS},
-            "older_members": len(plan.older),
             "reopened_readers": sum(each["reason"] == "reopened" for each in history.of["ended"]),
             "holding_readers": sum(each.get("holds", False) for each in history.of["reader"]),
             "following_readers": sum(each.get("follows", False) for each in history.of["reader"]),
@@ -250,9 +231,10 @@ async def _exercise(members: Members) -> list[Violation]:
     if violations := await wait(unmatched):
         return violations
     members.write(*DURABILITIES)
-    for fault in filter(plan.runs_alone, plan.faults):
-        await inject(members, fault)
-    overlapping = [each for each in plan.faults if not plan.runs_alone(each)]
+    for fault in plan.faults:
+        if fault.kind in SCENES:
+            await inject(members, fault)
+    overlapping = [each for each in plan.faults if each.kind not in SCENES]
     faults = [asyncio.create_task(inject(members, fault)) for fault in overlapping]
     try:
         await asyncio.gather(*faults)

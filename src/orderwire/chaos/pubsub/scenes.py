@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from random import Random
 
 from orderwire.chaos.pubsub.members import Members
-from orderwire.chaos.pubsub.plan import Fault
+from orderwire.chaos.pubsub.plan import MEMBERS, Fault
 from orderwire.chaos.pubsub.servers import until
 from orderwire.chaos.pubsub.transfers import FIRST_WRITES, POSES
 
@@ -135,13 +135,13 @@ async def overtake(members: Members, fault: Fault, rng: Random) -> None:
 def _sender(members: Members, fault: Fault, rng: Random) -> str:
     """Prefer a member on another host, and then one whose own code runs on its event loop."""
     plan = members.plan
-    others = _others(members, fault, rng, len(plan.current) - 1)
+    others = _others(members, fault, rng, len(MEMBERS) - 1)
     host = plan.host_of(fault.member)
     return min(others, key=lambda each: (plan.host_of(each) == host, each in plan.blocking))
 
 
 def _others(members: Members, fault: Fault, rng: Random, count: int) -> list[str]:
-    return rng.sample([each for each in members.plan.current if each != fault.member], count)
+    return rng.sample([each for each in MEMBERS if each != fault.member], count)
 
 
 def _count(members: Members, kind: str, transfer: str) -> int:
