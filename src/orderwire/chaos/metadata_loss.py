@@ -2,26 +2,20 @@
 
 import asyncio
 import shutil
-import time
 from pathlib import Path
 
 from orderwire.aio.cluster.recovery import recover
 from orderwire.aio.cluster.recovery_files import StoppedDirectory
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE
 from orderwire.aio.zookeeper.server import ManagedZookeeper
-from orderwire.kernel import OrderwireError
+from orderwire.chaos.disks.deployment import Deployment
+from orderwire.chaos.waiting import ChaosFailed, block_until
 
 STOP_SECONDS_MAX = 60.0
-_POLL_S = 0.05
 _DATA = "version-2"
 _ZXID_MARGIN = 500
 """More writes than the brokers make between a probe and the server's end."""
-
-
-class LossUnnoticed(OrderwireError):
-    """Brokers kept running with a ZooKeeper that had lost data."""
 
 
 def back_up(server: ManagedZookeeper) -> Path:
@@ -55,20 +49,17 @@ async def _advance(address: str, target: int) -> int:
         return zxid
 
 
-def recover_once_stopped(cluster: ClusterProcess, folder: Path) -> None:
+def recover_once_stopped(cluster: Deployment, zookeeper: str) -> None:
     """Wait for a broker to stop by itself, stop the rest, and rebuild the metadata."""
-    end = time.monotonic() + STOP_SECONDS_MAX
-    while all(broker.is_running for broker in cluster.brokers):
-        if time.monotonic() > end:
-            raise LossUnnoticed(f"no broker stopped within {STOP_SECONDS_MAX:g} s of the data loss")
-        time.sleep(_POLL_S)
+    if not block_until(lambda: not all(b.is_running for b in cluster.brokers), STOP_SECONDS_MAX):
+        raise ChaosFailed(f"no broker stopped within {STOP_SECONDS_MAX:g} s of the data loss")
     for broker in cluster.brokers:
         broker.kill()
     count = len(cluster.brokers)
-    directories = [StoppedDirectory(folder / f"broker-{i}", i, count) for i in range(count)]
+    directories = [StoppedDirectory(cluster.data(i), i, count) for i in range(count)]
 
     async def rebuild() -> None:
-        async with ZookeeperClient(cluster.zookeeper) as client:
+        async with ZookeeperClient(zookeeper) as client:
             await recover(client, directories)
 
     asyncio.run(rebuild())

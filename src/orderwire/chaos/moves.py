@@ -12,7 +12,8 @@ import msgspec
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.net.addresses import split_address
-from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed, ClusterStatus, Place
+from orderwire.chaos.status import HEAL_SECONDS_MAX, ClusterStatus, Place
+from orderwire.chaos.waiting import ChaosFailed
 from orderwire.demo.history import Sent
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
 from orderwire.kafka.error_codes import ErrorCode

@@ -22,6 +22,11 @@ def program(name: str) -> str | None:
     return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
 
 
+def token_bucket(kilobits: float, queue_ms: float = 50) -> str:
+    """Return the queueing discipline that limits a link to this many kilobits per second."""
+    return f"tbf rate {kilobits}kbit burst 32k latency {queue_ms}ms"
+
+
 @contextmanager
 def in_namespace(path: str) -> Iterator[None]:
     """Move the calling thread, and the threads and processes that it starts, into a namespace."""
@@ -86,6 +91,15 @@ class Namespace:
         """Bring up loopback and an interface in a /24 network. `options` go to `ip link set`."""
         lines = f"address add {address}/24 dev {interface}", f"link set {interface} up {options}"
         self.run("ip -batch -", "link set lo up", *lines)
+
+    def add_rules(self, table: str, hook: str, *rules: str) -> None:
+        """Add nftables rules to a table, in which there is one chain.
+
+        For example, `add_rules("ip cut", "filter hook input priority 0", "tcp dport 80 drop")`.
+        `nft delete table` removes them.
+        """
+        chain = f"add table {table}", f"add chain {table} rules {{ type {hook}; }}"
+        self.run("nft -f -", *chain, *(f"add rule {table} rules {rule}" for rule in rules))
 
     @contextmanager
     def entered(self) -> Iterator[Self]:

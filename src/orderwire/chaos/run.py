@@ -6,9 +6,7 @@ to wait for new leaders. The code calls a leader the `original`, as the paper do
 
 import asyncio
 import contextlib
-import os
 import random
-import signal
 import socket
 import threading
 import time
@@ -18,13 +16,17 @@ from pathlib import Path
 
 import msgspec
 from confluent_kafka import KafkaException
-from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
+from confluent_kafka.admin import NewTopic  # type: ignore[attr-defined]
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.server.history_options import HISTORY_TOPIC
 from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
+from orderwire.aio.zookeeper.server import (
+    ManagedZookeeper,
+    ZookeeperServerSettings,
+    managed_zookeeper,
+)
 from orderwire.broker.coordination.layout import BROKERS
 from orderwire.broker.replication.settings import Mode
 from orderwire.chaos.clients import Consuming, Producing
@@ -36,15 +38,13 @@ from orderwire.chaos.faults import (
     FAULTS,
     MOVES,
     Target,
-    befalling,
     drawn,
-    unavailable,
-    usable,
+    obstacle,
 )
 from orderwire.chaos.moves import Moves
-from orderwire.chaos.status import HEAL_SECONDS_MAX as HEAL_SECONDS_MAX
-from orderwire.chaos.status import ChaosFailed as ChaosFailed
+from orderwire.chaos.rounds import available
 from orderwire.chaos.status import ClusterStatus, is_quiescent
+from orderwire.chaos.waiting import ChaosFailed, block_until
 from orderwire.chaos.wires import Wires
 from orderwire.chaos.workloads import (
     COMPACTED,
@@ -151,6 +151,8 @@ class ChaosRun:
         self._draw = stream(settings.seed, "chaos/faults")
         self._gone_at: dict[int, list[float]] = {}
         """By broker, the times at which its znode disappeared."""
+        self._faults: list[str] = []
+        """The selected faults that this machine can inject."""
         self._topic_ids: dict[str, str] = {}
         self._has_moves = any(each in MOVES for each in settings.faults)
         self._brokers = REPLICAS + self._has_moves
@@ -158,11 +160,7 @@ class ChaosRun:
     def run(self) -> ChaosResult:
         """Start the cluster and run all rounds. Raises ChaosFailed, OSError, BrokerDidNotStart."""
         settings = self.settings
-        reasons = "; ".join(filter(None, map(unavailable, settings.faults)))
-        if not usable(settings.faults):
-            raise ChaosFailed(reasons or "no fault was selected")
-        if reasons:
-            self._report_progress(f"skipping faults: {reasons}")
+        self._faults, _ = available(settings.faults, obstacle, self._report_progress)
         self.folder.mkdir(parents=True, exist_ok=True)
         server = managed_zookeeper(self.folder / "zookeeper", ZookeeperServerSettings())
         wires = Wires()
@@ -192,28 +190,27 @@ class ChaosRun:
                 session_ms=settings.session_ms,
                 each=each,
             )
-            cluster.server = server
             try:
                 with self._watching(server.address):
-                    return self._with_clients(cluster, wires)
+                    return self._with_clients(cluster, server, wires)
             finally:
                 for process in cluster.brokers:
-                    if process.is_running:
-                        os.kill(process.pid, signal.SIGCONT)
-                        process.kill()
+                    process.kill()
         finally:
             wires.close()
             server.stop()
 
     # -- rounds -----------------------------------------------------------------------------
 
-    def _with_clients(self, cluster: ClusterProcess, wires: Wires) -> ChaosResult:
+    def _with_clients(
+        self, cluster: ClusterProcess, zookeeper: ManagedZookeeper, wires: Wires
+    ) -> ChaosResult:
         settings = self.settings
         topics = [COMPACTED] * settings.compaction
         if settings.transactions and settings.mode is Mode.ACTIVE_STANDBY:
             topics.append(TRANSACTIONAL)
         status = ClusterStatus(cluster, wires, TOPIC, self.odd.append)
-        deployment = Cluster(self.folder, cluster, status, wires)
+        deployment = Cluster(self.folder, cluster, status)
         self._create_topics(deployment, topics)
         moves = Moves(cluster, status, self._draw)
         disks = DiskRounds(deployment, settings.seed)
@@ -246,7 +243,7 @@ class ChaosRun:
             for number in range(settings.first_round, settings.first_round + settings.rounds):
                 if time.monotonic() - began > settings.seconds_max:
                     break
-                self._round(number, cluster, wires, producers, status, moves, disks)
+                self._round(number, deployment, zookeeper, wires, producers, moves, disks)
         except (OrderwireError, KafkaException) as error:
             self.odd.append(str(error))
             self._report_progress(str(error))
@@ -260,7 +257,7 @@ class ChaosRun:
         with contextlib.suppress(ChaosFailed):
             status.wait(is_quiescent)
         ends = {each: _end_of_records(producers, each) for each in partitions}
-        self._until(
+        block_until(
             lambda: all(one.positions[each] >= ends[each] for one in consumers for each in ends), 20
         )
         for consumer in consumers:
@@ -279,23 +276,11 @@ class ChaosRun:
             for broker, one in status.partitions[TOPIC, each].items():
                 high[broker][each] = one["high_watermark"]
         written = self._written(cluster, high) if settings.history else None
-        for process in cluster.brokers:
-            process.ask_to_end()
-        for process in cluster.brokers:
-            process.stop()
-        for broker in range(self._brokers):
-            log = (self.folder / f"broker-{broker}.log").read_text(errors="replace")
-            if "Traceback" in log:
-                at = log.index("Traceback")
-                self.odd.append(f"broker {broker} logged: {log[at : at + 3000]}")
+        deployment.halt(range(self._brokers), "stopped")
+        self.odd += deployment.tracebacks()
         lives = [
-            Life(
-                broker,
-                self.folder / f"broker-{broker}",
-                self.folder / f"broker-{broker}.log",
-                high[broker],
-            )
-            for broker in range(self._brokers)
+            Life(broker, deployment.data(broker), process.log, high[broker])
+            for broker, process in enumerate(cluster.brokers)
         ]
         sent = [one for producer in producers for one in producer.sent]
         moved = [one for consumer in consumers for one in consumer.moved]
@@ -351,8 +336,8 @@ class ChaosRun:
         )
 
     def _create_topics(self, cluster: Cluster, more: Sequence[str]) -> None:
-        admin = AdminClient({"bootstrap.servers": cluster.bootstrap, "log_level": 0})
-        self._until(lambda: len(admin.list_topics(timeout=10).brokers) == self._brokers, 30)
+        admin = cluster.admin()
+        block_until(lambda: len(admin.list_topics(timeout=10).brokers) == self._brokers, 30)
         topics = [NewTopic(TOPIC, self.settings.partitions, REPLICAS)]
         topics += [NewTopic(each, PARTITIONS, REPLICAS, config={**CONFIGS[each]}) for each in more]
         for topic in topics:
@@ -403,21 +388,22 @@ class ChaosRun:
     def _round(
         self,
         number: int,
-        cluster: ClusterProcess,
+        cluster: Cluster,
+        zookeeper: ManagedZookeeper,
         wires: Wires,
         producers: list[Producing],
-        status: ClusterStatus,
         moves: Moves,
         disks: DiskRounds,
     ) -> None:
+        status = cluster.status
         time.sleep(self.settings.quiet_ms / 1_000)
         status.wait()
         partitions = range(self.settings.partitions)
         originals = {each: status.newest((TOPIC, each))["original"] for each in partitions}
         target = Target(
             cluster,
+            zookeeper,
             wires,
-            self.folder,
             self._topic_ids[TOPIC],
             originals,
             {
@@ -434,12 +420,12 @@ class ChaosRun:
             ],
             disks,
         )
-        name = drawn(self._draw, usable(self.settings.faults))
+        name = drawn(self._draw, self._faults)
         status.exit_expected = name in ("full-disk", "no-space")
         disks.begin(number, name)
         began = time.monotonic()
-        with befalling(name, target) as gone:
-            pass
+        inject, _ = FAULTS[name]
+        gone = inject(target)
         ended = time.monotonic()
         status.wait()
         healed = time.monotonic()
@@ -493,11 +479,6 @@ class ChaosRun:
             ended = [at for at in self._gone_at.get(original, []) if start <= at <= end]
             gaps.append(end - ended[0] if ended else end - start)
         return gaps, waits
-
-    def _until(self, holds: Callable[[], bool], seconds: float) -> None:
-        end = time.monotonic() + seconds
-        while not holds() and time.monotonic() < end:
-            time.sleep(_LOOK_S)
 
     @contextlib.contextmanager
     def _watching(self, zookeeper: str) -> Iterator[None]:

@@ -9,10 +9,10 @@ from typing import Any, TypeAlias
 
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.chaos.waiting import ChaosFailed
 from orderwire.chaos.wires import Wires
 from orderwire.chaos.workloads import COMPACTED
 from orderwire.demo.history import Sample
-from orderwire.kernel import OrderwireError
 
 HEAL_SECONDS_MAX = 60.0
 """Every replica must be in the ISR this long after a fault; longer is a violation of I8."""
@@ -35,10 +35,6 @@ Place: TypeAlias = tuple[str, int]
 """A topic and a partition."""
 Replicas: TypeAlias = Mapping[int, Mapping[str, Any]]
 """The status of one partition, by broker."""
-
-
-class ChaosFailed(OrderwireError):
-    """The run cannot start, or the cluster did not recover."""
 
 
 class ClusterStatus:
@@ -144,10 +140,14 @@ class ClusterStatus:
                 if not broker.is_running:
                     if not self.exit_expected:
                         self._report(f"broker {index} exited unexpectedly")
-                    self._cluster.restart(index)
-                    if self._wires is not None:
-                        self._wires.reopen(index)
+                    self.restart(index)
             time.sleep(_POLL_S)
+
+    def restart(self, broker: int) -> None:
+        """Start a broker that has exited, and its proxy."""
+        self._cluster.restart(broker)
+        if self._wires is not None:
+            self._wires.reopen(broker)
 
     def newest(self, place: Place) -> Mapping[str, Any]:
         """Return a partition's status at the replica with the highest epoch."""

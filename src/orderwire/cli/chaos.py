@@ -25,6 +25,7 @@ from orderwire.chaos.faults import FAULTS
 from orderwire.chaos.pubsub import plan
 from orderwire.chaos.pubsub import run as pubsub
 from orderwire.chaos.pubsub.checker import RULES
+from orderwire.chaos.rounds import Result, Settings
 from orderwire.chaos.run import TOPIC, ChaosResult, ChaosRun, ChaosSettings
 from orderwire.cli.audit.replication import audit_history, print_history
 from orderwire.cli.shell.help import OWN, SectionedCommand
@@ -211,9 +212,9 @@ def command(
     _check_options(workload, fault, data)
     if workload != "broker":
         options = {"rounds": rounds, "first_round": first_round, "seed": seed}
-        chosen = pubsub.Settings(
+        chosen = Settings(
             **options,
-            faults=fault or _FAULTS[workload],
+            faults=tuple(each for each in _FAULTS[workload] if each in fault or not fault),
             encryption=encryption,
             seconds_max=seconds,
         )
@@ -376,7 +377,7 @@ def lines(told: dict[str, Any]) -> list[str]:
 
 
 def _run_rounds(
-    run: Callable[[Path, Callable[[str], None]], pubsub.Result],
+    run: Callable[[Path, Callable[[str], None]], Result],
     rules: Sequence[str],
     data: Path | None,
     *,

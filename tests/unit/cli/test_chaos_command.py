@@ -14,7 +14,7 @@ def test_slow_disk_without_strace_is_reported(
     monkeypatch.setenv("PATH", str(tmp_path))
     done = CliRunner().invoke(main, ["chaos", "--fault=slow-disk", f"--data={tmp_path / 'c'}"])
     assert done.exit_code == 1
-    assert "slow-disk needs strace" in done.output
+    assert "slow-disk: it needs strace" in done.output
 
 
 def test_a_folder_in_use_is_refused(tmp_path: Path) -> None:

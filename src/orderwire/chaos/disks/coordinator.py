@@ -16,7 +16,8 @@ from orderwire.aio.net.addresses import split_address
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
 from orderwire.chaos.disks.deployment import PAUSE_S, Deployment
 from orderwire.chaos.moves import exchange
-from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed
+from orderwire.chaos.status import HEAL_SECONDS_MAX
+from orderwire.chaos.waiting import ChaosFailed
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import list_offsets

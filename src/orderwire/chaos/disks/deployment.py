@@ -1,13 +1,10 @@
 """The brokers that disk faults hit: a cluster, or a standalone broker."""
 
-import os
 import re
-import signal
-import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Literal
 
@@ -17,23 +14,16 @@ from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-def
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.chaos.evidence import lost_offsets
-from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed, ClusterStatus, Place, Replicas
-from orderwire.chaos.wires import Wires
+from orderwire.chaos.processes import suspended
+from orderwire.chaos.status import ClusterStatus, Place, Replicas
+from orderwire.chaos.waiting import ChaosFailed
 from orderwire.demo.evidence import folder_name, partition_folder
 
 State = Literal["running", "stopped", "killed"]
 WAIT_SECONDS_MAX = 20.0
 """For one request or write, for reading the topic, and for the report of a loss."""
 PAUSE_S = 0.1
-
-
-def until(holds: Callable[[], object], failure: str) -> None:
-    """Wait for a condition. Raises ChaosFailed."""
-    end = time.monotonic() + HEAL_SECONDS_MAX
-    while not holds():
-        if time.monotonic() > end:
-            raise ChaosFailed(f"{failure} within {HEAL_SECONDS_MAX:g} s")
-        time.sleep(PAUSE_S)
+_TRACEBACK_CHARACTERS = 3_000
 
 
 class Deployment(ABC):
@@ -52,23 +42,23 @@ class Deployment(ABC):
         """Return a broker's data directory."""
         return self.folder / f"broker-{broker}"
 
-    def _admin(self) -> AdminClient:
-        """A new client, which has no connection to a broker that was killed."""
+    def admin(self) -> AdminClient:
+        """Return a new client, which has no connection to a broker that was killed."""
         return AdminClient({"bootstrap.servers": self.bootstrap, "log_level": 0})
 
     def create(self, topic: NewTopic) -> None:
         """Create a topic."""
-        admin = self._admin()
+        admin = self.admin()
         admin.create_topics([topic])[topic.topic].result(WAIT_SECONDS_MAX)
 
     def delete(self, topic: str) -> None:
         """Delete a topic."""
-        admin = self._admin()
+        admin = self.admin()
         admin.delete_topics([topic])[topic].result(WAIT_SECONDS_MAX)
 
     def describe(self, topic: str) -> Any:
         """Return librdkafka's description of a topic."""
-        admin = self._admin()
+        admin = self.admin()
         return admin.describe_topics(TopicCollection([topic]))[topic].result(WAIT_SECONDS_MAX)
 
     def folders(self, topic: str) -> dict[int, Path]:
@@ -96,17 +86,16 @@ class Deployment(ABC):
         with ThreadPoolExecutor(len(brokers)) as starters:
             list(starters.map(self._start, halted))
 
-    @contextmanager
-    def frozen(self) -> Iterator[None]:
+    def frozen(self) -> AbstractContextManager[None]:
         """Suspend the running brokers, so that their cleaners replace no file."""
-        running = [broker.pid for broker in self.brokers if broker.is_running]
-        try:
-            for pid in running:
-                os.kill(pid, signal.SIGSTOP)
-            yield
-        finally:
-            for pid in running:
-                os.kill(pid, signal.SIGCONT)
+        return suspended(*(broker.pid for broker in self.brokers if broker.is_running))
+
+    def tracebacks(self) -> Iterator[str]:
+        """Describe the first traceback in each broker's log."""
+        for number, broker in enumerate(self.brokers):
+            log = broker.log.read_text(errors="replace")
+            if (at := log.find("Traceback")) >= 0:
+                yield f"broker {number} logged: {log[at : at + _TRACEBACK_CHARACTERS]}"
 
     @abstractmethod
     def _start(self, broker: int) -> None: ...
@@ -123,13 +112,9 @@ class Deployment(ABC):
 class Cluster(Deployment):
     """At least three brokers."""
 
-    def __init__(
-        self, folder: Path, cluster: ClusterProcess, status: ClusterStatus, wires: Wires | None
-    ) -> None:
+    def __init__(self, folder: Path, cluster: ClusterProcess, status: ClusterStatus) -> None:
         super().__init__(folder, cluster.brokers)
         self.status = status
-        self._cluster = cluster
-        self._wires = wires
 
     def create(self, topic: NewTopic) -> None:
         """Create a topic, and wait for its replicas."""
@@ -143,9 +128,7 @@ class Cluster(Deployment):
         super().delete(topic)
 
     def _start(self, broker: int) -> None:
-        self._cluster.restart(broker)
-        if self._wires is not None:
-            self._wires.reopen(broker)
+        self.status.restart(broker)
 
     def settle(self, topic: str | None = None) -> None:
         """See `Deployment.settle`."""

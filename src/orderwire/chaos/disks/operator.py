@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed
+from orderwire.chaos.status import HEAL_SECONDS_MAX
+from orderwire.chaos.waiting import ChaosFailed
 
 
 class Repair(NamedTuple):

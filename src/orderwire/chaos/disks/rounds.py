@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 from orderwire.aio.launch.broker import BrokerDidNotStart
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
@@ -18,9 +18,10 @@ from orderwire.chaos.disks.checker import spans
 from orderwire.chaos.disks.coordinator import Coordinator
 from orderwire.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX, Cluster, Deployment, State
 from orderwire.chaos.disks.groups import Groups
-from orderwire.chaos.disks.syscalls import NO_FREE_BLOCKS, tampering
+from orderwire.chaos.disks.syscalls import FAILED_WRITES, HUNG_SYNCS, NO_FREE_BLOCKS, tampering
 from orderwire.chaos.disks.topic import RECORDS, SMALL_SEGMENT_BYTES, Topic
-from orderwire.chaos.status import HEAL_SECONDS_MAX, ChaosFailed
+from orderwire.chaos.status import HEAL_SECONDS_MAX
+from orderwire.chaos.waiting import ChaosFailed
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.init_producer_id import InitProducerIdRequest
 from orderwire.kernel import stream
@@ -30,6 +31,8 @@ Subject = Literal[
 ]
 """What the damaged partition holds. `groups` and `transaction-state` are the internal topics."""
 TRANSACTIONAL: tuple[Subject, ...] = ("transactions", "compacted-transactions", "transaction-state")
+TRACED = ("no-space", "hung-sync", "lag-no-space")
+"""The faults that tamper with system calls. The others damage files."""
 _STATES: tuple[State, ...] = ("running", "stopped", "killed")
 _HOLD_S = 2.0
 """A full or hung disk stays so until a write sent this much later is acknowledged."""
@@ -87,14 +90,29 @@ class DiskRounds:
         self._done: list[str] = []
         """What the round has done, for its violations."""
 
-    def damage(self, kind: files.Kind, scope: files.Scope) -> None:
+    def inject(self, subject: Subject | None = None) -> None:
+        """Run the round's fault. Damage to a `subject` is checked again after `log repair`."""
+        if self._fault == "no-space":
+            self._stall([NO_FREE_BLOCKS], [NO_FREE_BLOCKS, FAILED_WRITES])
+        elif self._fault == "hung-sync":
+            self._stall([HUNG_SYNCS])
+        elif self._fault == "lag-no-space":
+            self._lag()
+        else:
+            kind, scope = cast(tuple[files.Kind, files.Scope], self._fault.split("-"))
+            if subject is None:
+                self._damage_plain(kind, scope)
+            else:
+                self._damage_and_repair(kind, scope, subject)
+
+    def _damage_plain(self, kind: files.Kind, scope: files.Scope) -> None:
         """Damage a plain partition while its brokers run, are stopped or have been killed."""
         with self._scene("plain", kind, scope) as scene:
             self._damage(scene, kind, scope)
             self._resume(scene, is_repaired=False)
 
-    def damage_and_repair(self, kind: files.Kind, scope: files.Scope, subject: Subject) -> None:
-        """Like `damage`, for any partition, and with a second check after `log repair`."""
+    def _damage_and_repair(self, kind: files.Kind, scope: files.Scope, subject: Subject) -> None:
+        """Like `_damage_plain`, for any partition, and with a second check after `log repair`."""
         with self._scene(subject, kind, scope) as scene:
             state = self._damage(scene, kind, scope)
             # An operator can decide only transactions that have ended.
@@ -107,7 +125,7 @@ class DiskRounds:
             if self._repair(scene):
                 self._resume(scene, is_repaired=True)
 
-    def stall(self, *choices: Sequence[str]) -> None:
+    def _stall(self, *choices: Sequence[str]) -> None:
         """Tamper with the system calls of a broker that leads one partition and follows another."""
         cluster = self._cluster
         victim, a, b = self._rng.sample(range(len(cluster.brokers)), 3)
@@ -131,7 +149,7 @@ class DiskRounds:
                     sent = time.monotonic()
             self._report(topic.check((), is_repaired=False))
 
-    def lag(self) -> None:
+    def _lag(self) -> None:
         """Let a replica fall behind on a full disk, and meanwhile restart those that are ahead."""
         cluster, rng = self._cluster, self._rng
         replicas = rng.sample(range(len(cluster.brokers)), 3)

@@ -14,26 +14,25 @@ An internal topic is sometimes filled until the broker trims it, so that only a 
 earlier state. After an invalid round the brokers' files are kept, and new brokers continue.
 """
 
-import shutil
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import cast
 
 from confluent_kafka import KafkaException
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
 from orderwire.chaos.disks.deployment import Cluster, Deployment, Standalone
-from orderwire.chaos.disks.files import Kind, Scope
-from orderwire.chaos.disks.rounds import TRANSACTIONAL, DiskRounds, Subject
-from orderwire.chaos.disks.syscalls import FAILED_WRITES, HUNG_SYNCS, NO_FREE_BLOCKS
+from orderwire.chaos.disks.rounds import TRACED, TRANSACTIONAL, DiskRounds, Subject
+from orderwire.chaos.disks.syscalls import (
+    strace_obstacle,
+)
 from orderwire.chaos.pubsub.checker import Violation
 from orderwire.chaos.pubsub.plan import Fault
-from orderwire.chaos.pubsub.run import Result, RoundResult, Settings
-from orderwire.chaos.status import ChaosFailed, ClusterStatus
+from orderwire.chaos.rounds import Result, RoundResult, Settings, available
+from orderwire.chaos.status import ClusterStatus
 from orderwire.kernel import OrderwireError, stream
 
 STANDALONE = "standalone"
@@ -74,23 +73,16 @@ _SUBJECTS: dict[Subject, int] = {
     "compacted-transactions": 2,
     "transaction-state": 2,
 }
-_TRACED = ("no-space", "hung-sync", "lag-no-space")
 _OPTIONS = ("--cleaner-interval-ms=500",)
-_TRACEBACK_CHARACTERS = 3_000
 
 
 def run(
     settings: Settings, folder: Path, progress: Callable[[str], None], mode: str, session_ms: int
 ) -> Result:
     """Run the rounds. After an invalid one the files stay in `folder`, and new brokers continue."""
-    skipped = {kind: why for kind in settings.faults if (why := _obstacle(kind, mode))}
-    kinds = [kind for kind in FAULTS if kind in settings.faults and kind not in skipped]
-    if not kinds:
-        raise ChaosFailed(
-            "; ".join(f"cannot inject {kind}: {why}" for kind, why in skipped.items())
-        )
+    kinds, skipped = available(settings.faults, lambda kind: _obstacle(kind, mode), progress)
     result = Result(rounds=[], skipped=skipped, odd=[])
-    numbers = deque(range(settings.first_round, settings.first_round + settings.rounds))
+    numbers = deque(settings.numbers)
     deadline = time.monotonic() + settings.seconds_max
     while numbers:
         own = folder.absolute() / f"from-round-{numbers[0]}"
@@ -109,9 +101,7 @@ def run(
 def _obstacle(kind: str, mode: str) -> str | None:
     if mode == STANDALONE and not kind.endswith("-one"):
         return "it needs several replicas"
-    if kind in _TRACED and not shutil.which("strace"):
-        return "it needs strace, which is missing: apt-get install strace"
-    return None
+    return strace_obstacle() if kind in TRACED else None
 
 
 @contextmanager
@@ -128,7 +118,7 @@ def _deployed(
         with ClusterProcess.start(
             folder, *_OPTIONS, mode=Mode(mode), session_ms=session_ms
         ) as cluster:
-            yield Cluster(folder, cluster, ClusterStatus(cluster, None, "", report), None)
+            yield Cluster(folder, cluster, ClusterStatus(cluster, None, "", report))
 
 
 def _round(
@@ -137,7 +127,7 @@ def _round(
     rng, began = stream(seed, f"chaos/disks/plan/{number}"), time.monotonic()
     (kind,) = rng.choices(kinds, [FAULTS[each] for each in kinds])
     subjects = list(_SUBJECTS)
-    if kind in _TRACED:
+    if kind in TRACED:
         subjects = ["plain"]
     elif mode not in (STANDALONE, Mode.ACTIVE_STANDBY.value):
         subjects = [each for each in subjects if each not in TRANSACTIONAL]
@@ -147,12 +137,12 @@ def _round(
     if isinstance(deployment, Cluster):
         deployment.status.exit_expected = kind == "no-space"
     try:
-        _inject(rounds, kind, subject)
+        rounds.inject(subject)
     except (OrderwireError, KafkaException, TimeoutError) as error:
         if not rounds.violations:
             failures.append(repr(error))
     violations = [Violation(each.rule, each.text) for each in rounds.violations]
-    violations += [Violation("recovery", text) for text in (*failures, *_tracebacks(deployment))]
+    violations += [Violation("recovery", text) for text in (*failures, *deployment.tracebacks())]
     del rounds.counts["longest_stall_ms"]  # The summary adds the counts up.
     seconds = time.monotonic() - began
     return RoundResult(
@@ -163,25 +153,6 @@ def _round(
         counts={**rounds.counts, f"rounds_{subject}": 1},
         violations=violations,
     )
-
-
-def _inject(rounds: DiskRounds, fault: str, subject: Subject) -> None:
-    if fault == "no-space":
-        rounds.stall([NO_FREE_BLOCKS], [NO_FREE_BLOCKS, FAILED_WRITES])
-    elif fault == "hung-sync":
-        rounds.stall([HUNG_SYNCS])
-    elif fault == "lag-no-space":
-        rounds.lag()
-    else:
-        kind, scope = fault.split("-")
-        rounds.damage_and_repair(cast(Kind, kind), cast(Scope, scope), subject)
-
-
-def _tracebacks(deployment: Deployment) -> Iterator[str]:
-    for number, broker in enumerate(deployment.brokers):
-        log = broker.log.read_text(errors="replace")
-        if (at := log.find("Traceback")) >= 0:
-            yield f"broker {number} logged: {log[at : at + _TRACEBACK_CHARACTERS]}"
 
 
 def _describe(outcome: RoundResult) -> str:

@@ -1,13 +1,14 @@
 """Makes a running process see a slow, hung or full disk, by tampering with its system calls."""
 
+import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from struct import pack
 
+from orderwire.chaos.waiting import block_until
 from orderwire.kernel import OrderwireError
 
 HUNG_SYNCS = "fsync,fdatasync:delay_enter=600s"
@@ -23,6 +24,13 @@ class CannotTrace(OrderwireError):
     """strace did not attach to a broker."""
 
 
+def strace_obstacle() -> str | None:
+    """Return why `tampering` is unavailable, if it is."""
+    if not shutil.which("strace"):
+        return "it needs strace, which is missing: apt-get install strace"
+    return None
+
+
 @contextmanager
 def tampering(pid: int, *injections: str) -> Iterator[None]:
     """Apply these `inject` expressions of strace to every thread. Raises CannotTrace."""
@@ -31,15 +39,15 @@ def tampering(pid: int, *injections: str) -> Iterator[None]:
     command += [f"--inject={each}" for each in injections]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE) as tracer:
         try:
-            end = time.monotonic() + _ATTACH_SECONDS_MAX
-            while not _is_traced(pid):
-                if tracer.poll() is not None or time.monotonic() > end:
-                    tracer.kill()
-                    raise CannotTrace(
-                        f"strace did not attach to process {pid}; it needs version 5.11 and"
-                        f" permission to use ptrace: {tracer.communicate()[1].decode().strip()}"
-                    )
-                time.sleep(_POLL_S)
+            settled = block_until(
+                lambda: _is_traced(pid) or tracer.poll() is not None, _ATTACH_SECONDS_MAX, _POLL_S
+            )
+            if not settled or tracer.poll() is not None:
+                tracer.kill()
+                raise CannotTrace(
+                    f"strace did not attach to process {pid}; it needs version 5.11 and"
+                    f" permission to use ptrace: {tracer.communicate()[1].decode().strip()}"
+                )
             yield
         finally:
             tracer.send_signal(signal.SIGINT)

@@ -10,9 +10,10 @@ from confluent_kafka.admin import NewTopic  # type: ignore[attr-defined]
 
 from orderwire.chaos.disks.checker import Observed, check
 from orderwire.chaos.disks.clients import BATCH_RECORDS, Clients
-from orderwire.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX, Deployment, until
+from orderwire.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX, Deployment
 from orderwire.chaos.disks.transactions import Transactions
-from orderwire.chaos.status import ChaosFailed
+from orderwire.chaos.status import HEAL_SECONDS_MAX
+from orderwire.chaos.waiting import ChaosFailed, block_until
 from orderwire.demo.evidence import segments
 from orderwire.trace.kafka_batches import records_of
 
@@ -67,7 +68,8 @@ class Topic:
         if self.clients.keys:
             self.transactions.finish()  # The cleaner stops at an open transaction.
             folders = self._deployment.folders(self.name).values()
-            until(lambda: all(map(self.absent_from, folders)), f"{self.name} was not compacted")
+            if not block_until(lambda: all(map(self.absent_from, folders)), HEAL_SECONDS_MAX):
+                raise ChaosFailed(f"{self.name} was not compacted within {HEAL_SECONDS_MAX:g} s")
         self._deployment.settle(self.name)
         self._counts_before = [len(records) for records in self.clients.acknowledged]
 

@@ -8,7 +8,7 @@ from confluent_kafka import Producer
 
 from orderwire.chaos.disks.clients import BATCH_RECORDS, FATAL_ERRORS, Clients, discard
 from orderwire.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX
-from orderwire.chaos.status import ChaosFailed
+from orderwire.chaos.waiting import ChaosFailed
 
 _TIMEOUT_MS = 600_000
 """Longer than a round, so that no timeout ends a transaction which the brokers have forgotten."""

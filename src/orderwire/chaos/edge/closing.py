@@ -18,7 +18,7 @@ from orderwire.chaos.edge.silent_faults import choose_rows, delete_rows
 from orderwire.chaos.edge.sites import StuckError
 from orderwire.chaos.pubsub.checker import Violation
 from orderwire.chaos.pubsub.journal import Journal, Journals
-from orderwire.chaos.pubsub.run import RoundResult, describe
+from orderwire.chaos.rounds import RoundResult, describe
 
 
 class Closing:

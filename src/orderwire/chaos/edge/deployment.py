@@ -8,13 +8,15 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from orderwire.aio.child_process import kill_group, log_tail, reap
+from orderwire.aio.child_process import log_tail
 from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.chaos.edge.history import Row, Tables
 from orderwire.chaos.edge.reports import Reports
 from orderwire.chaos.edge.sites import StuckError
+from orderwire.chaos.processes import destroy
 from orderwire.chaos.pubsub.plan import SERVER
-from orderwire.chaos.pubsub.servers import Servers, until
+from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.waiting import until
 
 INGEST_S = 180.0
 """Time for messages to reach their tables, which includes a start of Spark."""
@@ -68,9 +70,8 @@ class Deployment:
 
     def kill_ingest(self) -> None:
         """Kill the ingest with its JVM."""
-        if (process := self._ingest) is not None:
-            kill_group(process.pid)
-            reap(process)
+        if self._ingest is not None:
+            destroy(self._ingest)
             self._ingest = None
 
     def check_ingest(self) -> None:

@@ -1,9 +1,11 @@
-"""The configuration of the plant's MQTT server in a round, and its bridge's matching options."""
+"""Mosquitto's command, its configuration in a round, and the plant's bridge's matching options."""
 
 import getpass
+from collections.abc import Iterable
 from pathlib import Path
 
 from orderwire.chaos.edge.plan import MQTT_PORT, MQTT_STOP_FAULTS, PLANT, Plan
+from orderwire.chaos.namespaces import program
 
 GUIDE: dict[str, object] = {
     "max_queued_messages": 100_000,
@@ -19,8 +21,15 @@ _SHORT_QUEUE_BYTES = 15_000
 _SHORT_QUEUE_MESSAGES = 100
 
 
-def write_config(plan: Plan, folder: Path) -> Path:
-    """Write the server's files, and return its configuration file."""
+def command(config: Path, port: int, settings: Iterable[str]) -> list[str]:
+    """Write a configuration with a listener on loopback, and return the command that uses it."""
+    lines = f"user {getpass.getuser()}", f"listener {port} 127.0.0.1", *settings
+    config.write_text("".join(f"{line}\n" for line in lines))
+    return [program("mosquitto") or "mosquitto", "-c", str(config)]
+
+
+def for_round(plan: Plan, folder: Path) -> list[str]:
+    """Write the files of the plant's server, and return its command."""
     acl = folder / "mosquitto.acl"
     acl.write_text("topic readwrite #\n")
     short_queue: dict[str, object] = {
@@ -38,8 +47,6 @@ def write_config(plan: Plan, folder: Path) -> Path:
     }
     settings: dict[str, object] = {
         "per_listener_settings": "false",  # must precede all security settings
-        "user": getpass.getuser(),
-        "listener": f"{MQTT_PORT} 127.0.0.1",
         "allow_anonymous": "true",
         "max_queued_messages": 0,
         "autosave_interval": 1,
@@ -49,9 +56,8 @@ def write_config(plan: Plan, folder: Path) -> Path:
     for fault in plan.faults:
         if fault.member == PLANT:
             settings |= by_fault.get(fault.kind, {})
-    path = folder / "mosquitto.conf"
-    path.write_text("".join(f"{name} {value}\n" for name, value in settings.items()))
-    return path
+    lines = (f"{name} {value}" for name, value in settings.items())
+    return command(folder / "mosquitto.conf", MQTT_PORT, lines)
 
 
 def bridge_options(plan: Plan) -> list[str]:

@@ -8,12 +8,11 @@ from collections import defaultdict
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from orderwire.aio.child_process import kill_group, log_tail, reap
+from orderwire.aio.child_process import log_tail
 from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.chaos.edge.gap_checker import TRUSTED, Gap
 from orderwire.chaos.edge.sites import StuckError
-from orderwire.chaos.pubsub.plan import SERVER
-from orderwire.chaos.pubsub.servers import Servers, until
+from orderwire.chaos.pubsub.servers import Servers
 
 _COMMAND_S = 300.0
 _UNREAD_STATUS = "cannot read status records"
@@ -78,16 +77,9 @@ class Reports:
 
     async def _run(self, name: str, command: list[str]) -> Report:
         log = self._servers.folder / f"{name}.log"
-        output = self._servers.folder / f"{name}.json"
-        with output.open("wb") as file:
-            process = self._servers.spawn(SERVER, command, log, stdout=file)
+        status, output = await self._servers.run(command, log, _COMMAND_S)
         try:
-            await until(lambda: process.poll() is not None, _COMMAND_S)
-        finally:
-            kill_group(process.pid)
-            status = reap(process)
-        try:
-            printed = json.loads(output.read_text())
+            printed = json.loads(output)
             gaps = [Gap.parse(each) for each in printed["gaps"]]
             gaps += [
                 Gap.parse(each | {"state": TRUSTED, "count": None})
@@ -96,7 +88,7 @@ class Reports:
             ]
         except (ValueError, KeyError) as error:
             problem = f"status {status}, {error!r}: {log_tail(log)[-500:]}"
-            raise StuckError(f"{output.name} has no report; {problem}") from error
+            raise StuckError(f"{name} printed no report; {problem}") from error
         return Report(gaps, status, status_read_at(printed))
 
 

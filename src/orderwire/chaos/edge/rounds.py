@@ -22,8 +22,8 @@ from orderwire.chaos.edge.saved_windows import save_windows
 from orderwire.chaos.edge.silent_faults import Removal
 from orderwire.chaos.edge.sites import Sites, StuckError
 from orderwire.chaos.pubsub.checker import Violation
-from orderwire.chaos.pubsub.run import RoundResult
-from orderwire.chaos.status import ChaosFailed
+from orderwire.chaos.rounds import RoundResult
+from orderwire.chaos.waiting import ChaosFailed
 
 _POLL_S = 1.0
 _SHOWN_LINES_MAX = 40

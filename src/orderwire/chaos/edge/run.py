@@ -11,13 +11,14 @@ from pathlib import Path
 from orderwire.chaos.edge import checker, reference_checker, window_checker
 from orderwire.chaos.edge.closing import Closing
 from orderwire.chaos.edge.deployment import Deployment
-from orderwire.chaos.edge.plan import FAULTS, TOPICS, Plan, draw
+from orderwire.chaos.edge.plan import TOPICS, Plan, draw
 from orderwire.chaos.edge.rounds import Round
+from orderwire.chaos.namespaces import program
 from orderwire.chaos.pubsub import network
 from orderwire.chaos.pubsub.plan import SERVER
-from orderwire.chaos.pubsub.run import Result, Settings, describe
 from orderwire.chaos.pubsub.servers import Servers
-from orderwire.chaos.status import ChaosFailed
+from orderwire.chaos.rounds import Result, Settings, describe
+from orderwire.chaos.waiting import ChaosFailed
 
 RULES = (*checker.RULES, *window_checker.RULES, *reference_checker.RULES, "recovery")
 _UP_OPTIONS = ["--broker-option=--topic-config=segment.ms=3000"]
@@ -31,15 +32,11 @@ def run(
     for module, extra in ("cyclonedds", "ros2"), ("paho", "mqtt"):
         if importlib.util.find_spec(module) is None:
             raise ChaosFailed(f"the edge workload needs {module}; install orderwire[{extra}]")
-    if network.program("mosquitto") is None:
+    if program("mosquitto") is None:
         raise ChaosFailed("the edge workload needs Mosquitto; install the package mosquitto")
     if problem := network.obstacle():
         raise ChaosFailed(f"the edge workload keeps DDS off the network, but {problem}")
-    kinds = [kind for kind in FAULTS if kind in settings.faults]
-    if not kinds:
-        raise ChaosFailed("none of the requested faults is available")
-    numbers = range(settings.first_round, settings.first_round + settings.rounds)
-    plans = [draw(settings.seed, number, kinds) for number in numbers]
+    plans = [draw(settings.seed, number, settings.faults) for number in settings.numbers]
     with ExitStack() as stack:
         folder.mkdir(parents=True, exist_ok=True)
         names = [f"{site}{slot}" for slot in range(parallel) for site in TOPICS]

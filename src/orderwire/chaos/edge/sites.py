@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from orderwire.aio.child_process import kill_group, log_tail, reap
+from orderwire.aio.child_process import log_tail, reap
 from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.chaos.edge import mosquitto, ros
 from orderwire.chaos.edge.hosts import Host
@@ -32,10 +32,10 @@ from orderwire.chaos.edge.plan import (
     WINDOW_S,
     Plan,
 )
+from orderwire.chaos.processes import destroy, exited, suspended
 from orderwire.chaos.pubsub.journal import Journal, Journals
-from orderwire.chaos.pubsub.network import program
-from orderwire.chaos.pubsub.plan import SERVER
-from orderwire.chaos.pubsub.servers import Servers, until
+from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.waiting import until
 
 WAIT_S = 60.0
 NOTICE_S = 25.0
@@ -147,8 +147,7 @@ class Sites:
 
     def start_mosquitto(self) -> None:
         """Start the plant's server."""
-        path = mosquitto.write_config(self.plan, self.folder)
-        self._spawn(PLANT, "mosquitto", [program("mosquitto") or "", "-c", str(path)])
+        self._spawn(PLANT, "mosquitto", mosquitto.for_round(self.plan, self.folder))
 
     async def restart_mosquitto(self, how: signal.Signals) -> None:
         """End the server with a signal, and start it. The device pauses, so it repeats nothing."""
@@ -216,9 +215,8 @@ class Sites:
         """Keep a bridge's process from running."""
         process = self._running[site, "bridge"][0]
         began = time.monotonic()
-        process.send_signal(signal.SIGSTOP)
-        await asyncio.sleep(seconds)
-        process.send_signal(signal.SIGCONT)
+        with suspended(process.pid):
+            await asyncio.sleep(seconds)
         self.journal.record("suspended", process=site, began=began)
 
     async def wait(self, condition: Callable[[], object], problem: str) -> None:
@@ -243,21 +241,12 @@ class Sites:
     async def operate(self, arguments: list[str], problem: str) -> Any:
         """Run an operator's command, again while the broker is down, and return its JSON."""
         command = [*ORDERWIRE, *arguments, "--json", f"--address={self.servers.brokers}"]
-        log, output = self.folder / "operator.log", self.folder / "operator.json"
+        log = self.folder / "operator.log"
         deadline = time.monotonic() + 2 * WAIT_S
-
-        async def run() -> None:
-            with output.open("wb") as file:
-                process = self.servers.spawn(SERVER, command, log, stdout=file)
-            try:
-                await until(lambda: process.poll() is not None, deadline - time.monotonic())
-            finally:
-                reap(process)
-
-        while time.monotonic() < deadline:
-            await run()
-            if text := output.read_text():
-                return json.loads(text)
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            _, output = await self.servers.run(command, log, remaining_s)
+            if output:
+                return json.loads(output)
         raise StuckError(f"{problem}: {log_tail(log)[-300:]}")
 
     async def status(
@@ -348,7 +337,7 @@ class Sites:
         asked = process.poll() is None
         began = time.monotonic()
         process.terminate()
-        await until(lambda: process.poll() is not None, WAIT_S)
+        await exited(process, WAIT_S)
         ending = {"status": reap(process), "log": log.read_text(), "asked": asked}
         self.journal.record("exited", process=site, began=began, **ending)
 
@@ -361,6 +350,5 @@ class Sites:
     def destroy(self) -> None:
         """Kill all processes."""
         for process in self._started:
-            kill_group(process.pid)
-            reap(process)
+            destroy(process)
         self._started.clear()

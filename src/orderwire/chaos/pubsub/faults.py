@@ -7,12 +7,14 @@ from contextlib import ExitStack
 from itertools import combinations
 from random import Random
 
+from orderwire.chaos.processes import send_signal, suspended
 from orderwire.chaos.pubsub import scenes
 from orderwire.chaos.pubsub.admin import SURVIVOR
 from orderwire.chaos.pubsub.member import REFUSED_BYTES
 from orderwire.chaos.pubsub.members import Members
 from orderwire.chaos.pubsub.plan import DURABILITIES, MEMBERS, SCENES, SERVER, Fault, Plan
-from orderwire.chaos.pubsub.servers import BROKERS, send_signal, until
+from orderwire.chaos.pubsub.servers import BROKERS
+from orderwire.chaos.waiting import until
 from orderwire.recorder.upload.appender import PARTITIONS_S
 
 _CHILD_S = 90.0
@@ -125,10 +127,9 @@ async def _kill_service(members: Members, fault: Fault, rng: Random) -> None:
     """Kill a broker, the discovery server or the relay. `orderwire up` restarts it."""
     relay = f"--group=r{members.plan.number}"
     wanted = rng.choice((f"--node-id={rng.randrange(BROKERS)}", "bootstrap", relay))
-    for pid, command in members.servers.services().items():
-        if wanted in command:
-            send_signal(pid, signal.SIGKILL)
-            members.journal.record("killed", service=wanted)
+    for pid in members.servers.services(wanted):
+        send_signal(signal.SIGKILL, pid)
+        members.journal.record("killed", service=wanted)
     await asyncio.sleep(fault.seconds)
 
 
@@ -146,12 +147,10 @@ async def _unclean_election(members: Members, fault: Fault, _: Random) -> None:
     await asyncio.sleep(2)
     with members.stopped(fault.member):
         ahead = await servers.hold_down([each for each in range(BROKERS) if each != SURVIVOR])
-        for pid in behind:
-            send_signal(pid, signal.SIGCONT)
+        send_signal(signal.SIGCONT, *behind)
         await servers.admin("elect", topics)
         members.journal.record("election")
-        for pid in ahead:
-            send_signal(pid, signal.SIGCONT)
+        send_signal(signal.SIGCONT, *ahead)
         await servers.admin("in-sync", topics)
         for name in set(MEMBERS) - {fault.member}:
             members.send(name, "burst", [0] * _REGROWTH_SAMPLES)
@@ -175,12 +174,7 @@ async def _add_partitions(members: Members, fault: Fault, _: Random) -> None:
 
 async def _stall_broker(members: Members, fault: Fault, rng: Random) -> None:
     """Suspend one broker, so that its partitions lag, and kill a writer that is waiting for it."""
-    wanted = f"--node-id={rng.randrange(BROKERS)}"
-    with ExitStack() as stack:
-        for pid, command in members.servers.services().items():
-            if wanted in command:
-                send_signal(pid, signal.SIGSTOP)
-                stack.callback(send_signal, pid, signal.SIGCONT)
+    with suspended(*members.servers.services(f"--node-id={rng.randrange(BROKERS)}")):
         await asyncio.sleep(fault.seconds)
         if members.is_up(fault.member):  # otherwise a `kill` fault restarts it
             members.kill(fault.member)

@@ -1,7 +1,6 @@
 """The member processes of one round."""
 
 import json
-import signal
 import subprocess
 import sys
 from collections import Counter
@@ -12,11 +11,13 @@ from typing import Any
 
 import msgspec
 
-from orderwire.aio.child_process import kill_group, reap
+from orderwire.aio.child_process import reap
+from orderwire.chaos.processes import destroy, suspended
 from orderwire.chaos.pubsub.journal import Journal, Journals
 from orderwire.chaos.pubsub.member import EXIT_REJOIN, Spec
 from orderwire.chaos.pubsub.plan import MEMBERS, Plan
-from orderwire.chaos.pubsub.servers import Servers, until
+from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.waiting import until
 
 _CLOSE_S = 60.0
 
@@ -98,22 +99,14 @@ class Members:
         for name in *MEMBERS, *self._namesakes:
             self.send(name, "probe")
 
-    def signal(self, name: str, number: int) -> None:
-        """Signal a member and its namesakes, unless they are down."""
-        for incarnation, process in self._processes().items():
-            if incarnation.startswith(f"{name}."):
-                process.send_signal(number)
-                if number == signal.SIGSTOP:
-                    self.journal.record("stopped", process=incarnation)
-
     @contextmanager
     def stopped(self, name: str) -> Iterator[None]:
-        """Suspend a member."""
-        self.signal(name, signal.SIGSTOP)
-        try:
+        """Suspend a member and its namesakes, unless they are down."""
+        own = {key: each for key, each in self._processes().items() if key.startswith(f"{name}.")}
+        with suspended(*(each.pid for each in own.values() if each.poll() is None)):
+            for incarnation in own:
+                self.journal.record("stopped", process=incarnation)
             yield
-        finally:
-            self.signal(name, signal.SIGCONT)
 
     def is_up(self, name: str) -> bool:
         """Return whether a member has been started, and not been killed since."""
@@ -163,8 +156,7 @@ class Members:
     def destroy(self) -> None:
         """Kill all members and their children."""
         for process in self._started:
-            kill_group(process.pid)
-            reap(process)
+            destroy(process)
 
     def _failed(self, process: str, text: str) -> None:
         self.journal.record("error", process=process, text=text)

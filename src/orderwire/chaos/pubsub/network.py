@@ -5,9 +5,8 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 
-from orderwire.chaos.namespaces import Namespace, Switch
-from orderwire.chaos.namespaces import program as program  # a released name
-from orderwire.chaos.status import ChaosFailed
+from orderwire.chaos.namespaces import Namespace, Switch, program, token_bucket
+from orderwire.chaos.waiting import ChaosFailed
 
 _PROGRAMS = ("unshare", "nsenter", "ip", "nft", "tc")
 _OTHER_HALF = 0x80
@@ -76,30 +75,22 @@ class Network:
                 self.addresses[host] = f"{network}.{int(number) ^ _OTHER_HALF}"
             self._hosts[host].run(f"ip address add {self.addresses[host]}/24 dev wire")
 
-    @contextmanager
-    def dropping(self, host: str, rules: Sequence[str]) -> Iterator[None]:
+    def dropping(self, host: str, rules: Sequence[str]) -> AbstractContextManager[None]:
         """Apply nftables rules to arriving packets, where the sender cannot notice a drop."""
-        table = f"ip fault{next(self._tables)}"
-        lines = [f"add table {table}"]
-        lines.append(f"add chain {table} arriving {{ type filter hook prerouting priority 0; }}")
-        lines += [f"add rule {table} arriving iifname wire {rule}" for rule in rules]
-        self._hosts[host].run("nft -f -", *lines)
-        try:
-            yield
-        finally:
-            self._hosts[host].run(f"nft delete table {table}")
+        arriving = (f"iifname wire {rule}" for rule in rules)
+        return self._applying(host, "filter hook prerouting priority 0", *arriving)
+
+    def redirecting(
+        self, client: str, host: str, port: int, to_port: int
+    ) -> AbstractContextManager[None]:
+        """Divert a client's new TCP connections from one port of a host to another."""
+        rule = f"ip saddr {self.addresses[client]} tcp dport {port} redirect to :{to_port}"
+        return self._applying(host, "nat hook prerouting priority -100", rule)
 
     @contextmanager
-    def redirecting(self, client: str, host: str, port: int, to_port: int) -> Iterator[None]:
-        """Divert a client's new TCP connections from one port of a host to another."""
+    def _applying(self, host: str, hook: str, *rules: str) -> Iterator[None]:
         table = f"ip fault{next(self._tables)}"
-        rule = f"ip saddr {self.addresses[client]} tcp dport {port} redirect to :{to_port}"
-        self._hosts[host].run(
-            "nft -f -",
-            f"add table {table}",
-            f"add chain {table} arriving {{ type nat hook prerouting priority -100; }}",
-            f"add rule {table} arriving {rule}",
-        )
+        self._hosts[host].add_rules(table, hook, *rules)
         try:
             yield
         finally:
@@ -120,8 +111,7 @@ class Network:
     @contextmanager
     def limited(self, host: str, kilobits: int) -> Iterator[None]:
         """Limit the rate at which a host sends."""
-        bucket = f"tbf rate {kilobits}kbit burst 32k latency 50ms"
-        self._hosts[host].run(f"tc qdisc add dev wire root {bucket}")
+        self._hosts[host].run(f"tc qdisc add dev wire root {token_bucket(kilobits)}")
         try:
             yield
         finally:

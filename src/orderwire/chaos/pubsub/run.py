@@ -4,6 +4,7 @@ import asyncio
 import math
 import shutil
 import signal
+import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -17,18 +18,17 @@ from orderwire.chaos.pubsub.faults import inject, kafka_topics
 from orderwire.chaos.pubsub.members import Members
 from orderwire.chaos.pubsub.plan import (
     DURABILITIES,
-    FAULTS,
     GROUPS,
     MEMBERS,
     NETWORK_FAULTS,
     SCENES,
     SERVER,
-    Fault,
     Plan,
     draw,
 )
-from orderwire.chaos.pubsub.servers import Servers, until
-from orderwire.chaos.status import ChaosFailed
+from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.rounds import Result, RoundResult, Settings, available, describe
+from orderwire.chaos.waiting import ChaosFailed, until
 
 SETTLE_S = 60.0
 """Time for the members to match, to reconnect after the faults, and to catch up."""
@@ -36,56 +36,13 @@ _POLL_S = 0.4
 _RECONNECT_S = 2.0
 """Volatile topics keep their full load for this long. Then a busy machine needs to catch up."""
 _LARGE_BYTES = 64_000
-_PROC_FAULTS = ("kill-service", "unclean-election", "stall-broker")
-
-
-class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What to run."""
-
-    rounds: int = 20
-    first_round: int = 1
-    seed: int = 1
-    faults: tuple[str, ...] = FAULTS
-    encryption: str = "both"
-    """`on`, `off`, or `both`: even rounds are encrypted, and run alongside the odd ones."""
-    seconds_max: float = 3_600.0
-
-
-class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The outcome of one round."""
-
-    number: int
-    encrypted: bool
-    faults: list[Fault]
-    seconds: float
-    counts: dict[str, int]
-    violations: list[Violation]
-    group: str = ""
-    """One of `GROUPS`, for the pubsub workload."""
-
-
-class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """The outcome of a run."""
-
-    rounds: list[RoundResult]
-    skipped: dict[str, str]
-    """Why each unavailable fault was left out."""
-    odd: list[str]
-    """Failures of the run itself, such as servers that did not start."""
 
 
 def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Result:
     """Run the rounds. The histories and logs of invalid rounds stay in `folder`."""
     problem = network.obstacle()
-    unavailable = dict.fromkeys(NETWORK_FAULTS, problem) if problem else {}
-    if not (is_linux := Path("/proc/self/stat").exists()):
-        unavailable |= dict.fromkeys(_PROC_FAULTS, "finding the services needs Linux's /proc")
-    skipped = {kind: why for kind, why in unavailable.items() if kind in settings.faults}
-    kinds = [kind for kind in FAULTS if kind in settings.faults and kind not in skipped]
-    for kind, why in skipped.items():
-        progress(f"skipping the fault {kind}: {why}")
-    if not kinds:
-        raise ChaosFailed("none of the requested faults is available")
+    obstacles = dict.fromkeys(NETWORK_FAULTS, problem)
+    kinds, skipped = available(settings.faults, obstacles.get, progress)
     result = Result(rounds=[], skipped=skipped, odd=[])
     deadline = time.monotonic() + settings.seconds_max
 
@@ -110,12 +67,11 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
                 await servers.stop()
 
     async def both() -> None:
-        numbers = range(settings.first_round, settings.first_round + settings.rounds)
         plans: dict[bool, list[Plan]] = {}
-        for number in numbers:
+        for number in settings.numbers:
             encrypted = {"on": True, "off": False, "both": number % 2 == 0}[settings.encryption]
             plan = draw(settings.seed, number, kinds)
-            if not is_linux:  # Other systems have no local links.
+            if sys.platform != "linux":  # Other systems have no local links.
                 plan = msgspec.structs.replace(plan, local=[])
             plans.setdefault(encrypted, []).append(plan)
         async with asyncio.TaskGroup() as group:
@@ -132,15 +88,6 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
     asyncio.run(both())
     result.rounds.sort(key=lambda each: each.number)
     return result
-
-
-def describe(outcome: RoundResult) -> str:
-    """Return one line about a round."""
-    rules = ", ".join(dict.fromkeys(each.rule for each in outcome.violations))
-    faults = ", ".join(f"{each.kind} {each.member} {each.seconds:g} s" for each in outcome.faults)
-    verdict = f"INVALID ({rules})" if rules else "VALID"
-    group = f" ({outcome.group})" if outcome.group else ""
-    return f"round {outcome.number}{group}: {verdict} after {outcome.seconds:.0f} s; {faults}"
 
 
 async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:

@@ -9,8 +9,8 @@ from random import Random
 
 from orderwire.chaos.pubsub.members import Members
 from orderwire.chaos.pubsub.plan import MEMBERS, Fault
-from orderwire.chaos.pubsub.servers import until
 from orderwire.chaos.pubsub.transfers import FIRST_WRITES, POSES
+from orderwire.chaos.waiting import until
 
 _TRANSFER_S = 90.0
 _BOTH_STOPPED_S = 12.0

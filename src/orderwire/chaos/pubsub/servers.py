@@ -1,46 +1,29 @@
 """`orderwire up` as a child process, with access to its services for faults."""
 
-import asyncio
 import json
 import os
 import secrets
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+import tempfile
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from orderwire.aio.child_process import log_tail, reap, spawn
 from orderwire.aio.launch.service import ORDERWIRE
+from orderwire.chaos.processes import command_of, cut_power, destroy, exited, send_signal
 from orderwire.chaos.pubsub.network import Network
 from orderwire.chaos.pubsub.plan import MEMBERS, SERVER
-from orderwire.chaos.status import ChaosFailed
+from orderwire.chaos.waiting import ChaosFailed, until
 
 BROKERS = 3
 _START_S = 180.0
 _STOP_S = 60.0
 _ADMIN_S = 90.0
-
-
-async def until(condition: Callable[[], object], seconds: float, pause_s: float = 0.05) -> bool:
-    """Poll a condition, using at most a tenth of a core. Return whether it became true in time."""
-    deadline = time.monotonic() + seconds
-    while True:
-        cpu_s = time.process_time()
-        if condition():
-            return True
-        if time.monotonic() > deadline:
-            return False
-        await asyncio.sleep(max(pause_s, 9 * (time.process_time() - cpu_s)))
-
-
-def send_signal(pid: int, number: int) -> None:
-    """Signal a process that may have exited."""
-    with suppress(ProcessLookupError):
-        os.kill(pid, number)
 
 
 class Servers:
@@ -102,7 +85,7 @@ class Servers:
                 users.touch(0o600)
                 users.write_text(f"chaos={self._password}\n")
                 host = f"--host={self.network.addresses[SERVER]}"
-                await self._run([*ORDERWIRE, "certs", str(self._keys), SERVER, *MEMBERS, host])
+                await self._succeed([*ORDERWIRE, "certs", str(self._keys), SERVER, *MEMBERS, host])
             options = [f"--tls-{kind}={path}" for kind, path in self._credentials(SERVER).items()]
             options.append(f"--users={users}")
         options += [f"--data={self.folder / 'up'}", f"--listen={self._found['address']}"]
@@ -120,52 +103,57 @@ class Servers:
             raise ChaosFailed(f"`orderwire up` did not start: {log_tail(log)}")
         self._found = json.loads(output.read_text())
 
+    async def run(self, command: Sequence[str], log: Path, seconds: float) -> tuple[int, str]:
+        """Run a command on the server's host. Return its exit status and its standard output."""
+        with tempfile.TemporaryFile("w+") as output:
+            process = self.spawn(SERVER, command, log, stdout=output)
+            try:
+                await exited(process, seconds)
+            finally:
+                status = destroy(process)
+            output.seek(0)
+            return status, output.read()
+
     async def stop(self, number: int = signal.SIGTERM) -> None:
         """Signal `orderwire up`, and wait until it and its services have exited."""
         if (process := self._process) is not None:
             services = self.services()
-            for pid in services:
-                send_signal(pid, signal.SIGCONT)
+            send_signal(signal.SIGCONT, *services)
             process.send_signal(number)
-            await until(lambda: process.poll() is not None, _STOP_S)
+            await exited(process, _STOP_S)
             reap(process)
-            await until(lambda: not any(map(_command_of, services)), _STOP_S)
+            await until(lambda: not any(map(command_of, services)), _STOP_S)
             self._process = None
 
     async def kill_all(self) -> None:
         """Kill `orderwire up` and its services at once."""
         assert self._process is not None
-        self._process.send_signal(signal.SIGSTOP)  # or it would restart them
-        for pid in self.services():
-            send_signal(pid, signal.SIGKILL)
+        services = self.services()
+        cut_power(self._process.pid)
         await self.stop(signal.SIGKILL)
+        await until(lambda: not any(map(command_of, services)), _STOP_S)
 
-    def services(self) -> dict[int, list[str]]:
-        """Return the arguments of the running services by process id. Needs Linux."""
+    def services(self, *arguments: str) -> list[int]:
+        """Return the process ids of all running services, or of those with one of `arguments`."""
         assert self._process is not None
-        pids: list[int] = []
-        for path in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):
-                parent = (path / "stat").read_bytes().rpartition(b")")[2].split()[1]
-                if int(parent) == self._process.pid:
-                    pids.append(int(path.name))
-        return {pid: command for pid in pids if (command := _command_of(pid))}
+        try:
+            children = psutil.Process(self._process.pid).children()
+        except psutil.NoSuchProcess:
+            return []
+        commands = {child.pid: set(command_of(child.pid)) for child in children}
+        return [pid for pid, words in commands.items() if words & set(arguments or words)]
 
     async def hold_down(self, brokers: Sequence[int]) -> list[int]:
         """Kill brokers and suspend their successors before they listen. Return those processes."""
-
-        def running() -> set[int]:
-            options = {f"--node-id={each}" for each in brokers}
-            return {pid for pid, command in self.services().items() if options & set(command)}
-
-        for pid in (killed := running()):
-            send_signal(pid, signal.SIGKILL)
+        options = [f"--node-id={each}" for each in brokers]
+        killed = self.services(*options)
+        send_signal(signal.SIGKILL, *killed)
         held: set[int] = set()
 
         def hold() -> bool:
-            for pid in running() - killed - held:
-                send_signal(pid, signal.SIGSTOP)
-                held.add(pid)
+            new = set(self.services(*options)).difference(killed, held)
+            send_signal(signal.SIGSTOP, *new)
+            held.update(new)
             return len(held) == len(brokers)
 
         if not await until(hold, _STOP_S):
@@ -176,7 +164,7 @@ class Servers:
         """Run an operation of `orderwire.chaos.pubsub.admin` on these Kafka topics."""
         settings = json.dumps({"bootstrap.servers": self.brokers} | self._kafka_security())
         module = (sys.executable, "-P", "-m", "orderwire.chaos.pubsub.admin")
-        await self._run([*module, settings, operation, *topics], operation)
+        await self._succeed([*module, settings, operation, *topics], operation)
 
     def participant_options(self, name: str) -> dict[str, Any]:
         """Return the arguments with which a member joins."""
@@ -201,19 +189,8 @@ class Servers:
             "sasl.password": self._password,
         }
 
-    async def _run(self, command: Sequence[str], what: str = "certs") -> None:
+    async def _succeed(self, command: Sequence[str], what: str = "certs") -> None:
         log = self.folder / "commands.log"
-        process = self.spawn(SERVER, command, log)
-        try:
-            await until(lambda: process.poll() is not None, _ADMIN_S)
-        finally:
-            status = reap(process)
+        status, _ = await self.run(command, log, _ADMIN_S)
         if status:
             raise ChaosFailed(f"{what} failed or took over {_ADMIN_S:g} s: {log_tail(log)[-300:]}")
-
-
-def _command_of(pid: int) -> list[str]:
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_text().split("\0")[:-1]
-    except OSError:
-        return []
