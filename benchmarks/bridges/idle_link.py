@@ -31,10 +31,11 @@ from process_harness.set_ups import (
     await_ready,
     configure,
     init_server,
+    orderwire,
     use_state_directories,
 )
 from process_harness.systemd_unit import Unit
-from robot_harness.deployment import BRIDGE_METRICS, ROBOT, SERVER_METRICS, orderwire
+from robot_harness.deployment import BRIDGE_METRICS, ROBOT, SERVER_METRICS
 from snippets import ROOT
 
 CYCLE_S = 600
@@ -88,7 +89,7 @@ def fetch(folder, address, start_s, end_s):
     window = f"--start={round(start_s * 1_000)}", f"--end={round(end_s * 1_000)}"
     access = f"--address={address}:9092", f"--client-config={folder / 'admin.properties'}"
     began = time.monotonic()
-    done = orderwire("fleet", "fetch", ROBOT, *window, *access, "--json")
+    done = orderwire("fleet", "fetch", ROBOT, *window, *access, "--json", check=False)
     if not done.stdout or json.loads(done.stdout)["state"] != "finished":
         sys.exit(f"fleet fetch has failed: {done.stdout}{done.stderr}")
     return time.monotonic() - began

@@ -16,7 +16,7 @@ import urllib.request
 from functools import partial
 
 import pytest
-from bridge_harness.processes import Bridge, Mosquitto, program, suspended
+from bridge_harness.processes import Bridge, Mosquitto, program
 from broker_harness.persistent_topics import administer, asynchronous, consume, produce
 from certificates import Authority
 from confluent_kafka.admin import NewTopic
@@ -27,6 +27,7 @@ from view_cluster import until
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, TransientLocal
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.mqtt.connection import KEEPALIVE_S, Connection, Protocol, Server
+from orderwire.chaos.processes import suspended
 from orderwire.persistence.names import kafka_name
 from orderwire.sync import Participant
 

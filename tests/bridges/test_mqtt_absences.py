@@ -8,13 +8,14 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from bridge_harness.processes import Bridge, Mosquitto, suspended
+from bridge_harness.processes import Bridge, Mosquitto
 from broker_harness.persistent_topics import consume
 from broker_harness.status import source_when, states
 from paho.mqtt.publish import multiple
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.chaos.processes import suspended
 from orderwire.pipeline.account.window import Window
 
 pytestmark = pytest.mark.needs("mosquitto")

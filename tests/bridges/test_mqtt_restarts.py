@@ -5,7 +5,7 @@ import subprocess
 from functools import partial
 
 import pytest
-from bridge_harness.processes import Bridge, Mosquitto, program, suspended
+from bridge_harness.processes import Bridge, Mosquitto, program
 from broker_harness.persistent_topics import consume
 from paho.mqtt.publish import multiple
 from polling import DEADLINE_S
@@ -13,6 +13,7 @@ from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.mqtt.sessions import Sessions
+from orderwire.chaos.processes import suspended
 
 pytestmark = pytest.mark.needs("mosquitto")
 

@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from orderwire.chaos.namespaces import CLONE_NEWNET, OWN_NAMESPACE, in_namespace
+from orderwire.kernel.locks import wait_for_lock
 
 _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
 _TASKS = Path("/proc/self/task")
@@ -37,7 +38,7 @@ def exclusive(name):
     """Hold the lock of this name, which all test processes of this user share."""
     path = Path(tempfile.gettempdir()) / f"orderwire-tests-{os.getuid()}-{name}.lock"
     with path.open("a") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        wait_for_lock(file)
         yield
 
 

@@ -9,7 +9,6 @@ with network(2) as (a, b):
 
 import contextlib
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -19,6 +18,8 @@ import pytest
 from orderwire.chaos import namespaces
 
 INTERFACE = "eth0"
+FORWARDED = "filter hook forward priority 0"
+"""The nftables hook of the frames that pass through the switch."""
 _DELAY_LINE = Path(__file__).parents[2] / "benchmarks/peers/delay_line.py"
 _PROGRAMS = ("unshare", "nsenter", "setpriv", "ip", "tc", "nft", "ethtool")
 
@@ -51,21 +52,15 @@ class Host(Namespace):
 
     def limit(self, megabits, queue_ms=50):
         """Limit the rate of this host's link in both directions."""
-        self.switch.shape(self, f"tbf rate {megabits}mbit burst 32k latency {queue_ms}ms")
+        self.switch.shape(self, namespaces.token_bucket(megabits * 1_000, queue_ms))
 
     def set_mtu(self, mtu):
         self.run(f"ip link set {INTERFACE} mtu {mtu}")
 
     def drop(self, match=""):
         """Silently drop this host's IP traffic that fits an nftables match, by default all."""
-        table = f"bridge {self.port}"
-        rules = [
-            f"add table {table}",
-            f"add chain {table} frames {{ type filter hook forward priority 0; }}",
-            f"add rule {table} frames iifname {self.port} ether type ip {match} drop",
-            f"add rule {table} frames oifname {self.port} ether type ip {match} drop",
-        ]
-        self.switch.run("nft -f -", *rules)
+        rules = (f"{side}name {self.port} ether type ip {match} drop" for side in ("iif", "oif"))
+        self.switch.add_rules(f"bridge {self.port}", FORWARDED, *rules)
 
     def lose(self, percent):
         self.drop(f"numgen random mod 100000 < {round(percent * 1000)}")
@@ -86,19 +81,15 @@ class Host(Namespace):
         if masquerade:
             inner.run("ip route add default via 172.17.0.1")
             self.run("tee /proc/sys/net/ipv4/ip_forward", "1")
-            rules = [
-                "add table ip nat",
-                "add chain ip nat out { type nat hook postrouting priority 100; }",
-                f"add rule ip nat out oifname {INTERFACE} masquerade random",
-            ]
-            self.run("nft -f -", *rules)
+            rule = f"oifname {INTERFACE} masquerade random"
+            self.add_rules("ip nat", "nat hook postrouting priority 100", rule)
         return inner
 
 
 @contextlib.contextmanager
 def network(hosts):
     """Yield a list of connected hosts, or skip the test if namespaces are unavailable."""
-    missing = [name for name in _PROGRAMS if not shutil.which(name)]
+    missing = [name for name in _PROGRAMS if not namespaces.program(name)]
     if os.geteuid() != 0:
         pytest.skip("network namespaces need root")
     if missing:

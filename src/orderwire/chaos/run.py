@@ -19,7 +19,6 @@ from confluent_kafka import KafkaException
 from confluent_kafka.admin import NewTopic  # type: ignore[attr-defined]
 
 from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.aio.net.addresses import split_address
 from orderwire.aio.server.history_options import HISTORY_TOPIC
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.server import (
@@ -45,7 +44,7 @@ from orderwire.chaos.moves import Moves
 from orderwire.chaos.rounds import available
 from orderwire.chaos.status import ClusterStatus, is_quiescent
 from orderwire.chaos.waiting import ChaosFailed, block_until
-from orderwire.chaos.wires import Wires
+from orderwire.chaos.wires import ZOOKEEPER, Wires, wire
 from orderwire.chaos.workloads import (
     COMPACTED,
     CONFIGS,
@@ -166,17 +165,14 @@ class ChaosRun:
         wires = Wires()
         server.start()
         try:
-            host, port = split_address(server.address)
             each: list[list[str]] = []
             for broker in range(self._brokers):
-                inside = _free_port()
-                outside = wires.to_broker(broker, "127.0.0.1", inside)
-                zookeeper = wires.to_zookeeper(broker, host, port)
+                inside = f"127.0.0.1:{_free_port()}"
                 each.append(
                     [
-                        f"--internal-listen=127.0.0.1:{inside}",
-                        f"--internal-advertise=127.0.0.1:{outside}",
-                        f"--zookeeper=127.0.0.1:{zookeeper}",
+                        f"--internal-listen={inside}",
+                        f"--internal-advertise={wires.to_broker(broker, inside)}",
+                        f"--zookeeper={wires.forward(wire(broker, ZOOKEEPER), server.address)}",
                     ]
                 )
             cluster = ClusterProcess.start(

@@ -1,26 +1,33 @@
-"""Proxied links ("wires") between brokers, and to ZooKeeper, that can be stalled and cut.
+"""TCP connections that pass through a proxy, in groups ("wires") that can be stalled and cut.
 
-Each broker advertises the address of its proxy to the others. A stalled wire acts like a network
-that drops every packet: connections stay open, and data arrives only after the stall. A cut wire
-breaks its connections and rejects new ones.
+A stalled wire acts like a network that drops every packet: connections stay open, and data arrives
+only after the stall. A cut wire breaks its connections and rejects new ones. The client must send
+first, as in the protocols of Kafka, ZooKeeper and HTTP.
+
+In a chaos run, each broker advertises the address of its proxy to the others.
 """
 
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
+from functools import partial
 from typing import TypeAlias
 
 from orderwire.aio.cluster.frames import LENGTH_BYTES, read_hello
 from orderwire.aio.net.accepting import accept_no_more, turns
+from orderwire.aio.net.addresses import split_address
 from orderwire.kernel.errors import RemoteProtocolError
 
 ZOOKEEPER = -2
 """The other end of a wire to ZooKeeper."""
 _PIECE_BYTES = 1 << 16
-Wire: TypeAlias = tuple[int, int]
-"""Both ends, ascending."""
+_BACKLOG = 1_024
+Wire: TypeAlias = tuple[int, int] | str
+"""Both ends, ascending, or a name."""
+Observer: TypeAlias = Callable[[bytes, bool], Awaitable[None]]
+"""Receives each piece before it is forwarded, and whether the client has sent it."""
 
 
 def wire(a: int, b: int) -> Wire:
@@ -42,8 +49,14 @@ class Wires:
         self._doors: dict[int, _ProxyListener] = {}
         self._served: list[_ProxyListener] = []
 
-    def to_broker(self, broker: int, host: str, port: int) -> int:
-        """Proxy a broker's internal listener; return the port. A peer's hello identifies it."""
+    def forward(
+        self, between: Wire, target: str, port: int = 0, observer: Observer | None = None
+    ) -> str:
+        """Forward a port on loopback, by default a free one, to `target`; return its address."""
+        return self._serve(_ProxyListener(target, lambda _: between, port, observer, stays=True))
+
+    def to_broker(self, broker: int, target: str) -> str:
+        """Like `forward`, for a broker's internal listener. A peer's hello identifies the wire."""
 
         def identify_wire(first: bytes) -> Wire | None:
             try:
@@ -51,20 +64,12 @@ class Wires:
             except RemoteProtocolError:
                 return None
 
-        door = _ProxyListener(host, port, identify_wire)
-        self._doors[broker] = door
-        return self._serve(door)
+        self._doors[broker] = _ProxyListener(target, identify_wire)
+        return self._serve(self._doors[broker])
 
     def reopen(self, broker: int) -> None:
         """Reopen a restarted broker's proxy, which refused connections while it was down."""
-        door = self._doors[broker]
-        self._serve(door)
-
-    def to_zookeeper(self, broker: int, host: str, port: int) -> int:
-        """Proxy ZooKeeper for one broker; return the port."""
-        return self._serve(
-            _ProxyListener(host, port, lambda _: wire(broker, ZOOKEEPER), stays=True)
-        )
+        self._serve(self._doors[broker])
 
     def stall(self, *wires: Wire) -> None:
         """Hold back all traffic on these wires."""
@@ -130,8 +135,8 @@ class Wires:
         self._loop.call_soon_threadsafe(call)
         done.result(10)
 
-    def _serve(self, door: "_ProxyListener") -> int:
-        async def begin() -> int:
+    def _serve(self, door: "_ProxyListener") -> str:
+        async def begin() -> str:
             def taken(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
                 task = self._loop.create_task(self._carry(reader, writer, door))
                 self._tasks.add(task)
@@ -142,9 +147,11 @@ class Wires:
             async with door.changing:
                 if door.server is None:
                     self._served.append(door)
-                    door.server = await asyncio.start_server(taken, "127.0.0.1", door.own_port)
+                    door.server = await asyncio.start_server(
+                        taken, "127.0.0.1", door.own_port, backlog=_BACKLOG
+                    )
                     door.own_port = int(door.server.sockets[0].getsockname()[1])
-            return door.own_port
+            return f"127.0.0.1:{door.own_port}"
 
         return asyncio.run_coroutine_threadsafe(begin(), self._loop).result(10)
 
@@ -167,10 +174,15 @@ class Wires:
             self._live.setdefault(between, set()).update((writer, out))
             if between in self._cut:
                 return
+            await door.observe(first, is_request=True)
             out.write(first)
             ways = [
-                asyncio.create_task(_pump(reader, out, gate)),
-                asyncio.create_task(_pump(back, writer, gate)),
+                asyncio.create_task(
+                    _pump(reader, out, gate, partial(door.observe, is_request=True))
+                ),
+                asyncio.create_task(
+                    _pump(back, writer, gate, partial(door.observe, is_request=False))
+                ),
             ]
             try:
                 await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
@@ -195,21 +207,31 @@ class _ProxyListener:
     """One proxy listener: its target address, and how to identify a connection's wire."""
 
     def __init__(
-        self, host: str, port: int, who: Callable[[bytes], Wire | None], *, stays: bool = False
+        self,
+        target: str,
+        who: Callable[[bytes], Wire | None],
+        own_port: int = 0,
+        observer: Observer | None = None,
+        *,
+        stays: bool = False,
     ) -> None:
         self.who = who
-        self.own_port = 0
-        """0 until it listens."""
+        self.own_port = own_port
         self.server: asyncio.Server | None = None
         self.changing = asyncio.Lock()
-        self._host = host
-        self._port = port
+        self._target = split_address(target)
+        self._observer = observer
         self._stays = stays
+
+    async def observe(self, data: bytes, *, is_request: bool) -> None:
+        """Pass a piece to the observer, if there is one."""
+        if self._observer is not None:
+            await self._observer(data, is_request)
 
     async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to the target. If it refuses, close this listener too, unless `stays` is set."""
         try:
-            return await asyncio.open_connection(self._host, self._port)
+            return await asyncio.open_connection(*self._target)
         except ConnectionRefusedError:
             if not self._stays:
                 await self.stop_listening()
@@ -229,10 +251,16 @@ class _ProxyListener:
 
 
 async def _pump(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, gate: asyncio.Event
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    gate: asyncio.Event,
+    observe: Callable[[bytes], Awaitable[None]],
 ) -> None:
+    # With an empty buffer after each `drain`, the final `abort` cuts off no response.
+    writer.transport.set_write_buffer_limits(0)
     with contextlib.suppress(OSError):
         while data := await reader.read(_PIECE_BYTES):
+            await observe(data)
             await gate.wait()
             writer.write(data)
             await writer.drain()

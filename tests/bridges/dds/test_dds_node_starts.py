@@ -4,7 +4,6 @@ import time
 
 import pytest
 from bridge_harness.dds import matched
-from bridge_harness.processes import suspended
 from broker_harness.status import drops, source_when
 from robot_harness import jazzy
 from view_cluster import until
@@ -12,6 +11,7 @@ from view_cluster import until
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.dds.cyclone import Endpoint, Profile
 from orderwire.bridges.dds.node_starts import NodeStarts, is_discovery_delay
+from orderwire.chaos.processes import suspended
 
 EAGER_NODE = """
 import sys, time, rclpy

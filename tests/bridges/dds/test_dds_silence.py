@@ -9,7 +9,6 @@ import time
 
 import pytest
 from bridge_harness.dds import STRING, cdr, matched
-from bridge_harness.processes import suspended
 from bridge_harness.rtps import RtpsWriter
 from broker_harness.status import drops, source_when
 from robot_harness import jazzy
@@ -19,6 +18,7 @@ from view_cluster import until
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.dds import receive_buffer
 from orderwire.bridges.dds.silence import RETURN_S
+from orderwire.chaos.processes import suspended
 
 DEFAULT_BUFFER = '<Internal><SocketReceiveBufferSize max="208KiB"/></Internal>'
 SHORT_LEASE = "<Discovery><LeaseDuration>4s</LeaseDuration></Discovery>"

@@ -5,7 +5,6 @@ import time
 
 import pytest
 from bridge_harness.dds import STRING, cdr, matched, take
-from bridge_harness.processes import suspended
 from bridge_harness.rtps import RtpsWriter
 from broker_harness.persistent_topics import administer, consume, produce
 from broker_harness.status import drops, progress, source_when, states
@@ -13,6 +12,7 @@ from confluent_kafka.admin import NewTopic
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.chaos.processes import suspended
 from orderwire.persistence.node_graph import GRAPH_HEADER
 
 pytestmark = pytest.mark.needs("root")

@@ -8,7 +8,6 @@ from functools import partial
 
 import pytest
 from bridge_harness.dds import matched
-from bridge_harness.processes import suspended
 from broker_harness.persistent_topics import consume
 from broker_harness.status import source_when
 from click.testing import CliRunner
@@ -19,6 +18,7 @@ from rosbags.highlevel import AnyReader
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.chaos.processes import suspended
 from orderwire.cli.main import main
 from orderwire.persistence.schemas import SCHEMAS_TOPIC
 

@@ -6,9 +6,7 @@ dies and comes back.
 
 import asyncio
 import contextlib
-import os
 import random
-import signal
 import time
 from functools import partial
 
@@ -25,6 +23,8 @@ from orderwire.aio.zookeeper.server import (
 )
 from orderwire.broker.replication.effects import ChangeIsr, Elect
 from orderwire.broker.replication.view import BrokerId, PartitionView
+from orderwire.chaos.processes import suspended
+from orderwire.chaos.wires import ZOOKEEPER, Wires, wire
 
 pytestmark = pytest.mark.network
 
@@ -32,64 +32,6 @@ BROKERS = (1, 2, 3)
 PARTITIONS = 12
 SESSION_MS = 2_000
 TROUBLES = ("silence kill " * 2 + "hang-up stop restart freeze renew").split()
-
-
-class Wire:
-    """Between one broker and the server; while it is cut nothing passes, and nothing breaks."""
-
-    def __init__(self, server: ManagedZookeeper) -> None:
-        self._server = server
-        self._open = asyncio.Event()
-        self._open.set()
-        self._listening: asyncio.Server | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    async def start(self) -> str:
-        self._listening = await asyncio.start_server(self._take, "127.0.0.1", 0)
-        host, port = self._listening.sockets[0].getsockname()
-        return f"{host}:{port}"
-
-    async def cut(self, seconds: float) -> None:
-        self._open.clear()
-        await asyncio.sleep(seconds)
-        self._open.set()
-
-    async def close(self) -> None:
-        assert self._listening is not None
-        self._listening.close()
-        for task in tuple(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    async def _take(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        me = asyncio.current_task()
-        assert me is not None
-        self._tasks.add(me)
-        host, port = self._server.address.split(":")
-        there: asyncio.StreamWriter | None = None
-        try:
-            back, there = await asyncio.open_connection(host, int(port))
-            ways = [
-                asyncio.ensure_future(self._pass(*way)) for way in ((reader, there), (back, writer))
-            ]
-            try:
-                await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                for way in ways:
-                    way.cancel()
-                await asyncio.gather(*ways, return_exceptions=True)
-        except (OSError, asyncio.CancelledError):
-            pass
-        finally:
-            for end in (writer, there):
-                if end is not None:
-                    end.transport.abort()
-            self._tasks.discard(me)
-
-    async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while data := await reader.read(65_536):
-            await self._open.wait()
-            writer.write(data)
 
 
 class Contender(RecordingListener):
@@ -127,7 +69,7 @@ class Checker:
         self.rng = random.Random(seed)
         self.clusters: dict[int, ClusterZookeeper] = {}
         self.members: dict[int, Contender] = {}
-        self.wires: dict[int, Wire] = {}
+        self.wires = Wires()
         self.leaders: dict[tuple[int, int], BrokerId] = {}
         self.sets: dict[tuple[int, int], tuple[int, ...]] = {}
 
@@ -145,6 +87,13 @@ class Checker:
             if self.clusters[member.me].is_sure(now_ns)
         ]
         assert len(sure) <= 1, f"{sure} are sure to be original of {index}"
+
+
+async def silence(judge: Checker, broker: int, seconds: float) -> None:
+    """Let nothing pass between one broker and the server, without breaking the connection."""
+    judge.wires.stall(wire(broker, ZOOKEEPER))
+    await asyncio.sleep(seconds)
+    judge.wires.heal()
 
 
 async def trouble(judge: Checker, server: ManagedZookeeper, address: str, kind: str) -> str:
@@ -168,12 +117,11 @@ async def trouble(judge: Checker, server: ManagedZookeeper, address: str, kind: 
             cluster.client.hang_up()
             return "hang-up"
         case "silence":
-            await judge.wires[victim].cut(SESSION_MS / 1_000 * chance.choice([0.3, 0.8, 1.5]))
+            await silence(judge, victim, SESSION_MS / 1_000 * chance.choice([0.3, 0.8, 1.5]))
             return "silence"
         case "stop":
-            os.kill(server.pid, signal.SIGSTOP)
-            await asyncio.sleep(chance.choice([0.3, 1.0, SESSION_MS / 1_000 * 1.5]))
-            os.kill(server.pid, signal.SIGCONT)
+            with suspended(server.pid):
+                await asyncio.sleep(chance.choice([0.3, 1.0, SESSION_MS / 1_000 * 1.5]))
             return "stop"
         case "restart":
             await asyncio.to_thread(server.kill)
@@ -194,8 +142,7 @@ async def contend(judge: Checker, server: ManagedZookeeper, times: ClusterTimes 
     """Have three brokers join and contend."""
     for number in BROKERS:
         member = judge.members[number] = Contender(number, judge)
-        wire = judge.wires[number] = Wire(server)
-        address = f"{await wire.start()}/chaos"
+        address = f"{judge.wires.forward(wire(number, ZOOKEEPER), server.address)}/chaos"
         cluster, _ = joined(address, number, session_ms=SESSION_MS, told=member, times=times)
         judge.clusters[number] = cluster
         await cluster.open()
@@ -205,8 +152,7 @@ async def contend(judge: Checker, server: ManagedZookeeper, times: ClusterTimes 
 async def end(judge: Checker) -> None:
     for cluster in judge.clusters.values():
         await cluster.close()
-    for wire in judge.wires.values():
-        await wire.close()
+    judge.wires.close()
 
 
 SETTINGS = ZookeeperServerSettings(tick_ms=100, session_ms_min=300)
@@ -252,7 +198,7 @@ def test_trusting_an_unconfirmed_session_for_too_long_is_detected() -> None:
             await contend(judge, server, times)
             await until(lambda: agreed(judge), "all see the same")
             for number in BROKERS:
-                await judge.wires[number].cut(SESSION_MS / 1_000 * 2)
+                await silence(judge, number, SESSION_MS / 1_000 * 2)
             await end(judge)
 
     asyncio.run(work())

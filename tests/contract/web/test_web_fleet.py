@@ -16,8 +16,8 @@ from confluent_kafka import Consumer, TopicPartition
 from playwright.sync_api import expect
 from polling import DEADLINE_S
 from web_harness.console import chromium, console, serving
-from web_harness.fleet import Uplink
 
+from orderwire.chaos.wires import Wires
 from orderwire.cli.main import main
 from orderwire.persistence.ingest_groups import GROUP_PREFIX, Heartbeat
 from orderwire.pipeline import Lake, find_gaps
@@ -119,11 +119,12 @@ def test_an_outage_a_restart_and_a_killed_ingest_in_the_browser(stack, tmp_path)
         card = page.locator("section", has=page.get_by_role("heading", name=heading, exact=True))
         return card.locator("tr", has_text=name).locator(f"td[data-label='{column}']")
 
-    uplink = stack.enter_context(closing(Uplink(listen := free_address())))
-    listener = f"--listener=name=field,listen={listen},advertise={uplink.address}"
+    wires = stack.enter_context(closing(Wires()))
+    uplink = wires.forward("uplink", listen := free_address())
+    listener = f"--listener=name=field,listen={listen},advertise={uplink}"
     site = Site(stack, tmp_path, "--web=127.0.0.1:0", f"--broker-option={listener}")
     site.robot("r1")
-    site.robot("r2", f"--brokers={uplink.address}")
+    site.robot("r2", f"--brokers={uplink}")
     third = site.robot("r3")
     command = [sys.executable, "-c", INGEST, site.up["address"], tmp_path / "lake"]
     ingest = stack.enter_context(subprocess.Popen(command, cwd=ROOT / "tests/support"))
@@ -147,7 +148,7 @@ def test_an_outage_a_restart_and_a_killed_ingest_in_the_browser(stack, tmp_path)
     ingest.kill()
     site.lose("r2/lidar")  # an idle robot would be missed only after a minute
     until(lambda: site.metric("lost_samples_total", source="fleet/r2"))
-    uplink.cut()
+    wires.cut("uplink")
     third.kill()
     site.robot("r3")
     for name in ("r1", "r2", "r3"):
@@ -163,7 +164,7 @@ def test_an_outage_a_restart_and_a_killed_ingest_in_the_browser(stack, tmp_path)
         expect(cell("Ingests", "lake", "State")).to_contain_text("dead")
         expect(cell("Ingests", "lake", "Lag in records")).to_have_text("10")
         expect(cell("Unexplained gaps in the lake", "fleet/r1", "Lost samples")).to_have_text("1")
-        uplink.restore()
+        wires.heal()
         expect(cell("Sources", "fleet/", "Total")).to_have_text(["35"] * 3)
         expect(cell("Losses", "fleet/r2/r2/camera", "Samples")).to_have_text("1")
         page.get_by_role("link", name="Consumers").click()

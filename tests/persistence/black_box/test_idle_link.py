@@ -4,7 +4,6 @@ import asyncio
 import json
 
 import pytest
-from bridge_harness.processes import suspended
 from broker_harness.persistent_topics import administer
 from confluent_kafka.admin import NewTopic
 from namespaces import network
@@ -12,6 +11,7 @@ from polling import DEADLINE_S
 
 from orderwire import Participant
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.chaos.processes import suspended
 from orderwire.persistence.requests import requests_topic
 from orderwire.recorder.ring import requests
 from orderwire.recorder.spool import appender, watch

@@ -12,7 +12,6 @@ from zoneinfo import ZoneInfo
 
 import pymysql
 import pytest
-from bridge_harness.processes import suspended
 from broker_harness.monitoring import Scrape
 from lake_harness.reference_plant import SETTINGS, Message, Row, in_rounds
 from lake_harness.sql_service import fetch
@@ -23,6 +22,7 @@ from plant_harness.site import Site, until, wait
 from polling import DEADLINE_S
 from process_harness.set_ups import configure
 
+from orderwire.chaos.processes import suspended
 from orderwire.pipeline import Lake
 
 ROUNDS, PERIOD_S = 7, 200

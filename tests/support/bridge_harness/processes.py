@@ -1,11 +1,7 @@
 """Bridges and Mosquitto as child processes."""
 
-import contextlib
-import getpass
 import os
 import re
-import shutil
-import signal
 import socket
 import subprocess
 import sys
@@ -16,25 +12,21 @@ from loopback import free_members
 from polling import DEADLINE_S
 from view_cluster import until
 
+from orderwire.aio.child_process import reap
+from orderwire.chaos import namespaces
+from orderwire.chaos.edge import mosquitto
+from orderwire.chaos.processes import suspended as suspended
+
 ROBOT_PYTHON = os.environ.get("ROBOT_PYTHON", sys.executable)
 """The interpreter of the programs that run on a robot. `.ci/arm` sets an emulated one."""
 
 
 def program(name):
     """Return the path of a program that CI installs."""
-    path = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
+    path = namespaces.program(name)
     if path is None:
         (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {name}")
     return path
-
-
-@contextlib.contextmanager
-def suspended(pid):
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 class Bridge:
@@ -78,8 +70,7 @@ class Bridge:
         return status
 
     def kill(self):
-        self.process.kill()
-        self.process.wait()
+        reap(self.process)
 
 
 class Mosquitto:
@@ -93,8 +84,6 @@ class Mosquitto:
         self.port = int(self.address.partition(":")[2])
         self.url = f"mqtt://{self.address}"
         lines = [
-            f"user {getpass.getuser()}",
-            f"listener {self.port} 127.0.0.1",
             f"max_queued_messages {queued}",
             "log_type error",
             *(settings or ["allow_anonymous true"]),
@@ -102,13 +91,13 @@ class Mosquitto:
         if durable:
             lines += ["persistence true", f"persistence_location {folder}/"]
             lines += ["autosave_on_changes true", "autosave_interval 1"]
-        self._config = folder / f"mosquitto-{self.port}.conf"
-        self._config.write_text("\n".join(lines) + "\n")
+        program("mosquitto")
+        self._command = mosquitto.command(folder / f"mosquitto-{self.port}.conf", self.port, lines)
         self.start()
         stack.callback(self.kill)
 
     def start(self):
-        self.process = subprocess.Popen([program("mosquitto"), "-c", self._config])
+        self.process = subprocess.Popen(self._command)
         until(self._listens)
 
     def _listens(self):
@@ -117,8 +106,7 @@ class Mosquitto:
             return not probe.connect_ex(("127.0.0.1", self.port))
 
     def kill(self):
-        self.process.kill()
-        self.process.wait()
+        reap(self.process)
 
     def publish(self, topic, *options, lines=None):
         """Run `mosquitto_pub` at QoS 1."""

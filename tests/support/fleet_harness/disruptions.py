@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 from broker_harness.monitoring import Scrape
-from robot_harness.deployment import orderwire
+from process_harness.set_ups import orderwire
 
 from fleet_harness import checker
 from fleet_harness.other_writer import replace_commit
@@ -29,7 +29,7 @@ def disrupt(site, say=print):
     site.await_ready(*site.probes)
     site.until(has_first_rows, "tables have no rows")
     say("the disruptions begin")
-    site.uplink.is_cut = True
+    site.wires.cut("uplink")
     _await_unready(site, REMOTE, say)
     _revoke(site)
     with ThreadPoolExecutor(1) as pool:
@@ -42,7 +42,7 @@ def disrupt(site, say=print):
     backlog = Scrape(site.probes[ROBOTS[REMOTE]])("spool_samples")
     assert backlog
     say(f"the uplink returns, for a backlog of {backlog:.0f} messages")
-    site.uplink.is_cut = False
+    site.wires.heal()
     site.await_ready("ingest", "console", *(ROBOTS[each] for each in (SCANNING, REMOTE, MODEL)))
     _await_unready(site, STOLEN, say)
     _await_alarm(site, alarm_ns)
@@ -72,8 +72,7 @@ def _await_alarm(site, time_ns):
 
 def _revoke(site):
     access = "--address", site.address, "--client-config", site.brokers.login_file("operator")
-    done = orderwire("fleet", "revoke", ROBOTS[STOLEN], *access)
-    assert done.returncode == 0, done.stderr
+    orderwire("fleet", "revoke", ROBOTS[STOLEN], *access)
     site.tell_robots("note_revocation", STOLEN)
 
 

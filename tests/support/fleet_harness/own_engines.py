@@ -3,6 +3,7 @@
 import re
 import subprocess
 from collections import defaultdict
+from contextlib import closing
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -21,7 +22,8 @@ from snippets import section, snippets
 
 from fleet_harness.site import Fleet
 from fleet_harness.traffic import BRIDGED, RECORD_MIB, REMOTE, ROBOTS, SCANNING
-from fleet_harness.uplink import Uplink
+from orderwire.aio.net.addresses import split_address
+from orderwire.chaos.wires import Wires
 
 BROKERS = {
     "apache": partial(ApacheCluster, jvm=(*SMALL_JVM, "-Xmx1g")),
@@ -76,7 +78,9 @@ class OwnEngines(Fleet):
             is_forwarded=is_disrupted,
         )
         self.address = stack.enter_context(self.brokers).address
-        self.uplink = stack.enter_context(Uplink(self.brokers.forwards))
+        self.wires = stack.enter_context(closing(Wires()))
+        for advertised, listener in self.brokers.forwards:
+            self.wires.forward("uplink", listener, split_address(advertised)[1])
         self._grant_rights()
         self.lake = stack.enter_context(using_bucket(endpoint)) / "lake"
         self.proxy = stack.enter_context(counting_proxy(endpoint, S3_DELAY_S))

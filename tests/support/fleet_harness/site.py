@@ -22,7 +22,7 @@ from process_harness.set_ups import (
 
 from fleet_harness.recording import read_login
 from fleet_harness.traffic import ROBOTS, read_journal
-from orderwire.aio.child_process import kill_group
+from orderwire.chaos.processes import destroy
 
 
 def _stop(process):
@@ -122,8 +122,7 @@ class Fleet:
         with (self.folder / f"{name}.txt").open("w") as output:
             pipes = {"stdin": subprocess.PIPE, "stdout": stdout or output, "stderr": output}
             process = subprocess.Popen(command, env=env, text=True, process_group=0, **pipes)
-        self._stack.enter_context(process)
-        self._stack.callback(kill_group, process.pid)
+        self._stack.callback(destroy, process)
         self._stack.callback(_stop, process)
         return process
 

@@ -4,14 +4,15 @@ It runs in a process of its own, so that it takes no time from the interpreter t
 """
 
 import asyncio
-import os
 import re
 import subprocess
 import sys
 import tempfile
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
+
+from orderwire.chaos.wires import Wires
 
 _REQUEST = re.compile(rb"([A-Z]+ /\S*) HTTP/1\.1\r\n")
 
@@ -51,38 +52,22 @@ def counting_proxy(url, delay_s=0):
     with tempfile.NamedTemporaryFile() as journal:
         command = [sys.executable, "-I", __file__, url, str(delay_s), journal.name]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-            yield Proxy(f"http://127.0.0.1:{int(process.stdout.readline())}", Path(journal.name))
+            yield Proxy(f"http://{process.stdout.readline().decode().strip()}", Path(journal.name))
 
 
-async def _serve(upstream, delay_s, journal):
-    async def forward(source, target, note):
-        with closing(target), suppress(OSError):
-            while data := await source.read(1 << 18):
-                await note(data)
-                target.write(data)
-                await target.drain()
-
-    async def note_request(data):
-        if found := _REQUEST.match(data):  # a client waits for each response
+def _serve(upstream, delay_s, journal):
+    async def observe(data, is_request):
+        if not is_request:
+            journal.write(b"%d\n" % len(data))
+        elif found := _REQUEST.match(data):  # a client waits for each response
             journal.write(found[1] + b"\n")
             await asyncio.sleep(delay_s)
 
-    async def note_response(data):
-        journal.write(b"%d\n" % len(data))
-
-    async def connect(requests, client):
-        with closing(client), suppress(OSError):
-            responses, server = await asyncio.open_connection(upstream.hostname, upstream.port)
-            await asyncio.gather(
-                forward(requests, server, note_request), forward(responses, client, note_response)
-            )
-
-    listener = await asyncio.start_server(connect, "127.0.0.1", 0, backlog=1_024)
-    print(listener.sockets[0].getsockname()[1], flush=True)
-    await asyncio.to_thread(sys.stdin.read)
-    os._exit(0)  # clients may still be connected
+    with closing(Wires()) as wires:
+        print(wires.forward("http", upstream, observer=observe), flush=True)
+        sys.stdin.read()
 
 
 if __name__ == "__main__":
     with open(sys.argv[3], "ab", buffering=0) as opened:
-        asyncio.run(_serve(urlsplit(sys.argv[1]), float(sys.argv[2]), opened))
+        _serve(urlsplit(sys.argv[1]).netloc, float(sys.argv[2]), opened)

@@ -13,13 +13,13 @@ from snippets import section, snippets
 PLANT_GUIDE, FLEET_GUIDE = "docs/guides/plant.md", "docs/guides/fleets.md"
 
 
-def orderwire(*arguments):
-    """Run a command that must succeed. A benchmark's standard output stays free of its text."""
+def orderwire(*arguments, check=True):
+    """Run a command, which must succeed with `check`. Its output is captured."""
     command = [sys.executable, "-m", "orderwire", *map(str, arguments)]
     done = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=DEADLINE_S
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == 0 or not check, done.stdout + done.stderr
     return done
 
 

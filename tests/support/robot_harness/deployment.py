@@ -2,8 +2,6 @@
 
 import json
 import resource
-import subprocess
-import sys
 import time
 from contextlib import nullcontext
 from datetime import UTC, datetime
@@ -15,6 +13,7 @@ from process_harness.set_ups import (
     await_ready,
     configure,
     init_server,
+    orderwire,
     settings,
     use_state_directories,
 )
@@ -33,13 +32,8 @@ _EMPTY_WINDOW_NS = 1_735_689_600 * 10**9, 1_735_689_601 * 10**9
 """A window makes the ingest commit the records that would wait for five minutes."""
 
 
-def orderwire(*arguments):
-    command = [sys.executable, "-m", "orderwire", *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-
-
 def lake_gaps(lake):
-    return orderwire("lake", "gaps", "--lake", lake, "--json")
+    return orderwire("lake", "gaps", "--lake", lake, "--json", check=False)
 
 
 class Site:
@@ -129,12 +123,13 @@ class Site:
 
     def fetch(self, start_ns, end_ns):
         window = "--start", start_ns // 10**6, "--end", end_ns // 10**6
-        done = orderwire("fleet", "fetch", ROBOT, "--no-wait", *window, *self._access)
-        assert done.returncode == 0, done.stderr
+        orderwire("fleet", "fetch", ROBOT, "--no-wait", *window, *self._access)
 
     def record(self, file, start_ns, end_ns):
         window = "--start", start_ns // 10**6, "--end", end_ns // 10**6
-        return orderwire("record", file, "--robot", ROBOT, "--json", *window, *self._access)
+        return orderwire(
+            "record", file, "--robot", ROBOT, "--json", *window, *self._access, check=False
+        )
 
     def until(self, condition, what, seconds=DEADLINE_S):
         def checked():

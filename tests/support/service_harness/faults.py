@@ -11,6 +11,7 @@ from random import Random
 
 from broker_harness.persistent_topics import produce
 
+from orderwire.chaos.processes import suspended
 from service_harness.logs import PORT
 from service_harness.service import LATE, TILL, VISITOR, now
 
@@ -52,9 +53,8 @@ def close(service, name):
 
 
 def freeze(service, name):
-    service.running[name].signal(signal.SIGSTOP)
-    yield
-    service.running[name].signal(signal.SIGCONT)
+    with suspended(service.running[name].popen.pid):
+        yield
 
 
 def cut_off(service, name, *, sends=False, receives=False):
@@ -78,9 +78,8 @@ def break_link(service, name, seconds=0):
 
 def stall(service, name, times=2):
     for _ in range(times):
-        service.running[name].signal(signal.SIGSTOP)
-        time.sleep(STALL_S)
-        service.running[name].signal(signal.SIGCONT)
+        with suspended(service.running[name].popen.pid):
+            time.sleep(STALL_S)
         time.sleep(RUN_S)
     yield
 

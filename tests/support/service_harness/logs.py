@@ -1,14 +1,14 @@
 """The service's servers: `orderwire up`, and optionally Apache Kafka as the log."""
 
-import contextlib
 import json
 import subprocess
 import sys
 
-import psutil
 from apache_kafka import PROPERTIES, java
 from confluent_kafka.admin import AdminClient
 from polling import DEADLINE_S
+
+from orderwire.chaos.processes import cut_power
 
 PORT = 9092
 WITHOUT_JAVA = ("env", "-u", "JAVA_HOME", "PATH=/nonexistent", sys.executable)
@@ -29,11 +29,7 @@ class Server:
     def kill(self):
         """Kill the server's processes, before any of them can react to another's end."""
         if self._process.poll() is None:
-            parent = psutil.Process(self._process.pid)
-            parent.suspend()
-            for each in [*parent.children(recursive=True), parent]:
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    each.kill()
+            cut_power(self._process.pid)
             self._process.wait(DEADLINE_S)
 
 

@@ -21,7 +21,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 import msgspec
-from namespaces import network
+from namespaces import FORWARDED, network
 from polling import DEADLINE_S, Poller
 
 from service_harness.history import History
@@ -215,13 +215,8 @@ class Service:
     def cut(self, senders, receivers, match=""):
         """Silently drop what some hosts send to others, if it fits an nftables match."""
         inputs, outputs = (", ".join(each.port for each in side) for side in (senders, receivers))
-        self.up.host.switch.run(
-            "nft -f -",
-            "add table bridge cuts",
-            "add chain bridge cuts frames { type filter hook forward priority 0; }",
-            f"add rule bridge cuts frames iifname {{ {inputs} }} oifname {{ {outputs} }} "
-            f"ether type ip {match} drop",
-        )
+        rule = f"iifname {{ {inputs} }} oifname {{ {outputs} }} ether type ip {match} drop"
+        self.up.host.switch.add_rules("bridge cuts", FORWARDED, rule)
 
     def separate(self, some, others):
         self.cut(some, others)
