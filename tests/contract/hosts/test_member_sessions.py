@@ -24,7 +24,7 @@ def test_a_member_that_keeps_sending_requests_moves_to_another_server(monkeypatc
                 await client.exists("/")
 
         ensemble = f"{wires.forward('first', server)},{server}"
-        views = GroupViews(ensemble, "g", told=lambda _: None, lost=lambda: None)
+        views = GroupViews(ensemble, "g")
         try:
             me, client = await views.enter(), views.client
             wires.stall("first")
