@@ -7,7 +7,7 @@ import inspect
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 from orderwire import participant as aio
 from orderwire.discovery.maps import EndpointData
@@ -43,7 +43,6 @@ from orderwire.participant.services.responder import Handler
 
 __all__ = ["Participant", "Reader", "Responder", "Writer"]
 
-T = TypeVar("T")  # a released name
 
 _LOG = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from orderwire.aio.discovery.settings import TransportSettings
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net.tls import Credentials
 from orderwire.discovery.commands import Change, End, Gone, Start, Unreachable
-from orderwire.discovery.entrance import Entrance, SeedEntrance, ServerEntrance
+from orderwire.discovery.entrance import IdSource, SeedIdSource, ServerIdSource
 from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.settings import DiscoverySettings
 from orderwire.kernel import NS_PER_S
@@ -59,9 +59,9 @@ class Member:
         )
         guid = f"{name}/{time.time_ns()}"
         chance = Random(guid)
-        entrance: Entrance
+        entrance: IdSource
         if server is None:
-            entrance = SeedEntrance(
+            entrance = SeedIdSource(
                 guid,
                 transport.address,
                 seeds or (transport.address,),
@@ -70,7 +70,7 @@ class Member:
                 started_ms=time.time_ns() // 1_000_000,
             )
         else:
-            entrance = ServerEntrance(guid, transport.address, server, settings, wish=wish)
+            entrance = ServerIdSource(guid, transport.address, server, settings, wish=wish)
         core = FdpNode(transport.address, entrance, settings, chance)
         member: list[Member] = []
         host: DiscoveryHost[Any, Any] = DiscoveryHost(

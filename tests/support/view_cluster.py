@@ -13,7 +13,7 @@ from polling import DEADLINE_S, Poller
 
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.relay import ChannelRelay
-from orderwire.aio.total.views import GroupViews, RelayPlace
+from orderwire.aio.total.views import RelayPlace
 from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import open_source
@@ -196,13 +196,3 @@ async def relay_of(zookeeper: str, group: str) -> AsyncIterator[None]:
     finally:
         await place.close()
         await relay.close()
-
-
-def join_as_an_older_release(monkeypatch) -> None:
-    """Let members register as those of 0.6.0 do, of which a majority must survive."""
-    init = GroupViews.__init__
-
-    def as_older(self, *arguments, unanimous, **options):
-        init(self, *arguments, **options)
-
-    monkeypatch.setattr(GroupViews, "__init__", as_older)

@@ -31,9 +31,6 @@ class Response(msgspec.Struct, frozen=True):
     """Arrival time, to which the entries' ages are relative."""
 
 
-Held = Response  # Released name.
-
-
 class Source:
     """A peer's latest summary, and the state of our requests to it."""
 

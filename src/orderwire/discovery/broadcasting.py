@@ -43,6 +43,7 @@ from orderwire.discovery.settings import (
 )
 from orderwire.discovery.timers import Timers
 from orderwire.kernel import NS_PER_S, Instant, probe
+from orderwire.kernel.caches import remember
 
 RATE_SAMPLE_NS = 50_000_000
 """Faster acknowledgements measure latency rather than bandwidth, and are not sampled."""
@@ -113,8 +114,6 @@ class Broadcasts:
         )
         return self._fan_out(message, hops, 1, now)
 
-    own = originate  # Released name.
-
     def relay(self, message: Broadcast, now: Instant) -> DiscoveryEffects:
         """Forward a broadcast, unless an earlier duplicate covered its range. [FDP/1 R10]"""
         roster = self._roster
@@ -127,10 +126,7 @@ class Broadcasts:
         if self._seen.get(key, -1) >= reach:
             probe("fdp: duplicate")
             return []
-        self._seen.pop(key, None)
-        self._seen[key] = reach
-        if len(self._seen) > DUPLICATES_MAX:
-            del self._seen[next(iter(self._seen))]
+        remember(self._seen, key, reach, DUPLICATES_MAX)
         hops = targets(
             roster.ring,
             roster.me,

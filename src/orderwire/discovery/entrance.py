@@ -35,6 +35,8 @@ from orderwire.kernel.backoff import Backoff
 REQUEST_BACKOFF_MAX = 8
 """Cap on the exponential backoff of id requests, as a multiple of `request_ns`."""
 SEEDS_MAX = 16
+HELLO_NS = 100 * NS_PER_MS
+"""The interval between two rounds of HELLO to the seeds."""
 ALONE_ROUNDS = 3
 """A non-seed waits this many HELLO rounds longer than the last seed before it starts alone."""
 ATTEMPTS_MAX = 1_000
@@ -250,7 +252,6 @@ class SeedIdSource:
         *,
         started_ms: int,
         id_space: int = ID_SPACE_MAX,
-        hello_ns: int = 100 * NS_PER_MS,
     ) -> None:
         """`started_ms` is wall-clock time, so that a restart normally has a higher incarnation."""
         if not 1 <= len(seeds) <= SEEDS_MAX:
@@ -261,7 +262,6 @@ class SeedIdSource:
         self._address = address
         self._settings = settings
         self._id_space = id_space
-        self._hello_ns = hello_ns
         self._inc = started_ms << 16 | chance.getrandbits(16)
         self._attempt = 0
         self._round = 0
@@ -292,7 +292,7 @@ class SeedIdSource:
             probe("fdp: starts alone")
             return self._grant(())
         self._round += 1
-        self._due = Instant(now + self._hello_ns)
+        self._due = Instant(now + HELLO_NS)
         return [Post(each, Hello(self._id, self._inc, self._address)) for each in others]
 
     def _grant(self, members: tuple[Contact, ...]) -> IdEffects:
@@ -368,11 +368,3 @@ class SeedIdSource:
     def next_deadline(self) -> Instant | None:
         """Return when the next round is due."""
         return self._due
-
-
-# Names of earlier releases.
-Entrance = IdSource
-OutsideEntrance = ExternalIdSource
-ServerEntrance = ServerIdSource
-SeedEntrance = SeedIdSource
-Said = IdEffects

@@ -21,6 +21,7 @@ from orderwire.discovery.roster import Merge, Roster
 from orderwire.discovery.settings import CARRIED_BYTES_MAX, DEFERRED_MAX, DiscoverySettings
 from orderwire.discovery.timers import Timers
 from orderwire.kernel import Indicate, Instant, probe
+from orderwire.kernel.caches import trim
 
 FETCH = "fetch"
 """Name of the pull timer."""
@@ -129,8 +130,6 @@ class Exchange:
             return []
         return self.store(row, held.with_delta(row.ver, delta), hop)
 
-    changed = apply_delta  # Released name.
-
     def on_pull(
         self, source: Address, to: int, wanted: tuple[Have, ...], now: Instant
     ) -> DiscoveryEffects:
@@ -176,8 +175,7 @@ class Exchange:
         """Keep a neighbour's pull until we can serve it. [FDP/1 R19]"""
         if requester in self._roster.linked:
             self._deferred.setdefault(have.id, {})[requester] = have
-            if len(self._deferred) > DEFERRED_MAX:
-                del self._deferred[next(iter(self._deferred))]
+            trim(self._deferred, DEFERRED_MAX)
 
     def serve_deferred(self, now: Instant) -> DiscoveryEffects:
         """Serve the deferred pulls whose MAPs have arrived."""

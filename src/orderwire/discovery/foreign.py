@@ -60,15 +60,11 @@ class ForeignCache:
             response.confirmed_until = None
             self._drop_superseded(response.domain)
 
-    stand = confirm  # Released name.
-
     def mark_stale(self, key: GatewayKey, since: Instant) -> None:
         """Mark a gateway's response as unconfirmed from `since`, unless it already is."""
         response = self._responses.get(key)
         if response is not None and response.confirmed_until is None:
             response.confirmed_until = since
-
-    doubt = mark_stale  # Released name.
 
     def end(self, key: GatewayKey, since: Instant) -> None:
         """Record that a gateway has been absent from `since`."""
@@ -136,6 +132,3 @@ class ForeignCache:
                 return entries[:count]
         self.refused = 0
         return entries
-
-
-Holdings = ForeignCache  # Released name.

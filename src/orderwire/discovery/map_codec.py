@@ -118,15 +118,6 @@ class _MapBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     own_ver: Count
 
 
-class _MapHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=1):
-    """A `_MapBody` in which only the participant is decoded."""
-
-    participant: ParticipantData
-    table: msgspec.Raw
-    foreign: msgspec.Raw
-    own_ver: msgspec.Raw
-
-
 class _DeltaBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=2):
     participant: ParticipantData | None
     removed: _KeySteps
@@ -139,10 +130,9 @@ class _DeltaBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     own_ver: Count
 
 
-_Body = TypeVar("_Body", _MapBody, _MapHead, _DeltaBody)
+_Body = TypeVar("_Body", _MapBody, _DeltaBody)
 _encode = msgspec.msgpack.Encoder().encode
 _map_decoder = msgspec.msgpack.Decoder(_MapBody)
-_head_decoder = msgspec.msgpack.Decoder(_MapHead)
 _delta_decoder = msgspec.msgpack.Decoder(_DeltaBody)
 
 
@@ -158,11 +148,6 @@ def decode_map(data: bytes) -> Map:
     body = _unpack(data, _map_decoder)
     _check_foreign(body.foreign)
     return Map(body.participant, tuple(_rows(body.table)), body.foreign, body.own_ver)
-
-
-def decode_participant(data: bytes) -> ParticipantData:
-    """Decode only a snapshot's participant data. Raises RemoteProtocolError if that is invalid."""
-    return _unpack(data, _head_decoder).participant
 
 
 def encode_delta(delta: MapDelta) -> bytes:

@@ -418,9 +418,6 @@ def aged(message: _AddressedT, held_ns: int) -> _AddressedT:
     return message
 
 
-held = aged  # Released name.
-
-
 def _aged_row(row: Row, by_ms: int) -> Row:
     return replace(row, age_ms=row.age_ms + by_ms)
 

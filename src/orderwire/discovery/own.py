@@ -34,8 +34,6 @@ class Own:
             self.told = self.map
             self.history.clear()
 
-    tell_whole = announce_snapshot  # Released name.
-
     def announce_delta(self) -> tuple[int, bytes] | None:
         """Mark the current MAP as announced; return the previous version and the delta from it.
 
@@ -54,8 +52,6 @@ class Own:
         while sum(map(len, self.history)) > MAP_BYTES_MAX:
             self.history.popleft()
         return base.ver, delta
-
-    tell_change = announce_delta  # Released name.
 
     def folded(self, record: MapRecord) -> MapRecord:
         """Compact a record if it has too many deltas, or they are larger than its snapshot."""

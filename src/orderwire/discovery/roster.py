@@ -181,8 +181,6 @@ class Roster:
                         continue
             yield row
 
-    telling_more = merge_heartbeats  # Released name.
-
     def _replace(self, old: Entry | None, row: Row, now: Instant, age_ns: int) -> Merge:
         """Create the entry of a new incarnation. It starts as a tombstone if already dead."""
         contact = self.contacts.get(row.id)

@@ -28,7 +28,6 @@ from orderwire.ordering.settings import OrderingSettings
 
 INTEGER_BYTES = 4
 """The size of every integer in the layout that the papers use to count bytes."""
-STAMP_BYTES = 8
 INLINE_MASK_BITS = 69
 """A varint carries 70 bits, one of which marks the rest as a mask."""
 CACHED_SETS_MAX = 4_096

@@ -10,6 +10,7 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
+from orderwire.aio.pubsub.version import IncompleteVersionError
 from orderwire.kernel import RemoteProtocolError, parsed
 from orderwire.participant.topics import NAME_BYTES_MAX
 from orderwire.schemas import Schema
@@ -68,8 +69,8 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag=4):
     topics: tuple[Declare, ...]
     continues: bool = False
     """Whether another `State` follows with further topics."""
-    reports_starts: bool = False
-    """Whether the sender responds to `Subscribe.asks_start`, as releases since 0.5.0 do."""
+    is_complete: bool = False
+    """True, unless the sender's version is `INCOMPLETE`."""
 
 
 class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -159,6 +160,8 @@ def decode(data: bytes | memoryview) -> Message:
                 f"unsupported control protocol version {message.version}, expected "
                 f"{PROTOCOL_VERSION}"
             )
+        if not message.is_complete:
+            raise IncompleteVersionError("a state without the mark of the complete version")
         if len(message.topics) > STATE_TOPICS_MAX:
             raise RemoteProtocolError(f"{len(message.topics)} topics, at most {STATE_TOPICS_MAX}")
         for topic in message.topics:

@@ -40,13 +40,13 @@ from orderwire.participant.qos import SEATED
 from orderwire.participant.routing.declared_schemas import SharedSchemas, state_parts
 from orderwire.participant.routing.mismatches import is_compatible
 from orderwire.participant.routing.outlet import Outlet
-from orderwire.participant.routing.route_table import RETIRED_MAX, Routes, RouteTable, Subscriber
+from orderwire.participant.routing.route_table import RouteTable, Subscriber
 from orderwire.participant.routing.starts import Starts
 from orderwire.participant.routing.topic_index import NameIndex
 from orderwire.participant.subscriptions import ANY_DOMAIN, REQUESTS_DOMAIN, Subscriptions
 from orderwire.schemas import Schema
 
-__all__ = ["RETIRED_MAX", "Absences", "Matching", "Offer", "Outlet", "Routes", "Subscriber"]
+__all__ = ["Absences", "Matching", "Offer", "Outlet", "Subscriber"]
 
 _LOG = logging.getLogger(__name__)
 
@@ -518,7 +518,7 @@ class Matching:
         parts = list(state_parts(self.table.declared[self._me].values()))
         for count, part in enumerate(parts, 1):
             continues = count < len(parts)
-            state = State(PROTOCOL_VERSION, self._group, part, continues, reports_starts=True)
+            state = State(PROTOCOL_VERSION, self._group, part, continues, is_complete=True)
             self._send(member, encode(state))
         # Wants follow the member's own State, since they are about the topics in it.
 
@@ -653,7 +653,6 @@ class Matching:
                     self._update_audience(member, outlet)
                     outlet.expect(member)  # as in `declare`: its first write may precede the Want
                 self._review(member, outlet, self._subscriptions[member].of(outlet.name))
-            self.starts.connected(member, state.reports_starts)
             for each in self._subscriptions[member]:
                 self.starts.respond(member, each)
             if self.on_known is not None:

@@ -341,7 +341,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             if self._spool_settings is not None and not self._persistent.stores_first:
                 await self._persistent.open_spool(self._spool_settings, self._live_count)
             if isinstance(self._members, Discovering) and self._members.is_member:
-                await self._prepare_first_write(self._members, matching)
+                await self._await_sponsor(self._members)
             if self.http is not None:
                 self.http, stop_http = serve_metrics(self.http, self, self._readers)
                 outputs.push_async_callback(asyncio.to_thread, stop_http)
@@ -350,15 +350,14 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             self._components = stack.pop_all()
         return self
 
-    async def _prepare_first_write(self, members: Discovering, matching: Matching) -> None:
-        """Wait for the sponsor, and for the members of older releases that connect to all."""
+    async def _await_sponsor(self, members: Discovering) -> None:
+        """Wait for the group time and for the report on a restart, which a first write needs."""
         assert self._control.sponsors is not None
         has_group_time = self._clock is None and members.on_one_machine
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CONNECT_S):
-                if self._control.quiet.must_ask or not has_group_time:
+        if self._control.quiet.must_ask or not has_group_time:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CONNECT_S):
                     await self._control.sponsors.informed.wait()
-                await matching.wait_known(members.awaited, CONNECT_S)
 
     async def _join_or_defer(self, settings: DomainSettings) -> Discovering:
         if self._spool_settings is None:
@@ -464,7 +463,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         return matching
 
     def _open_recorders(self, origin_ns: int | None, stack: contextlib.AsyncExitStack) -> None:
-        self._recorders.open(self.name, self._identity, self._brokers, stack)
+        self._recorders.open(self.name, self._brokers, stack)
         trace = self._recorders.trace
         sink = self._recorders.sink
         if trace is not None and sink is not None and isinstance(self._members, Discovering):

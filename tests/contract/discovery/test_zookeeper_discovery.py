@@ -25,7 +25,7 @@ from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperCli
 from orderwire.aio.zookeeper.errors import NoZnode, ZookeeperUnavailable
 from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
 from orderwire.discovery.commands import Granted, IdWanted, Meet, Unreachable
-from orderwire.discovery.entrance import OutsideEntrance
+from orderwire.discovery.entrance import ExternalIdSource
 from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.settings import ID_SPACE_MAX, DiscoverySettings, Mechanisms
 from orderwire.kernel import NS_PER_MS
@@ -59,7 +59,7 @@ class ZookeeperMember(Member):
     ) -> "ZookeeperMember":
         transport = await DiscoveryTransport.open("127.0.0.1:0", domain=domain)
         core = FdpNode(
-            transport.address, OutsideEntrance(), settings or DiscoverySettings(), Random(name)
+            transport.address, ExternalIdSource(), settings or DiscoverySettings(), Random(name)
         )
         member: list[ZookeeperMember] = []
         host: DiscoveryHost[Any, Any] = DiscoveryHost(

@@ -1,4 +1,4 @@
-"""`orderwire up --hosts` by name and without TLS: restarts, other commands and release 0.3.0."""
+"""`orderwire up --hosts` by name and without TLS: restarts and other commands."""
 
 import json
 import subprocess
@@ -6,7 +6,6 @@ import sys
 import time
 
 import pytest
-import released
 from namespaces import network
 from polling import DEADLINE_S
 from process_harness.local_hosts import ADDRESS, LocalHosts
@@ -16,9 +15,8 @@ pytestmark = pytest.mark.network
 READY = "import urllib.request as u; u.urlopen('http://127.0.0.1:800{}/readyz')"
 
 
-@pytest.mark.needs("git", "root")
+@pytest.mark.needs("root")
 def test_two_hosts_restart_with_the_data_and_serve_every_command(tmp_path):
-    old = released.check_out("0.3.0", tmp_path)
     with network(1) as [machine]:
         hosts = LocalHosts(machine, tmp_path, monitored=True)
         servers = hosts.serve([0, 1, 2])
@@ -30,10 +28,8 @@ def test_two_hosts_restart_with_the_data_and_serve_every_command(tmp_path):
         assert "with the --data" in hosts.run("cluster", "status", ADDRESS, status=2)
         hosts.run("cluster", "rebalance", "--data=1", "--dry-run")
         reader = hosts.start("sub", "live", "--count=1", ADDRESS)
-        hosts.run(
-            "pub", "live", "old", "--zookeeper=localhost:9104", f"--timeout={DEADLINE_S}", cwd=old
-        )
-        assert "old" in reader.communicate(timeout=DEADLINE_S)[0]
+        hosts.run("pub", "live", "now", "--zookeeper=localhost:9104", f"--timeout={DEADLINE_S}")
+        assert "now" in reader.communicate(timeout=DEADLINE_S)[0]
         hosts.stop(servers)
 
         servers = hosts.serve([1, 2], "--replicas=5")

@@ -1,13 +1,13 @@
-"""Majorities of a dynamic total-order group after clean leaves and after failures."""
+"""A dynamic total-order group continues when its members leave."""
 
 import asyncio
 
 import pytest
-from discovered import in_a_loop, until
+from discovered import in_a_loop
 from polling import DEADLINE_S
-from view_cluster import join_as_an_older_release, views
+from view_cluster import views
 
-from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, TotalGroup
+from orderwire import Participant, SelectiveTotal, Topic, TotalGroup
 
 pytestmark = pytest.mark.network
 
@@ -26,24 +26,6 @@ async def test_one_member_admits_a_succession_of_writers() -> None:
                 writer.write(b"%d" % index)
                 await writer.flush(DEADLINE_S)
             assert (await reader.read(DEADLINE_S)).data == b"%d" % index
-
-
-@in_a_loop
-async def test_a_lost_majority_is_reported_to_members_and_joiners(monkeypatch) -> None:
-    join_as_an_older_release(monkeypatch)
-    async with views("g") as zookeeper:
-        ana, ben = await asyncio.gather(*(TotalGroup.enter(zookeeper, "g", least=2) for _ in "ab"))
-        async with ana, ben:
-            assert ben._views is not None
-            ben._end()
-            await ben._views.close()  # the session ends without a record of a clean leave
-            with pytest.raises(MembershipLostError, match="lost its majority: 1 of 2 members"):
-                await TotalGroup.enter(zookeeper, "g")
-            await until(lambda: ana.excluded is not None)
-            with pytest.raises(MembershipLostError, match="lost its majority"):
-                await ana.write(b"x")
-        async with await TotalGroup.enter(zookeeper, "g") as carl:
-            assert carl.members == (carl.me,)
 
 
 async def cancel_after(turns, coroutine):

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from discovered import in_a_loop, until
 from polling import DEADLINE_S, NEVER_S
-from view_cluster import QUICK, join_as_an_older_release, start_relay
+from view_cluster import QUICK, start_relay
 
 from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, TotalGroup
 from orderwire.aio.zookeeper.server import managed_zookeeper
@@ -108,31 +108,6 @@ async def test_a_member_that_cannot_receive_expels_no_other(order):
             messages = aiter(each)
             senders = {(await anext(messages)).source for _ in groups}
             assert senders == {group.me for group in groups}
-    finally:
-        await asyncio.gather(*(each.close(wait_s=1) for each in groups))
-
-
-@pytest.mark.parametrize("resumes", [True, False])
-@in_a_loop
-async def test_a_member_that_a_majority_needs_is_awaited_for_longer(
-    resumes, order, caplog, monkeypatch
-):
-    join_as_an_older_release(monkeypatch)
-    enter = partial(TotalGroup.enter, order.zookeeper, order.group, least=2, session_ns=ms(1000))
-    writer, stalled = groups = await asyncio.gather(enter(), enter())
-    try:
-        await asyncio.gather(*(each.settled() for each in groups))
-        stalled._member._closed = True  # it neither sends nor runs its timers
-        await writer.write(b"x")
-        await until(lambda: "no majority without it" in caplog.text)
-        if resumes:
-            stalled._member._closed = False
-            for each in groups:
-                assert (await anext(aiter(each))).payload == b"x"
-        else:
-            monkeypatch.setattr("orderwire.aio.total.views.NEEDED_SESSIONS", 2)
-            await until(lambda: writer.excluded and stalled.excluded)
-            assert "lost its majority" in writer.excluded
     finally:
         await asyncio.gather(*(each.close(wait_s=1) for each in groups))
 

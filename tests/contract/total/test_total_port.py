@@ -1,26 +1,15 @@
 """The connection between a member and its relay."""
 
 import asyncio
-import socket
-import struct
 from contextlib import asynccontextmanager
 from unittest.mock import Mock
 
 import pytest
-from certificates import Authority
 from discovered import in_a_loop, until
 from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
-from orderwire import LocalProtocolError, TotalGroup
-from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.frames import (
-    HELLO,
     RELAY_ID,
-    Call,
-    Welcome,
-    decode_refused,
-    encode_call,
-    encode_welcome,
 )
 from orderwire.aio.total.port import ChannelPort, PortSettings, monotonic_now
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
@@ -76,7 +65,6 @@ async def test_a_member_that_is_no_destination_receives_only_the_header():
 @in_a_loop
 async def test_a_repetition_is_dropped_until_the_relay_has_returned_the_original(loss):
     async with ports(1, RelaySettings(loss=loss)) as (_, port):
-        await until(lambda: port._connection.sees_drops)
         for rounds in (1, 2):
             for _ in range(10):
                 port.send(b"again", key="k")
@@ -90,7 +78,6 @@ async def test_a_repetition_is_dropped_until_the_relay_has_returned_the_original
 async def test_a_simulated_loss_in_either_direction_allows_one_repetition():
     settings = RelaySettings(loss=0.3, seed=1, repeats=False)
     async with ports(1, settings, repeats=False) as (relay, port):
-        await until(lambda: port._connection.sees_drops)
         pdus = [b"%d" % number for number in range(20)]
         for pdu in pdus:
             while pdu not in port.found:
@@ -100,18 +87,6 @@ async def test_a_simulated_loss_in_either_direction_allows_one_repetition():
         assert port.found == pdus
         assert relay.counters["lost on purpose"] > 0
         assert port.counters["lost on purpose"] > 0
-
-
-@in_a_loop
-async def test_every_repetition_goes_to_an_older_relay_that_does_not_report_drops(monkeypatch):
-    monkeypatch.setattr("orderwire.aio.total.relay.DROPPED", b"ignored")
-    async with ports(1, RelaySettings(loss=1e-9)) as (_, port):
-        port.send(b"again", key="k")
-        port.send(b"again", key="k")
-        port.send(b"end")
-        port.flush()
-        await until(lambda: b"end" in port.found)
-        assert port.found == [b"again", b"again", b"end"]
 
 
 @in_a_loop
@@ -210,39 +185,10 @@ async def test_a_malformed_datagram_resets_only_its_connection():
         await until(lambda: other.found == [b"a"])
 
 
-@pytest.mark.parametrize("secured", [False, True])
 @in_a_loop
-async def test_an_older_member_is_refused_by_name(secured, tmp_path, caplog):
-    loop, ca = asyncio.get_running_loop(), Authority(tmp_path, "ca")
-    credentials = ca.credentials("relay") if secured else None
-    relay = await ChannelRelay.open(("127.0.0.1", 0), credentials=credentials)
-    hello = encode_call(HELLO, Call(0, 0, 7))
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
-        udp.setblocking(False)
-        udp.sendto(hello, relay.address)
-        response = await loop.sock_recv(udp, 2_000)
-    assert "0.2.0 or older" in decode_refused(response).why
-    assert len(response) <= 3 * len(hello)
-    if secured:
-        reader, writer = await asyncio.open_connection(
-            *relay.address, ssl=ca.credentials("ana").client
-        )
-        writer.write(struct.pack("<IB", 18, 0) + bytes(17))  # its first frame, a key
-        assert b"\x02this member is refused: it runs Orderwire 0.2.0" in await reader.read()
-        writer.close()
-    assert "a member at 127.0.0.1: it runs Orderwire 0.2.0 or older" in caplog.text
-    await relay.close()
-
-
-@in_a_loop
-async def test_an_older_relay_is_refused_by_name():
-    class OlderRelay(asyncio.DatagramProtocol):
-        def datagram_received(self, data, address):
-            udp.sendto(encode_welcome(Welcome(1, None, 0.0, 0, 0)), address)
-
-    loop = asyncio.get_running_loop()
-    udp, _ = await loop.create_datagram_endpoint(OlderRelay, ("127.0.0.1", 0))
-    where = join_address(*udp.get_extra_info("sockname"))
-    with pytest.raises(LocalProtocolError, match=r"runs Orderwire 0\.2\.0 or older"):
-        await TotalGroup.join(where, me=0, members=1)
-    udp.close()
+async def test_a_member_of_another_version_is_refused_on_both_sides(monkeypatch, caplog):
+    monkeypatch.setattr("orderwire.aio.total.frames.VERSION", 3)
+    why = "it uses relay protocol 3, the relay 2; upgrade the one that runs the older release"
+    async with ports(1) as (_, port):
+        assert why in port.refused
+    assert f"a member at 127.0.0.1: {why}" in caplog.text

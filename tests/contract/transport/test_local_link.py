@@ -151,7 +151,7 @@ async def test_one_member_can_refuse_local_links(how, monkeypatch):
             reader = ben.reader(TOPIC)
             (await matched(ana, TOPIC)).write(frame(1))
             assert (await reader.read(DEADLINE_S)).data == frame(1)
-            assert ana._endpoint.connections.handshakes.agreements[ben.id].features == 0
+            assert ana._endpoint.connections.handshakes.shared_features[ben.id] == 0
             assert (local(ana, ben), slots(ana)) == (None, {})
 
 

@@ -5,86 +5,146 @@ import contextlib
 import struct
 
 import pytest
-from discovered import in_a_loop
+from discovered import in_a_loop, until
 from loopback import free_members
+from polling import DEADLINE_S
 
-from orderwire import Fifo, Participant, Topic
-from orderwire.aio.net.addresses import split_address
-from orderwire.aio.pubsub.local_pairing import is_available
+from orderwire import Fifo, Participant, SelectiveTotal, Topic
+from orderwire.aio.net.addresses import join_address, split_address
 from orderwire.aio.pubsub.stream import Hello
-from orderwire.aio.pubsub.version import LEGACY_REFUSAL, LOCAL_LINK, WIRE_VERSION, Offer
+from orderwire.aio.pubsub.version import MAGIC
+from orderwire.aio.total.relay import ChannelRelay
+from orderwire.participant import matching
+from orderwire.participant.control import State
+from orderwire.participant.discovery import announcer
+from orderwire.participant.total.membership import Membership
 
 pytestmark = pytest.mark.network
 
-LATER = Offer(WIRE_VERSION, 6, 0b101)
+TOPIC = Topic("t", Fifo())
+INCOMPLETE = "4 in an incomplete form (Orderwire 0.7.0 or earlier)"
 
 
-def hello(magic, member):
-    content = struct.pack("<4sHQQ", magic, member, 12345, 0)
-    if magic > b"OWS3":
-        content += struct.pack("<HQ", 9, 0)
+def refusal(name, version):
+    return (
+        f"member {name} is refused: it uses wire version {version}, and this participant uses "
+        "version 4; upgrade the one that runs the older release"
+    )
+
+
+def hello(version, member, incarnation=12_345):
+    content = struct.pack("<4sHQQ", b"OWS%d" % version, member, incarnation, 0)
     return struct.pack("<IB", len(content) + 1, 0) + content
 
 
-@pytest.mark.parametrize(("version", "response"), [(2, LEGACY_REFUSAL), (3, b"OWS4"), (5, b"OWS4")])
+async def exchange(address, request):
+    reader, writer = await asyncio.open_connection(*split_address(address))
+    with contextlib.closing(writer):
+        writer.write(request)
+        return await reader.read()
+
+
+@pytest.mark.parametrize("version", [3, 5])
 @in_a_loop
-async def test_a_member_that_connects_is_refused(version, response, caplog):
+async def test_a_member_that_connects_is_refused_and_learns_this_version(version, caplog):
     members = free_members("ana", "ben")
     async with Participant("ben", members=members) as ben:
-        for first in (True, False):
-            reader, writer = await asyncio.open_connection(*split_address(members["ben"]))
-            with contextlib.closing(writer):
-                writer.write(hello(b"OWS%d" % version, 0))
-                assert (response in await reader.read()) == first
+        for _ in range(2):
+            assert MAGIC in await exchange(members["ben"], hello(version, 0))
         assert ben.connected == ()
-    assert caplog.text.count(f"member ana is refused: it uses wire version {version}") == 1
-    assert ("(Orderwire 0.2.0)" in caplog.text) == (version == 3)
-
-
-@pytest.mark.parametrize("later", ["ana", "ben"])
-@in_a_loop
-async def test_a_later_release_works_with_this_one(later, monkeypatch):
-    """It offers more versions and features, and appends fields to its hello."""
-    encode = Hello.encode
-    monkeypatch.setattr(
-        Hello, "encode", lambda self: encode(self) + b"new field" * (self.offer == LATER)
-    )
-    members, topic = free_members("ana", "ben"), Topic("t", Fifo())
-    async with Participant("ana", members=members) as ana:
-        if later == "ana":
-            ana._endpoint.connections.handshakes.offer = LATER
-        async with Participant("ben", members=members) as ben:
-            if later == "ben":
-                ben._endpoint.connections.handshakes.offer = LATER
-                ben._endpoint.connections.cut(ana.id)
-            reader, writer = ben.reader(topic), ana.writer(topic)
-            await writer.wait_matched()
-            writer.write(b"understood")
-            assert (await reader.read()).data == b"understood"
-            features = LATER.features & LOCAL_LINK if is_available() else 0
-            for one, other in ((ana, ben), (ben, ana)):
-                assert one._endpoint.connections.handshakes.agreements == {
-                    other.id: (WIRE_VERSION, features)
-                }
-
-
-def test_members_use_the_newest_version_and_the_features_that_both_have():
-    assert LATER.agree(Offer(5, 9, 0b110)) == Offer(5, 9, 0b110).agree(LATER) == (6, 0b100)
-    assert LATER.agree(Offer(7, 9)) is None
+        with pytest.raises(TimeoutError) as error:
+            await ben.writer(TOPIC).wait_matched(1, 0)
+    assert refusal("ana", version) in str(error.value)
+    assert caplog.text.count(refusal("ana", version)) == 1
 
 
 @in_a_loop
-async def test_a_listener_of_release_0_1_0_is_recognised(caplog):
-    members, responses = free_members("ana", "ben"), asyncio.Queue()
-
-    async def released(reader, writer):
+async def test_a_member_that_listens_is_refused(caplog):
+    async def respond(reader, writer):
         with contextlib.closing(writer):
-            if b"OWS2" in await reader.read(100):
-                writer.write(hello(b"OWS2", 1))
-                responses.put_nowait(await reader.read())
-                server.close()
+            await reader.read(100)
+            writer.write(hello(5, 1))
+            await reader.read()
 
-    server = await asyncio.start_server(released, *split_address(members["ben"]))
-    async with server, Participant("ana", members=members):
-        assert LEGACY_REFUSAL in await responses.get()
-    assert "member ben is refused: it uses wire version 2 (Orderwire 0.1.0)" in caplog.text
+    members = free_members("ana", "ben")
+    server = await asyncio.start_server(respond, *split_address(members["ben"]))
+    async with server, Participant("ana", members=members) as ana:
+        await until(lambda: refusal("ben", 5) in caplog.text)
+        assert ana.connected == ()
+        server.close()
+
+
+@in_a_loop
+async def test_a_probe_is_not_taken_for_a_member_of_another_version(caplog):
+    members = free_members("ana", "ben")
+    async with Participant("ben", members=members):
+        assert await exchange(members["ben"], hello(2, 0, incarnation=1)) == b""
+    assert "is refused" not in caplog.text
+
+
+@in_a_loop
+async def test_a_handshake_may_have_further_features_and_fields(monkeypatch):
+    encode = Hello.encode
+    monkeypatch.setattr(Hello, "encode", lambda self: encode(self) + b"new field")
+    members = free_members("ana", "ben")
+    async with Participant("ana", members=members) as ana:
+        handshakes = ana._endpoint.connections.handshakes
+        handshakes.features = 0b100
+        async with Participant("ben", members=members) as ben:
+            reader, writer = ben.reader(TOPIC), ana.writer(TOPIC)
+            await writer.wait_matched(1, DEADLINE_S)
+            writer.write(b"understood")
+            assert (await reader.read(DEADLINE_S)).data == b"understood"
+            assert handshakes.shared_features == {ben.id: 0}
+
+
+@in_a_loop
+async def test_an_announcement_of_the_incomplete_version_makes_no_peer(monkeypatch, caplog):
+    with monkeypatch.context() as patch:
+        patch.setattr(announcer, "WANTS", "unknown")
+        async with Participant("ana") as ana, Participant("ben") as ben:
+            ana.reader(TOPIC)
+            await until(lambda: refusal("ana", INCOMPLETE) in caplog.text)
+            with pytest.raises(TimeoutError) as error:
+                await ben.writer(TOPIC).wait_matched(1, 0)
+            assert refusal("ana", INCOMPLETE) in str(error.value)
+            assert not ben._members.peers
+            await ana.close()
+            await until(lambda: not ben._members.table.incompatible)
+    assert caplog.text.count(refusal("ana", INCOMPLETE)) == 1
+
+
+@in_a_loop
+async def test_a_state_of_the_incomplete_version_matches_nothing(monkeypatch, caplog):
+    monkeypatch.setattr(matching, "State", lambda *fields, is_complete: State(*fields))
+    members = free_members("ana", "ben")
+    async with (
+        Participant("ana", members=members) as ana,
+        Participant("ben", members=members) as ben,
+    ):
+        ana.reader(TOPIC)
+        await until(lambda: refusal("ana", INCOMPLETE) in caplog.text)
+        with pytest.raises(TimeoutError) as error:
+            await ben.writer(TOPIC).wait_matched(1, 0)
+        assert refusal("ana", INCOMPLETE) in str(error.value)
+        assert not ben.matching.is_known(ana.id)
+
+
+@in_a_loop
+async def test_a_greeting_of_the_incomplete_version_gets_no_seat(monkeypatch, caplog):
+    features = Membership._own_features
+    monkeypatch.setattr(
+        Membership, "_own_features", lambda self: features(self) if self._me else [-1]
+    )
+    members, relay = free_members("ana", "ben"), await ChannelRelay.open(("127.0.0.1", 0))
+    topic = Topic("t", SelectiveTotal(relay=join_address(*relay.address)))
+    async with (
+        contextlib.AsyncExitStack() as stack,
+        Participant("ana", members=members) as ana,
+        Participant("ben", members=members) as ben,
+    ):
+        stack.push_async_callback(relay.close)
+        ana.reader(topic)
+        seats = ben.reader(topic)._domain._seats
+        await until(lambda: seats.at(ben.id) and refusal("ana", INCOMPLETE) in caplog.text)
+        assert seats.at(ana.id) is None

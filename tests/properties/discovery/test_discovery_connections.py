@@ -7,13 +7,11 @@ Two addresses that exchange a message count as one connection. On a full ring of
 from functools import partial
 
 import pytest
-from msgspec.structs import replace
 from protocol_harness.discovery_runs import MS, S, exact_within, random_delay
 
 from orderwire.discovery.commands import Ended
-from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.messages import Update
-from orderwire.discovery.settings import FEW_MESSAGES, BootstrapSettings
+from orderwire.discovery.settings import BootstrapSettings
 from orderwire.kernel import stream
 from orderwire.participant.discovery.domain_settings import LIVE_SETTINGS
 from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld
@@ -21,12 +19,7 @@ from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld
 TREE = 11
 
 
-def released_node(address, id_source, _settings, chance):
-    """A participant that chooses its peers as 0.7.0 does."""
-    return FdpNode(address, id_source, replace(FEW_MESSAGES, sync_when_quiet=True), chance)
-
-
-def started(count, spread_ns, delay_ns, *, random_ids=False, nodes=(FdpNode,)):
+def started(count, spread_ns, delay_ns, *, random_ids=False):
     """Return a domain whose participants have joined, and then announced their endpoints."""
     delay = random_delay(0, MS // 10, delay_ns)
     world = DiscoveryWorld(LIVE_SETTINGS, BootstrapSettings(), 0, delay, record=True)
@@ -34,8 +27,7 @@ def started(count, spread_ns, delay_ns, *, random_ids=False, nodes=(FdpNode,)):
     chance = stream(0, "test/connections")
     for at, identity in enumerate(chance.sample(range(256), count)):
         began, wish = chance.randint(0, spread_ns), identity if random_ids else None
-        node = nodes[at % len(nodes)]
-        world.at(began, partial(world.start, f"p{at}", b"%d" % at, wish=wish, node=node))
+        world.at(began, partial(world.start, f"p{at}", b"%d" % at, wish=wish))
         world.at(began + 20 * delay_ns, partial(world.change, f"p{at}", b"endpoints %d" % at))
     world.run(spread_ns + 20 * delay_ns)
     assert exact_within(world, 2 * S, 100 * MS) is not None
@@ -68,12 +60,3 @@ def test_64_participants_open_and_keep_about_the_connections_of_the_tree(
     assert connections(world) <= TREE + 3
     assert connections(world, settled_ns) <= TREE + 1
     assert not any(isinstance(each, Ended) for each in indications)
-
-
-def test_members_that_choose_peers_as_earlier_releases_do_share_the_domain():
-    world = started(32, 0, 20 * MS, nodes=(FdpNode, released_node))
-    world.crash("p4", silent=True)
-    world.crash("p5")
-    world.leave("p6")
-    world.start("late", b"late")
-    assert exact_within(world, 15 * S, 500 * MS) is not None

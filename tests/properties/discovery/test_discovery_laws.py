@@ -12,7 +12,7 @@ from protocol_harness.drawn_messages import of_kind, values
 from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.commands import End, Granted, Start
 from orderwire.discovery.effects import DiscoveryEffects, Post
-from orderwire.discovery.entrance import Entrance, OutsideEntrance, SeedEntrance, ServerEntrance
+from orderwire.discovery.entrance import ExternalIdSource, IdSource, SeedIdSource, ServerIdSource
 from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.messages import (
     Contact,
@@ -116,7 +116,9 @@ def test_liveness_only_headers_merge_like_all_others(
             assert one.suspect(row.id) == other.suspect(row.id)
     told += [replace(row, hb=row.hb + 1) for row in rows]
     news = [row for row in told if one.merge(row, NOW) is Merge.NEWS]
-    found = [row for row in other.telling_more(told, NOW) if other.merge(row, NOW) is Merge.NEWS]
+    found = [
+        row for row in other.merge_heartbeats(told, NOW) if other.merge(row, NOW) is Merge.NEWS
+    ]
     assert found == news
     assert view(one) == view(other)
     assert one.ring == other.ring
@@ -191,15 +193,15 @@ SPACE = 8
 SOURCES = ("server", "a0", "a1", "a2", "elsewhere")
 
 
-def entrance(kind: str) -> Entrance:
+def entrance(kind: str) -> IdSource:
     if kind == "server":
-        return ServerEntrance("g", "me", "server", DiscoverySettings())
+        return ServerIdSource("g", "me", "server", DiscoverySettings())
     if kind == "seeds":
-        return SeedEntrance(
+        return SeedIdSource(
             "g", "me", ("a0", "a1"), DiscoverySettings(), Random(1), started_ms=1_000_000,
             id_space=SPACE,
         )  # fmt: skip
-    return OutsideEntrance()
+    return ExternalIdSource()
 
 
 def assert_posts_round_trip(effects: DiscoveryEffects) -> None:
@@ -279,7 +281,7 @@ def test_the_broadcast_of_a_hostile_join_terminates(joins: list[Message]) -> Non
     nodes = {}
     ids = range(SPACE)
     for me in ids:
-        node = FdpNode(f"a{me}", OutsideEntrance(), DiscoverySettings(), Random(me))
+        node = FdpNode(f"a{me}", ExternalIdSource(), DiscoverySettings(), Random(me))
         node.submit(Start(map=b"m"), Instant(0))
         others = tuple(Contact(each, f"a{each}", 10 + each) for each in ids if each != me)
         node.submit(Granted(me, 10 + me, SPACE, others), Instant(0))

@@ -20,7 +20,6 @@ SUMMARY = summaries.encode_summary(summaries.summary_of(1, OLD.endpoints, partic
 
 def announcement(full, *deltas):
     record = messages.MapRecord(1, full, deltas)
-    map_codec.decode_participant(full)
     map_codec.partial(record, lambda topic: topic.endswith("1"))
     map_codec.decode(record)
 

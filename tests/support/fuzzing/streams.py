@@ -36,7 +36,9 @@ def frame(kind, content):
 
 def seeds():
     yield frame(FrameKind.HELLO, Hello(1, 2, 3).encode()) + frame(FrameKind.KEY, bytes(37))
-    state = control.State(control.PROTOCOL_VERSION, "name", (example(control.Declare),))
+    state = control.State(
+        control.PROTOCOL_VERSION, "name", (example(control.Declare),), False, True
+    )
     valid = {control.State: state, control.Batch: control.Batch([control.encode(state)])}
     for kind in typing.get_args(control.Message):
         messages = (state, valid.get(kind) or example(kind))

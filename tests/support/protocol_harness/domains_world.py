@@ -6,7 +6,7 @@ from typing import Any
 from orderwire.discovery.commands import Change, End
 from orderwire.discovery.domains import GATEWAY_PROPERTY
 from orderwire.discovery.effects import Address
-from orderwire.discovery.entrance import SeedEntrance
+from orderwire.discovery.entrance import SeedIdSource
 from orderwire.discovery.fdp import FdpNode
 from orderwire.discovery.foreign import foreign_of
 from orderwire.discovery.gateway import Gateway, PostOn
@@ -97,8 +97,8 @@ class DomainsWorld(DiscoveryWorld):
         properties = ((GATEWAY_PROPERTY, "willing"),) if willing else ()
         return Map.of(ParticipantData(address, properties=properties), endpoints)
 
-    def _by_seeds(self, address: Address, guid: str, seeds: tuple[Address, ...]) -> SeedEntrance:
-        return SeedEntrance(
+    def _by_seeds(self, address: Address, guid: str, seeds: tuple[Address, ...]) -> SeedIdSource:
+        return SeedIdSource(
             guid,
             address,
             seeds,

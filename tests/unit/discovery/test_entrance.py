@@ -12,11 +12,11 @@ from orderwire.discovery.entrance import (
     ALONE_ROUNDS,
     REQUEST_BACKOFF_MAX,
     SEEDS_MAX,
+    ExternalIdSource,
+    IdEffects,
     LostId,
-    OutsideEntrance,
-    Said,
-    SeedEntrance,
-    ServerEntrance,
+    SeedIdSource,
+    ServerIdSource,
     drawn_id,
 )
 from orderwire.discovery.messages import (
@@ -53,15 +53,15 @@ def member(identity: int = 9) -> Roster:
     return made
 
 
-def sent(said: Said) -> list[tuple[str, Any]]:
+def sent(said: IdEffects) -> list[tuple[str, Any]]:
     return [(each.to, each.message) for each in said if isinstance(each, Post)]
 
 
 # -- a server -----------------------------------------------------------------------------------
 
 
-def leased() -> ServerEntrance:
-    return ServerEntrance("g", "me", "server", SETTINGS, wish=5)
+def leased() -> ServerIdSource:
+    return ServerIdSource("g", "me", "server", SETTINGS, wish=5)
 
 
 def test_requests_are_retried_with_backoff_until_a_response_arrives() -> None:
@@ -161,8 +161,8 @@ def test_only_valid_responses_from_the_server_are_accepted() -> None:
 # -- seeds [FDP/1 5] -----------------------------------------------------------------------------
 
 
-def seeded(address: str = "me", *seeds: str, id_space: int = ID_SPACE_MAX) -> SeedEntrance:
-    return SeedEntrance(
+def seeded(address: str = "me", *seeds: str, id_space: int = ID_SPACE_MAX) -> SeedIdSource:
+    return SeedIdSource(
         "g",
         address,
         seeds or ("s1", "s2"),
@@ -181,7 +181,7 @@ def test_ids_are_derived_from_the_guid_and_the_attempt() -> None:
 
 def test_incarnations_grow_with_the_clock() -> None:
     first = sent(seeded().ask(0, T0))[0][1]
-    later = SeedEntrance("g", "me", ("s1",), SETTINGS, Random(9), started_ms=1_001)
+    later = SeedIdSource("g", "me", ("s1",), SETTINGS, Random(9), started_ms=1_001)
     assert first.inc >> 16 == 1_000
     assert sent(later.ask(0, T0))[0][1].inc > first.inc
 
@@ -282,14 +282,14 @@ def test_seeds_refuse_invalid_input() -> None:
         seeded().receive("s1", RenewNo(1, 1), T0, empty_roster())
     for count in (0, SEEDS_MAX + 1):
         with pytest.raises(ValueError, match="seeds"):
-            SeedEntrance("g", "me", ("s",) * count, SETTINGS, Random(0), started_ms=1)
+            SeedIdSource("g", "me", ("s",) * count, SETTINGS, Random(0), started_ms=1)
 
 
 # -- outside ------------------------------------------------------------------------------------
 
 
 def test_ids_from_outside_are_wanted_and_everything_else_refused() -> None:
-    entrance = OutsideEntrance()
+    entrance = ExternalIdSource()
     assert entrance.ask(4, T0) == [Indicate(IdWanted(4))]
     entrance.adopted(1, 2, T0)
     assert (entrance.release(T0), entrance.wake(T0), entrance.next_deadline()) == ([], [], None)

@@ -24,10 +24,10 @@ from orderwire.discovery.commands import (
 )
 from orderwire.discovery.effects import DiscoveryEffects, Post
 from orderwire.discovery.entrance import (
-    Entrance,
-    OutsideEntrance,
-    SeedEntrance,
-    ServerEntrance,
+    ExternalIdSource,
+    IdSource,
+    SeedIdSource,
+    ServerIdSource,
     drawn_id,
 )
 from orderwire.discovery.fdp import FdpNode
@@ -119,9 +119,9 @@ def join_of(source: int, *, to: int = ME, frm: int | None = None, **changes: Any
 class Driven:
     """A participant and what it did last."""
 
-    def __init__(self, entrance: Entrance | None = None, **settings: Any) -> None:
+    def __init__(self, entrance: IdSource | None = None, **settings: Any) -> None:
         given = DiscoverySettings(**({"both_ways_bytes_max": 0} | settings))
-        self.entrance = entrance if entrance is not None else OutsideEntrance()
+        self.entrance = entrance if entrance is not None else ExternalIdSource()
         self.node = FdpNode("me", self.entrance, given, Random(0))
         self.node.submit(Start(map=b"mine"), T0)
 
@@ -157,7 +157,7 @@ class Driven:
 
 
 def test_an_id_is_wanted_at_the_start_and_the_join_names_all_members() -> None:
-    node = FdpNode("me", OutsideEntrance(), DiscoverySettings(both_ways_bytes_max=0), Random(0))
+    node = FdpNode("me", ExternalIdSource(), DiscoverySettings(both_ways_bytes_max=0), Random(0))
     assert indications(node.submit(Start(map=b"mine"), T0)) == [IdWanted(0)]
     effects = node.submit(Granted(ME, INC, SPACE, contacts(5, 9, 12, 1)), T0)
     assert indications(effects) == [Joined(ME, INC)]
@@ -439,7 +439,7 @@ def test_a_pull_is_answered_by_whatever_is_shorter(held: Have, answer: str) -> N
         def shortened(self, record: MapRecord) -> MapRecord:
             return MapRecord(record.ver, record.full + b"".join(record.deltas))
 
-    node = FdpNode("me", OutsideEntrance(), DiscoverySettings(), Random(0), Tails())
+    node = FdpNode("me", ExternalIdSource(), DiscoverySettings(), Random(0), Tails())
     node.submit(Start(map=b"a long map"), T0)
     node.submit(Granted(ME, INC, SPACE, contacts(5)), T0)
     for tail in (b"+", b"++", b"+++", b"++++"):
@@ -487,7 +487,7 @@ def test_a_change_that_cannot_be_sent_makes_peers_pull_the_map() -> None:
         def difference(self, old: bytes, new: bytes) -> bytes:
             raise LocalProtocolError("too long")
 
-    node = FdpNode("me", OutsideEntrance(), DiscoverySettings(), Random(0), Whole())
+    node = FdpNode("me", ExternalIdSource(), DiscoverySettings(), Random(0), Whole())
     node.submit(Start(map=b"mine"), T0)
     node.submit(Granted(ME, INC, SPACE, contacts(5)), T0)
     effects = node.submit(Change(map=b"new"), T0)
@@ -499,7 +499,7 @@ def test_a_change_that_cannot_be_sent_makes_peers_pull_the_map() -> None:
 def test_a_map_too_long_for_a_message_is_refused_on_entry() -> None:
     """One's own by the caller's fault, another's by the peer's; nothing else fails later."""
     long = bytes(MAP_BYTES_MAX + 1)
-    node = FdpNode("me", OutsideEntrance(), DiscoverySettings(), Random(0))
+    node = FdpNode("me", ExternalIdSource(), DiscoverySettings(), Random(0))
     with pytest.raises(LocalProtocolError, match="at most"):
         node.submit(Start(map=long), T0)
     driven = Driven.joined(5)
@@ -522,7 +522,7 @@ def test_a_map_too_long_for_a_message_is_refused_on_entry() -> None:
 
 def test_lists_of_participants_fit_a_message() -> None:
     """What a core posts is never refused for its length: 10,000 with the longest addresses."""
-    node = FdpNode("me", OutsideEntrance(), DiscoverySettings(), Random(0))
+    node = FdpNode("me", ExternalIdSource(), DiscoverySettings(), Random(0))
     node.submit(Start(map=bytes(MAP_BYTES_MAX)), T0)
     many = 10_000
     told = tuple(Contact(at, f"{at:05}" + "\U0001f600" * 250, 1) for at in range(1, many))
@@ -624,7 +624,7 @@ SEEDS = ("s1", "s2")
 
 def seeded(*ids: int) -> Driven:
     """A participant that came by its id without any answer of a seed, and knows others."""
-    entrance = SeedEntrance("g", "me", SEEDS, DiscoverySettings(), Random(0), started_ms=1)
+    entrance = SeedIdSource("g", "me", SEEDS, DiscoverySettings(), Random(0), started_ms=1)
     driven = Driven(entrance, fail_ns=ms(10_000_000))
     for to, join in posts(driven.grant(*ids), Join):
         driven.node.receive(to, driven.ack(join), T0)
@@ -660,7 +660,7 @@ def test_unresponsive_seeds_are_tried_less_often() -> None:
 
 
 def test_a_welcome_is_an_answer_of_a_seed() -> None:
-    entrance = SeedEntrance("g", "me", SEEDS, DiscoverySettings(), Random(0), started_ms=1)
+    entrance = SeedIdSource("g", "me", SEEDS, DiscoverySettings(), Random(0), started_ms=1)
     driven = Driven(entrance, fail_ns=ms(10_000_000))
     hello = Hello(drawn_id("g", 0, 1 << 64), entrance._inc, "me")
     driven.node.receive("s1", Members(hello.id, hello.inc, contacts(5, 9)), T0)
@@ -708,7 +708,7 @@ def test_an_older_incarnation_does_not_take_the_id() -> None:
 
 def leased(**settings: Any) -> Driven:
     """A participant with an id of a server, which has joined 5."""
-    driven = Driven(ServerEntrance("g", "me", "server", DiscoverySettings()), **settings)
+    driven = Driven(ServerIdSource("g", "me", "server", DiscoverySettings()), **settings)
     joins = posts(driven.grant(5), Join)
     driven.node.receive("a5", driven.ack(joins[0][1], carried(5)), T0)
     return driven
@@ -798,7 +798,7 @@ def test_the_lease_is_released_with_the_goodbye() -> None:
 
 
 def test_invalid_commands_are_refused() -> None:
-    node = FdpNode("me", OutsideEntrance(), DiscoverySettings(), Random(0))
+    node = FdpNode("me", ExternalIdSource(), DiscoverySettings(), Random(0))
     for command in (Change(map=b""), End()):
         with pytest.raises(LocalProtocolError):
             node.submit(command, T0)

@@ -14,7 +14,7 @@ from sweeps import swept
 from orderwire.discovery.asking import Held
 from orderwire.discovery.commands import Change
 from orderwire.discovery.domains import backbone_guid, gateways, merged
-from orderwire.discovery.foreign import Holdings
+from orderwire.discovery.foreign import ForeignCache
 from orderwire.discovery.gateway import Gateway, GatewaySettings
 from orderwire.discovery.map_codec import decode, decode_map, encode_map
 from orderwire.discovery.maps import (
@@ -101,7 +101,7 @@ def test_equally_new_entries_are_united() -> None:
 
 def test_an_entry_has_its_reported_age() -> None:
     """Its gateway fell silent; the answer was 4 s old evidence then."""
-    holdings = Holdings(expire_ns=ms(15_000), fail_ns=ms(6_000))
+    holdings = ForeignCache(expire_ns=ms(15_000), fail_ns=ms(6_000))
     interests = Interests([endpoint(1, WRITER, "a")])
     data = encode_map(Map.of(ParticipantData("x"), [endpoint(1, READER, "a")]))
 
@@ -113,17 +113,17 @@ def test_an_entry_has_its_reported_age() -> None:
     entries, due = holdings.report(interests, ms(200_000))
     assert [each.origin for each in entries] == [("east", 7)]
     assert due is None
-    holdings.doubt(key, ms(101_000))
-    holdings.doubt(key, ms(150_000))
+    holdings.mark_stale(key, ms(101_000))
+    holdings.mark_stale(key, ms(150_000))
     last = ms(96_000 + 15_000)
     assert holdings.report(interests, Instant(last - 1)) == (entries, last)
-    holdings.stand(key)
+    holdings.confirm(key)
     assert holdings.report(interests, last) == (entries, None)
-    holdings.doubt(key, ms(120_000))
+    holdings.mark_stale(key, ms(120_000))
     last = ms(120_000 - 6_000 + 15_000)
     assert holdings.report(interests, Instant(last - 1)) == (entries, last)
     assert holdings.report(interests, last) == ((), None)
-    holdings.stand(key)
+    holdings.confirm(key)
     assert holdings.report(interests, last) == ((), None)
     holdings.put(key, "east", held(0))
     assert holdings.report(Interests([]), ms(100_000)) == ((), None)
@@ -132,7 +132,7 @@ def test_an_entry_has_its_reported_age() -> None:
 
 
 def test_a_connected_gateway_overrides_a_departed_one() -> None:
-    holdings = Holdings(expire_ns=ms(15_000), fail_ns=ms(6_000))
+    holdings = ForeignCache(expire_ns=ms(15_000), fail_ns=ms(6_000))
     interests = Interests([endpoint(1, WRITER, "a")])
     data = encode_map(Map.of(ParticipantData("x"), [endpoint(1, READER, "a")]))
     keys = [("bone", identity, 1) for identity in (1, 2)]
@@ -153,7 +153,7 @@ def test_a_connected_gateway_overrides_a_departed_one() -> None:
     assert known() == [8]  # nobody stands: by age
     put_entries(keys[0], 9)
     assert known() == [8, 9]
-    holdings.stand(keys[0])
+    holdings.confirm(keys[0])
     assert known() == [9]
     holdings.put(keys[1], "west", Held(1, Wanted(), (), ms(1_000)))
     holdings.end(keys[0], ms(1_500))

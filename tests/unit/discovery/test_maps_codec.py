@@ -18,7 +18,6 @@ from orderwire.discovery.map_codec import (
     decode,
     decode_delta,
     decode_map,
-    decode_participant,
     encode_delta,
     encode_map,
     lookup,
@@ -66,7 +65,6 @@ def deflated(plain: bytes) -> bytes:
 def test_a_map_round_trips(whole: Map) -> None:
     data = encode_map(whole)
     assert decode_map(data) == whole
-    assert decode_participant(data) == whole.participant
 
 
 @settings(max_examples=40)

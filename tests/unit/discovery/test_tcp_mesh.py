@@ -6,7 +6,7 @@ import pytest
 
 from orderwire.discovery.commands import Change, End, Ended, Gone, Granted, IdWanted, Learnt, Start
 from orderwire.discovery.effects import DiscoveryEffects, Post
-from orderwire.discovery.entrance import OutsideEntrance
+from orderwire.discovery.entrance import ExternalIdSource
 from orderwire.discovery.messages import Contact, Heartbeat, Maps, Row, Sync
 from orderwire.discovery.ring import UP
 from orderwire.discovery.settings import DiscoverySettings
@@ -43,7 +43,7 @@ class Mesh:
         members = tuple(
             Contact(at, other, at + 1) for at, other in enumerate(self.nodes) if other != name
         )
-        node = MeshNode(name, OutsideEntrance(), DiscoverySettings(), Random(1))
+        node = MeshNode(name, ExternalIdSource(), DiscoverySettings(), Random(1))
         self.nodes[name] = node
         self.apply(name, node.submit(Start(map=name.encode()), NOW))
         at = len(self.nodes) - 1
@@ -73,7 +73,7 @@ def test_every_pair_exchanges_its_maps_once() -> None:
 def test_a_map_that_comes_before_the_id_waits_for_it() -> None:
     mesh = Mesh()
     mesh.begin("a")
-    early = MeshNode("b", OutsideEntrance(), DiscoverySettings(), Random(1))
+    early = MeshNode("b", ExternalIdSource(), DiscoverySettings(), Random(1))
     mesh.nodes["b"] = early
     early.submit(Start(map=b"b"), NOW)
     maps = mesh.nodes["a"]._maps(1)
@@ -129,7 +129,7 @@ def test_an_early_message_ages_while_it_is_buffered() -> None:
     """[D11]"""
     mesh = Mesh()
     mesh.begin("a")
-    late = MeshNode("b", OutsideEntrance(), DiscoverySettings(), Random(1))
+    late = MeshNode("b", ExternalIdSource(), DiscoverySettings(), Random(1))
     late.submit(Start(map=b"b"), NOW)
     late.receive("a", mesh.nodes["a"]._maps(1), NOW)
     now = Instant(ms(4_000))

@@ -9,9 +9,7 @@ from orderwire.ordering.total.view_rules import (
     Entrant,
     RelayAt,
     StoredView,
-    discounted,
     next_view,
-    without_majority,
 )
 
 ONE, TWO = RelayAt("127.0.0.1:1", 10), RelayAt("127.0.0.1:2", 20)
@@ -50,9 +48,9 @@ def test_the_view_stays_while_all_members_are_alive() -> None:
     assert next_view(_first(), _alive(*ABC), [ONE, TWO], ME) is None
 
 
-def test_a_majority_continues_and_a_minority_does_not() -> None:
+def test_any_survivor_continues() -> None:
     assert _ids(next_view(_first(), _alive(*ABC[:2]), [ONE], ME)) == [0, 1]
-    assert next_view(_first(), _alive(*ABC[:1]), [ONE], ME) is None
+    assert _ids(next_view(_first(), _alive(*ABC[:1]), [ONE], ME)) == [0]
 
 
 def test_the_next_relay_takes_over_and_the_members_stay() -> None:
@@ -69,14 +67,15 @@ def test_a_restarted_relay_causes_a_new_view() -> None:
     assert view.relay == again
 
 
-def test_uninstalled_views_constrain_the_next_ones() -> None:
+def test_a_view_is_kept_until_a_majority_has_installed_a_later_one() -> None:
     five = tuple((k, k) for k in range(5))
     three = next_view(_first(*five), _alive(*five[:3]), [ONE], ME)
     assert three is not None
     assert three.former == (ChangeView(1, _first(*five).members),)
-    # Two of three, but two of five: only once three have installed the second view is it enough.
-    assert next_view(three, _alive(*five[:2]), [ONE], ME) is None
-    assert _ids(next_view(three, _alive(*five[:2], installed=2), [ONE], ME)) == [0, 1]
+    for installed, kept in ((1, [1, 2]), (2, [2])):
+        two = next_view(three, _alive(*five[:2], installed=installed), [ONE], ME)
+        assert two is not None
+        assert [each.number for each in two.former] == kept
 
 
 @pytest.mark.parametrize("installed", [1, 2])
@@ -103,28 +102,3 @@ def test_a_new_group_starts_when_no_member_is_left() -> None:
 def test_a_stored_view_round_trips() -> None:
     view = next_view(_first(), _alive(*ABC[:2]), [ONE], ME)
     assert msgspec.json.decode(msgspec.json.encode(view), type=StoredView) == view
-
-
-def test_a_leaver_is_discounted_only_by_a_member_that_has_completed_its_epoch() -> None:
-    view, alone = _first(), _alive(ABC[0], installed=1)
-    leavers = dict.fromkeys(view.members[1:], (1, 3))
-    assert _ids(next_view(view, alone, [ONE], ME, left=discounted(leavers, (1, 3)))) == [0]
-    assert next_view(view, alone, [ONE], ME, left=discounted(leavers, (1, 2))) is None
-
-
-def test_a_failed_member_counts_until_a_view_without_it_is_installed() -> None:
-    view = _first()
-    left = {view.members[1]}
-    assert without_majority(view, _alive(ABC[0], installed=1), left) == view.since()[0]
-    two = next_view(view, _alive(*ABC[:2], installed=1), [ONE], ME)
-    assert two is not None
-    assert next_view(two, _alive(ABC[0], installed=1), [ONE], ME, left=left) is None
-    assert _ids(next_view(two, _alive(ABC[0], installed=2), [ONE], ME, left=left)) == [0]
-
-
-def test_a_majority_is_needed_only_if_a_member_of_an_older_release_has_failed() -> None:
-    view, alone = _first(), _alive(ABC[0], installed=1)
-    assert _ids(next_view(view, alone, [ONE], ME, unanimous=view.members[1:])) == [0]
-    assert without_majority(view, alone, (), view.members[1:]) is None
-    assert next_view(view, alone, [ONE], ME, unanimous=view.members[:2]) is None
-    assert without_majority(view, alone, (), view.members[:2]) == view.since()[0]

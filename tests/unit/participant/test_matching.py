@@ -287,7 +287,9 @@ def test_after_any_changes_the_destinations_are_the_members_with_readers(
 def test_members_with_different_member_lists_are_refused() -> None:
     ana = Network(2).members[0]
     with pytest.raises(RemoteProtocolError, match="ben has a different member list"):
-        ana.control(ProcessId(1), encode(State(PROTOCOL_VERSION, "ana\nben\ncarl", ())))
+        ana.control(
+            ProcessId(1), encode(State(PROTOCOL_VERSION, "ana\nben\ncarl", (), False, True))
+        )
 
 
 @pytest.mark.parametrize(
@@ -307,6 +309,7 @@ def test_members_with_different_member_lists_are_refused() -> None:
                 PROTOCOL_VERSION,
                 "ana\nben",
                 tuple(Declare(n, "a", "f") for n in range(TOPICS_MAX + 1)),
+                is_complete=True,
             )
         ),
     ],

@@ -74,7 +74,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     turn: _Number
     """A generation number that increases after each lost or closed connection to the peer."""
     acknowledges_bye: bool = False
-    """The sender supports BYE_ACK. Releases before 0.4.0 omit this field, and ignore it."""
+    """The sender supports BYE_ACK. Robots of 0.3.0 do not, and must join before they upload."""
 
     def encode(self) -> bytes:
         """Return the content of a HELLO frame."""
@@ -89,8 +89,11 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
             )
         hello = parsed(_hello_decoder.decode, content[len(_MAGIC) :], "invalid handshake")
         if hello.version != VERSION:
-            why = f"hello of version {hello.version}, expected {VERSION}"
-            reason = f"it does not support discovery protocol {hello.version}; run the same release"
+            why = f"hello of version {hello.version}, expected {VERSION}; upgrade the older side"
+            reason = (
+                f"it uses discovery protocol {VERSION}, not {hello.version}; upgrade the side that "
+                "runs the older release of Orderwire"
+            )
             raise PeerFault(Fault.MALFORMED, why, Refusal(Reason.PERMANENT, reason))
         return hello
 

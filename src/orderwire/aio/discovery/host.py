@@ -83,8 +83,6 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
         unreachable: Callable[[Address], CommandT] | None = None,
         encode: Callable[[Any], bytes] = messages.encode,
         decode: Callable[[bytes | bytearray], Any] = messages.decode,
-        urgent: Callable[[Any], bool] = is_urgent,
-        record: Record | None = None,
     ) -> None:
         """Start accepting connections. The caller submits the core's first command."""
         self._core = core
@@ -93,8 +91,7 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
         self._unreachable_command = unreachable
         self._encode = encode
         self._decode = decode
-        self._urgent = urgent
-        self.record = record
+        self.record: Record | None = None
         self._loop = asyncio.get_running_loop()
         self._pending: deque[DiscoveryEffects] = deque()
         self._applying = False
@@ -138,7 +135,7 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
         """Send a note, unless the host is closed. It is lost if the connection fails."""
         if not self._closed:
             self.posted[Note.__name__] += 1
-            self.transport.post(to, self._encode(note), urgent=self._urgent(note))
+            self.transport.post(to, self._encode(note), urgent=is_urgent(note))
 
     async def close(self) -> None:
         """Stop the core, flush queued messages and close the transport."""
@@ -186,7 +183,7 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
                         data = self._encode(message)
                         if self.record is not None:
                             self.record.posted(self._now, message, len(data))
-                        self.transport.post(effect.to, data, urgent=self._urgent(message))
+                        self.transport.post(effect.to, data, urgent=is_urgent(message))
                     else:
                         try:
                             self._indicate(effect.indication)

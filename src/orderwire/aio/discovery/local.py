@@ -5,7 +5,6 @@ any two participants, at least one therefore sees the other. No process ever wai
 """
 
 import asyncio
-import fcntl
 import logging
 import os
 import stat
@@ -23,6 +22,7 @@ from orderwire.aio.net.fork import close_on_fork
 from orderwire.discovery.commands import Granted, IdWanted, Meet
 from orderwire.discovery.messages import Contact
 from orderwire.kernel import LocalProtocolError
+from orderwire.kernel.locks import close_locked, try_lock, wait_for_lock
 from orderwire.kernel.parsing import UNREADABLE
 
 _LOG = logging.getLogger(__name__)
@@ -131,7 +131,7 @@ class _Registration:
             file = stack.enter_context(self._path.open("wb", buffering=0))
             close_on_fork(file)
             file.write(self._content)
-            fcntl.flock(file, fcntl.LOCK_EX)
+            wait_for_lock(file)
             stack.pop_all()
         return file
 
@@ -169,7 +169,7 @@ def _locked(directory: Path, pattern: str) -> Iterator[tuple[str, bytes]]:
 
 def _read_if_locked(path: str) -> bytes | None:
     with FileIO(path) as file:
-        return None if _try_lock(file.fileno(), fcntl.LOCK_SH) else file.read(_ENTRY_BYTES)
+        return None if try_lock(file.fileno(), shared=True) else file.read(_ENTRY_BYTES)
 
 
 class LocalRegistry:
@@ -270,7 +270,7 @@ class LocalRegistry:
     def _lock(self, own: Contact) -> bool:
         descriptor = os.open(self._path / str(own.id), os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            if not _try_lock(descriptor, fcntl.LOCK_EX):
+            if not try_lock(descriptor):
                 return False
             os.write(descriptor, msgspec.json.encode(own).ljust(_ENTRY_BYTES))
             self._unlock()
@@ -282,8 +282,7 @@ class LocalRegistry:
 
     def _unlock(self) -> None:
         if self._descriptor is not None:
-            fcntl.flock(self._descriptor, fcntl.LOCK_UN)  # a child may not have released it yet
-            os.close(self._descriptor)
+            close_locked(self._descriptor)
             self._descriptor = None
 
     def _release(self) -> None:
@@ -313,11 +312,3 @@ class LocalRegistry:
 
 def _decode(entry: bytes) -> Contact:
     return msgspec.json.decode(entry[:_ENTRY_BYTES], type=Contact)
-
-
-def _try_lock(descriptor: int, mode: int) -> bool:
-    try:
-        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True

@@ -8,6 +8,7 @@ from hashlib import sha256
 from orderwire.aio.net.addresses import join_address, split_address
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.discovery.entrance import SEEDS_MAX
+from orderwire.kernel.caches import trim
 from orderwire.kernel.extras import optional_imports
 
 with optional_imports():
@@ -88,8 +89,7 @@ class MdnsSeeds:
         hosts = service.parsed_addresses(IPVersion.V4Only)
         if hosts and service.port:
             self._found[name] = join_address(hosts[0], service.port)
-            if len(self._found) >= SEEDS_MAX:
-                del self._found[next(iter(self._found))]
+            trim(self._found, SEEDS_MAX - 1)
             self._any.set()
             self._notify()
 

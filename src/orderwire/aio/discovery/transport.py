@@ -41,6 +41,7 @@ from orderwire.aio.net.tls import Credentials
 from orderwire.aio.security.tls_layer import SAME_CA, Refusals, explain
 from orderwire.discovery.effects import Address
 from orderwire.kernel import LocalProtocolError, RemoteProtocolError
+from orderwire.kernel.caches import trim
 
 _LOG = logging.getLogger(__name__)
 
@@ -245,8 +246,7 @@ class DiscoveryTransport:
         return True
 
     def _relay(self, address: Address, via: Hub | Rendezvous) -> None:
-        if len(self._relayed) >= _RELAYED_MAX:
-            del self._relayed[next(iter(self._relayed))]
+        trim(self._relayed, _RELAYED_MAX - 1)
         self._relayed[address] = via, self._loop.time()
 
     def _divert(self, link: Link) -> bool:
@@ -589,7 +589,7 @@ class DiscoveryTransport:
             if stream.hello is None and not isinstance(error, RemoteProtocolError | Refusal):
                 why = f"{why}; check the domain name, and that {SAME_CA}"
                 if self._credentials is not None:
-                    why = f"{_CERTIFICATE_REFUSED}; if it runs an older release, check the domain"
+                    why = _CERTIFICATE_REFUSED
             link.lost(stream, why)
 
     def _cut(self, stream: DiscoveryStream, fault: Fault, why: str) -> None:

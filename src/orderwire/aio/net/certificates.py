@@ -148,7 +148,7 @@ def with_revocations(
 ) -> Contents:
     """Return `contents` with the lists in a file.
 
-    Raises LocalProtocolError as `read_revocations` does, and if a list that was in use is missing.
+    Raises LocalProtocolError as `_check_lists` does, and if a list that was in use is missing.
     """
     revoked, next_update, listing = _check_lists(crl, contents.serial, contents.authorities, dates)
     for each in () if earlier is None else earlier.listing - listing:
@@ -176,19 +176,14 @@ def read_crls(path: Path) -> list[x509.CertificateRevocationList]:
     return lists
 
 
-def read_revocations(path: Path, own: Serial | None) -> tuple[frozenset[Serial], float | None]:
-    """Return the revoked certificates and the time by which the file must be updated.
+def _check_lists(
+    path: Path, own: Serial | None, authorities: Sequence[x509.Certificate], dates: bool = True
+) -> tuple[frozenset[Serial], float | None, frozenset[x509.Certificate]]:
+    """Return the revoked certificates, when the file must be updated, and the lists' signers.
 
     Raises LocalProtocolError, also if a list is outside its validity period, or if none is from
     the issuer of the `own` certificate.
     """
-    return _check_lists(path, own, ())[:2]
-
-
-def _check_lists(
-    path: Path, own: Serial | None, authorities: Sequence[x509.Certificate], dates: bool = True
-) -> tuple[frozenset[Serial], float | None, frozenset[x509.Certificate]]:
-    """As `read_revocations`, but also verify signatures and return the authorities that signed."""
     lists = read_crls(path)
     if own is not None and all(_serial(each.issuer, own[1]) != own for each in lists):
         raise LocalProtocolError(

@@ -9,10 +9,8 @@ cdef class DatagramSocket:
     cdef public int64_t send_errors, calls
     cdef Turn _turn
     cdef object _merged, _received, _drained, _protect, _now, _buffer, _buffers, _view, _loop, _poll
-    cdef object _waiting_since
     cdef dict _after_backlog
     cdef int64_t _read_bytes
-    cdef bint _postponed
 
     @cython.locals(size=Py_ssize_t, segment=Py_ssize_t)
     cpdef _receive(self)

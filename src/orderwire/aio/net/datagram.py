@@ -19,7 +19,7 @@ from orderwire.aio.net.addresses import family_of, join_address, unmapped
 from orderwire.aio.net.addresses import is_assigned as is_assigned
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.turn import RECEIVE_NS, Turn, add_input
-from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.kernel import Instant
 
 _LOG = logging.getLogger(__name__)
 
@@ -48,7 +48,6 @@ DRAIN_MAX = 64
 DRAIN_NS_MAX = RECEIVE_NS
 """Receive calls, and time, per event-loop iteration."""
 
-POSTPONED_NS_MAX = 5 * NS_PER_MS
 
 READS_MAX = 1_000
 """Limit on the drains of one `read_all`. A full socket buffer needs fewer."""
@@ -225,13 +224,7 @@ class DatagramSocket:
         self._poll.register(udp, select.POLLIN)
         self._read_bytes = 0
         self._after_backlog: dict[int, tuple[int, Callable[[], None]]] = {}
-        self._postponed = False
-        self._waiting_since = 0
         add_input(udp, self._on_readable)
-
-    def postpone(self, postponed: bool) -> None:
-        """Start or stop leaving datagrams in the socket, for up to `POSTPONED_NS_MAX` at a time."""
-        self._postponed = postponed
 
     def shorten_drain(self, by_ns: int) -> None:
         """See `Turn.shorten`."""
@@ -359,12 +352,6 @@ class DatagramSocket:
 
     def _on_readable(self) -> bool:
         """Pass a lone message to the application first; return whether more may wait."""
-        if self._postponed:
-            now = self._now()
-            self._waiting_since = self._waiting_since or now
-            if now < self._waiting_since + POSTPONED_NS_MAX:
-                return True
-        self._waiting_since = 0
         turn = self._turn
         began = turn.receive(self._receive, DRAIN_NS_MAX)
         if turn.called_back:  # a slow application must not shorten the drain

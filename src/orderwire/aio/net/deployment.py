@@ -56,7 +56,7 @@ class Ports(msgspec.Struct, kw_only=True):
     zookeeper: _Port = 0
     metadata: _Port = 0
     version: Annotated[int, msgspec.Meta(ge=1, le=2)] = 1
-    """2 on several hosts. Older participants refuse it, as they would miss the other hosts."""
+    """2 on several hosts."""
     hosts: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """HOST:PORT of each; only over TCP. Its other ports are as far from PORT as on this host."""
 

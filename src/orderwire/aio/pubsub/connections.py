@@ -46,7 +46,6 @@ ADDRESS_CHECK_S = 0.5
 """How often a member checks that its host still has the addresses that its streams use."""
 
 _UNREACHABLE = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EADDRNOTAVAIL)
-_LEGACY_PROBE_EVERY = 4
 
 
 class Connections:
@@ -131,8 +130,7 @@ class Connections:
         self._credentials, self._files = credentials, files_of(credentials.server)
         if self._files is not None:
             self._files.on_renewed.append(self._on_renewed)
-            offer = self.handshakes.offer
-            self.handshakes.offer = offer._replace(features=offer.features | version.RENEWAL)
+            self.handshakes.features |= version.RENEWAL
 
     def _on_renewed(self) -> None:
         """Any thread may notice the new files."""
@@ -143,7 +141,7 @@ class Connections:
         """Send a certificate that may be newer than the one in these members' TLS handshakes."""
         if self._files is not None and self._files.server.renewed is not None:
             for peer in peers:
-                if self.handshakes.agreements[peer].features & version.RENEWAL:
+                if self.handshakes.shared_features[peer] & version.RENEWAL:
                     self._streams[peer].send(FrameKind.CERTIFICATE, self._files.contents.pem)
 
     def renumber(self, me: ProcessId) -> None:
@@ -281,19 +279,8 @@ class Connections:
             stream.abort()
             return
         self._handshaking[stream] = self._loop.call_later(HELLO_WAIT_S, stream.abort)
-        if stream.dialled is None:
-            return
-        if self._probes_legacy(stream.dialled):
-            stream.send(FrameKind.HELLO, version.legacy_hello(self._me))
-        else:
-            self.handshakes.send_hello(stream, stream.dialled)
-
-    def _probes_legacy(self, peer: ProcessId) -> bool:
-        """Whether this attempt tests if a member that keeps closing runs release 0.1.0."""
-        if self.credentials is not None or self._me > peer:
-            return False
-        attempt = self.dialler.refused.get(peer, 0) + 1
-        return attempt % _LEGACY_PROBE_EVERY == 0 and peer not in self.incompatible
+        if peer is not None:
+            self.handshakes.send_hello(stream, peer)
 
     def stream_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
         """Dispatch a frame. The first must be a HELLO or a one-off request."""
@@ -322,7 +309,7 @@ class Connections:
             raise RemoteProtocolError(f"unexpected frame of kind {kind} after the handshake")
 
     def _may_pair(self, peer: ProcessId) -> bool:
-        return bool(self.handshakes.agreements[peer].features & version.LOCAL_LINK)
+        return bool(self.handshakes.shared_features[peer] & version.LOCAL_LINK)
 
     def _on_first_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
         if self.screen is not None and self.screen(stream, kind, content):
@@ -337,7 +324,7 @@ class Connections:
             raise HandshakeError(f"it refused this participant: {printable(content)}")
         if kind != FrameKind.HELLO:
             raise RemoteProtocolError(f"first frame is of kind {kind}, expected HELLO")
-        hello, agreement = self.handshakes.negotiate(stream, content)
+        hello = self.handshakes.read_hello(stream, content)
         peer = ProcessId(hello.source)
         self._admit(stream, peer, hello)
         identity = stream.identity
@@ -351,7 +338,7 @@ class Connections:
             old.abort()
             self._notify_disconnected(peer)
         self._streams[peer] = stream
-        self.handshakes.complete(peer, hello, agreement)
+        self.handshakes.complete(peer, hello)
         self._unreachable.discard(peer)
         self.dialler.stop(peer)
         self._connected_at[peer] = self._loop.time()
@@ -418,8 +405,7 @@ class Connections:
             if timer is not None:  # otherwise `stream_opened` has refused it
                 self._report_handshake(stream, error)
             if stream.dialled is not None:
-                dialled = stream.dialled
-                self.dialler.was_refused(dialled, lambda: self._probes_legacy(dialled))
+                self.dialler.was_refused(stream.dialled)
             return
         peer = ProcessId(stream.peer)
         if stream.failed is not None:

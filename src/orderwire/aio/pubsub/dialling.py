@@ -90,12 +90,12 @@ class Dialler:
         if self._me < peer and peer in self._redials and peer not in self._dialling:
             self._dial(peer)
 
-    def was_refused(self, peer: ProcessId, at_once: Callable[[], bool]) -> None:
+    def was_refused(self, peer: ProcessId) -> None:
         """Dial again after a connection that ended in its handshake."""
         if self._wanted(peer):
             refused = self.refused.get(peer, 0)
             self.refused[peer] = refused + 1
-            self._dial_later(peer, 0 if at_once() else _pause_s(refused))
+            self._dial_later(peer, _pause_s(refused))
 
     async def close(self) -> None:
         """Cancel all connection attempts, and wait until they have ended."""

@@ -27,11 +27,11 @@ from orderwire.aio.net.tls import Credentials
 from orderwire.aio.net.turn import Turn
 from orderwire.aio.pubsub import frames, local_pairing
 from orderwire.aio.pubsub.binding import EndpointSettings, bind, predicts
-from orderwire.aio.pubsub.channel import PDU_BYTES_MAX, Channel
+from orderwire.aio.pubsub.channel import Channel
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.connections import Connections
 from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, Kind, Way
-from orderwire.aio.pubsub.link import WINDOW_BYTES_MAX, Counters, Lane, Link
+from orderwire.aio.pubsub.link import WINDOW_BYTES_MAX, Lane, Link
 from orderwire.aio.pubsub.liveness import Liveness
 from orderwire.aio.pubsub.local_links import LocalLinks
 from orderwire.aio.pubsub.path import Path
@@ -42,7 +42,7 @@ from orderwire.aio.pubsub.segments import Run
 from orderwire.aio.pubsub.stream import TOKEN_BYTES, Hello, Stream
 from orderwire.kernel import NS_PER_S, Instant, LocalProtocolError, ProcessId, RemoteProtocolError
 
-__all__ = ["PDU_BYTES_MAX", "Address", "Channel", "Counters", "Endpoint", "EndpointSettings"]
+__all__ = ["Address", "Channel", "Endpoint", "EndpointSettings"]
 
 CHANNELS_MAX = 0xFFFF
 TAIL_PROBE_S = 0.003

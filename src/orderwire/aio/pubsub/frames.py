@@ -18,7 +18,7 @@ drops the datagram, because each pair of incarnations numbers its PDUs from 0.
     REPORT     an ACK with NACK ranges: all numbers below `first` are settled, and of those
                below `last` only the ranges are missing. After the header: window u64,
                samples received u64, count times (first u64, last u64, n u8, `Range.asked` in n
-               bytes). Its flags are optional hints, which release 0.3.0 ignores.
+               bytes). Its flags are optional hints.
     GONE       count ranges (first u64, last u64, 0 u8) that the sender cannot retransmit.
     PING, PONG `first` is the monotonic clock of the PING's sender. Any incarnation responds.
     PROBE      tests the path with a datagram of `last` bytes; PROBED returns `first` and `last`.

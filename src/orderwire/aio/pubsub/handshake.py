@@ -1,4 +1,4 @@
-"""The HELLO exchange: version negotiation, and proof that a connection is a given member's."""
+"""The HELLO exchange: the version check, and proof that a connection is a given member's."""
 
 import logging
 import secrets
@@ -23,9 +23,10 @@ class Handshakes:
         known: Callable[[ProcessId], int],
         name_of: Callable[[ProcessId], str],
     ) -> None:
-        self.offer = version.Offer()
-        self.agreements: dict[ProcessId, version.Agreement] = {}
-        """The result of the last handshake with each member."""
+        self.features = 0
+        """The optional extensions that this member has enabled."""
+        self.shared_features: dict[ProcessId, int] = {}
+        """Those that each member had enabled too, in its last handshake."""
         self.incompatible: dict[ProcessId, str] = {}
         """The members that use another wire version, each with an explanation."""
         self.tickets: dict[ProcessId, bytes] = {}
@@ -55,30 +56,27 @@ class Handshakes:
     def send_hello(self, stream: Stream, to: ProcessId) -> None:
         """Send this member's HELLO."""
         tokens = self.issued[to], self.tokens.get(to, NO_TOKEN), self.tickets.get(to, NO_TOKEN)
-        hello = Hello(self._me, self._session, self._known(to), self.offer, *tokens)
+        hello = Hello(self._me, self._session, self._known(to), self.features, *tokens)
         stream.send(FrameKind.HELLO, hello.encode())
 
-    def negotiate(self, stream: Stream, content: memoryview) -> tuple[Hello, version.Agreement]:
-        """Parse a HELLO. Without a common wire version, refuse it and make both sides log that."""
+    def read_hello(self, stream: Stream, content: memoryview) -> Hello:
+        """Parse a HELLO. Raises RemoteProtocolError; both sides log a difference in versions."""
         other = version.other_version(content)
         if other is None:
-            hello = Hello.decode(content)
-            agreement = self.offer.agree(hello.offer)
-            if agreement is not None:
-                return hello, agreement
-            other = hello.source, hello.offer.oldest
-        peer, theirs = ProcessId(other[0]), other[1]
-        known, address = self._addresses.get(peer), stream.address
-        if known and address and known[0] == address[0] and peer not in self.incompatible:
-            self.incompatible[peer] = version.refusal(self._name_of(peer), theirs)
-            _LOG.error("%s", self.incompatible[peer])
-            if theirs == version.LEGACY_VERSION:
-                if stream.dialled is None:
-                    stream.send(FrameKind.HELLO, version.legacy_hello(self._me))
-                stream.send(FrameKind.CONTROL, version.LEGACY_REFUSAL)
-            elif stream.dialled is None:
+            return Hello.decode(content)
+        peer, theirs = other
+        known = self._addresses.get(peer)
+        if known is not None and (stream.dialled == peer or stream.host == known[0]):
+            self.refuse(peer, theirs)
+            if stream.dialled is None:
                 self.send_hello(stream, peer)
         raise RemoteProtocolError(f"handshake of wire version {theirs}")
+
+    def refuse(self, peer: ProcessId, theirs: str) -> None:
+        """List a member as `incompatible` until its next successful handshake, and log it once."""
+        if peer not in self.incompatible:
+            self.incompatible[peer] = version.refusal(self._name_of(peer), theirs)
+            _LOG.error("%s", self.incompatible[peer])
 
     def verify(self, stream: Stream, peer: ProcessId, hello: Hello) -> None:
         """Raise RemoteProtocolError unless a ticket, a token or its address identifies `peer`."""
@@ -99,8 +97,9 @@ class Handshakes:
             stream.send(FrameKind.REFUSED, f"it {why}; {advice}".encode())
             raise RemoteProtocolError(f"process {peer} {why}")
 
-    def complete(self, peer: ProcessId, hello: Hello, agreement: version.Agreement) -> None:
+    def complete(self, peer: ProcessId, hello: Hello) -> None:
         """Record a successful handshake."""
-        self.agreements[peer], self.tokens[peer] = agreement, hello.token
+        self.shared_features[peer] = self.features & hello.features
+        self.tokens[peer] = hello.token
         self._warned.discard(peer)
         self.incompatible.pop(peer, None)

@@ -9,7 +9,6 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from orderwire.aio.pubsub.frames import Range
-from orderwire.aio.pubsub.packet import alias_slots
 from orderwire.aio.pubsub.prediction.state import InboundState
 from orderwire.aio.pubsub.segments import Assembly, Run
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
@@ -40,10 +39,6 @@ ASSEMBLY_NS_MIN = 200 * NS_PER_MS
 NACK_INTERVAL_MIN_NS = 1 * NS_PER_MS
 QUICK_NACKS = 16
 NACK_INTERVAL_MAX_NS = 200 * NS_PER_MS
-
-# Released names.
-ASK_GRACE_NS, QUICK_ASKS = REORDER_WINDOW_NS, QUICK_NACKS
-ASK_PAUSE_MIN_NS, ASK_PAUSE_MAX_NS = NACK_INTERVAL_MIN_NS, NACK_INTERVAL_MAX_NS
 
 
 class _Remainder:
@@ -365,15 +360,6 @@ class Inbound(InboundState):
             if unrepairable is not None and (due is None or unrepairable < due):
                 due = unrepairable
         return due
-
-    # Released names.
-    note, conclude, give_up = add_notices, substitute_notices, expire_gaps
-    splits_too_often, was_given_up = exceeds_gap_limit, was_declared_lost
-
-
-alias_slots(Gap, ask_at="nack_at", asked_at="first_nack_at", asks="nacks")
-alias_slots(Gap, answer_by="repair_due_at")
-alias_slots(Inbound, given_up="declared_lost")
 
 
 def _first_of(gap: Gap) -> int:

@@ -202,8 +202,6 @@ class Lane(LaneState):
         self.counters.dropped = self.outbound.dropped
         self.counters.unconfirmed = self.outbound.unconfirmed
 
-    meet, meet_again = readdress, restart  # released names
-
 
 class Link(LinkState):
     """One peer. The `now` of successive calls never decreases."""
@@ -918,11 +916,6 @@ class Link(LinkState):
                 if at is not None and (due is None or at < due):
                     due = at
         return due
-
-    # Released names.
-    data, report, gone, answer, pong = on_data, on_report, on_gone, on_ping, on_pong
-    greet, farewell, is_silent = set_peer_session, acknowledge_over_stream, is_unresponsive
-    dropped, sent_to_all = send_drop_notices, on_multicast_sent
 
 
 def _expiry(out: Outbound, now: Instant) -> int | None:

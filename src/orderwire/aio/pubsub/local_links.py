@@ -43,8 +43,8 @@ class LocalLinks:
 
     def enable(self) -> None:
         """Offer local links in future handshakes."""
-        connections, offer = self._connections, self._connections.handshakes.offer
-        connections.handshakes.offer = offer._replace(features=offer.features | version.LOCAL_LINK)
+        connections = self._connections
+        connections.handshakes.features |= version.LOCAL_LINK
         connections.invite, connections.on_invited = self._pairing.invite, self._pairing.join
 
     def _attach(self, peer: ProcessId, connected: socket.socket) -> None:

@@ -20,7 +20,7 @@ from orderwire.aio.pubsub.frames import (
     pdus_of,
     readdressed,
 )
-from orderwire.aio.pubsub.packet import OVERHEAD_BYTES, Packet, alias_slots, discard_below
+from orderwire.aio.pubsub.packet import OVERHEAD_BYTES, Packet, discard_below
 from orderwire.aio.pubsub.prediction.state import OutboundState
 from orderwire.aio.pubsub.segments import HEADER_BYTES as SEGMENT_HEADER_BYTES
 from orderwire.aio.pubsub.streaming import StreamSender
@@ -156,11 +156,6 @@ class Outbound(OutboundState):
             self.large_bytes += size
         else:
             self.queue_bytes += size
-
-    def next_packet(self, now: Instant) -> Packet | None:
-        """Drop expired packets, then `pop` if one is left."""
-        self.drop_expired(now)
-        return self.pop() if self.queue else None
 
     def pop(self) -> Packet:
         """Take the first queued packet, to send or to drop it, and advance `next_to_send`."""
@@ -464,13 +459,6 @@ class Outbound(OutboundState):
         if not self.sent_packets:
             self.expired_heartbeats += 1
             self.count_missed()
-
-    # Released names.
-    in_flight, take_report, untold = on_packet_sent, on_report, needs_heartbeat
-    doubtful, renewed = packet_at_risk, for_new_incarnation
-
-
-alias_slots(Outbound, fit="payload_bytes_max", flight="sent_packets", unsent="next_to_send")
 
 
 def _requested(missing: list[Range], at: int, packet: Packet) -> int:

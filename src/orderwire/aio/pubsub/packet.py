@@ -13,12 +13,6 @@ LARGE_BYTES = 64 << 10
 _LARGE_BYTES, _OVERHEAD_BYTES = LARGE_BYTES, OVERHEAD_BYTES
 
 
-def alias_slots(cls: type, **renamed: str) -> None:
-    """Keep each released attribute (`old="new"`) as a second name for the same slot."""
-    for old, new in renamed.items():
-        setattr(cls, old, getattr(cls, new))
-
-
 class Gathered(bytes):
     """Headers and a large `body` that follows them, which is sent without being copied.
 

@@ -148,6 +148,3 @@ class Presence:
             channel = self._channels[lane.channel]
             if channel.lifetime_ns is None and (link.peer in self._failed or not lane.awaited):
                 channel.abandon(link.peer)
-
-    # Released names.
-    welcome, parted, is_over, is_silent = on_handshake, on_disconnected, on_removed, on_unresponsive

@@ -35,7 +35,7 @@ class _Query:
 
     def stream_closed(self, stream: Stream, error: Exception | None) -> None:
         if not self.response.done():
-            closed = "it closed the connection; it may be stopping, or run an older release"
+            closed = "it closed the connection; it may be stopping"
             self.response.set_result(error or ConnectionError(closed))
 
 

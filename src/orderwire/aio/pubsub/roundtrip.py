@@ -77,5 +77,3 @@ class RoundTrip(RoundTripState):
     def is_unresponsive(self, now: Instant) -> bool:
         """Whether SILENT_PINGS pings have gone unanswered, the first for the whole timeout."""
         return self.unanswered >= SILENT_PINGS and now - self._unanswered_since >= self.silence_ns
-
-    pinged, measured, is_silent = on_ping_sent, add_sample, is_unresponsive  # released names

@@ -19,7 +19,7 @@ from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.keepalive import watch_silence
 from orderwire.aio.net.tcp_congestion import TcpController
 from orderwire.aio.pubsub.packet import LARGE_BYTES
-from orderwire.aio.pubsub.version import MAGIC, NEGOTIATING_VERSION, Offer
+from orderwire.aio.pubsub.version import MAGIC, WIRE_VERSION
 from orderwire.aio.security.tls_layer import require_plaintext
 from orderwire.kernel import ProcessId, RemoteProtocolError
 
@@ -37,7 +37,8 @@ _MIN_RTT = struct.Struct("148xI")
 """`tcpi_min_rtt` in Linux's `struct tcp_info`."""
 
 _LENGTH = struct.Struct("<IB")
-_HELLO = struct.Struct("<3scHQQHQ")
+_HELLO = struct.Struct("<4sHQQHQ")
+"""The magic, the id, two incarnations, the version as a number, and the features."""
 TOKEN_BYTES = 16
 NO_TOKEN = bytes(TOKEN_BYTES)
 _TOKENS = struct.Struct("<" + 3 * f"{TOKEN_BYTES}s")
@@ -73,7 +74,8 @@ class Hello(msgspec.Struct, frozen=True):
     """The sender's incarnation."""
     known: int = 0
     """The receiver's first incarnation that the sender has seen, or 0. It reveals a restart."""
-    offer: Offer = msgspec.field(default_factory=Offer)
+    features: int = 0
+    """One bit for each optional extension that the sender has enabled; see `version`."""
     token: bytes = NO_TOKEN
     """A random value by which the sender recognises the receiver at another address."""
     returned: bytes = NO_TOKEN
@@ -83,9 +85,9 @@ class Hello(msgspec.Struct, frozen=True):
 
     def encode(self) -> bytes:
         """Return the content of a HELLO frame."""
-        oldest, newest, features = self.offer
-        digit = b"%d" % oldest
-        head = _HELLO.pack(b"OWS", digit, self.source, self.session, self.known, newest, features)
+        head = _HELLO.pack(
+            MAGIC, self.source, self.session, self.known, WIRE_VERSION, self.features
+        )
         tokens = _TOKENS.pack(self.token, self.returned, self.ticket)
         return head + tokens if any(tokens) else head
 
@@ -97,18 +99,13 @@ class Hello(msgspec.Struct, frozen=True):
         """
         if len(data) < _HELLO.size:
             raise RemoteProtocolError(f"hello of {len(data)} bytes, expected {_HELLO.size} or more")
-        magic, digit, source, session, known, newest, features = _HELLO.unpack_from(data)
-        if (
-            magic != b"OWS"
-            or not digit.isdigit()
-            or not NEGOTIATING_VERSION <= int(digit) <= newest
-        ):
-            raise RemoteProtocolError(f"hello begins with {magic + digit!r}, expected {MAGIC!r}")
+        magic, source, session, known, _, features = _HELLO.unpack_from(data)
+        if magic != MAGIC:
+            raise RemoteProtocolError(f"hello begins with {magic!r}, expected {MAGIC!r}")
         if not session:
             raise RemoteProtocolError(f"hello of process {source} without an incarnation")
         tokens = bytes(data[_HELLO.size :][: _TOKENS.size]).ljust(_TOKENS.size, b"\0")
-        offer = Offer(int(digit), newest, features)
-        return cls(source, session, known, offer, *_TOKENS.unpack(tokens))
+        return cls(source, session, known, features, *_TOKENS.unpack(tokens))
 
 
 class StreamOwner(Protocol):
@@ -158,7 +155,6 @@ class Stream(asyncio.BufferedProtocol):
         self.tunnelled = False
         """Whether it passes through a rendezvous server, whose address `host` then is."""
         self.controller: TcpController | None = None
-        self.bytes_sent = 0
         self.bytes_received = 0
 
     @property
@@ -211,7 +207,6 @@ class Stream(asyncio.BufferedProtocol):
                 transport.write(parts[-1])
         else:
             transport.write(b"".join((header, *parts)))
-        self.bytes_sent += length + _LENGTH.size
         return True
 
     def pause_reading(self) -> None:

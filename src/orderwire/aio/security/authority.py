@@ -4,7 +4,6 @@
 been moved or renewed. `ca.crl` lists the revoked ones.
 """
 
-import fcntl
 import ipaddress
 import os
 import re
@@ -20,6 +19,7 @@ from orderwire.aio.net.identity import Identity
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.files import make_directories, sync_data, sync_directory, write_atomically
+from orderwire.kernel.locks import wait_for_lock
 
 with optional_imports():
     from cryptography import x509
@@ -270,7 +270,7 @@ class Authority:
     def _locked(self) -> Iterator[None]:
         """Keep concurrent commands from losing each other's entries."""
         with self._key_path.open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
+            wait_for_lock(file)
             yield
 
 

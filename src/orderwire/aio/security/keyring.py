@@ -25,6 +25,7 @@ from orderwire.aio.security.records import (
     new_key,
 )
 from orderwire.kernel import Instant
+from orderwire.kernel.caches import trim
 
 Received = Callable[[memoryview, Address, Instant], None]
 
@@ -120,8 +121,7 @@ class Keyring:
         opener = Opener(message[1:])
         openers = session.openers[MULTICAST if message[0] == MULTICAST else UNICAST]
         openers.setdefault(opener.key_id, opener)
-        if len(openers) > KEYS_MAX:
-            del openers[next(iter(openers))]
+        trim(openers, KEYS_MAX)
         if self._early:
             early, self._early = self._early, deque()
             for entry in early:

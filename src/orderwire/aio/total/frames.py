@@ -9,8 +9,7 @@ All begin with the magic and the kind, one byte.  Then:
     DOWN     relay (8) · CSN of the first PDU (8) · PDUs
 
 A member sends HELLO on a TCP connection of its own and gets WELCOME or REFUSED. UP and DOWN then
-travel on the transport. Releases up to 0.2.0 send HELLO and BYE as bare datagrams, without the last
-two fields; those are used only to recognise them.
+travel on the transport.
 
 All integers are little endian; a PDU is its source (2), its length (2), its route (`with_route`)
 and its bytes. `relay` is the relay's incarnation, 0 if the sender does not know it yet. The PDUs of
@@ -34,16 +33,12 @@ from orderwire.aio.total.pdus import with_route as with_route
 from orderwire.kernel import GROUP_SIZE_MAX, RemoteProtocolError, parsed
 
 MAGIC = b"O1"
-HELLO, BYE, WELCOME, REFUSED, UP, DOWN = range(6)
+HELLO, WELCOME, REFUSED, UP, DOWN = 0, 2, 3, 4, 5
 VERSION = 2
-OLDER_MEMBER = "it runs Orderwire 0.2.0 or older; upgrade it"
-"""Short: a response to a bare HELLO must be under three times its size, as in QUIC."""
 DROPPED = b"dropped"
-"""A relay's control message to a member whose datagram it has dropped to simulate loss. Such a
-relay also sends one after the roster, because those of release 0.6.0 and older send none."""
+"""A relay's control message to a member whose datagram it has dropped to simulate loss."""
 
 _HEAD_BYTES = 3
-_CALL = struct.Struct("<QHQ")
 _JOIN = struct.Struct("<QHQBH")
 _WELCOME = struct.Struct("<Q4sHdQ")
 _RELAY = struct.Struct("<Q")
@@ -60,7 +55,7 @@ _KINDS = [MAGIC + bytes((kind,)) for kind in range(6)]
 
 
 class Call(msgspec.Struct, frozen=True):
-    """The fields of a HELLO or a BYE."""
+    """The fields by which a HELLO names its sender and the relay."""
 
     relay: int
     member: int
@@ -125,8 +120,9 @@ def encode_join(call: Call, port: int) -> bytes:
 
 def decode_join(data: bytes | memoryview) -> tuple[Call, int, int]:
     """Return the call, version and UDP port of a HELLO.  Raises RemoteProtocolError."""
-    *_, version, port = _unpack(_JOIN, data)
-    return decode_call(data), version, port
+    relay, member, incarnation, version, port = _unpack(_JOIN, data)
+    _check_member(member)
+    return Call(relay, member, incarnation), version, port
 
 
 def kind_of(data: bytes | memoryview) -> int:
@@ -134,18 +130,6 @@ def kind_of(data: bytes | memoryview) -> int:
     if len(data) < _HEAD_BYTES or data[0] != MAGIC[0] or data[1] != MAGIC[1]:
         raise RemoteProtocolError(f"datagram of {len(data)} bytes is not in the relay protocol")
     return data[2]
-
-
-def encode_call(kind: int, call: Call) -> bytes:
-    """Return a HELLO or a BYE."""
-    return _KINDS[kind] + _CALL.pack(call.relay, call.member, call.incarnation)
-
-
-def decode_call(data: bytes | memoryview) -> Call:
-    """Parse a HELLO or a BYE.  Raises RemoteProtocolError."""
-    call = Call(*_unpack(_CALL, data))
-    _check_member(call.member)
-    return call
 
 
 def encode_welcome(welcome: Welcome) -> bytes:

@@ -62,7 +62,6 @@ EVERYBODY = -1
 
 
 MemberIndication = Delivered | Installed | Excluded | Suspected
-Told = MemberIndication  # Released name.
 
 
 class TotalMemberBase:

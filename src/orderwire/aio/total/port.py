@@ -10,17 +10,15 @@ from typing import Self
 
 import msgspec
 
-from orderwire.aio.net.addresses import is_loopback, join_address
+from orderwire.aio.net.addresses import join_address
 from orderwire.aio.net.datagram import Address, open_socket
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.endpoint import EndpointSettings
 from orderwire.aio.total.admission import (
     TIMEOUT_S,
-    PlaintextRelayError,
     RefusedError,
     join,
-    runs_older_release,
 )
 from orderwire.aio.total.batch import Batch, Repeater
 from orderwire.aio.total.frames import (
@@ -54,6 +52,7 @@ from orderwire.kernel import (
     stream,
 )
 from orderwire.kernel.backoff import Backoff
+from orderwire.kernel.caches import trim
 
 _LOG = logging.getLogger(__name__)
 
@@ -89,7 +88,6 @@ class PortSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """SO_RCVBUF; None: the kernel's maximum."""
     outages: tuple[Deaf, ...] = ()
     credentials: Credentials | None = None
-    insecure: bool = False
     """Whether a certificate without a name may use an unencrypted relay on another host."""
 
 
@@ -117,10 +115,8 @@ class _Connection:
         self.rng = stream(welcome.seed, f"channel/down/{port.me}")
         self.lossless = not welcome.loss and not settings.outages
         """Whether neither loss nor an outage is simulated."""
-        self.sees_drops = not welcome.loss
-        """Whether the relay returns every PDU or reports that it has dropped one."""
         self.in_flight: deque[Hashable] = deque()
-        """If `sees_drops`, the key of each own PDU that the relay has not returned yet."""
+        """The key of each own PDU that the relay has not returned yet."""
         self.keys: set[Hashable] = set()
 
     def forget_in_flight(self) -> None:
@@ -177,8 +173,6 @@ class ChannelPort:
         """The error message if a fixed group cannot continue because its relay restarted."""
         self.relay: tuple[Address, int] | None = None
         """The relay and its incarnation, once it has responded."""
-        self.last_csn = 0
-        """The channel number of the last PDU that was received from this relay."""
         self._udp = udp
         self._offload = offload
         self._received = received
@@ -197,14 +191,12 @@ class ChannelPort:
         self._watch_timer: asyncio.TimerHandle | None = None
         self._relay_unresponsive = False
         """Whether the relay was unresponsive at the last check, which has been logged."""
-        self._plaintext = False
-        """Whether the last admission used no TLS."""
         self._holders: dict[int, dict[int, Identity]] = {}
         """The certificate of each recent incarnation, by member id and incarnation."""
 
     def identity(self, member: int, incarnation: int) -> Identity | None:
         """Return what a member may do, or None if the relay has not authenticated it."""
-        if self.settings.credentials is None or self._plaintext:
+        if self.settings.credentials is None:
             return Identity()
         holders = self._holders.get(member, {})  # a fixed group's view has no real incarnations
         return holders.get(incarnation) or next(reversed(holders.values()), None)
@@ -254,7 +246,7 @@ class ChannelPort:
         self._is_fixed = incarnation is None
         self._stop()
         self.relay = None
-        self.present = self.last_csn = 0
+        self.present = 0
         self._last_response_s = self._loop.time()
         self._task = self._loop.create_task(self._run(relay, self._task))
         self._watch(relay)
@@ -289,14 +281,13 @@ class ChannelPort:
         if connection is None or not connection.started.is_set():
             self.counters["unsent"] += 1
             return
-        if connection.sees_drops:
-            if key is not None:
-                if key in connection.keys:
-                    return
-                connection.keys.add(key)
-            if not connection.in_flight:
-                self._last_response_s = self._loop.time()
-            connection.in_flight.append(key)
+        if key is not None:
+            if key in connection.keys:
+                return
+            connection.keys.add(key)
+        if not connection.in_flight:
+            self._last_response_s = self._loop.time()
+        connection.in_flight.append(key)
         connection.up.add(encode_pdu(self.me, with_route(pdu, destinations, header_bytes)))
 
     def flush(self) -> None:
@@ -342,16 +333,8 @@ class ChannelPort:
                     backoff.reset()
             except RefusedError as error:
                 self._refuse(str(error))
-            except PlaintextRelayError:
-                pass
             except (OSError, RemoteProtocolError) as error:
                 _LOG.debug("no connection with the relay at %s: %r", relay, error)
-                retried = backoff.delay > self.settings.hello_first_ns
-                if retried and await runs_older_release(relay, self.address[0]):
-                    self._refuse(
-                        f"the relay at {join_address(*relay)} runs Orderwire 0.2.0 or older; run "
-                        "the same release on the relay and all members"
-                    )
             await asyncio.sleep(backoff.next() / NS_PER_S)
 
     def _refuse(self, why: str) -> None:
@@ -360,28 +343,11 @@ class ChannelPort:
         self.refused = why
         self._on_status()
 
-    async def _join(self, relay: Address) -> tuple[Welcome, Identity, Credentials | None]:
-        call = Call(self._wanted or 0, self.me, self.incarnation)
-        own = self.settings.credentials
-        try:
-            return *await join(relay, self.address, call, own), own
-        except PlaintextRelayError:
-            # Programs written for release 0.1.0 combine their certificates with a plain relay.
-            assert own is not None
-            if own.identity != Identity() or not (self.settings.insecure or is_loopback(relay[0])):
-                raise
-        joined = await join(relay, self.address, call, credentials=None)
-        if not self._plaintext:
-            _LOG.warning(
-                "the relay at %s does not offer TLS; total-order traffic is not encrypted",
-                join_address(*relay),
-            )
-        return *joined, None
-
     async def _connect(self, relay: Address) -> bool:
         """Join the relay and use one connection until it ends; return whether it connected."""
-        welcome, identity, credentials = await self._join(relay)
-        self._plaintext = credentials is None
+        call = Call(self._wanted or 0, self.me, self.incarnation)
+        credentials = self.settings.credentials
+        welcome, identity = await join(relay, self.address, call, credentials)
         if self._wanted not in (None, welcome.relay):
             self.counters["of another relay"] += 1
             if self._is_fixed:
@@ -407,7 +373,6 @@ class ChannelPort:
 
         def on_control(_: ProcessId, data: memoryview) -> None:
             if data == DROPPED:
-                connection.sees_drops = True
                 connection.forget_in_flight()
                 self._drained()
             else:
@@ -455,8 +420,7 @@ class ChannelPort:
         for member, incarnation, identity in roster.holders:
             holders = self._holders.setdefault(member, {})
             holders.setdefault(incarnation, identity)
-            if len(holders) > _INCARNATIONS_MAX:
-                del holders[next(iter(holders))]
+            trim(holders, _INCARNATIONS_MAX)
         self.present |= int.from_bytes(roster.present, "little")
         self._on_status()
 
@@ -499,7 +463,6 @@ class ChannelPort:
         arrived = self._now()
         for csn, source, routed in connection.down.ready():
             pdu = routed[read_route(routed, 0, len(routed))[1] :]
-            self.last_csn = csn
             if source == RELAY_ID:
                 self._update(decode_roster(pdu))
                 continue

@@ -26,13 +26,11 @@ from orderwire.aio.pubsub.binding import listen_on
 from orderwire.aio.pubsub.endpoint import EndpointSettings
 from orderwire.aio.pubsub.stream import FrameKind, Stream
 from orderwire.aio.total.acknowledgements import Acknowledgements
-from orderwire.aio.total.admission import PING, PROBE, why_no_member
+from orderwire.aio.total.admission import PING, why_no_member
 from orderwire.aio.total.batch import Batch, Repeater
 from orderwire.aio.total.frames import (
     DOWN_HEAD_BYTES,
     DROPPED,
-    HELLO,
-    OLDER_MEMBER,
     PDU_BYTES_MAX,
     PDU_HEAD_BYTES,
     RELAY_ID,
@@ -42,14 +40,12 @@ from orderwire.aio.total.frames import (
     Refused,
     Roster,
     Welcome,
-    decode_call,
     decode_join,
     decode_up,
     encode_down,
     encode_pdu,
     encode_refused,
     encode_welcome,
-    kind_of,
     read_route,
     with_route,
 )
@@ -61,7 +57,6 @@ from orderwire.aio.total.pdus import (
     framed_pdus,
 )
 from orderwire.aio.total.transport import (
-    LOOPBACK_DATAGRAM_BYTES,
     RelayEndpoint,
     batch_bytes,
 )
@@ -76,16 +71,12 @@ from orderwire.kernel import (
     stream,
 )
 
-__all__ = ["LOOPBACK_DATAGRAM_BYTES", "ChannelRelay", "RelaySettings"]
-
 _LOG = logging.getLogger(__name__)
 
 DATAGRAM_BYTES_MIN = 256
 RECEIVE_BYTES_MIN = 2_304
 RECEIVE_BYTES_MAX = 1 << 30
 _PORT_TRIES = 16
-_OLDER_REFUSED = FrameKind.DATA
-"""The kind of frame that release 0.2.0 reads as a refusal."""
 
 
 class RelaySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -187,7 +178,6 @@ class ChannelRelay:
             raise
         udp.close()
         self._endpoint = endpoint
-        endpoint.on_bare = self._refuse_datagram
         endpoint.connections.screen = self._screen
         endpoint.connections.name_of = self._name_of
         endpoint.on_connected(self._connected)
@@ -280,36 +270,16 @@ class ChannelRelay:
     # ------------------------------------------------------------------ admitting
 
     def _screen(self, connection: Stream, kind: int, content: memoryview) -> bool:
-        """Respond to a connection that begins with a ping, a HELLO or the key of release 0.2.0."""
-        if kind == FrameKind.JOIN and content == PING:
+        """Respond to a connection that begins with a ping or a request for admission."""
+        if kind != FrameKind.JOIN:
+            return False
+        if content == PING:
             connection.send(FrameKind.JOIN, PING)
             return True
-        if kind == FrameKind.JOIN:
-            if connection.open:
-                connection.send(FrameKind.JOIN, self._admit(connection, content))
-        elif kind == FrameKind.HELLO and connection.identity and bytes(content[:3]) != b"OWS":
-            self._log_older(connection.host)
-            connection.send(_OLDER_REFUSED, f"this member is refused: {OLDER_MEMBER}".encode())
-        else:
-            return False
+        if connection.open:
+            connection.send(FrameKind.JOIN, self._admit(connection, content))
         connection.close()
         return True
-
-    def _refuse_datagram(self, data: memoryview, address: Address) -> None:
-        try:
-            if kind_of(data) != HELLO:
-                self.counters["from nobody here"] += 1
-                return
-            if decode_call(data) != PROBE:
-                self._log_older(address[0])
-        except RemoteProtocolError:
-            self.counters["malformed"] += 1
-            return
-        self._endpoint.send_bare([encode_refused(Refused(self.incarnation, OLDER_MEMBER))], address)
-
-    def _log_older(self, host: str) -> None:
-        self.counters["refused"] += 1
-        self._endpoint.connections.refusals.add(f"a member at {host}", OLDER_MEMBER)
 
     def _admit(self, connection: Stream, hello: memoryview) -> bytes:
         """Return the response to a HELLO.  Raises RemoteProtocolError."""
@@ -340,7 +310,10 @@ class ChannelRelay:
         _, newest, holder = self._holders.get(call.member, (0, call.incarnation, identity))
         others = (self._members.keys() | self._admitted.keys()) - {call.member}
         if version != VERSION:
-            return f"it uses relay protocol {version}, the relay {VERSION}; run the same release"
+            return (
+                f"it uses relay protocol {version}, the relay {VERSION}; upgrade the one that runs "
+                "the older release of Orderwire"
+            )
         if why := why_no_member(identity):
             return why
         if len(msgspec.msgpack.encode(identity)) > PDU_BYTES_MAX:
@@ -369,8 +342,6 @@ class ChannelRelay:
         self._flush()
         self._members[peer] = member
         endpoint.send_control(peer, self._roster(list(self._holders.values())))
-        if self.settings.loss:
-            endpoint.send_control(peer, DROPPED)
         self._announce([member.holder])
 
     def _disconnected(self, peer: ProcessId) -> None:

@@ -16,18 +16,15 @@ the single packets.
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable
 
 from orderwire.aio.net.addresses import is_loopback
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.connecting import serve
-from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.endpoint import Endpoint, EndpointSettings
 from orderwire.aio.pubsub.packet import LARGE_BYTES
-from orderwire.aio.total.frames import MAGIC
-from orderwire.kernel import Instant, ProcessId, Via
+from orderwire.kernel import ProcessId, Via
 
 LOOPBACK_DATAGRAM_BYTES = 8_192
 """Largest batch of PDUs on this machine."""
@@ -58,8 +55,6 @@ class RelayEndpoint(Endpoint):
         rejected: Counter[str],
     ) -> None:
         """Create an endpoint that accepts no connections until `listen`. Raises OSError."""
-        self.on_bare: Callable[[memoryview, Address], None] = lambda *_: None
-        """Called with unencrypted datagrams that are not from a peer's transport."""
         own = udp.dup()
         close_on_fork(own)
         super().__init__(
@@ -73,7 +68,6 @@ class RelayEndpoint(Endpoint):
         )
         self.rejected = rejected
         self.read_all = self._udp.read_all
-        self.send_bare = self._udp.send_unprotected
         try:
             if settings.multicast is not None:
                 self._join_group(udp, settings.multicast)
@@ -138,15 +132,3 @@ class RelayEndpoint(Endpoint):
             if any(count > before.get(peer, 0) for peer, count in self._retransmitted.items()):
                 self._lossy_until = now + LOSSY_S
         return now < self._lossy_until
-
-    def _take_plaintext(self, data: memoryview, address: Address, arrived: Instant) -> bool:
-        if data[: len(MAGIC)] != MAGIC or self.connections.keys.keyring is None:
-            return super()._take_plaintext(data, address, arrived)
-        self.on_bare(data, address)
-        return True
-
-    def _received(self, data: memoryview, address: Address, arrived: Instant) -> None:
-        if address in self._by_address:
-            super()._received(data, address, arrived)
-        elif address != self.address and not self._take_plaintext(data, address, arrived):
-            self.on_bare(data, address)

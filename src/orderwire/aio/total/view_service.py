@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Protocol
 
-from orderwire.ordering.total.pdu import Epoch, Member
+from orderwire.ordering.total.pdu import Member
 from orderwire.ordering.total.view_rules import StoredView
 
 
@@ -19,8 +19,6 @@ class ViewService(Protocol):
     """Called with each new `view`."""
     on_blocked: Callable[[str], None]
     """Called with the reason when the membership has ended."""
-    epoch: Callable[[], Epoch]
-    """Returns the last epoch that the member has completed."""
     server_host: str
     """The host of a relay whose address is a wildcard."""
     id_kept_ns: int

@@ -5,8 +5,8 @@ Below `/orderwire/groups/GROUP`:
     members/ID      ephemeral, one for every live process; its czxid is the incarnation
     relays/r-…      ephemeral, one for every relay; the oldest is used, the others stand by
     state/view      the newest view, changed by compare-and-set
-    state/left-…    one for every member that has left cleanly or was expelled, while in `view`
-    state/unanimous-…   one for every such member (see `view_rules`), for as long
+    state/left-…    one for every member that was expelled, while it is in `view`
+    state/unanimous-…   one for every member, for as long; peers expect it (see `view_rules`)
 
 When the live members differ from the view, any process may propose the next view according to
 `view_rules`. The first successful write decides it for all.
@@ -46,9 +46,7 @@ from orderwire.ordering.total.view_rules import (
     Entrant,
     RelayAt,
     StoredView,
-    discounted,
     next_view,
-    without_majority,
 )
 
 _LOG = logging.getLogger(__name__)
@@ -58,15 +56,9 @@ PROPOSE_NS = 30 * NS_PER_MS
 """The delay before proposing a view, per rank in the order of member ids."""
 SESSION_NS = GROUP_SESSION_MS * NS_PER_MS
 """The default session timeout, after which an unresponsive process loses its membership."""
-LEAVE_S = 2.0
-"""Timeout for recording a clean leave. Without the record, the member counts as failed."""
-NEEDED_SESSIONS = 15
-"""An unresponsive member that a majority needs is awaited for this many session timeouts."""
 _PROBES_PER_SESSION = 5
 _EXPELLED: Epoch = (1 << 62, 0)
-"""Recorded as an expelled member's last epoch, so that it counts as failed for a majority."""
-_JOINS_UNANIMOUS = -2
-"""A joining member's `installed`, if it is unanimous. Older releases refuse further fields."""
+"""Recorded as an expelled member's last epoch."""
 _FAILED = (ZookeeperUnavailable, ZookeeperRefused, ZnodeFailure)
 
 
@@ -91,10 +83,6 @@ def group_path(group: str) -> str:
     if not 0 < len(group) <= 200:
         raise LocalProtocolError(f"invalid group name {group!r}: expected 1 to 200 characters")
     return f"{ROOT}/{quote(group, safe='').replace('.', '%2E')}"
-
-
-def _unanimous_name(member: Member) -> str:
-    return f"unanimous-{member.incarnation}"
 
 
 class _Registered:
@@ -154,43 +142,29 @@ class _Registered:
 
 
 class GroupViews(_Registered):
-    """One process's part in the views of its group. See `ViewService`.
-
-    `told(view)` is called in the loop with every new view, `lost()` when the session has ended:
-    then this process is no member any more.
-    """
+    """One process's part in the views of its group. See `ViewService`."""
 
     def __init__(
         self,
         ensemble: str,
         group: str,
         *,
-        told: Callable[[StoredView], None] = lambda view: None,
-        lost: Callable[[], None] | None = None,
         least: int = 1,
         client: ClientSettings | None = None,
         access: ZookeeperAccess | None = None,
-        unanimous: bool = False,
     ) -> None:
-        """Prepare to take part in a group, whose first view requires `least` members.
-
-        `unanimous` is the member's `TotalSettings.unanimous`.
-        """
+        """Prepare to take part in a group, whose first view requires `least` members."""
         super().__init__(ensemble, group, client, access)
         self.view = StoredView()
         self.me: Member | None = None
         self.malformed = 0
-        self.epoch: Callable[[], Epoch] = lambda: (-1, 0)
-        """Returns the last epoch that this member has completed."""
         self.on_blocked: Callable[[str], None] = _LOG.error
-        """Called with the reason when this member is expelled or the group has no majority."""
+        """Called with the reason when this member is expelled, or its session has ended."""
         self.server_host = "127.0.0.1"
         self.id_kept_ns = SESSION_NS if client is None else client.session_ns
         self._grace_s = self.id_kept_ns / NS_PER_S
-        self._is_unanimous = unanimous
         self._checking: asyncio.Task[None] | None = None
-        self.on_view = told
-        self._lost = lost or (lambda: self.on_blocked("its ZooKeeper session has ended"))
+        self.on_view: Callable[[StoredView], None] = lambda view: None
         self._least = least
         self._installed = -1
         self._members = ZnodeFolder(self.scope, f"{self.path}/members", self._changed)
@@ -198,7 +172,6 @@ class GroupViews(_Registered):
         self._state = ZnodeFolder(self.scope, f"{self.path}/state", self._changed)
         self._proposing: asyncio.Task[None] | None = None
         self._expelling: set[Member] = set()
-        self._awaited: set[Member] = set()
 
     async def enter(self) -> Member:
         """Register this process under the lowest id that is free; return id and incarnation.
@@ -211,7 +184,7 @@ class GroupViews(_Registered):
             _, (self.server_host, _) = await looked_up(first)
         with contextlib.suppress(ZnodeExists):
             await self.client.create(f"{self.path}/state/view", msgspec.json.encode(StoredView()))
-        data = msgspec.json.encode(_MemberData(_JOINS_UNANIMOUS if self._is_unanimous else -1))
+        data = msgspec.json.encode(_MemberData())
         taken = set(await self.client.children(f"{self.path}/members"))
         for process in range(GROUP_SIZE_MAX):
             if str(process) in taken:
@@ -223,8 +196,8 @@ class GroupViews(_Registered):
                 continue
             znode = await self.client.get(path)
             self.me = Member(ProcessId(process), znode.created_zxid)
-            if self._is_unanimous:
-                await self._record_unanimous(self.me)
+            with contextlib.suppress(ZnodeExists):
+                await self.client.create(f"{self.path}/state/unanimous-{znode.created_zxid}", b"")
             self._watch()
             return self.me
         raise LocalProtocolError(f"all {GROUP_SIZE_MAX} ids of the group are taken")
@@ -261,29 +234,8 @@ class GroupViews(_Registered):
                 return
 
     async def leave(self) -> None:
-        """Record a clean leave and end the session. The member must have stopped."""
-        try:
-            if self.me is not None and self.scope.live:
-                self.scope.cancel()
-                async with asyncio.timeout(LEAVE_S):
-                    await self._record_leaver(self.me, self.epoch())
-        except (TimeoutError, *_FAILED) as error:
-            _LOG.warning("could not record a clean leave of group %r: %r", self._group, error)
-        finally:
-            await self.close()
-
-    async def _record_leaver(self, member: Member, epoch: Epoch) -> None:
-        path = f"{self.path}/state/left-{member.process}-{member.incarnation}"
-        with contextlib.suppress(ZnodeExists):
-            await self.client.create(path, msgspec.json.encode(_Leaver(member, epoch)))
-
-    async def _record_unanimous(self, member: Member) -> None:
-        with contextlib.suppress(ZnodeExists):
-            await self.client.create(f"{self.path}/state/{_unanimous_name(member)}", b"")
-
-    def _unanimous(self) -> set[Member]:
-        members = {member for each in self.view.since() for member in each.members}
-        return {each for each in members if _unanimous_name(each) in self._state.znodes}
+        """End the session. The member must have stopped."""
+        await self.close()
 
     def silent(self, process: int, silent_ns: int) -> None:
         """Expel a member that has not responded for a session timeout.
@@ -292,24 +244,12 @@ class GroupViews(_Registered):
         """
         if silent_ns < self._grace_s * NS_PER_S or not self.scope.usable:
             return
-        others = {key: e for key, e in self.alive().items() if e.member not in self._expelling}
-        entrant = others.pop(ProcessId(process), None)
+        entrant = self.alive().get(ProcessId(process))
         if entrant is None or entrant.member not in self.view.members:
             return
-        patience_s = NEEDED_SESSIONS * self._grace_s
-        needed = without_majority(self.view, others, self._left(), self._unanimous()) is not None
-        if not needed or silent_ns >= patience_s * NS_PER_S:
+        if entrant.member not in self._expelling:
             self._expelling.add(entrant.member)
             self.scope.spawn(self._expel(entrant.member, silent_ns))
-        elif entrant.member not in self._awaited:
-            self._awaited.add(entrant.member)
-            _LOG.warning(
-                "member %d of group %r is unresponsive and blocks the group, which has no majority "
-                "without it; waiting up to %g s",
-                process,
-                self._group,
-                patience_s,
-            )
 
     async def _expel(self, member: Member, silent_ns: int) -> None:
         _LOG.warning(
@@ -318,8 +258,10 @@ class GroupViews(_Registered):
             self._group,
             silent_ns / NS_PER_S,
         )
+        path = f"{self.path}/state/left-{member.process}-{member.incarnation}"
         try:
-            await self._record_leaver(member, _EXPELLED)
+            with contextlib.suppress(ZnodeExists):
+                await self.client.create(path, msgspec.json.encode(_Leaver(member, _EXPELLED)))
         except _FAILED as error:
             self.scope.failed(error)
             self._expelling.discard(member)
@@ -334,46 +276,10 @@ class GroupViews(_Registered):
                     self.malformed += 1
         return found
 
-    def _left(self) -> set[Member]:
-        """Return the leavers that this member may discount."""
-        if self.me not in self.view.members:
-            return set()
-        return discounted(
-            {each.member: each.epoch for each in self._leavers().values()}, self.epoch()
-        )
-
-    def _blocked(self) -> str:
-        """Describe the group's loss of its majority, or return an empty string."""
-        left = self._left()
-        if self._installed < 0 and not self.is_deserted:  # an established member will propose
-            left = {each.member for each in self._leavers().values()}
-        alive = self.alive()
-        view = without_majority(self.view, alive, left, self._unanimous())
-        if view is None:
-            return ""
-        voters = set(view.members) - left
-        remaining = voters.intersection(each.member for each in alive.values())
-        return (
-            f"group {self._group!r} has lost its majority: {len(remaining)} of {len(voters)} "
-            f"members of view {view.number} remain. It starts afresh once they have all left"
-        )
-
-    @property
-    def is_deserted(self) -> bool:
-        """Whether only members that are still joining remain."""
-        return all(each.installed < 0 for each in self.alive().values())
-
     async def _report_stall(self) -> None:
-        """Report that no view can be formed, unless that ends within the grace period."""
+        """Report that no relay is registered, unless one appears within the grace period."""
         await asyncio.sleep(self._grace_s)
-        if not self._live_relays():
-            _LOG.warning("waiting for a view: %s", self.lacking())
-        while True:
-            if why := self._blocked():
-                self.on_blocked(why)
-                return
-            self._changed(set())  # this member may have reached a leaver's epoch since
-            await asyncio.sleep(self._grace_s)
+        _LOG.warning("waiting for a view: %s", self.lacking())
 
     def lacking(self) -> str:
         """Describe what this process waits for before it is in a view."""
@@ -385,14 +291,14 @@ class GroupViews(_Registered):
         alive = len(self.alive())
         if not self.view.members and alive < self._least:
             return f"only {alive} of {self._least} required members have joined {where}"
-        return self._blocked() or f"could not form a view of {where} that includes this member"
+        return f"could not form a view of {where} that includes this member"
 
     def _on_session(self, session: Session) -> None:
         if not self.scope.live:
             return
         if session is Session.LOST:
             self.scope.cancel()
-            self._lost()
+            self.on_blocked("its ZooKeeper session has ended")
         elif session is Session.CONNECTED:
             for folder in (self._state, self._relays, self._members):
                 folder.again()
@@ -417,11 +323,10 @@ class GroupViews(_Registered):
             if view.number > self.view.number:
                 self.view = view
                 self._expelling.intersection_update(view.members)
-                self._awaited.clear()
                 self.on_view(view)
         if not self.scope.live:
             return
-        if not self._live_relays() or self._blocked():
+        if not self._live_relays():
             self._checking = self._checking or self.scope.spawn(self._report_stall())
         elif self._checking is not None:
             self._checking.cancel()
@@ -448,13 +353,7 @@ class GroupViews(_Registered):
                 continue
             if 0 <= process < GROUP_SIZE_MAX and znode.owner:
                 member = Member(ProcessId(process), znode.created_zxid)
-                # If it failed in a view before it had its record, a majority would be needed.
-                is_ready = (
-                    data.installed != _JOINS_UNANIMOUS
-                    or _unanimous_name(member) in self._state.znodes
-                    or member in self.view.members
-                )
-                if is_ready and member not in left:
+                if member not in left:
                     found[member.process] = Entrant(member, max(data.installed, -1))
         return found
 
@@ -475,17 +374,8 @@ class GroupViews(_Registered):
         assert self.me is not None
         if "view" not in self._state.znodes:
             return None
-        alive = self.alive()
-        left = self._left() if any(each.member == self.me for each in alive.values()) else set()
-        return next_view(
-            self.view,
-            alive,
-            self._live_relays(),
-            self.me.process,
-            least=self._least,
-            left=left,
-            unanimous=self._unanimous(),
-        )
+        relays = self._live_relays()
+        return next_view(self.view, self.alive(), relays, self.me.process, least=self._least)
 
     async def _forget_leavers(self, view: StoredView) -> None:
         named = {member for each in view.since() for member in each.members}

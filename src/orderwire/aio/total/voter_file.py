@@ -6,7 +6,6 @@ A voter that resumed from an older copy could break a promise. The file therefor
 identity of its lock file, and a copy yields no votes.
 """
 
-import fcntl
 import logging
 import os
 import struct
@@ -20,6 +19,7 @@ from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.file_identity import file_identity
 from orderwire.kernel.files import make_directories, write_atomically
+from orderwire.kernel.locks import close_locked, open_locked
 from orderwire.ordering.total.voting.service import Memory
 
 _LOG = logging.getLogger(__name__)
@@ -104,21 +104,18 @@ class VoterFile:
     def close(self) -> None:
         """Let another process use the file."""
         if self._lock is not None:
-            fcntl.flock(self._lock, fcntl.LOCK_UN)  # a forked child may still have the descriptor
-            os.close(self._lock)
+            close_locked(self._lock)
             self._lock = None
 
     def _acquire(self) -> str:
         """Lock the file, and return the lock's identity."""
         path = self.path.with_name(self.path.name + ".lock")
-        self._lock = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
-        close_on_fork(self._lock)
-        try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        self._lock = open_locked(path)
+        if self._lock is None:
             raise LocalProtocolError(
                 f"a running voter uses {self.path}; stop it, or give each voter its own directory"
-            ) from None
+            )
+        close_on_fork(self._lock)
         os.fsync(self._lock)
         return file_identity(path)
 

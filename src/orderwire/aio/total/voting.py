@@ -27,7 +27,7 @@ from orderwire.kernel import (
     ProcessId,
     Send,
 )
-from orderwire.ordering.total.pdu import Epoch, Member
+from orderwire.ordering.total.pdu import Member
 from orderwire.ordering.total.view_rules import RelayAt, StoredView
 from orderwire.ordering.total.voting.diagnosis import diagnosis
 from orderwire.ordering.total.voting.messages import Founding, Heartbeat, Message, Node, VotedView
@@ -76,10 +76,6 @@ class Links(Protocol):
 
     def suspect(self, name: str) -> None:
         """Look for another path to a voter that has fallen silent."""
-        ...
-
-    def older_release(self) -> str:
-        """Describe a voter that runs an incompatible release, or return an empty string."""
         ...
 
 
@@ -268,7 +264,7 @@ class VotingNode:
 
     def lacking(self) -> str:
         """Describe why this node is in no working view."""
-        return self.disk_failure or self.links.older_release() or diagnosis(self.core, self.group)
+        return self.disk_failure or diagnosis(self.core, self.group)
 
 
 class VoterViews:
@@ -278,7 +274,6 @@ class VoterViews:
         self.view: StoredView = node.view
         self.on_view: Callable[[StoredView], None] = lambda view: None
         self.on_blocked: Callable[[str], None] = self._removed_early
-        self.epoch: Callable[[], Epoch] = lambda: (-1, 0)
         self.server_host = "::1" if ":" in node.links.host else "127.0.0.1"
         self.id_kept_ns = (QUARANTINE_SESSIONS - 1) * node.settings.session_ns
         self._node = node

@@ -67,7 +67,7 @@ class TotalSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     unanimous: bool = False
     """Whether deliveries after a recovery wait until all members have completed it, and not only
     a majority. Any one survivor can then continue the group, and a member that fails has
-    skipped no message. Members may differ in this."""
+    skipped no message."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.members <= GROUP_SIZE_MAX:

@@ -13,7 +13,7 @@ source j. Messages before the line are delivered in channel order. Those after i
 A view change is such a recovery among the members of the new view. It starts from the record of the
 latest epoch that any member has completed [S003:dec.1]. One of them must have that record, so no
 member delivers the sorted messages until all members are known to be in the new epoch. Without
-`TotalSettings.unanimous` a majority suffices for that, and `view_rules` requires one to survive.
+`TotalSettings.unanimous` a majority suffices for that, and must survive.
 
 A unanimous member also delivers nothing while it may lack an earlier message. Otherwise it could
 deliver a later one and be excluded, after which the others would deliver both in channel order. The

@@ -1,24 +1,20 @@
 """The view service's rules for choosing the next membership view. [S003:dec.1]
 
-A view must have a member that knows the order of everything that was delivered. A *unanimous*
-member delivers only in epochs that all members have completed, so any number of those may fail.
-Members of release 0.6.0 and older wait only for a majority. If one of them fails, the next view
-needs a majority of every view since the last that a majority of its members has installed.
+A view must have a member that knows the order of everything that was delivered. The members of a
+dynamic group deliver only in epochs that all have completed (`TotalSettings.unanimous`), so any one
+survivor suffices.
 
 An id is reused by another incarnation only after all remaining members have installed a view
 without the old one. Only the view service knows which members are alive and what each has
 installed, and only it may change a view.
-
-A member that leaves cleanly reports the last epoch it completed. A proposer that has completed that
-epoch knows every order that the leaver confirmed, so the leaver no longer counts in any view.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
 from orderwire.kernel import ProcessId
-from orderwire.ordering.total.pdu import ChangeView, Epoch, Member
+from orderwire.ordering.total.pdu import ChangeView, Member
 
 
 class RelayAt(msgspec.Struct, frozen=True):
@@ -66,20 +62,16 @@ def next_view(
     me: ProcessId,
     *,
     least: int = 1,
-    left: Collection[Member] = (),
-    unanimous: Collection[Member] = (),
 ) -> StoredView | None:
     """Return the next view, or None if no change is needed or allowed.
 
     `relays`: the live relays, oldest first. A relay stays in use until it is gone.
     `least`: the number of members required for the first view.
-    `left`: the result of `discounted` for the proposer, which must be in `view`.
-    `unanimous`: the members, alive or not, that are known to have `TotalSettings.unanimous`.
     """
     relay = view.relay if view.relay in relays else relays[0] if relays else None
     if relay is None:
         return None
-    old = _needed(view.since(), alive, left)
+    old = _recent(view.since(), alive)
     if not any(_is_alive(member, alive) for each in old for member in each.members):
         # No earlier member is alive, so the group's state is lost and a new group begins.
         if len(alive) < least:
@@ -99,8 +91,6 @@ def next_view(
     chosen = tuple(members)
     if chosen == view.members and relay == view.relay:
         return None
-    if not all(may_follow(chosen, each, left, unanimous) for each in old):
-        return None
     for process in current:
         if current[process] not in chosen:
             retired[process] = view.number + 1
@@ -109,53 +99,14 @@ def next_view(
     )
 
 
-def discounted(leavers: Mapping[Member, Epoch], epoch: Epoch) -> set[Member]:
-    """Return the clean leavers that a member in this epoch does not need for a majority."""
-    return {member for member, last in leavers.items() if last <= epoch}
-
-
-def is_majority(members: Collection[Member], view: ChangeView, left: Collection[Member]) -> bool:
-    """Return whether `members` include a majority of the view's members that have not left."""
-    voters = set(view.members).difference(left)
-    return not voters or 2 * len(voters.intersection(members)) > len(voters)
-
-
-def may_follow(
-    members: Collection[Member],
-    view: ChangeView,
-    left: Collection[Member],
-    unanimous: Collection[Member],
-) -> bool:
-    """Return whether these members know every order that the view's other members delivered in."""
-    failed = set(view.members).difference(members, left)
-    return failed.issubset(unanimous) or is_majority(members, view, left)
-
-
-def without_majority(
-    view: StoredView,
-    alive: Mapping[ProcessId, Entrant],
-    left: Collection[Member],
-    unanimous: Collection[Member] = (),
-) -> ChangeView | None:
-    """Return a view that has lost its majority and so prevents every later one, if any."""
-    old = _needed(view.since(), alive, left)
-    survivors = [member for each in old for member in each.members if _is_alive(member, alive)]
-    return next(
-        (each for each in old if survivors and not may_follow(survivors, each, left, unanimous)),
-        None,
-    )
-
-
-def _needed(
-    views: tuple[ChangeView, ...], alive: Mapping[ProcessId, Entrant], left: Collection[Member]
+def _recent(
+    views: tuple[ChangeView, ...], alive: Mapping[ProcessId, Entrant]
 ) -> tuple[ChangeView, ...]:
     """Return the views since the last that a majority of its members has installed."""
     for index in reversed(range(len(views))):
-        each = views[index]
-        installed = [
-            entrant.member for entrant in alive.values() if entrant.installed >= each.number
-        ]
-        if is_majority(installed, each, left):
+        view = views[index]
+        installed = {each.member for each in alive.values() if each.installed >= view.number}
+        if 2 * len(installed.intersection(view.members)) > len(view.members):
             return views[index:]
     return views
 

@@ -24,9 +24,6 @@ PAUSE_FACTOR = 4
 """Pause after an announcement, as a multiple of its CPU time: announcing takes at most a fifth."""
 CHANGE_PAUSE_S = 0.005
 """Shortest time between two announcements."""
-CONNECT_ALL = ("connect", "all")
-"""The MAP property of a member of release 0.7.0 or older that connects to all others. Later members
-announce it only to reach such a member, which does not know `WANTS`."""
 _WANTS_CHARACTERS = VALUE_MAX // 5 * 5
 
 
@@ -42,8 +39,6 @@ class Announcer:
         """The data address. No data connections are opened until it is set."""
         self.wanted: set[str] = set()
         """The names of the members that it needs a connection to, whatever their topics."""
-        self.wants_older = False
-        """Whether one of those can only be reached with `CONNECT_ALL`."""
         self.properties: tuple[tuple[str, str], ...] = ()
         """Further properties of the MAP."""
         self.endpoints: tuple[EndpointData, ...] = ()
@@ -90,7 +85,6 @@ class Announcer:
         """Return the MAP. `follows` are an observer's patterns."""
         addresses = () if self.address is None else ((DATA, self.address),)
         gateway = ((GATEWAY_PROPERTY, "willing"),) if settings.gateway else ()
-        connect = (CONNECT_ALL,) if self.wants_older else ()
         checksums = "".join(sorted(map(name_checksum, self.wanted)))
         wants = tuple(
             (WANTS, checksums[at : at + _WANTS_CHARACTERS])
@@ -98,6 +92,6 @@ class Announcer:
         )
         role = (OBSERVER, *((FOLLOWS, each) for each in follows)) if settings.observer else ()
         orders = (orders_property(self.endpoints),) if settings.interest_only else ()
-        own = role or connect + wants + self.properties
+        own = role or wants + self.properties
         data = ParticipantData(self.guid, name, addresses, own + gateway + orders)
         return encode_map(Map.of(data, self.endpoints))

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 
 from orderwire.kernel import ProcessId
-from orderwire.participant.discovery.announcer import CONNECT_ALL, Announcer
+from orderwire.participant.discovery.announcer import Announcer
 from orderwire.participant.discovery.peers import WANTS, Peer, name_checksum
 
 LINGER_S = 0.5
@@ -93,13 +93,9 @@ class Connector:
         """Whether a peer should be connected, and that connection is not about to close."""
         return member in self.connected and member not in self.lingering
 
-    def list_wanted(self) -> bool:
-        """Pass the sought members to the announcer; return whether `wants_older` has changed."""
-        local, sought = self._local, self._sought.values()
-        before = local.wants_older
-        local.wanted = self.names | {peer.name for peer in sought}
-        local.wants_older = any(peer.is_older and not connects_all(peer) for peer in sought)
-        return local.wants_older != before
+    def list_wanted(self) -> None:
+        """Pass the sought members to the announcer."""
+        self._local.wanted = self.names | {peer.name for peer in self._sought.values()}
 
     def _set_sought(self, peer: Peer, is_sought: bool) -> None:
         if is_sought != (peer.id in self._sought):
@@ -112,8 +108,6 @@ class Connector:
     def _is_wanted(self, peer: Peer) -> bool:
         if peer.id in self._sought or peer.offers.meets(self._local.offers):
             return True
-        if peer.is_older:
-            return self._local.wants_older or connects_all(peer)
         properties = peer.known.participant.properties
         is_named = any(key == WANTS and self._checksum in value for key, value in properties)
         return is_named or peer.name in self.names
@@ -130,8 +124,3 @@ class Connector:
             self.update(peer)
         else:
             self.disconnect(member)
-
-
-def connects_all(peer: Peer) -> bool:
-    """Whether a peer of an older release connects to every member, and expects it to agree."""
-    return peer.is_older and CONNECT_ALL in peer.known.participant.properties

@@ -57,7 +57,7 @@ from orderwire.discovery.messages import Note, encode, encode_plain
 from orderwire.kernel import GROUP_SIZE_MAX, NS_PER_S, LocalProtocolError, ProcessId
 from orderwire.participant.discovery import announcer
 from orderwire.participant.discovery.backbone import Backbones
-from orderwire.participant.discovery.connector import Connector, connects_all
+from orderwire.participant.discovery.connector import Connector
 from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.participant.discovery.expiries import Expiries
 from orderwire.participant.discovery.kinds import Kinds
@@ -85,8 +85,6 @@ if TYPE_CHECKING:
 
 _LOG = logging.getLogger(__name__)
 
-LOOK_PAUSES = announcer.PAUSE_FACTOR  # A released name.
-CHANGE_PAUSE_S = announcer.CHANGE_PAUSE_S  # A released name.
 UNFOLDED_BYTES_MAX = 16 << 10
 """Peers' MAPs below this size keep their deltas, which saves re-encoding them."""
 
@@ -148,8 +146,7 @@ class Discovering:
         """None until `open` returns. Data streams depend on it, so only `LateJoin` changes it."""
         self.inc = 0
         """The incarnation number under which this member has joined; 0 before that."""
-        self._earlier: set[int] | None = None
-        """The members known when `await_announcements` was first called."""
+        self._has_awaited_announcements = False
         self._updated = asyncio.Event()
         """Set by each indication of the core."""
         self.follows: tuple[str, ...] = ()
@@ -580,20 +577,14 @@ class Discovering:
     async def await_announcements(self) -> None:
         """Wait, the first time, until the members that are already running are known."""
         assert self._core is not None
-        if self._earlier is None:
-            self._earlier = set(self._core.roster.ring)
+        if not self._has_awaited_announcements:
+            self._has_awaited_announcements = True
             await await_announcements(self._core, self._updated)
 
     def connection_failures(self) -> list[str]:
         """Describe why other participants may be missing."""
-        return [] if self._host is None else self._host.transport.connection_failures()
-
-    def awaited(self) -> set[ProcessId]:
-        """Return the members that were running when this one joined, and that connect to all."""
-        assert self._core is not None
-        running = (self._earlier or set()).intersection(self._core.roster.ring)
-        connected = running.intersection(self.connector.connected)
-        return {at for at, peer in self.peers.items() if at in connected and connects_all(peer)}
+        failures = [] if self._host is None else self._host.transport.connection_failures()
+        return [*self.table.incompatible.values(), *failures]
 
     def offer(self, endpoints: Iterable[EndpointData]) -> None:
         """Announce this fixed list of endpoints, in place of `list_endpoints`."""
@@ -618,8 +609,7 @@ class Discovering:
         if offers is not self._matched:
             self._matched = offers
             self.table.rematch()
-        if self.connector.list_wanted():
-            self.connector.update_all()
+        self.connector.list_wanted()
         data = self._announcer.encode(self._name, self._settings, self.follows)
         if data != self._announced:
             self._announced = data

@@ -2,15 +2,13 @@
 
 import msgspec
 
-from orderwire.aio.net.addresses import PORT_MAX, is_loopback, resolved, split_address
+from orderwire.aio.net.addresses import PORT_MAX, is_loopback, split_address
 from orderwire.aio.net.deployment import split_list
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.discovery.settings import FEW_MESSAGES, DiscoverySettings
 from orderwire.kernel import GROUP_SIZE_MAX, LocalProtocolError
 from orderwire.participant.discovery.backbone import Backbone
-
-called = resolved  # a released name
 
 DEFAULT_LISTEN = "127.0.0.1:0"
 GROUP_SIZE = 256

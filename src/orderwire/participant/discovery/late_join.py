@@ -180,10 +180,6 @@ class LateJoin(Discovering):
         if self._host is not None and self._joined.done():
             await super().await_announcements()
 
-    def awaited(self) -> set[ProcessId]:
-        """See `Discovering.awaited`."""
-        return set() if self.problem else super().awaited()
-
     def address_of(self, member: ProcessId) -> Address:
         """See `Discovering.address_of`."""
         return self._listen_host, self._settings.data_port

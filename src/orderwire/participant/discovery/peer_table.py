@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable
 
+from orderwire.aio.pubsub import version
 from orderwire.discovery.interest import Listed
 from orderwire.discovery.messages import MapRecord
 from orderwire.discovery.summaries import Summary
@@ -14,6 +15,7 @@ from orderwire.participant.discovery.kinds import Kinds
 from orderwire.participant.discovery.peers import (
     FOLLOWS,
     OBSERVER,
+    WANTS,
     AnnouncedReaders,
     Peer,
     is_observer,
@@ -41,6 +43,8 @@ class PeerTable:
         self.foreign = Foreigners()
         self.followed: dict[tuple[ProcessId, int], list[str]] = {}
         """Each observer's patterns, by id and incarnation. Observers are never peers."""
+        self.incompatible: dict[tuple[ProcessId, int], str] = {}
+        """Why each member of another version is no peer, by id and incarnation."""
         self._summaries: dict[ProcessId, Summary] = {}
         self._readers: dict[ProcessId, AnnouncedReaders] = {}
         """Cache for `readers_of`; an entry is valid while its announcement is the current one."""
@@ -99,6 +103,7 @@ class PeerTable:
         """Remove one incarnation; a later holder of the id is unaffected."""
         self.kinds.gone(identity, inc)
         self.followed.pop((identity, inc), None)
+        self.incompatible.pop((identity, inc), None)
         peer = self._peers.get(identity)
         if peer is not None and peer.inc == inc:
             del self._peers[identity]
@@ -124,6 +129,11 @@ class PeerTable:
                 self.remove(peer.id, before.inc)
             self.followed[peer.id, peer.inc] = [v for name, v in properties if name == FOLLOWS]
             return
+        if peer.known.participant.property(WANTS) is None:
+            if before is not None:
+                self.remove(peer.id, before.inc)
+            self._refuse(peer)
+            return
         if before is not None and (
             before.name != peer.name or (before.inc, before.address) != (peer.inc, peer.address)
         ):
@@ -134,3 +144,10 @@ class PeerTable:
             self.on_departed(before)
         self.foreign.tell(peer.id, peer.known.foreign)
         self._connector.update(peer)
+
+    def _refuse(self, peer: Peer) -> None:
+        self._summaries.pop(peer.id, None)
+        if (peer.id, peer.inc) not in self.incompatible:
+            why = version.refusal(peer.name, version.INCOMPLETE)
+            self.incompatible[peer.id, peer.inc] = why
+            _LOG.error("%s", why)

@@ -36,7 +36,8 @@ ORDERS = "orders"
 ORDERS_MAX = 56
 WANTS = "wants"
 """A MAP property with the `name_checksum` of each member that its owner needs a connection to,
-although their endpoints do not show it. It may be repeated. Releases before 0.8.0 lack it."""
+although their endpoints do not show it. It may be repeated, or empty. Only observers, and members
+whose version is `INCOMPLETE`, lack it."""
 _RANKS = {name: rank for rank, name in enumerate(DURABILITIES)}
 
 
@@ -229,11 +230,6 @@ class Peer(msgspec.Struct):
     def name(self) -> str:
         """The participant's name."""
         return self.known.participant.name
-
-    @property
-    def is_older(self) -> bool:
-        """Internal: whether it runs a release before 0.8.0."""
-        return self.known.participant.property(WANTS) is None
 
     def offers_to(self, other: Offers) -> Offers:
         """Return this peer's topics that may match another participant's.

@@ -9,7 +9,7 @@ _LOG = logging.getLogger("orderwire.participant.discovery.discovering")
 
 
 class JoinRefusedError(ConnectionRefusedError, TimeoutError):
-    """The bootstrap server or all seeds refuse this member. Earlier releases timed out instead."""
+    """The bootstrap server or all seeds refuse this member."""
 
 
 class AddressInUseError(JoinRefusedError):

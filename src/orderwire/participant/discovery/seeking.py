@@ -9,6 +9,7 @@ from collections import OrderedDict
 from collections.abc import Collection
 
 from orderwire.kernel import ProcessId
+from orderwire.kernel.caches import remember
 from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL
 from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.peers import Peer
@@ -72,9 +73,7 @@ class Seeking:
         if service in self._services:
             self._services.move_to_end(service)
             return
-        self._services[service] = None
-        if len(self._services) > SERVICES_MAX:
-            self._services.popitem(last=False)
+        remember(self._services, service, None, SERVICES_MAX)
         for peer in list(self._discovering.peers.values()):
             if peer.address is not None and self._responds(peer, (service,)):
                 self._connector.update(peer)
@@ -82,8 +81,6 @@ class Seeking:
     def awaits_responders(self, service: str) -> bool:
         """Whether the connection to a responder of a service is about to open."""
         table, peers = self._discovering.table, self._discovering.peers
-        if any(peers[member].is_older for member in self._opening(CONNECT_S)):
-            return True  # such a member does not announce its responders
         return any(
             table.readers_of(peers[member]).may_match(service, _RESPONDERS)
             for member in self._opening(HANDSHAKE_S)

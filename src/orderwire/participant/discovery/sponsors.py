@@ -88,7 +88,7 @@ class Sponsors:
         self._stop_timer()
 
     def _is_candidate(self, peer: Peer) -> bool:
-        if peer.address is None or peer.is_older:
+        if peer.address is None:
             return False
         if (peer.inc, peer.id) < (self._discovering.inc, self._discovering.id or 0):
             return True

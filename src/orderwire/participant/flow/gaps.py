@@ -10,6 +10,7 @@ from threading import Lock
 from typing import NamedTuple
 
 from orderwire.kernel import ProcessId
+from orderwire.kernel.caches import remember
 from orderwire.participant.samples import Sample
 
 GAPS_MAX = 1_024
@@ -74,10 +75,8 @@ class SkipTotals:
 
     def update(self, source: ProcessId, session: int, topic: int, total: int) -> int:
         """Return how many of `total` are new."""
-        known = self._totals.pop((source, session, topic), 0)
+        known = self._totals.get((source, session, topic), 0)
         new = max(0, total - known)
-        self._totals[source, session, topic] = known + new
-        if len(self._totals) > TOTALS_MAX:
-            del self._totals[next(iter(self._totals))]
+        remember(self._totals, (source, session, topic), known + new, TOTALS_MAX)
         self.samples += new
         return new

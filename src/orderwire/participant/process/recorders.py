@@ -1,22 +1,18 @@
 """Opens and flushes a participant's trace and its recording of protocol inputs."""
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from orderwire.aio.net.identity import Identity
-from orderwire.kernel import NS_PER_S, LocalProtocolError
+from orderwire.kernel import NS_PER_S
 from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.tracing import Trace
 from orderwire.recorder.upload.brokers import Brokers
 
 if TYPE_CHECKING:
     from orderwire.trace.sinks import Sink
-
-_LOG = logging.getLogger("orderwire.participant.participant")
 
 
 class Recorders:
@@ -27,13 +23,13 @@ class Recorders:
         self.sink: Sink | None = None
         self.inputs: InputRecorder | None = None
 
-    def open(self, name: str, identity: Identity, brokers: Brokers, stack: AsyncExitStack) -> None:
+    def open(self, name: str, brokers: Brokers, stack: AsyncExitStack) -> None:
         """Open the outputs until `stack` closes."""
         if self._record is not None:
             self.inputs = InputRecorder(self._record, name)
             stack.callback(self.inputs.close)
         if (trace := self.trace) is not None:
-            self.sink = trace.open(name, _client_config(trace, identity, brokers))
+            self.sink = trace.open(name, _client_config(trace, brokers))
             if trace.sink is None:
                 stack.push_async_callback(asyncio.to_thread, self.sink.close)
 
@@ -53,13 +49,8 @@ class Recorders:
         stack.callback(lambda: timer.cancel())
 
 
-def _client_config(trace: Trace, identity: Identity, brokers: Brokers) -> dict[str, Any]:
+def _client_config(trace: Trace, brokers: Brokers) -> dict[str, Any]:
     if trace.brokers is None:
         return {}
-    try:
-        brokers.require_encryption(trace.brokers, "the trace")
-    except LocalProtocolError as error:
-        if identity.name is not None:
-            raise
-        _LOG.warning("%s", error)  # release 0.1.0 allowed this with its unnamed certificates
+    brokers.require_encryption(trace.brokers, "the trace")
     return brokers.security_for(trace.brokers)

@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from orderwire.kernel.caches import trim
+
 HEADER = "orderwire-command"
 """Name of the header that holds a `CommandId`, as three words."""
 SESSIONS_MAX = 10_000
@@ -66,6 +68,6 @@ class Repeats(msgspec.Struct):
             return Verdict.TOO_OLD
         self.position += 1
         self.sessions[command.session] = command.number, self.position
-        if len(self.sessions) > SESSIONS_MAX:
-            _, self.forgotten = self.sessions.pop(next(iter(self.sessions)))
+        for _, (_, position) in trim(self.sessions, SESSIONS_MAX):
+            self.forgotten = position
         return Verdict.NEW

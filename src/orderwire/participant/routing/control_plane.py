@@ -8,6 +8,7 @@ from functools import partial
 
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.pubsub.endpoint import Endpoint
+from orderwire.aio.pubsub.version import INCOMPLETE, IncompleteVersionError
 from orderwire.discovery.maps import EndpointData, EndpointKind
 from orderwire.kernel import ProcessId, RemoteProtocolError
 from orderwire.participant.clocks import READING_PREFIX, Clocks
@@ -91,7 +92,7 @@ class ControlPlane:
         matching.seeking = seeking = Seeking(discovering, matching)
         self.first_writes = FirstWrites(discovering, endpoint, matching, seeking, settle)
         stack.callback(self.first_writes.close)
-        self.quiet.witnesses = discovering.awaited
+        self.quiet.witnesses = tuple
         self.quiet.awaits_sponsor = True
         self.sponsors = Sponsors(discovering, self._clocks, self.quiet)
         stack.callback(self.sponsors.close)
@@ -205,6 +206,9 @@ class ControlPlane:
                 _LOG.exception("on_member(%r, %s) failed", name, reachable)
 
     def _control(self, peer: ProcessId, data: memoryview) -> None:
+        handshakes = self._endpoint.connections.handshakes
+        if peer in handshakes.incompatible:
+            return
         try:
             if data[:1] == READING_PREFIX:
                 self._clocks.receive(peer, data)
@@ -216,6 +220,8 @@ class ControlPlane:
                 self.hub_links.receive(peer, data)
             elif peer not in self._clocks.refused:
                 self._matching.control(peer, data)
+        except IncompleteVersionError:
+            handshakes.refuse(peer, INCOMPLETE)
         except RemoteProtocolError as error:
             self.malformed += 1
             _LOG.error("invalid control message from %s: %s", self._members.names[peer], error)

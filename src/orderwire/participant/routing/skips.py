@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from orderwire.kernel import ProcessId
+from orderwire.kernel.caches import trim
 from orderwire.participant.control import TOPICS_MAX
 from orderwire.participant.routing.topic_index import NameIndex
 
@@ -55,8 +56,7 @@ class Skips:
         if topic is None:
             topic = self._topics[name] = _Topic(destinations)
             self._names.add(name, name)
-            if len(self._topics) > TOPICS_MAX:
-                oldest, _ = self._topics.popitem(last=False)
+            for oldest, _ in trim(self._topics, TOPICS_MAX):
                 self._names.remove(oldest, oldest)
         elif destinations != topic.destinations:
             self._topics.move_to_end(name)

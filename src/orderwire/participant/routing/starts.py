@@ -9,9 +9,6 @@ A reader without an order subscribes in an ordering domain only when it meets a 
 advertisement asks for a `Start` too: a member's response follows all its earlier declarations, so
 its later topics never skip this member, and a later part of the reader need not ask it again. It
 must if the response is not 0, which means that topics have skipped this member and then closed.
-
-Writers before release 0.5.0 do not respond. Their samples count from a time between the closing of
-the last reader and the opening of the new one.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -31,8 +28,8 @@ class Group(Protocol):
 
     is_fixed: bool
 
-    def sources(self) -> Mapping[int, bool]:
-        """Return the incarnations that a new reader must ask, and whether each may respond."""
+    def sources(self) -> list[int]:
+        """Return the incarnations that a new reader must ask."""
 
     def incarnation_of(self, member: ProcessId) -> int:
         """Return a participant's incarnation in the group, or 0 if that is not certain."""
@@ -63,8 +60,6 @@ class Starts:
         """By ordering domain: the monotonic time of the last reason to skip this member."""
         self.unaware: dict[int, set[ProcessId]] = {}
         """By the token of a reader without an order: the members that its parts must ask."""
-        self._older: set[ProcessId] = set()
-        """Members of releases that do not respond."""
 
     def renumber(self, me: ProcessId) -> None:
         """Take another member id. Outside groups, its message numbers start again."""
@@ -90,26 +85,14 @@ class Starts:
         group = self.groups.get(domain)
         if group is None:
             asked = self._connected if parent is None else self.unaware[parent]
-            sources = self._expected_responders(
-                [each for each in asked if each in self._connected], domain
-            )
+            sources = [self._incarnation_of(it, domain) for it in asked if it in self._connected]
         elif group.is_fixed:
-            sources = self._expected_responders(
-                [ProcessId(each) for each in range(len(self._members))], domain
-            )
+            sources = [group.incarnation_of(ProcessId(it)) for it in range(len(self._members))]
         else:
             sources = group.sources()
         own = self._incarnation_of(self._me, domain)
         gate.awaited.update(sources, [own])
         gate.confirm(own, self._first_number(self._me, pattern, domain) or 0)
-        for source, responds in sources.items():
-            if not responds:
-                gate.estimate(source)
-
-    def _expected_responders(
-        self, members: Collection[ProcessId], domain: str
-    ) -> Mapping[int, bool]:
-        return {self._incarnation_of(each, domain): each not in self._older for each in members}
 
     def _incarnation_of(self, member: ProcessId, domain: str) -> int:
         group = self.groups.get(domain)
@@ -141,20 +124,8 @@ class Starts:
             if (gate := gates.get(start.token)) is not None:
                 gate.confirm(self._incarnation_of(member, domain), start.number)
 
-    def connected(self, member: ProcessId, responds: bool) -> None:
-        """Learn from a member's `State` whether it responds."""
-        if responds:
-            self._older.discard(member)
-        else:
-            self._older.add(member)
-            self._estimate(member)
-
     def disconnected(self, member: ProcessId) -> None:
         """Stop waiting for a member, unless it can still respond through a group."""
-        self._older.discard(member)
-        self._estimate(member)
-
-    def _estimate(self, member: ProcessId) -> None:
         for domain, gates in self.gates.items():
             group = self.groups.get(domain)
             if group is None or group.is_fixed:

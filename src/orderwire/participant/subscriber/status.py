@@ -11,6 +11,7 @@ from typing import Any, Literal
 import msgspec
 
 from orderwire.kernel import LocalProtocolError
+from orderwire.kernel.caches import trim
 from orderwire.participant.process.threads import DaemonExecutor
 from orderwire.participant.qos import Order, whole_ticks
 from orderwire.participant.samples import Sample
@@ -166,8 +167,7 @@ class ReaderStatus:
         while self._active and next(iter(self._active.values())) + self.deadline_s <= now:
             topic, since = self._active.popitem(last=False)
             self.silent[topic] = since
-            if len(self.silent) > IDLE_TOPICS_MAX:
-                self.silent.popitem(last=False)
+            trim(self.silent, IDLE_TOPICS_MAX)
             self.missed += 1
             self._report(topic, silent=True, elapsed_s=now - since)
         self._arm()

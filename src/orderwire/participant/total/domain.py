@@ -42,7 +42,6 @@ from orderwire.participant.total.joining import join_group
 from orderwire.participant.total.payload import (
     HANDOVER_TOPIC,
     HOLDS_SAMPLES,
-    TAKES_HEADERS,
     Entry,
     encode_stamp,
     head,
@@ -228,7 +227,7 @@ class TotalDomain(Founding):
         if view.number != self._splitting_view:
             ours = [each for each in view.members if each.process not in self._rejected_members]
             if len(self._seats.handshake_sent_among(ours)) < len(ours) or not all(
-                TAKES_HEADERS in self._features.get(each, ()) for each in ours
+                each in self._features for each in ours
             ):
                 return EVERYBODY
             self._splitting_view = view.number

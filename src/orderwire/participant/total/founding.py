@@ -130,8 +130,7 @@ class Founding(GroupDomain):
         self.agreed.greeted(source)
         if is_first and self._seats.at(source) is not None:
             features = greeting.closed
-            # A member of an older release waits for no past.
-            self.agreed.is_founded |= KNOWS_PAST in features or TAKES_HEADERS not in features
+            self.agreed.is_founded |= KNOWS_PAST in features
             if SENDS_PAST in features:
                 self.agreed.awaited.add(source)
 

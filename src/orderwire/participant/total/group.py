@@ -63,7 +63,7 @@ from orderwire.kernel import (
     members_of,
 )
 from orderwire.ordering.pdu import Delivered
-from orderwire.ordering.total.pdu import ChangeView, Epoch, Installed, Member, Suspected
+from orderwire.ordering.total.pdu import ChangeView, Installed, Member, Suspected
 from orderwire.ordering.total.settings import TotalSettings
 from orderwire.ordering.total.st_codec import TachikawaSTCodec
 from orderwire.ordering.total.tachikawa_st import TachikawaST
@@ -231,8 +231,7 @@ class TotalGroup:
             The connected member.
 
         Raises:
-            MembershipLostError: This member was excluded while joining, or the group has lost its
-                majority.
+            MembershipLostError: This member was excluded while joining.
             LocalProtocolError: An argument is invalid.
             TimeoutError: No view included this member in time.
             ZookeeperUnavailable: ZooKeeper is unreachable.
@@ -260,7 +259,6 @@ class TotalGroup:
             least=least,
             client=ClientSettings(session_ns=session_ns),
             access=access,
-            unanimous=True,
         )
         return await cls.enter_through(views, bind, settings, trace, wait_s)
 
@@ -290,7 +288,6 @@ class TotalGroup:
                 )
                 group._views = views
                 group._own = own
-                views.epoch = group._epoch
                 views.on_view = group._follow
                 views.on_blocked = group._exclude
                 group._member.on_silent = views.silent
@@ -380,7 +377,6 @@ class TotalGroup:
                 receive_bytes=settings.receive_bytes,
                 outages=settings.outages,
                 credentials=settings.credentials,
-                insecure=settings.insecure,
             ),
             received=member.on_pdu,
             drained=lambda: group._drained(),
@@ -708,9 +704,6 @@ class TotalGroup:
                 self._member.change_view(view)
             except LocalProtocolError as error:
                 self._exclude(str(error))
-
-    def _epoch(self) -> Epoch:
-        return self._member.core.epoch
 
     def _exclude(self, why: str) -> None:
         """Stop the protocol after a loss of membership, and wake all waiters."""

@@ -5,8 +5,8 @@ senders, and would no longer greet new members. So it keeps taking them, and a f
 exceeds its limit. At `EXCESS_BYTES`, the member tells the others to refuse writes to that reader's
 topics. What they have already accepted still arrives.
 
-Members of release 0.6.0 and older do not obey that. For them, and at `EXCESS_BYTES_MAX`, the member
-does stop taking messages, and ST's flow control makes their senders wait.
+At `EXCESS_BYTES_MAX`, the member does stop taking messages, and ST's flow control makes their
+senders wait.
 """
 
 import asyncio
@@ -33,8 +33,6 @@ _LOG = logging.getLogger(__name__)
 
 FULL_READERS = b"\x0b*full"
 """The header of a list of `FullReader`s, which is that of an invalid topic name."""
-OBEYS_FULL_READERS = -2
-"""In `Greeting.closed`, where older releases ignore it: the member reads such lists."""
 
 EXCESS_BYTES = 16 << 20
 EXCESS_BYTES_MAX = 256 << 20
@@ -77,22 +75,17 @@ class FullReaders:
         self._send = send
         self._full: dict[Reader, _Excess] = {}
         self._reported: dict[ProcessId, list[FullReader]] = {}
-        """The last report to each member that obeys them."""
-        self._older: set[ProcessId] = set()
+        """The last report to each member."""
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
 
-    def add_member(self, member: ProcessId, *, obeys: bool) -> None:
+    def add_member(self, member: ProcessId) -> None:
         """Take a member's first greeting."""
-        if obeys:
-            self._reported[member] = []
-        else:
-            self._older.add(member)
+        self._reported[member] = []
 
     def keep(self, members: Collection[ProcessId]) -> None:
         """Forget every member that is not in `members`."""
         self._reported = {each: last for each, last in self._reported.items() if each in members}
-        self._older.intersection_update(members)
 
     def filled(self, reader: Reader, samples: Sequence[Sample]) -> None:
         """Account for samples that have left a reader full."""
@@ -100,18 +93,14 @@ class FullReaders:
         if excess is None:
             excess = self._full[reader] = _Excess(self._loop.time())
         excess.size += sum([len(each.data) + SAMPLE_BYTES for each in samples])
-        self.must_pause |= excess.size >= self._pause_bytes
+        self.must_pause |= excess.size >= EXCESS_BYTES_MAX
         if self._timer is None:
             self._timer = self._loop.call_later(CHECK_S, self._check)
-
-    @property
-    def _pause_bytes(self) -> int:
-        return EXCESS_BYTES if self._older else EXCESS_BYTES_MAX
 
     def _check(self) -> None:
         self._full = {key: each for key, each in self._full.items() if key.holds and not key.closed}
         self._timer = self._loop.call_later(CHECK_S, self._check) if self._full else None
-        self.must_pause = any(each.size >= self._pause_bytes for each in self._full.values())
+        self.must_pause = any(each.size >= EXCESS_BYTES_MAX for each in self._full.values())
         report = []
         for reader, excess in self._full.items():
             holds = excess.size >= EXCESS_BYTES

@@ -13,6 +13,7 @@ import msgspec
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.identity import Identity
+from orderwire.aio.pubsub import version
 from orderwire.kernel import (
     ClosedError,
     MembershipLostError,
@@ -33,14 +34,13 @@ from orderwire.participant.total.bursts import OpenBurst
 from orderwire.participant.total.fragments import Defragmenter, fragments
 from orderwire.participant.total.groups import Group
 from orderwire.participant.total.holding import (
-    OBEYS_FULL_READERS,
     FullReaders,
     HeldTopics,
 )
 from orderwire.participant.total.interests import Interests
 from orderwire.participant.total.joining import TotalPlace
 from orderwire.participant.total.payload import (
-    REPORTS_STARTS,
+    COMPLETE_VERSION,
     Greeting,
     digest,
     encode_greeting,
@@ -215,7 +215,7 @@ class Membership(TopicDomain):
         self._burst.seal()
 
     def _own_features(self) -> list[int]:
-        return [REPORTS_STARTS, OBEYS_FULL_READERS]
+        return list(COMPLETE_VERSION)
 
     def _own_handshake(self) -> bytes:
         self._may_be_skipped()
@@ -356,15 +356,10 @@ class Membership(TopicDomain):
         return True
 
     def _on_handshake(self, group: Group, source: ProcessId, greeting: Greeting) -> None:
-        if greeting.group != self._digest:
+        if why := self._objection(source, greeting):
             if source not in self._rejected_members:
                 self._rejected_members.add(source)
-                _LOG.error(
-                    "ignoring %r in group %r: it belongs to another set of participants or uses "
-                    "another order. Give unrelated groups different names",
-                    greeting.name,
-                    self.order.group,
-                )
+                _LOG.error("ignoring %r in group %r: %s", greeting.name, self.order.group, why)
             return
         if source == group.me:
             self._starts.announced(greeting.opened)
@@ -376,13 +371,24 @@ class Membership(TopicDomain):
                 self._counters.malformed += 1
         self._greeted_by(source, greeting)
 
+    def _objection(self, source: ProcessId, greeting: Greeting) -> str:
+        """Return why the sender of a greeting must be ignored, or an empty string."""
+        if greeting.group != self._digest:
+            return (
+                "it belongs to another set of participants or uses another order. Give unrelated "
+                "groups different names"
+            )
+        if self._seats.at(source) is None and not set(COMPLETE_VERSION) <= set(greeting.closed):
+            return version.refusal(greeting.name, version.INCOMPLETE)
+        return ""
+
     def _greeted_by(self, source: ProcessId, greeting: Greeting) -> None:
         seat = self._seats.greet(source, greeting)
         if seat is not None:
-            features = self._features[seat.member] = greeting.closed
-            is_own = self._group is not None and source == self._group.me
-            self._starts.seated(seat, greeting, own=is_own)
-            self._full.add_member(source, obeys=OBEYS_FULL_READERS in features)
+            self._features[seat.member] = greeting.closed
+            if self._group is not None and source == self._group.me:
+                self._starts.seated(seat)
+            self._full.add_member(source)
             self._update_view_members()
             self._report_change(MemberChange(seat.name, entered=True))
 

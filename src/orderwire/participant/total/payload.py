@@ -38,8 +38,8 @@ BURST = b"\x05**"
 
 STARTS = b"\x0d*start"
 """The header of a list of `Start`s, which is also that of an invalid topic name."""
-REPORTS_STARTS = -1
-"""In `Greeting.closed`, where older releases ignore it: the member responds to `asks_start`."""
+COMPLETE_VERSION = (-1, -2)
+"""In a first greeting's `closed`, unless the sender's version is `INCOMPLETE`."""
 TAKES_HEADERS = -3
 """Likewise: the member understands split messages and reports; see `durable`."""
 HOLDS_SAMPLES = -4

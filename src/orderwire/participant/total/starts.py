@@ -7,7 +7,6 @@ from orderwire.ordering.total.pdu import Member
 from orderwire.participant.control import Start, Subscribe
 from orderwire.participant.routing.gate import Gate
 from orderwire.participant.routing.skips import Skips
-from orderwire.participant.total.payload import REPORTS_STARTS, Greeting
 from orderwire.participant.total.seats import Seat, Seats, incarnation_of
 
 _UNSEEN = -1
@@ -44,17 +43,15 @@ class GroupStarts:
         self._own = 0
         """This member's incarnation, once it has a seat."""
         self._view: Collection[Member] = ()
-        self._older: set[Member] = set()
-        """Members of releases that do not respond."""
 
-    def sources(self) -> dict[int, bool]:
-        """Return the members whose greeting lacked a new reader, and whether each may respond."""
-        sources = {
-            incarnation_of(member): member not in self._older
+    def sources(self) -> list[int]:
+        """Return the members whose greeting lacked a new reader."""
+        sources = [
+            incarnation_of(member)
             for member in self._view
             if self._seats.handshake_sent_among([member])
-        }
-        return sources | {_UNSEEN: True} if sources and self._has_hubs else sources
+        ]
+        return [*sources, _UNSEEN] if sources and self._has_hubs else sources
 
     def announced(self, readers: Iterable[Subscribe]) -> None:
         """Take this member's own announcement. Later members know these readers from the start."""
@@ -95,19 +92,12 @@ class GroupStarts:
             if member is not None and (gate := self._gates.get(start.token)) is not None:
                 gate.confirm(incarnation_of(member), start.number)
 
-    def seated(self, seat: Seat, greeting: Greeting, *, own: bool) -> None:
-        """Take a member's first greeting."""
-        if self.is_fixed:
-            return
-        if REPORTS_STARTS not in greeting.closed:
-            self._older.add(seat.member)
-        if own:
-            self._own = seat.incarnation
-        for gate in list(self._gates.values()):
-            if own:
-                gate.confirm(seat.incarnation, 0)
-            elif seat.member in self._older:
-                gate.estimate(seat.incarnation)
+    def seated(self, own: Seat) -> None:
+        """Take this member's own first greeting."""
+        if not self.is_fixed:
+            self._own = own.incarnation
+            for gate in list(self._gates.values()):
+                gate.confirm(own.incarnation, 0)
 
     def install(self, view: Collection[Member]) -> None:
         """Stop waiting for the members that a new view excludes."""
@@ -116,7 +106,6 @@ class GroupStarts:
             if _UNSEEN in gate.awaited:
                 gate.awaited.update(map(incarnation_of, set(view).difference(self._view)))
         self._view = view
-        self._older -= members
         for gate in list(self._gates.values()):
             for member in members:
                 gate.forget(incarnation_of(member))

@@ -2,15 +2,12 @@
 
     VOTING_PREFIX · digest of the version, the order and the participants (8) · message
 
-Any kind of discovery therefore finds the voters, and TLS authenticates their names. Release 0.7.0
-has no version in its digest, and ignores these messages.
+Any kind of discovery therefore finds the voters, and TLS authenticates their names. Voters ignore a
+message with another digest.
 """
 
-import logging
 from collections.abc import Iterable
 from pathlib import Path
-
-import msgspec
 
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.net.identity import Identity
@@ -27,13 +24,9 @@ from orderwire.participant.members import Members
 from orderwire.participant.qos import SelectiveTotal
 from orderwire.participant.total.payload import digest
 
-_LOG = logging.getLogger(__name__)
-
 VOTING_PREFIX = b"\xc2"
 _VERSION = 2
 _HEADER_BYTES = 9
-_OLDER_HEARTBEAT = b"\x9c\x06\x92", b"\x00\x92\x00\x00\x00\xc2\x90\xc2\xc0\x00\xc0\xff\x90"
-"""A heartbeat of release 0.7.0 around its sender's name, with the unused incarnation 0."""
 
 
 class _Links:
@@ -43,13 +36,9 @@ class _Links:
         self.host = endpoint.address[0]
         self.credentials = endpoint.connections.credentials
         self.header = VOTING_PREFIX + digest(f"{_VERSION}\n{order.key}", members.group)
-        self.older_header = VOTING_PREFIX + digest(order.key, members.group)
-        self.older: set[ProcessId] = set()
-        """The connected peers that have sent a message with `older_header`."""
         self._endpoint = endpoint
         self._members = members
         self._order = order
-        self._has_logged = False
 
     def voters(self) -> list[ProcessId]:
         names = self._members.names
@@ -59,9 +48,7 @@ class _Links:
         return self._endpoint._listed[peer][0]
 
     def send(self, peers: Iterable[ProcessId], message: Message) -> None:
-        self._send(peers, self.header + encode(message))
-
-    def _send(self, peers: Iterable[ProcessId], data: bytes) -> None:
+        data = self.header + encode(message)
         endpoint = self._endpoint
         for peer in peers:
             if endpoint.is_connected(peer) and peer in endpoint._listed:
@@ -71,32 +58,6 @@ class _Links:
         for peer in self.voters():
             if self._members.names[peer] == name:
                 self._endpoint.connections.leave_tunnel(peer)
-
-    def probe_older(self, peers: Iterable[ProcessId]) -> None:
-        """Make the voters of release 0.7.0 among these respond, as they do to an idle client."""
-        own = msgspec.msgpack.encode(self._members.names[self._endpoint.me])
-        heartbeat = _OLDER_HEARTBEAT[0] + own + _OLDER_HEARTBEAT[1]
-        self._send(set(peers).intersection(self.voters()), self.older_header + heartbeat)
-
-    def receive_older(self, peer: ProcessId, message: memoryview) -> None:
-        """Take a message with `older_header`."""
-        if bytes(message).endswith(_OLDER_HEARTBEAT[1]):  # another member's `probe_older`
-            return
-        self.older.add(peer)
-        if not self._has_logged:
-            self._has_logged = True
-            _LOG.error("%s", self._refusal(self.older))
-
-    def older_release(self) -> str:
-        voters = self.older.intersection(self.voters())
-        return self._refusal(voters) if voters else ""
-
-    def _refusal(self, peers: Iterable[ProcessId]) -> str:
-        names = ", ".join(sorted(repr(self._members.names[peer]) for peer in peers))
-        return (
-            f"group {self._order.group!r} refuses {names}: members of Orderwire 0.7.0 cannot join "
-            "a group with voters of a later release; stop all members, and upgrade them together"
-        )
 
 
 class VotingGroups:
@@ -139,16 +100,9 @@ class VotingGroups:
         if name in order.voters and self.directory is not None and order.key not in self._files:
             self._files[order.key] = VoterFile(self.directory, order.group, (name, order.voters))
         if order.key not in self._links:
-            links = self._links[order.key] = _Links(self._endpoint, members, order)
-            links.probe_older(links.voters())
+            self._links[order.key] = _Links(self._endpoint, members, order)
             if isinstance(members, Discovering):  # it may share no topic with them
                 members.seek_names(order.voters)
-
-    def older_release(self, order: SelectiveTotal) -> str:
-        """Describe the group's voters of release 0.7.0, or return an empty string."""
-        links = self._links[order.key]
-        links.probe_older(links.voters())  # they ignore it until they have joined
-        return links.older_release()
 
     async def node(self, order: SelectiveTotal, name: str) -> VotingNode:
         """Return a voter's node, started if need be. Call `check` first. Raises OSError."""
@@ -169,26 +123,18 @@ class VotingGroups:
 
     def connected(self, peer: ProcessId) -> None:
         """Send a voter that has connected the state of each node, ahead of the next heartbeat."""
-        for links in self._links.values():
-            links.probe_older([peer])
         for node in self._nodes.values():
             if self._members.names[peer] in node.settings.voters:
                 node.send_heartbeat([peer])
 
     def disconnected(self, peer: ProcessId) -> None:
         """Suspect a peer soon, because its process has probably ended."""
-        for links in self._links.values():
-            links.older.discard(peer)
         for node in self._nodes.values():
             node.submit(Disconnected(peer))
 
     def receive(self, peer: ProcessId, data: memoryview) -> None:
         """Take a control message with `VOTING_PREFIX`. Raises RemoteProtocolError."""
-        header = bytes(data[:_HEADER_BYTES])
-        for links in self._links.values():
-            if header == links.older_header:
-                links.receive_older(peer, data)
-        node = self._nodes.get(header)
+        node = self._nodes.get(bytes(data[:_HEADER_BYTES]))
         if node is None or peer not in self._endpoint._listed:
             return  # this participant has not joined that group yet, or the peer was removed
         message = decode(data[_HEADER_BYTES:])

@@ -25,7 +25,7 @@ PERSISTENT_BYTES_MAX = 16 << 20
 SAMPLE_OVERHEAD_BYTES = _OVERHEAD_BYTES = 512
 """Charged per sample, so that the limit also bounds the memory of many small ones."""
 
-RUN_BYTES_MAX = _RUN_BYTES_MAX = 512 << 10
+_RUN_BYTES_MAX = 512 << 10
 """Written samples that a history may hold in addition, before it indexes them."""
 _LIST_DEPTH_MAX = 64
 """Up to this depth a key uses a list, which is much smaller than a deque."""

@@ -78,7 +78,6 @@ async def host(tell: Callable[[Any], None]) -> "DiscoveryHost[Any, Any]":
         unreachable=Broken,
         encode=msgspec.json.encode,
         decode=decode,
-        urgent=lambda message: False,
     )
 
 

@@ -6,7 +6,6 @@ import pytest
 
 from orderwire.aio.total.batch import Batch
 from orderwire.aio.total.frames import (
-    BYE,
     DOWN,
     DOWN_HEAD_BYTES,
     HELLO,
@@ -14,19 +13,20 @@ from orderwire.aio.total.frames import (
     REFUSED,
     UP,
     UP_HEAD_BYTES,
+    VERSION,
     WELCOME,
     Call,
     Refused,
     Up,
     Welcome,
-    decode_call,
     decode_down,
+    decode_join,
     decode_pdus,
     decode_refused,
     decode_up,
     decode_welcome,
-    encode_call,
     encode_down,
+    encode_join,
     encode_pdu,
     encode_refused,
     encode_up,
@@ -39,9 +39,8 @@ from orderwire.kernel import RemoteProtocolError
 
 def test_every_frame_round_trips() -> None:
     call = Call(NUMBER_MAX, 4_095, 7)
-    for kind in (HELLO, BYE):
-        data = encode_call(kind, call)
-        assert (kind_of(data), decode_call(data)) == (kind, call)
+    data = encode_join(call, 7_500)
+    assert (kind_of(data), decode_join(data)) == (HELLO, (call, VERSION, 7_500))
     for multicast in (None, ("239.1.2.3", 7_501)):
         welcome = Welcome(5, multicast, 0.02, 9, 1 << 4_095 | 1)
         data = encode_welcome(welcome)
@@ -61,7 +60,7 @@ def test_every_frame_round_trips() -> None:
 def test_any_input_is_parsed_or_refused() -> None:
     chance = Random(1)
     whole = [
-        encode_call(HELLO, Call(1, 2, 3)),
+        encode_join(Call(1, 2, 3), 4),
         encode_welcome(Welcome(5, ("239.1.2.3", 7_501), 0.5, 9, 7)),
         encode_up(Up(1, 2, 3, 4)) + encode_pdu(2, b"abc"),
         encode_down(1, 2) + encode_pdu(2, b"abc"),
@@ -69,7 +68,7 @@ def test_any_input_is_parsed_or_refused() -> None:
     ]
     readers = [
         kind_of,
-        decode_call,
+        decode_join,
         decode_welcome,
         decode_refused,
         decode_up,

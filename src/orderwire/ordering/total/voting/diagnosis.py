@@ -32,8 +32,8 @@ def diagnosis(service: VotingService, group: str) -> str:
         needs = "all voters to begin" if is_new else "a majority of voters"
         remedy = f"; if they are lost for good, {_FOUND}" if is_durable and not is_new else ""
         return (
-            f"group {group!r} needs {needs}, each with a writer or reader in this order, but has "
-            f"no response from {_listed(missing)}{remedy}"
+            f"group {group!r} needs {needs}, each with a writer or reader in this order and the "
+            f"same protocol version, but has no response from {_listed(missing)}{remedy}"
         )
     if not is_new and 2 * sum(each.is_bound for each in states) <= len(states):
         remedy = _FOUND if is_durable else "restart them all if this lasts"

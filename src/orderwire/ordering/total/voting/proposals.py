@@ -111,13 +111,12 @@ class Coordinator:
             {each.member.process: Entrant(each.member, self._installed(each)) for each in admitted},
             [relay or RelayAt(own.relay, self._next_incarnation)],
             ids[self.me],
-            unanimous={member for each in view.since() for member in each.members},
         )
         if following is None:
             return None
         assert len(following.members) == len(admitted)
         gone = [each.node for each in view.admissions if each not in admitted]
-        # Members are unanimous, so a view matters only until the remaining ones have installed it.
+        # A view matters only until the remaining ones have installed it.
         former = tuple(
             old
             for old in following.former

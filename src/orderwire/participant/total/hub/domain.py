@@ -130,17 +130,15 @@ class VoterDomain(GroupDomain):
 
     def _lacking(self, session: Session) -> str:
         """Describe why a session is not served."""
-        assert self._place.voting is not None
         group = self.order.group
         if self._hub is not None and (why := self._hub.obstacle()):
-            return why
-        if why := self._place.voting.older_release(self.order):
             return why
         if session.attachment.is_attached:
             return f"fewer than {self.order.least} members have joined group {group!r}"
         obstacles = session.attachment.obstacles
         reasons = [
-            f"{each!r}: {obstacles.get(each, 'not connected')}" for each in self.order.voters
+            f"{each!r}: {obstacles.get(each, 'not connected, or of another protocol version')}"
+            for each in self.order.voters
         ]
         return f"no voter of group {group!r} serves this member ({'; '.join(reasons)})"
 

@@ -94,7 +94,6 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
         settings.require_lifetime(self.NAME)
-        self._epsilon = self._dead_after - self._lifetime
         self._own_lifetime = self._lifetime
         """The lifetime of the message being sent, in ticks."""
         self._sets = PredecessorSets()

@@ -155,7 +155,6 @@ class FixedSequencer(Flushing):
         self._taken = [0] * size
         self._levels = [0] * size
         self._holds = dict.fromkeys(self._backups, 0)
-        self._unstamped: list[Message] = []
         self._unsent_stamps: list[Stamp] = []
         self._due = False
         self._sync_ns = self._settings.heartbeat_ns

@@ -22,7 +22,6 @@ TABLE_3_PARTICIPANTS = {"1-1": 8, "1-2": 16, "1-3": 32, "1-4": 64}
 TABLE_3_ENDPOINTS = (79, 630)
 """Endpoints of a participant on Level 1 and on Level 2."""
 
-TABLE_4_PARTICIPANTS = 64
 TABLE_4_ENDPOINTS = 9_400
 """Total endpoints of all participants, corrected. [S002:tab.4]"""
 TABLE_4_ENDPOINTS_PRINTED = 6_400

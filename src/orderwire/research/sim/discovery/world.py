@@ -7,7 +7,7 @@ in flight to it.
 
 from collections.abc import Callable
 from random import Random
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -66,8 +66,6 @@ class DiscoveryCore(Protocol):
 
 
 CoreT = TypeVar("CoreT", bound=DiscoveryCore)
-
-Arrive: TypeAlias = Callable[[Address, Address, int, Message], None]
 
 
 class Channel(Protocol):

@@ -53,8 +53,6 @@ class SelectiveTotalJudge:
         """The membership view in which each message was first transmitted."""
         self._views: dict[int, int] = {}
         """The membership view that each process last installed."""
-        self.joined_at: dict[int, int] = {}
-        """Process → the number of views announced when it joined. The checks do not use it."""
         self.crashed: set[int] = set()
         self.latencies: list[int] = []
 

@@ -24,7 +24,6 @@ from orderwire.ordering.total.pdu import (
 )
 from orderwire.ordering.total.settings import Delivery, Stability, TotalSettings
 from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.ordering.total.view_rules import discounted, is_majority
 from orderwire.research.baselines.total.catalog import Promises, TotalOrder
 from orderwire.research.baselines.total.csn_pdu import (
     Blank,
@@ -255,11 +254,11 @@ class _Run:
             return True
         stay = [Member(k) for k in self._members.difference(change.crash, change.leave)]
         leavers = self._leavers | {Member(k): self._epoch(k) for k in change.leave}
-        left = set()
-        if leavers and stay:
-            left = discounted(leavers, max(self._epoch(each.process) for each in stay))
-        views = [ChangeView(0, tuple(map(Member, each))) for each in self._open_views]
-        return all(is_majority(stay, view, left) for view in views)
+        # A member that has completed a leaver's last epoch knows every order that it confirmed.
+        newest = max((self._epoch(each.process) for each in stay), default=None)
+        left = {each for each, last in leavers.items() if newest is not None and last <= newest}
+        views = [set(map(Member, each)) - left for each in self._open_views]
+        return all(not view or 2 * len(view.intersection(stay)) > len(view) for view in views)
 
     def _epoch(self, process: ProcessId) -> Epoch:
         return cast(TachikawaST, self._cores[process]).epoch
