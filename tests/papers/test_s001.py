@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from mutants.broken_bounded_twins import CoversWithoutFloor
 from mutants.broken_twins import AnyCodec
+from protocol_harness.drawn_schedules import draw_schedule
 from protocol_harness.judging import broken
 
 from orderwire.kernel import Indicate, Instant, ProcessId, members_of
@@ -16,7 +17,6 @@ from orderwire.ordering.bounded_jang_codec import NO_FLOOR
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
 from orderwire.ordering.pdu import Delivered
 from orderwire.research.baselines.causal.fixed_delay import FixedDelay
-from orderwire.research.sim.causal.drawn_schedules import draw_schedule
 from orderwire.research.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
 from orderwire.research.sim.causal.vectors import read_scenario, schedule_of
 from orderwire.research.sim.vectors import check_paths

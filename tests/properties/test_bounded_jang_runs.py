@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from mutants.literal_bounded import LITERAL_BOUNDED
+from protocol_harness.drawn_schedules import draw_schedule
 from protocol_harness.judging import broken, what_happened
 from protocol_harness.small_scope import (
     LONG_SCOPE_SCHEDULES,
@@ -36,7 +37,6 @@ from orderwire.ordering.bounded_jang_entries import BoundedUndelivered
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
 from orderwire.ordering.pdu import Discarded, Multicast
 from orderwire.ordering.wire import encode_head
-from orderwire.research.sim.causal.drawn_schedules import draw_schedule
 from orderwire.research.sim.causal.schedule import (
     Replayed,
     Schedule,

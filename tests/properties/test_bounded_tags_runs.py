@@ -15,6 +15,7 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from mutants.broken_bounded_twins import BOUNDED_MUTANTS, TwoHopsHoldTooShort
 from mutants.broken_twins import LET_THROUGH_BY_STAMP, Mutant
+from protocol_harness.drawn_schedules import draw_schedule
 from protocol_harness.judging import broken
 from protocol_harness.small_scope import small_scope
 from sweeps import IS_SWEEP, scaled
@@ -23,7 +24,6 @@ from orderwire.kernel import Indicate, Instant, ProcessId, Send, destinations, m
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.pdu import Discarded, Multicast
 from orderwire.research.baselines.causal.adelstein_singhal import HOPS
-from orderwire.research.sim.causal.drawn_schedules import draw_schedule
 from orderwire.research.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
 from orderwire.trace.events import EventKind
 from orderwire.trace.schema import table_from_events

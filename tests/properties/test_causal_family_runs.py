@@ -17,13 +17,13 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from mutants.broken_bounded_twins import KnowsNoDeliveries
+from protocol_harness.drawn_schedules import TRAFFICS, draw_schedule
 from protocol_harness.judging import broken, what_happened
 from protocol_harness.small_scope import SMALL_SCOPE_SCHEDULES, small_scope
 from sweeps import IS_SWEEP, scaled
 
 from orderwire.kernel import ms, us
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.research.sim.causal.drawn_schedules import TRAFFICS, draw_schedule
 from orderwire.research.sim.causal.measure import Plan, measure
 from orderwire.research.sim.causal.scenario import Workload
 from orderwire.research.sim.causal.schedule import Replayed, Schedule, replay

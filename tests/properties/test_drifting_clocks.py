@@ -5,12 +5,12 @@ from random import Random
 from typing import Any
 
 import pytest
+from protocol_harness.drawn_schedules import draw_schedule
 from protocol_harness.judging import broken
 from sweeps import scaled
 
 from orderwire.kernel import Instant
 from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.research.sim.causal.drawn_schedules import draw_schedule
 from orderwire.research.sim.causal.schedule import Schedule, _Replayer
 from orderwire.verify.oracles.delta import NO_NEEDLESS_WAITING
 

@@ -5,10 +5,10 @@ from random import Random
 from typing import Any
 
 import pytest
+from protocol_harness.drawn_schedules import draw_schedule
 from protocol_harness.judging import broken
 
 from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.research.sim.causal.drawn_schedules import draw_schedule
 from orderwire.research.sim.causal.schedule import replay
 
 MODES: dict[str, dict[str, Any]] = {

@@ -16,6 +16,7 @@ from mutants.broken_twins import (
     DropsByStampExactly,
     Mutant,
 )
+from protocol_harness.drawn_schedules import draw_schedule
 from protocol_harness.judging import broken, history_of, tags, what_happened
 from protocol_harness.small_scope import (
     LONG_SCOPE_SCHEDULES,
@@ -29,7 +30,6 @@ from sweeps import scaled
 
 from orderwire.kernel import probes
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
-from orderwire.research.sim.causal.drawn_schedules import draw_schedule
 from orderwire.research.sim.causal.schedule import Schedule, replay
 from orderwire.trace.events import EventKind
 from orderwire.verify.oracles.causal import (

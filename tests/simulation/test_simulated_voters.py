@@ -2,12 +2,12 @@
 
 import pytest
 from mutants import voting_mutants as mutants
+from protocol_harness.paxos_search import DISAGREEMENT, TWO_LINEAGES, search
+from protocol_harness.simulated_voters import SESSION_NS, VoterGroup, random_faults
 from sweeps import swept
 
 from orderwire.kernel import ms
 from orderwire.ordering.total.voting.service import Fence, Join, Leave, Outrank
-from orderwire.research.sim.total.paxos_search import DISAGREEMENT, TWO_LINEAGES, search
-from orderwire.research.sim.total.voters import SESSION_NS, VoterGroup, random_faults
 
 SIZES = pytest.mark.parametrize("voters", ["abc", "abcde"])
 DISKS = pytest.mark.parametrize("has_disks", [False, True], ids=["memory", "disks"])
