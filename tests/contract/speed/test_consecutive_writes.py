@@ -154,7 +154,9 @@ async def test_a_lone_message_is_sent_before_write_returns(local, monkeypatch):
         await until(lambda: (link.local is not None) == local)
         before = ana._endpoint.sends
         writer.write(b"now")
-        assert [lane.outbound.unsent for lane in link.lanes.values() if lane.outbound.flight] == [1]
+        assert [
+            lane.outbound.next_to_send for lane in link.lanes.values() if lane.outbound.sent_packets
+        ] == [1]
         assert not link.local.socket.unsent if local else ana._endpoint.sends > before
         assert (await reader.read()).data == b"now"
 

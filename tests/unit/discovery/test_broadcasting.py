@@ -45,7 +45,7 @@ class Driven:
 
     def join(self, size: int = 8) -> list[Join]:
         join = Join(0, 0, ROW, 1, 1, 0, UP, False, MapRecord(1, bytes(size)), (), ())
-        return copies(self.core.own(join, T0))
+        return copies(self.core.originate(join, T0))
 
 
 def copies(effects: DiscoveryEffects) -> list[Any]:
@@ -140,7 +140,7 @@ def test_recent_updates_are_rerouted_and_old_ones_not() -> None:
     for late, expected in ((ms(900), 1), (ms(1_100), 0)):
         driven = Driven(5, 9, 12)
         update = Update(0, 0, ROW, 1, 1, 0, UP, 1, b"d")
-        sent = copies(driven.core.own(update, T0))
+        sent = copies(driven.core.originate(update, T0))
         widest = sent[0]
         assert len(copies(driven.core.fail(widest.to, Instant(late)))) == expected
 
@@ -155,7 +155,7 @@ def test_retransmitted_and_rerouted_messages_have_their_current_age() -> None:
     assert (rerouted.to != widest.to, rerouted.row.age_ms) == (True, 1_600)
     driven = Driven(5, 9, 12)
     update = Update(0, 0, ROW, 2, 1, 0, UP, 1, b"d")
-    (widest, *_) = copies(driven.core.own(update, T0))
+    (widest, *_) = copies(driven.core.originate(update, T0))
     (rerouted,) = copies(driven.core.fail(widest.to, Instant(1)))
     assert rerouted.row.age_ms == 1  # rounded up
 
@@ -258,7 +258,7 @@ def test_updates_that_cannot_be_rerouted_any_more_are_forgotten() -> None:
     driven = Driven(5, 9, 12, recent_bytes_max=limit)
 
     def broadcast_update(seq: int, now: Instant, size: int) -> None:
-        driven.core.own(Update(0, 0, ROW, seq, 1, 0, UP, 1, bytes(size)), now)
+        driven.core.originate(Update(0, 0, ROW, seq, 1, 0, UP, 1, bytes(size)), now)
 
     for seq in range(1, 100):
         broadcast_update(seq, ms(500 * seq), 10)
