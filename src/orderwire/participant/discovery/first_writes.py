@@ -226,7 +226,7 @@ class FirstWrites:
         if self._linked.get(peer.id, guid) != guid:
             # Reset the link to the id's previous owner now: the handshake would drop its queue.
             del self._linked[peer.id]
-            self._endpoint.link(peer.id).greet(0)
+            self._endpoint.link(peer.id).set_peer_session(0)
         awaited = self._awaited.get(peer.id)
         if awaited is None or awaited[0] != guid:
             awaited = self._awaited[peer.id] = guid, self._loop.time() + HANDSHAKE_S
