@@ -13,12 +13,10 @@ from orderwire.kernel.imported import imported
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.participant.value_checks.comparison import require_whole
 from orderwire.participant.value_checks.exactness import exactness_check
-from orderwire.persistence.records import ARRAY_SCHEMA
 from orderwire.persistence.schemas import ARRAY
 from orderwire.schemas.python_types.classes import (
     class_of,
     is_message_class,
-    is_model,
     is_typed_dict,
     members_of,
 )
@@ -62,20 +60,6 @@ def schema_for(kind: Any) -> Schema:
         return Schema.from_type(kind)
     except (TypeError, ValueError):  # such as a default value that JSON cannot hold
         return Schema(name_of(kind), "json")
-
-
-def inline_schema(kind: Any, schema: Schema | None) -> bytes | None:
-    """Return the schema that a persistent topic of this type stores in its records' headers."""
-    if kind is None or schema is None or schema.encoding == "protobuf":
-        return None
-    if schema.encoding == "npy":
-        return ARRAY_SCHEMA
-    if not schema.definition:
-        return None
-    members = members_of(kind)
-    if len(members) > 1 or is_model(members[0]):
-        return schema.definition
-    return msgspec.json.encode(msgspec.json.schema(kind, schema_hook=lambda _: {"title": "custom"}))
 
 
 def direct(decode: Callable[[bytes], Any] | None) -> Callable[[bytes], Any] | None:

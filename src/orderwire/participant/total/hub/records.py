@@ -20,7 +20,6 @@ from orderwire.persistence.records import (
     HEADER,
     PARTITION,
     SCHEMA_HEADER,
-    SCHEMA_RECORDS,
     Cause,
     RecordHeader,
     SpreadHeader,
@@ -134,7 +133,7 @@ class Recording:
             partition, encoded = self._route(info, header, envelope.key, envelope.size)
             if correction_ns:
                 encoded = with_correction(encoded, correction_ns)
-            headers = [(HEADER, encoded), *_schema(info, header), (GROUP_HEADER, self._log_id)]
+            headers = [(HEADER, encoded), *_schema(info), (GROUP_HEADER, self._log_id)]
             headers += (envelope.headers or {}).items()
             records.append(
                 LogRecord(
@@ -163,8 +162,5 @@ class Recording:
         return route.partition, encode_header(header)
 
 
-def _schema(info: StreamInfo, header: RecordHeader) -> list[tuple[str, bytes]]:
-    if info.schema is None:
-        return []
-    is_inline = info.inline_schema_header and header.sequence % SCHEMA_RECORDS == 1
-    return [(SCHEMA_HEADER, info.inline_schema_header if is_inline else reference(info.schema))]
+def _schema(info: StreamInfo) -> list[tuple[str, bytes]]:
+    return [] if info.schema is None else [(SCHEMA_HEADER, reference(info.schema))]
