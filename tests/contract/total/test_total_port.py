@@ -8,10 +8,11 @@ import pytest
 from discovered import in_a_loop, until
 from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
+from orderwire.aio.discovery.host import monotonic_now
 from orderwire.aio.total.frames import (
     RELAY_ID,
 )
-from orderwire.aio.total.port import ChannelPort, PortSettings, monotonic_now
+from orderwire.aio.total.port import ChannelPort, PortSettings
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
 from orderwire.kernel import ms
 

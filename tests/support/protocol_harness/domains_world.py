@@ -4,11 +4,10 @@ from random import Random
 from typing import Any
 
 from orderwire.discovery.commands import Change, End
-from orderwire.discovery.domains import GATEWAY_PROPERTY
+from orderwire.discovery.domains import GATEWAY_PROPERTY, merged
 from orderwire.discovery.effects import Address
 from orderwire.discovery.entrance import SeedIdSource
 from orderwire.discovery.fdp import FdpNode
-from orderwire.discovery.foreign import foreign_of
 from orderwire.discovery.gateway import Gateway, PostOn
 from orderwire.discovery.map_codec import CompactMaps, decode, decode_map, encode_map
 from orderwire.discovery.maps import EndpointData, Map, ParticipantData
@@ -177,7 +176,7 @@ class DomainsWorld(DiscoveryWorld):
         if isinstance(core, Gateway):
             maps.append(Map(ParticipantData(""), foreign=core.foreign))
         found: Foreign = {}
-        for entry in foreign_of(maps):
+        for entry in merged(each for whole in maps for each in whole.foreign):
             whole = decode_map(entry.map)
             found[entry.domain, whole.participant.guid] = list(whole.endpoints)
         return found

@@ -17,7 +17,7 @@ from orderwire.discovery.messages import (
     Row,
     Status,
     Update,
-    held,
+    aged,
 )
 from orderwire.discovery.ring import DOWN, UP
 from orderwire.discovery.roster import Roster
@@ -118,7 +118,7 @@ def test_a_joiner_waits_for_no_target_beyond_its_first_deadline() -> None:
     (copy,) = driven.join()
     assert driven.core.own_joins == 1
     again = copies(driven.core.overdue(key_of(copy), Instant(ms(1_100))))
-    assert again == [held(copy, ms(1_100))]
+    assert again == [aged(copy, ms(1_100))]
     assert driven.core.own_joins == 0
     assert copies(driven.core.overdue(key_of(copy), Instant(ms(2_200)))) == []
     assert driven.core.pending == {}

@@ -11,7 +11,7 @@ from protocol_harness.domains_world import SEEDS, DomainsWorld
 from protocol_harness.drawn_maps import FOREIGN
 from sweeps import swept
 
-from orderwire.discovery.asking import Held
+from orderwire.discovery.asking import Response
 from orderwire.discovery.commands import Change
 from orderwire.discovery.domains import backbone_guid, gateways, merged
 from orderwire.discovery.foreign import ForeignCache
@@ -105,8 +105,8 @@ def test_an_entry_has_its_reported_age() -> None:
     interests = Interests([endpoint(1, WRITER, "a")])
     data = encode_map(Map.of(ParticipantData("x"), [endpoint(1, READER, "a")]))
 
-    def held(age_ms: int) -> Held:
-        return Held(1, Wanted(), (Detail(7, 1, 1, age_ms, data),), ms(100_000))
+    def held(age_ms: int) -> Response:
+        return Response(1, Wanted(), (Detail(7, 1, 1, age_ms, data),), ms(100_000))
 
     key = "bone", 1, 1
     holdings.put(key, "east", held(4_000))
@@ -139,7 +139,7 @@ def test_a_connected_gateway_overrides_a_departed_one() -> None:
 
     def put_entries(key: tuple[str, int, int], *ids: int) -> None:
         entries = tuple(Detail(identity, 1, 1, 0, data) for identity in ids)
-        holdings.put(key, "east", Held(1, Wanted(), entries, ms(1_000)))
+        holdings.put(key, "east", Response(1, Wanted(), entries, ms(1_000)))
 
     def known() -> list[int]:
         return [each.id for each in holdings.report(interests, ms(2_000))[0]]
@@ -155,7 +155,7 @@ def test_a_connected_gateway_overrides_a_departed_one() -> None:
     assert known() == [8, 9]
     holdings.confirm(keys[0])
     assert known() == [9]
-    holdings.put(keys[1], "west", Held(1, Wanted(), (), ms(1_000)))
+    holdings.put(keys[1], "west", Response(1, Wanted(), (), ms(1_000)))
     holdings.end(keys[0], ms(1_500))
     assert known() == [9]  # that of another domain does not know
 

@@ -20,7 +20,7 @@ from orderwire.discovery.map_codec import (
     decode_map,
     encode_delta,
     encode_map,
-    lookup,
+    partial,
     plain_form,
 )
 from orderwire.discovery.maps import (
@@ -82,7 +82,7 @@ def test_a_record_is_its_newest_map(maps: list[Map], topic: str) -> None:
         record = record.with_delta(ver, encode_delta(difference(old, new)))
     assert decode(record) == maps[-1]
     wanted = {topic, "chat/room"}
-    assert lookup(record, wanted.__contains__) == [
+    assert list(partial(record, wanted.__contains__).endpoints) == [
         each for each in maps[-1].endpoints if each.topic in wanted
     ]
     assert decode(CompactMaps().shortened(record)) == maps[-1]

@@ -29,9 +29,9 @@ from orderwire.discovery.messages import (
     Status,
     Sync,
     SyncReply,
+    aged,
     decode,
     encode,
-    held,
     nominal_bytes,
 )
 from orderwire.discovery.ring import UP
@@ -173,10 +173,10 @@ def test_every_header_of_a_buffered_message_ages() -> None:
         JoinAck(7, 8, 9, 10, 1, UP, (Carried(row, record),)),
         Maps(7, 8, (Carried(row, record),), (DeltaChain(row, 1, (b"d",)),)),
     ):
-        kept = held(message, 2_000_001)
+        kept = aged(message, 2_000_001)
         assert encode(kept) == encode(message).replace(encode_row(row), encode_row(older))
     bare = JoinAck(7, 8, 9, 10, 1, UP, None)
-    assert held(bare, 2_000_001) == bare
+    assert aged(bare, 2_000_001) == bare
 
 
 def encode_row(row: Row) -> bytes:

@@ -17,7 +17,7 @@ from orderwire.broker.metadata.producer_ids import ProducerIds, StateDamaged
 from orderwire.broker.metadata.topics import _FILE as _TOPICS
 from orderwire.broker.metadata.topics import TopicsDamaged, TopicSettings, TopicStore
 from orderwire.discovery import map_codec, messages
-from orderwire.discovery.map_codec import decode_delta, decode_map, lookup
+from orderwire.discovery.map_codec import decode_delta, decode_map, partial
 from orderwire.discovery.messages import MapRecord
 from orderwire.discovery.summaries import decode_summary
 from orderwire.kernel import LocalProtocolError, RemoteProtocolError, read_inputs
@@ -54,7 +54,7 @@ MESSAGE_PACK: dict[str, Callable[[bytes], Any]] = {
     "control": control.decode,
     "map": lambda data: decode_map(_map(data)),
     "delta": lambda data: decode_delta(_map(data)),
-    "lookup": lambda data: lookup(MapRecord(1, _map(data)), lambda _: True),
+    "partial": lambda data: partial(MapRecord(1, _map(data)), lambda _: True),
     "summary": lambda data: decode_summary(MapRecord(1, data)),
 }
 HOSTILE = {

@@ -1,6 +1,5 @@
 """The group's clock: a stepped wall clock changes nothing; the kernel is asked for its error."""
 
-import logging
 import sys
 import time
 from collections.abc import Iterator
@@ -10,11 +9,9 @@ from pathlib import Path
 import pytest
 
 from orderwire.aio.net.clock import (
-    ClockError,
     GroupClock,
     kernel_clock_error,
     shared_origin_ns,
-    warn_about_clock,
 )
 
 
@@ -118,20 +115,3 @@ def test_the_kernel_knows_its_error() -> None:
     error = kernel_clock_error()
     if error is not None:  # every Linux
         assert error.bound_ns >= 0
-
-
-@pytest.mark.parametrize(
-    ("error", "epsilon_ns", "warned"),
-    [
-        (ClockError(500_000, True), 1_000_000, False),
-        (ClockError(500_001, True), 1_000_000, True),
-        (ClockError(16_000_000_000, False), 1_000_000, True),
-        (None, 0, False),
-    ],
-)
-def test_a_clock_worse_than_epsilon_is_warned_about(
-    error: ClockError | None, epsilon_ns: int, warned: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    with caplog.at_level(logging.WARNING):
-        assert warn_about_clock(epsilon_ns, lambda: error) is warned
-    assert ("epsilon" in caplog.text) is warned
