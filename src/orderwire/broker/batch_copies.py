@@ -1,6 +1,6 @@
 """Stores a batch of an internal topic twice, where no earlier record could stand in for it.
 
-A header on the first record distinguishes the two. Release 0.4.0 ignores it and replays both.
+A header on the first record distinguishes the two.
 """
 
 from collections.abc import Iterable, Iterator

@@ -2,7 +2,6 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from orderwire.broker.consumer_groups.journal import Journal
 from orderwire.broker.log import (
     StorageError,
     SyncJob,
@@ -28,21 +27,11 @@ def _sync(jobs: list[tuple[Partition, SyncJob | SyncWork]]) -> None:
 class Commit:
     """The sync jobs of one group commit."""
 
-    def __init__(
-        self,
-        logs: list[tuple[Partition, int, SyncJob | SyncWork | None]],
-        journal: Journal | None = None,
-        framed: bytes = b"",
-        snapshot: list[bytes] | None = None,
-    ) -> None:
-        """The broker passes only `logs`; the rest updates a group journal of release 0.1.0."""
+    def __init__(self, logs: list[tuple[Partition, int, SyncJob | SyncWork | None]]) -> None:
         self.logs = logs
-        self._journal = journal
-        self._framed = framed
-        self._snapshot = snapshot
 
     def run(self) -> None:
-        """Write and sync; called in the worker thread.  A StorageError must end the broker."""
+        """Sync the logs; called in the worker thread.  A StorageError must end the broker."""
         jobs = [(partition, job) for partition, _, job in self.logs if job is not None]
         threads = min(len(jobs) // _JOBS_PER_THREAD, _THREADS_MAX)
         if threads > 1:
@@ -50,8 +39,3 @@ class Commit:
                 list(pool.map(_sync, [jobs[first::threads] for first in range(threads)]))
         else:
             _sync(jobs)
-        if self._journal is not None:
-            self._journal.append(self._framed)
-            self._journal.sync()
-            if self._snapshot is not None:
-                self._journal.replace(self._snapshot)

@@ -104,8 +104,7 @@ class Shard(StateShard):
                         parked.answer(effect.token, done)
 
     def _encode(self, records: Iterable[DurableRecord]) -> list[Record]:
-        keyed, current = self._broker.upgraded, self._broker.is_current
-        return [one for it in records for one in encode_records(it, keyed=keyed, current=current)]
+        return [one for it in records for one in encode_records(it)]
 
     def end_transaction(
         self, producer_id: int, epoch: int, commit: bool, now: Instant, coordinator_epoch: int = -1

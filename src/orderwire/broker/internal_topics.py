@@ -72,14 +72,6 @@ class ShardHost(PartitionOwner, Protocol):
     def cluster_id(self) -> str:
         """The id of the cluster or of the standalone broker."""
 
-    @property
-    def upgraded(self) -> bool:
-        """Whether every broker reads the formats of release 0.2.0."""
-
-    @property
-    def is_current(self) -> bool:
-        """Whether every broker reads this release's formats."""
-
     def appended(self, partition: Partition) -> None:
         """Report an append on a standalone broker."""
 

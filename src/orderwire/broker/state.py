@@ -175,16 +175,6 @@ class BrokerState:
         """The id of the cluster or of the standalone broker."""
         return self._cluster_id if self.replicas is None else self.replicas.cluster.cluster_id
 
-    @property
-    def upgraded(self) -> bool:
-        """Whether features that a 0.1.0 broker cannot read may be used."""
-        return self.replicas is None or self.replicas.cluster.is_upgraded()
-
-    @property
-    def is_current(self) -> bool:
-        """Whether features that a 0.2.0 broker lacks may be used."""
-        return self.replicas is None or self.replicas.cluster.is_current()
-
     def space_refusal(self, size: int) -> Refused | None:
         """Account for `size` bytes of new records, or return why the disk takes none at all."""
         return None if self.space is None else self.space.refusal(size)

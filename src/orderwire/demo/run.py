@@ -15,12 +15,12 @@ from confluent_kafka import KafkaError, KafkaException, Message, Producer
 from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
 
 from orderwire.aio.child_process import reap_async, spawn_async
-from orderwire.chaos.clients import NOT_TOLD, Sent
 from orderwire.demo.brokers import REPLICAS, Brokers
 from orderwire.demo.chat_log import read_chat
 from orderwire.demo.children import Child, ChildError
 from orderwire.demo.conference import READY_SECONDS_MAX, Conference
 from orderwire.demo.floor import trade
+from orderwire.demo.history import NOT_TOLD, Sent
 from orderwire.demo.script import MEMBER_NAMES, STATION_NAMES, utterances_of
 from orderwire.demo.settings import (
     ANALYSIS_SECONDS_MAX,

@@ -26,7 +26,7 @@ from orderwire.broker.coordination import layout
 from orderwire.broker.coordination.directory import MetadataMismatch
 from orderwire.broker.coordination.recovery_plan import DirectorySummary
 from orderwire.broker.log import DiskStorage, LogConfig, PartitionLog
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.effects import Elect
 from orderwire.broker.replication.view import BrokerId
 from orderwire.chaos.metadata_loss import back_up, replace_data
@@ -155,13 +155,13 @@ async def test_a_restored_directory_needs_recovery_to_lead(address: str, tmp_pat
     async with cluster:
         await cluster.topics.create(topic_of("t", 1, (1, 2)))
     storage = DiskStorage(tmp_path / "topics" / KEY / "0")
-    Kept(storage).settle()
+    DurableState(storage).clear_blank()
     backup = read_record(tmp_path)
     assert backup is not None
 
     async def may_lead() -> bool:
         async with member(address, tmp_path)[0]:
-            return not Kept(storage).is_blank
+            return not DurableState(storage).is_blank
 
     async with ZookeeperClient(address) as client:
         # Failed disk writes leave the checkpoint ahead, which is no sign of a restore.
@@ -180,7 +180,7 @@ async def with_replica(address: str, data: Path) -> DiskStorage:
     storage = DiskStorage(data / "topics" / KEY / "0")
     async with joined(address, 2)[0] as cluster:
         await cluster.topics.create(topic_of("t", 1, (1, 2)))
-    Kept(storage).clear_blank()
+    DurableState(storage).clear_blank()
     (data / "lock").touch()
     await start_and_stop(address, data)
     return storage
@@ -206,10 +206,10 @@ async def test_a_replaced_disk_must_catch_up_when_it_returns(
         async with ZookeeperClient(address) as client:
             await recover(client, [], [summary], lost_brokers=[2])
     await start_and_stop(address, tmp_path / "old")
-    assert Kept(storage).is_blank
-    Kept(storage).clear_blank()
+    assert DurableState(storage).is_blank
+    DurableState(storage).clear_blank()
     await start_and_stop(address, tmp_path / "old")
-    assert not Kept(storage).is_blank
+    assert not DurableState(storage).is_blank
 
 
 @in_loop
@@ -222,7 +222,7 @@ async def test_the_last_in_sync_replica_survives_a_start_without_its_disk(
         await client.set(layout.PartitionPaths("t", 0).isr, isr)
     await start_and_stop(address, tmp_path / "mount point")
     await start_and_stop(address, tmp_path / "disk")
-    assert not Kept(storage).is_blank
+    assert not DurableState(storage).is_blank
 
 
 @pytest.mark.parametrize("since", ["a stop", "some time", "nothing"])
@@ -246,7 +246,7 @@ async def test_a_copy_of_a_running_brokers_directory_is_recognised(
             async with metadata._saving:
                 metadata._joined = since == "a stop"  # A killed broker saves nothing.
     await start_and_stop(address, copy)
-    state = Kept(DiskStorage(copy / "topics" / KEY / "0"))
+    state = DurableState(DiskStorage(copy / "topics" / KEY / "0"))
     assert state.is_unconfirmed if since == "nothing" else state.is_blank
 
 
@@ -262,7 +262,7 @@ async def test_a_crashed_or_a_moved_directory_may_lead_at_once(
     await start_and_stop(address, data)
     shutil.copytree(data, tmp_path / "moved")
     await start_and_stop(address, tmp_path / "moved")
-    state = Kept(DiskStorage(tmp_path / "moved" / "topics" / KEY / "0"))
+    state = DurableState(DiskStorage(tmp_path / "moved" / "topics" / KEY / "0"))
     assert (state.is_blank, state.is_unconfirmed) == (False, False)
 
 

@@ -16,8 +16,8 @@ from cluster_member import joined, topic_of, until
 from msgspec.structs import replace
 from polling import NEVER_S
 
-from orderwire.aio.cluster.driver import ZookeeperDriver
 from orderwire.aio.cluster.security import ClusterSecurity
+from orderwire.aio.cluster.status import find_brokers
 from orderwire.aio.cluster.zookeeper import BrokerIdTaken, ClusterTimes
 from orderwire.aio.cluster.zookeeper_assignments import Assignments
 from orderwire.aio.cluster.zookeeper_topics import TopicRefused
@@ -28,7 +28,16 @@ from orderwire.aio.zookeeper.server import (
     ZookeeperServerSettings,
     managed_zookeeper,
 )
-from orderwire.broker.coordination.layout import CONFIG, PartitionPaths, encode_topic, topic_path
+from orderwire.broker.coordination.layout import (
+    BROKERS,
+    CONFIG,
+    PartitionPaths,
+    ProtocolMismatch,
+    broker_path,
+    decode_broker,
+    encode_topic,
+    topic_path,
+)
 from orderwire.broker.replication.effects import ChangeIsr, Elect, Lock, Resign, SetSync, Unlock
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.security.guard import Guard, SecuritySettings
@@ -108,47 +117,47 @@ def test_brokers_find_each_other_and_topics(chroot: str) -> None:
     asyncio.run(work())
 
 
-def test_features_of_this_release_wait_for_a_stopped_broker_of_the_last(chroot: str) -> None:
+@pytest.mark.parametrize(
+    ("fields", "version"),
+    [(b"", 0), (b',"level":1', 1), (b',"level":2', 1), (b',"level":3,"disk":"ok"', 3)],
+)
+def test_a_broker_of_another_protocol_version_is_refused(
+    chroot: str, fields: bytes, version: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    registration = b'{"host":"127.0.0.1","port":1,"internal":"127.0.0.1:2","incarnation":"x"%s}'
+    refusal = f"broker 2 has protocol version {version}, but this release has 2; stop all brokers"
+
     async def work() -> None:
-        (old, member), address = joined(chroot, 2), ("127.0.0.1", 1)
-        old.broker = replace(old.broker, level=1)
-        async with old:
-            await old.topics.create(topic_of("t", 1, (2,)))
-        new, upgraded = (ZookeeperDriver(chroot, me, f"new {me}") for me in (ONE, TWO))
-        try:
-            await new.start(type(member)(), address, address)
-            assert (new.is_upgraded(), new.is_current()) == (True, False)
-            await upgraded.start(type(member)(), address, address)
-            await until(lambda: new.is_current() and new._zookeeper.levels._stored(2) == 2)
-            await upgraded.close()
-            await until(lambda: len(new.brokers()) == 1)
-            assert new.is_current()
-        finally:
-            await new.close()
+        async with joined(chroot, 1)[0] as running, ZookeeperClient(chroot) as other:
+            await other.create(broker_path(TWO), registration % fields, ephemeral=True)
+            await until(lambda: refusal in caplog.text)
+            assert list(running.brokers) == [1]
+            with pytest.raises(ProtocolMismatch, match=refusal):
+                await joined(chroot, 3, times=ClusterTimes(predecessor_ns=0))[0].open()
+            with pytest.raises(ProtocolMismatch, match=refusal):
+                await find_brokers(other)
 
     asyncio.run(work())
 
 
-def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(chroot: str) -> None:
-    def driver(me: BrokerId) -> ZookeeperDriver:
-        return ZookeeperDriver(chroot, me, f"new {me}")
-
+def test_a_start_waits_until_a_stopped_brokers_registration_has_expired(
+    chroot: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def work() -> None:
-        (old, member), new, upgraded = joined(chroot, 2), driver(ONE), driver(TWO)
-        address = ("127.0.0.1", 1)
-        try:
-            async with old:
-                await new.start(type(member)(), address, address)
-                await until(lambda: "2" in new._zookeeper.outdated.znodes)
-            await until(lambda: len(new.brokers()) == 1)
-            assert not new.is_upgraded()
-            await upgraded.start(type(member)(), address, address)
-            await until(lambda: new.is_upgraded() and not new._zookeeper.outdated.znodes)
-            await upgraded.close()
-            await until(lambda: len(new.brokers()) == 1)
-            assert new.is_upgraded()
-        finally:
-            await new.close()
+        (new, _), seen = joined(chroot, 1), asyncio.Event()
+        monkeypatch.setattr(
+            "orderwire.aio.cluster.zookeeper.decode_broker",
+            lambda *znode: seen.set() or decode_broker(*znode),
+        )
+        async with ZookeeperClient(chroot) as stopped:
+            await stopped.ensure(BROKERS)
+            await stopped.create(broker_path(TWO), b'{"level":1}', ephemeral=True)
+            opening = asyncio.create_task(new.open())
+            await until(seen.is_set)
+            assert await stopped.children(BROKERS) == ["2"]
+        await opening
+        assert list(new.brokers) == [1]
+        await new.close()
 
     asyncio.run(work())
 

@@ -14,7 +14,7 @@ from protocol_harness.quiet_links import quiet_links
 
 from orderwire.aio.cluster import link as cluster_link
 from orderwire.aio.cluster import links as cluster_links
-from orderwire.aio.cluster.links import STRANGERS_MAX
+from orderwire.aio.cluster.links import UNIDENTIFIED_MAX
 from orderwire.aio.server import listener
 from orderwire.aio.server.server import BrokerLimits, BrokerServer
 
@@ -96,13 +96,13 @@ def test_unauthenticated_replication_connections_are_limited_and_freed(
     async def work() -> None:
         links = await quiet_links(credentials)
         try:
-            with callers(links.address, STRANGERS_MAX + 6) as silent:
+            with callers(links.address, UNIDENTIFIED_MAX + 6) as silent:
                 await shut(silent, 6)
                 for each in silent:
                     with contextlib.suppress(OSError):
                         each.send(b"\xff" * 64)
                 await shut(silent, len(silent))
-            with callers(links.address, STRANGERS_MAX) as silent:
+            with callers(links.address, UNIDENTIFIED_MAX) as silent:
                 await asyncio.sleep(0.3)
                 assert not any(map(is_closed, silent)), "those before have left nothing behind"
         finally:

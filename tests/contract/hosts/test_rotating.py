@@ -15,7 +15,7 @@ from process_harness.local_hosts import HOSTS, LocalHosts
 
 from orderwire.aio.launch import host_rotation
 from orderwire.aio.launch.host_exchange import HostExchange
-from orderwire.aio.launch.host_record import HostRecord, read_host_record
+from orderwire.aio.launch.host_record import read_host_record
 from orderwire.aio.launch.host_rotation import REQUEST_FILE, STATE_FILE, Rotator, secrets_in_use
 from orderwire.cli.cluster.rotation import rotate_credentials
 from orderwire.kernel import LocalProtocolError
@@ -145,18 +145,13 @@ def test_a_rotation_continues_after_a_host_is_restarted_or_replaced(run, disk, r
     run(scenario)
 
 
-def test_a_rotation_waits_for_every_host_its_upgrade_and_its_replicas(run, monkeypatch):
+def test_a_rotation_waits_for_every_host_and_its_replicas(run):
     async def scenario(plant):
         await plant.hosts.stop(2)
         await plant.until(lambda: len(plant.exchanges[0].peers) == 1)
         plant.request("a")
         await plant.reports("a", f"waiting for {plant.hosts.hosts[2]}; start or replace")
-        with monkeypatch.context() as release:
-            encode = HostRecord.encode
-            release.setattr(HostRecord, "encode", lambda record, **_: encode(record))
-            await (await plant.hosts.start(2, "c"))
-            await plant.reports("a", "is upgraded to this release")
-            assert plant.hosts.record("a").version == 1
+        await (await plant.hosts.start(2, "c"))
         plant.serve(2, "c")
         plant.problem = "1 offline"
         await plant.reports("a", "until every replica is in sync; 1 offline")

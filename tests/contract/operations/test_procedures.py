@@ -298,9 +298,8 @@ def test_back_up_and_restore_a_standalone_broker(tmp_path):
 
 
 @pytest.mark.needs("git")
-@pytest.mark.parametrize("release", released.RELEASES)
-def test_rolling_upgrade_under_traffic(tmp_path, release):
-    source = released.check_out(release, tmp_path)
+def test_rolling_upgrade_under_traffic(tmp_path):
+    source = released.check_out(released.RELEASES[-1], tmp_path)
     listen, http, outside = ({n: free_address() for n in BROKERS} for _ in range(3))
     client = {"bootstrap.servers": ",".join(listen.values()), "log_level": 0}
 
@@ -324,15 +323,10 @@ def test_rolling_upgrade_under_traffic(tmp_path, release):
                 old[number].terminate()
                 assert reap(old[number], DEADLINE_S) == 0
                 assert not is_healthy(zookeeper)
-                # With a leader of 0.1.0, lanes wait for the stopped broker.
-                lanes_wait = release == "0.1.0" and number < BROKERS[-1]
-                traffic.advance(TOPICS[:2] if lanes_wait else TOPICS)
+                traffic.advance()
                 listener = f"--listener=name=outside,listen={outside[number]}"
                 launch(number, tmp_path, f"--http={http[number]}", f"--rack=r{number}", listener)
                 until(lambda n=number: get(http[n], "/readyz")[0] == 200)
-                if number < BROKERS[-1] and release in ("0.1.0", "0.2.0"):  # lower feature levels
-                    assert Scrape(http[number])("cluster_upgraded") == 0
-            until(lambda: all(Scrape(http[n])("cluster_upgraded") for n in BROKERS))
             until(lambda: is_healthy(zookeeper))
             traffic.advance()
         traffic.check()

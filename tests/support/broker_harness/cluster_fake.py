@@ -26,8 +26,8 @@ from orderwire.broker.replication.effects import (
     Effect,
     Effects,
     Elect,
-    Lose,
     Note,
+    RecordLoss,
     Recovered,
     Replace,
     Resign,
@@ -90,7 +90,7 @@ class FakeDriver:
         asyncio.get_running_loop().call_soon(later)
 
     async def start(
-        self, member: ClusterMember, client: tuple[str, int], internal: tuple[str, int]
+        self, member: ClusterMember, client: tuple[str, int], internal: tuple[str, int], *_: object
     ) -> None:
         self.member, self.client, self.internal = member, client, internal
         self.shared.drivers[self.me] = self
@@ -123,8 +123,14 @@ class FakeDriver:
             if one != self.me
         }
 
-    def is_upgraded(self) -> bool:
-        return True
+    async def secure(self, guard: object, settled: Callable[[], None]) -> None:
+        """It stores no users."""
+
+    def disks(self) -> Mapping[BrokerId, str]:
+        return dict.fromkeys(self.shared.drivers, "ok")
+
+    def publish_disk(self, state: object) -> None:
+        """Its disks never fail."""
 
     def knows_every_topic(self) -> bool:
         return True
@@ -186,7 +192,7 @@ class FakeDriver:
         elif isinstance(effect, Replace) and view.version == effect.version:
             isr = (effect.member,)
             view = msgspec.structs.replace(view, isr=isr, unclean=True, version=view.version + 1)
-        elif isinstance(effect, Lose) and view.epoch == effect.epoch:
+        elif isinstance(effect, RecordLoss) and view.epoch == effect.epoch:
             losses = with_loss(
                 view.losses, Loss(effect.epoch, effect.start, effect.end, effect.unclean)
             )

@@ -143,7 +143,6 @@ class Alone:
         self.learning: list[tuple[list[str], Callable[[Instant], None]]] = []
         self.sure = True
         self.time = Instant(0)
-        self.upgraded = self.current = True
         self.is_read = True
         self.views = 0
         """How often it was asked for one."""
@@ -154,12 +153,6 @@ class Alone:
 
     def now(self) -> Instant:
         return self.time
-
-    def is_upgraded(self) -> bool:
-        return self.upgraded
-
-    def is_current(self) -> bool:
-        return self.upgraded and self.current
 
     def may_have_ended(self, broker: BrokerId) -> bool:
         return broker in self.ended

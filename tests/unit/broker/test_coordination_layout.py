@@ -15,7 +15,7 @@ from orderwire.broker.coordination.layout import (
 )
 from orderwire.broker.coordination.partition import Seen, change_isr, create_topic, lose, replace
 from orderwire.broker.metadata.topics import Topic
-from orderwire.broker.replication.effects import ChangeIsr, Lose, Replace
+from orderwire.broker.replication.effects import ChangeIsr, RecordLoss, Replace
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel.znodes import Check, Set
 
@@ -66,7 +66,7 @@ def test_an_unclean_isr_stays_marked_until_the_loss_is_reported() -> None:
     assert wider is not None
     assert isinstance(wider[-1], Set)
     assert decode_isr(paths.isr, wider[-1].data).unclean, "the loss is not told yet"
-    told = lose(paths, elected, three, Lose(5, 20, 40, True))
+    told = lose(paths, elected, three, RecordLoss(5, 20, 40, True))
     assert told is not None
     assert isinstance(told[-1], Set)
     assert not decode_isr(paths.isr, told[-1].data).unclean

@@ -978,27 +978,15 @@ def test_offsets_of_several_shards_are_returned_once_all_are_replicated() -> Non
     assert told == [5, 6]
 
 
-def test_offsets_keep_the_released_format_until_every_broker_is_upgraded() -> None:
+def test_offsets_without_a_key_from_release_0_1_0_are_replayed() -> None:
     world = Groups()
-    for upgraded, group in ((False, "old"), (True, "new")):
-        world.cluster.upgraded = upgraded
-        world.commit(7, group)
-        world.keep()
-    old, new = read_records(b"".join(world.kept))
-    assert (old.key, msgspec.msgpack.decode(old.value)["type"]) == (None, "offset")
-    assert new.key.startswith(b"\0\1\0\3new")
-    world.take_over()
-    assert world.known("old", "new") == [7, 7]
-
-
-def test_offsets_stay_readable_for_the_last_release_until_every_broker_is_upgraded() -> None:
-    world = Groups()
-    world.cluster.current = False
-    world.commit(7)
+    world.commit(7, "new")
     world.keep()
-    kafkas, own = read_records(b"".join(world.kept))
-    assert kafkas.value[:2] == b"\0\3"
-    assert msgspec.msgpack.decode(own.value)["committed"]["topic_id"] == world.partition.topic_id
+    (new,) = read_records(b"".join(world.kept))
+    assert new.key.startswith(b"\0\1\0\3new")
+    old = OffsetRecord("old", "t", 0, CommittedOffset(8, -1, "", world.now, None))
+    world.take_over([build_batch([Record(msgspec.msgpack.encode(old))])])
+    assert world.known("old") == [8]
 
 
 @pytest.mark.parametrize("stored_id", [True, False])
@@ -1007,7 +995,7 @@ def test_a_new_coordinator_does_not_serve_offsets_of_a_recreated_topic(stored_id
     first = Topic("t", b"1" * 16, 1, {}, ((1,),))
     world.broker.topic_changed(first, world.now)
     committed = CommittedOffset(100, -1, "", world.now, None, first.topic_id * stored_id)
-    record = encode_record(OffsetRecord("g", "t", 0, committed), keyed=True)
+    record = encode_record(OffsetRecord("g", "t", 0, committed))
     world.take_over([build_batches([record], 0)])
     if not stored_id:
         world.learn()

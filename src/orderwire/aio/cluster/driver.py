@@ -20,7 +20,7 @@ from orderwire.aio.cluster.zookeeper_topics import TopicRefused
 from orderwire.aio.net.addresses import join_address, split_address
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ClientSettings, Ensemble
-from orderwire.broker.coordination.layout import FEATURE_LEVEL, BrokerData
+from orderwire.broker.coordination.layout import BrokerData
 from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
@@ -118,7 +118,7 @@ class ZookeeperDriver:
             for name, address in (listeners or {}).items()
         }
         own = join_address(*internal), self._incarnation
-        broker = BrokerData(*client, *own, named, FEATURE_LEVEL, rack, self._initial_disk.value)
+        broker = BrokerData(*client, *own, named, rack=rack, disk=self._initial_disk.value)
         self._zookeeper = ClusterZookeeper(
             self._ensemble,
             self._me,
@@ -165,16 +165,6 @@ class ZookeeperDriver:
         """Whether the session lease is valid."""
         return self._zookeeper is not None and self._zookeeper.is_sure()
 
-    def is_upgraded(self) -> bool:
-        """Whether no broker, live or stopped, last ran release 0.1.0."""
-        zookeeper = self._zookeeper
-        return zookeeper is not None and zookeeper.sessions > 0 and not zookeeper.outdated.names()
-
-    def is_current(self) -> bool:
-        """Whether every broker that is live or holds a replica has this release's feature level."""
-        zookeeper = self._zookeeper
-        return zookeeper is not None and self.is_upgraded() and zookeeper.levels.are_current()
-
     def brokers(self) -> Sequence[BrokerAddress]:
         """Return the registered brokers by ascending id."""
         known = self._registered()
@@ -208,7 +198,7 @@ class ZookeeperDriver:
                 )
         return peers
 
-    def disks(self) -> Mapping[BrokerId, str | None]:
+    def disks(self) -> Mapping[BrokerId, str]:
         """The disk state of every registered broker."""
         return {broker: data.disk for broker, data in self._registered().items()}
 

@@ -42,7 +42,6 @@ class FrameKind(IntEnum):
     """This and all higher kinds carry the messages of one replication mode each."""
     ACTIVE_ACTIVE = 17
     LANES = 18
-    ASK, TOLD = REQUEST, RESPONSE  # Released names.
 
 
 MESSAGE_KINDS = {
@@ -94,7 +93,6 @@ class PeerResponse(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     """In place of `result`: the response to a request for a damaged range."""
 
 
-Ask, Told = PeerRequest, PeerResponse  # Released names.
 _encoder = msgspec.msgpack.Encoder()
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 

@@ -31,7 +31,7 @@ HELLO_WAIT_S = 5.0
 """Timeout of the handshake."""
 PING_S = 0.5
 _PING_LATE_S = 1.25
-"""A ping this late is queued behind the data that arrives. Older brokers ping once per second."""
+"""A ping this late is queued behind the data that arrives."""
 SILENCE_S = 10.0
 """Close a link after receiving nothing for this long. Must far exceed `PING_S`."""
 DEFER_S = 0.01

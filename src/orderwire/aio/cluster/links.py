@@ -38,7 +38,6 @@ _LOG = logging.getLogger(__name__)
 
 UNIDENTIFIED_MAX = 64
 """Limit on links that serve no broker: those in the handshake, closing, or of admin clients."""
-STRANGERS_MAX = UNIDENTIFIED_MAX  # A released name.
 _PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 _DIAL_WAIT_S = 3.0
 _BACKLOG = 256
@@ -204,11 +203,6 @@ class ClusterLinks:
             link.release()
         link.send(plain_frame(kind, content_of(message)))
         return True
-
-    # Released names.
-    know = set_peers
-    tell = send_message
-    ask = send_control
 
     def flush(self) -> None:
         """Write the queued frames of every link."""

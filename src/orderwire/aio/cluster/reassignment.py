@@ -13,8 +13,7 @@ from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import NoZnode, ZookeeperUnavailable
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE
 from orderwire.broker.coordination.balance import Key, Placement
-from orderwire.broker.coordination.layout import OUTDATED_BELOW, BrokerData
-from orderwire.broker.metadata.topic_config import needs_upgrade
+from orderwire.broker.coordination.layout import BrokerData
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import LocalProtocolError
@@ -32,7 +31,6 @@ class Reassignment:
     live: dict[int, BrokerData]
     topics: dict[str, Topic]
     decommissioned: set[int]
-    outdated: set[int]
 
     def __init__(
         self, client: ZookeeperClient, stop: asyncio.Event, progress: Callable[[str], None]
@@ -50,24 +48,12 @@ class Reassignment:
         if not self.live:
             raise self.refusal(f"no live broker is registered at {client.ensemble}")
         self.decommissioned = await self.assignments.decommissioned()
-        self.outdated = await self.assignments.outdated() - self.live.keys()
-        self.outdated |= {each for each, data in self.live.items() if data.level < OUTDATED_BELOW}
 
     @property
     def holders(self) -> set[int]:
         """The brokers that hold replicas once the moves in progress have finished."""
         topics = self.topics.values()
         return {each for t in topics for index in range(t.partitions) for each in t.target(index)}
-
-    async def former(self) -> set[int]:
-        """Return the brokers that are known to have been members."""
-        return await self.assignments.members() | self.outdated
-
-    def require_upgraded(self) -> None:
-        """Refuse during a rolling upgrade."""
-        if self.outdated:
-            message = needs_upgrade("moving replicas").message
-            raise self.refusal(f"{message}; upgrade brokers {sorted(self.outdated)}")
 
     def placement(self) -> Placement:
         """Return the current assignment, with the brokers that may get replicas."""

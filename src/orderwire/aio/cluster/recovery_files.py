@@ -180,7 +180,7 @@ def _adopt(path: Path, records: list[DurableRecord]) -> None:
     config = LogConfig(max_message_bytes=int(INTERNAL_CONFIGS["max.message.bytes"]))
     with contextlib.closing(PartitionLog.open(storage, config, now_ms, cuts_damage=False)) as log:
         for record in records:
-            batch = build_batch([replace(encode_record(record, keyed=True), timestamp=now_ms)])
+            batch = build_batch([replace(encode_record(record), timestamp=now_ms)])
             if isinstance(result := log.append(batch, 0, now_ms), Refused):
                 raise RecoveryRefused(f"cannot copy group {record.group_id!r}: {result.message}")
     state = DurableState(storage)

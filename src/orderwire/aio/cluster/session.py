@@ -67,6 +67,3 @@ class SessionKeyFile:
         """Delete the key after a clean shutdown."""
         with contextlib.suppress(OSError):
             self._path.unlink()
-
-
-KeptSession = SessionKeyFile  # A released name.

@@ -29,7 +29,7 @@ def with_bad_disks(ports: bytes, bad_disks: dict[str, str]) -> bytes:
 async def query_bad_disks(address: str) -> dict[str, str] | None:
     """Request the disks that are "full" or "hung", by broker id. Raises OSError.
 
-    Returns None if the broker is older or requires a client certificate.
+    Returns None if the broker requires a client certificate.
     """
     # Like the ports, the state is public, and the request carries no credentials.
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

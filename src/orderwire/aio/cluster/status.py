@@ -18,7 +18,7 @@ from orderwire.broker.coordination.layout import (
     BROKERS,
     BrokerData,
     broker_path,
-    decode,
+    decode_broker,
     decode_broker_id,
 )
 from orderwire.broker.metadata.topics import Topic
@@ -102,5 +102,5 @@ async def find_brokers(client: ZookeeperClient) -> dict[int, BrokerData]:
         broker = decode_broker_id(f"{BROKERS}/{name}", name)
         with contextlib.suppress(NoZnode):
             znode = await client.get(broker_path(broker))
-            found[broker] = decode(BrokerData, broker_path(broker), znode.data)
+            found[broker] = decode_broker(broker_path(broker), znode.data)
     return dict(sorted(found.items()))

@@ -23,7 +23,6 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from orderwire.aio.cluster.metadata import LocalMetadata
-from orderwire.aio.cluster.outdated import BrokerLevels, OutdatedBrokers
 from orderwire.aio.cluster.zookeeper_marks import LazyMarks
 from orderwire.aio.cluster.zookeeper_partition import (
     Coordinated,
@@ -56,8 +55,10 @@ from orderwire.broker.coordination.layout import (
     USERS,
     BrokerData,
     Malformed,
+    ProtocolMismatch,
     broker_path,
     decode,
+    decode_broker,
     decode_broker_id,
     decode_number,
     encode,
@@ -72,6 +73,7 @@ _CLUSTER_ID_BYTES = 16
 _CLUSTER_ID_CHARACTERS_MAX = 64
 _HEARTBEATS = 8
 """Heartbeats per session timeout."""
+_EXPIRY_POLL_S = 0.2
 
 
 class BrokerIdTaken(OrderwireError):
@@ -88,7 +90,7 @@ class ClusterTimes(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     join_ns: int = 60 * NS_PER_S
     """Timeout for registering at startup."""
     predecessor_ns: int = 25 * NS_PER_S
-    """Wait for another registration of our id to expire. Must exceed the session timeout."""
+    """Wait for a conflicting registration to expire. Must exceed the session timeout."""
     end_ns: int = 3 * NS_PER_S
     """Timeout for closing the previous process's session, if its key is known."""
     change_ns: int = 15 * NS_PER_S
@@ -169,8 +171,6 @@ class ClusterZookeeper:
         self._access = access
         self._times = times or ClusterTimes()
         self._registrations = ZnodeFolder(self.scope, BROKERS, self._on_brokers)
-        self.outdated = OutdatedBrokers(self.scope, lambda: self.brokers)
-        self.levels = BrokerLevels(self.scope, lambda: self.brokers)
         self.topics = FollowedTopics(
             self.scope,
             self._on_topic,
@@ -241,7 +241,9 @@ class ClusterZookeeper:
                 _LOG.warning("waiting for ZooKeeper at %s%s", self.client.ensemble, why)
             elif not self.cluster_id:
                 _LOG.warning(
-                    "broker id %d is still registered; waiting for that session to expire", self.me
+                    "broker id %d is still registered, or a broker of another protocol version is;"
+                    " waiting for that session to expire",
+                    self.me,
                 )
 
     async def _close_previous_session(self) -> None:
@@ -426,6 +428,8 @@ class ClusterZookeeper:
         for path in FOLDERS:
             await client.ensure(path)
         end_ns = time.monotonic_ns() + self._times.predecessor_ns
+        if not self.sessions:
+            await self._await_same_protocol(end_ns)
         path = broker_path(self.me)
         while not await self._try_register():
             changed = asyncio.Event()
@@ -442,6 +446,25 @@ class ClusterZookeeper:
             await folder.read()
         if self._metadata is not None:
             await self._metadata.join(client, self.cluster_id)
+
+    async def _await_same_protocol(self, end_ns: int) -> None:
+        """Raise ProtocolMismatch if a broker of another protocol is still registered at `end_ns`.
+
+        The registration of a stopped broker can outlive it by a session timeout. A broker of
+        another protocol that registers after us is logged and ignored, like any invalid znode.
+        """
+        for name in await self.client.children(BROKERS):
+            path = f"{BROKERS}/{name}"
+            while True:
+                try:
+                    decode_broker(path, (await self.client.get(path)).data)
+                    break
+                except ProtocolMismatch:
+                    if time.monotonic_ns() >= end_ns:
+                        raise
+                except (NoZnode, Malformed):
+                    break
+                await asyncio.sleep(_EXPIRY_POLL_S)
 
     async def _try_register(self) -> bool:
         """Create our ephemeral registration. False means that another session's was in the way."""
@@ -532,14 +555,7 @@ class ClusterZookeeper:
     # -- metadata ---------------------------------------------------------------------------
 
     def _folders(self) -> tuple[ZnodeFolder, ...]:
-        return (
-            self._registrations,
-            self.outdated,
-            self.levels,
-            self.config,
-            self.topics.folder,
-            self.users,
-        )
+        return self._registrations, self.config, self.topics.folder, self.users
 
     def _all_partitions(self) -> list[FollowedPartition]:
         return [each for partitions in self.partitions.values() for each in partitions]
@@ -576,17 +592,14 @@ class ClusterZookeeper:
         for name, znode in self._registrations.znodes.items():
             path = f"{BROKERS}/{name}"
             try:
-                brokers[decode_broker_id(path, name)] = decode(BrokerData, path, znode.data)
+                brokers[decode_broker_id(path, name)] = decode_broker(path, znode.data)
             except Malformed as error:
                 self.scope.found_malformed(error)
         if brokers != self.brokers:
             self.brokers = dict(sorted(brokers.items()))
-            self.outdated.kick()
-            self.levels.kick()
             self._member.brokers_changed()
 
     def _on_topic(self, topic: Topic) -> None:
-        self.levels.topic_changed(topic)
         partitions = self.partitions.setdefault(topic.topic_id, [])
         for partition in partitions:
             partition.topic_changed(topic)
@@ -608,7 +621,6 @@ class ClusterZookeeper:
             partition.kick()
 
     def _on_topic_deleted(self, topic: Topic) -> None:
-        self.levels.topic_changed(topic, deleted=True)
         for partition in self.partitions.pop(topic.topic_id, []):
             partition.close()
         self._member.topic_gone(topic.topic_id)

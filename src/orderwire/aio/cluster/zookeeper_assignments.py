@@ -76,21 +76,15 @@ class Assignments:
         ]
         return {int(node) for folder, _, node in paths if folder == layout.CHECKPOINTS}
 
-    async def outdated(self) -> set[int]:
-        """Return the brokers that last ran release 0.1.0."""
-        return set(map(int, await self._children(layout.OUTDATED)))
-
     async def decommissioned(self) -> set[int]:
         """Return the brokers that get no new replicas."""
         prefix, names = layout.DECOMMISSIONED, await self._children(layout.CONFIG)
         return {int(name.removeprefix(prefix)) for name in names if name.startswith(prefix)}
 
     async def decommission(self, broker: int) -> None:
-        """Keep new replicas off a broker, and stop waiting for it to be upgraded."""
+        """Keep new replicas off a broker."""
         with contextlib.suppress(ZnodeExists):
             await self._client.create(_marker(broker))
-        with contextlib.suppress(NoZnode):
-            await self._client.delete(f"{layout.OUTDATED}/{broker}")
 
     async def recommission(self, broker: int) -> None:
         """Let a broker get new replicas again."""

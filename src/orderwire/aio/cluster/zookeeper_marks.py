@@ -19,7 +19,6 @@ from orderwire.kernel.znodes import Operation
 
 BATCH_PARTITIONS_MAX = 64
 """Partitions per transaction. Each adds up to two writes and their leadership checks."""
-TOGETHER_MAX = BATCH_PARTITIONS_MAX  # A released name.
 
 
 class _Marks:

@@ -406,8 +406,3 @@ class FollowedPartition(Worker):
         """Return the stored `syncStart`, or -1 if it was not read in the effect's epoch."""
         epoch, offset = self._sync_start
         return offset if epoch == wish.epoch else -1
-
-    marks, marked = sync_operations, sync_written  # Released names.
-
-
-Seer = PartitionListener  # A released name.

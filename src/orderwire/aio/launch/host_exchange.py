@@ -67,15 +67,6 @@ class _OtherList(_Conflict):
         self.peer = peer
 
 
-class _Abilities(msgspec.Struct):
-    """Keys that a host sends with its record, and that earlier releases ignore."""
-
-    can_rotate: bool = False
-
-
-_ABILITIES = msgspec.json.Decoder(_Abilities)
-
-
 def decode_record(data: bytes) -> HostRecord:
     """Raises RemoteProtocolError."""
     return parsed(msgspec.json.Decoder(HostRecord).decode, data, "sent an invalid record")
@@ -148,8 +139,6 @@ class HostExchange:
         self.record = _open_record(data, hosts, host, may_change)
         self.peers: list[HostRecord] = []
         """The other hosts that responded in the latest round."""
-        self.can_rotate: set[str] = set()
-        """The hosts whose release reads version 3 of the record."""
         self._data = data
         self._credentials = credentials
         self._may_change = may_change
@@ -302,8 +291,7 @@ class HostExchange:
                             f"create one with `orderwire certs DIRECTORY NAME --host {name}`"
                         )
                     writer.write(REQUEST)
-                    peer = decode_record(line := await reader.readuntil())
-                    abilities = parsed(_ABILITIES.decode, line, "sent an invalid record")
+                    peer = decode_record(await reader.readuntil())
                 finally:
                     writer.transport.abort()
         except ssl.SSLCertVerificationError as error:
@@ -323,7 +311,6 @@ class HostExchange:
             raise _Conflict(f"is the same machine as {peer.host}; correct --hosts")
         if not peer.disk:
             raise _Conflict(f"refuses this host's certificate; {_SAME_CERTIFICATES}")
-        (self.can_rotate.add if abilities.can_rotate else self.can_rotate.discard)(host)
         return peer
 
     async def _is_host(self, writer: asyncio.StreamWriter, hosts: tuple[str, ...]) -> bool:
@@ -367,7 +354,7 @@ class HostExchange:
                             host=record.host,
                             disk="",
                         )
-                    writer.write(record.encode(can_rotate=True) + b"\n")
+                    writer.write(record.encode() + b"\n")
                     await reader.read(1)  # until the peer closes the connection
         finally:
             writer.transport.abort()

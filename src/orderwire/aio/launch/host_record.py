@@ -78,10 +78,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The content of `hosts.json`, which the hosts also send to each other."""
 
     version: Literal[1, 2, 3] = 1
-    """2 from the first --change-hosts on, and 3 from the first rotation on.
-
-    Release 0.4.0 reads only 1, and 0.5.0 also 2.
-    """
+    """2 from the first --change-hosts on, and 3 from the first rotation on."""
     hosts: tuple[str, ...]
     """HOST:PORT of each, sorted."""
     host: str
@@ -159,9 +156,9 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
             roles[roles.index(role)] = replace(role, nodes=(*role.nodes, node))
         return roles
 
-    def encode(self, **extra: object) -> bytes:
+    def encode(self) -> bytes:
         """Return it as JSON, with the fields of its version."""
-        return msgspec.json.encode(self._fields() | extra)
+        return msgspec.json.encode(self._fields())
 
     def _fields(self) -> dict[str, object]:
         fields = msgspec.structs.asdict(self)

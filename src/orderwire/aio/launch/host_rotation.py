@@ -143,8 +143,6 @@ class Rotator:
         if waiting := self._missing_hosts():
             return waiting
         for peer in exchange.peers:
-            if peer.host not in exchange.can_rotate:
-                return f"waiting until {peer.host} is upgraded to this release"
             if peer.rotations != record.rotations:
                 return f"waiting until {peer.host} has finished the previous rotation"
         exchange.save(replace(record, version=3, rotation=Rotation(secrets=Secrets.create())))

@@ -107,16 +107,20 @@ class Driver(Protocol):
         """As `Cluster.is_sure`."""
         ...
 
-    def is_upgraded(self) -> bool:
-        """As `Cluster.is_upgraded`."""
-        ...
-
     def brokers(self) -> Sequence[BrokerAddress]:
         """As `Cluster.brokers`."""
         ...
 
     def peers(self) -> Mapping[BrokerId, Peer]:
         """Return the other brokers' internal listeners."""
+        ...
+
+    def disks(self) -> Mapping[BrokerId, str]:
+        """Return the disk state of every registered broker."""
+        ...
+
+    def publish_disk(self, state: DiskState) -> None:
+        """Report our disk's state to the other brokers."""
         ...
 
     def process_ended(self, broker: BrokerId, incarnation: str) -> None:
@@ -239,17 +243,12 @@ class ClusterHost:
             dynamic.shared = lambda change, done: shared.change(change, self._then(done))
             shared.on_change = lambda new: self._step(lambda _, now: dynamic.take(new, now))
         internal = without_wildcard(self._advertised, self.links.address[0]) or self.links.address
-        rack = server.broker.settings.rack
-        if listeners or rack:
-            await self.driver.start(self, client, internal, listeners, rack)
-        else:  # a driver written for 0.1.0 takes neither
-            await self.driver.start(self, client, internal)
+        await self.driver.start(self, client, internal, listeners, server.broker.settings.rack)
         if self.metadata is not None:
             self.metadata.on_mismatch = server.fail
             self._broker.replicas.has_seen_peers |= self.metadata.has_peers
         guard = server.broker.users
-        # Without security, a driver does not have to store users.
-        if guard is not None and (not guard.dormant or hasattr(self.driver, "secure")):
+        if guard is not None:
             await self.driver.secure(guard, self._settle)
         if history is not None:
             history.start(server.broker, self.cluster_id, server.address)
@@ -267,9 +266,8 @@ class ClusterHost:
             self._history.close()
 
     def publish_disk(self, state: DiskState) -> None:
-        """Report our disk's state, if the driver can: before `start`, or from a thread."""
-        if hasattr(self.driver, "publish_disk"):
-            self.driver.publish_disk(state)
+        """Report our disk's state: before `start`, or from a thread."""
+        self.driver.publish_disk(state)
 
     def disk_changed(self, state: DiskState) -> None:
         """Report a change of our disk's state to the replicas."""
@@ -301,14 +299,6 @@ class ClusterHost:
         """The broker's monotonic time."""
         assert self._server is not None
         return self._server.clock.now()
-
-    def is_upgraded(self) -> bool:
-        """Whether no broker runs release 0.1.0."""
-        return self.driver.is_upgraded()
-
-    def is_current(self) -> bool:
-        """Whether every broker has this release's feature level, if the driver tracks levels."""
-        return getattr(self.driver, "is_current", self.driver.is_upgraded)()
 
     def brokers(self) -> Sequence[BrokerAddress]:
         """Return the live brokers by ascending id."""
@@ -509,7 +499,7 @@ class ClusterHost:
         self.links.set_peers(peers)
         if peers and self._server is not None:
             self._broker.replicas.has_seen_peers = True
-        disks: Mapping[BrokerId, str | None] = getattr(self.driver, "disks", dict)()
+        disks = self.driver.disks()
         self._step(lambda replicas, now: replicas.disks_changed(disks, now))
         self._step(lambda replicas, now: replicas.upkeep.look_soon(now))
 

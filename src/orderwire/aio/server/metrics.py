@@ -168,7 +168,6 @@ class BrokerMetrics:
             yield gauge("bad_disk", "Brokers of the cluster with a full or hung disk.", bad)
             sure = replicas.cluster.is_sure()
             yield gauge("zookeeper_connected", "Whether the ZooKeeper session is valid.", sure)
-            yield gauge("cluster_upgraded", "Whether no broker is outdated.", broker.is_current)
         if self._server.host is not None:
             events = by("event", self._server.host.events)
             yield counter("replication_events", "Elections, ISR changes and losses.", events)

@@ -33,10 +33,6 @@ class CleanerHost(ReplicaHost, Protocol):
     def replicas(self) -> Replicas | None:
         """None on a standalone broker."""
 
-    @property
-    def upgraded(self) -> bool:
-        """Whether every broker can read compacted logs."""
-
 
 class Cleaner:
     """The log cleaner of one broker. Each replica compacts its own log."""
@@ -124,9 +120,7 @@ class _Queue:
             size_class = bisect_left((_SMALL_BYTES, _MEDIUM_BYTES), log.size_bytes)
             if partition in self._taken or size_class != self._size_class:
                 continue
-            if not (
-                broker.has(partition) and log.is_usable and log.is_readable and broker.upgraded
-            ):
+            if not (broker.has(partition) and log.is_usable and log.is_readable):
                 continue
             try:
                 job = self._plan(partition, now)

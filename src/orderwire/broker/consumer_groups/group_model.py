@@ -327,7 +327,7 @@ DurableRecord: TypeAlias = (
     | ConsumerMember
     | MemberRemoved
 )
-"""What the coordinator persists. Release 0.1.0 reads only the first four."""
+"""What the coordinator persists."""
 
 
 class Answer(msgspec.Struct, frozen=True):

@@ -2,8 +2,7 @@
 
 Offsets and deletions use Kafka's format, which lag monitors read. Other records have a MessagePack
 value and a key version that Kafka does not use, so that its tools skip them. Release 0.1.0 wrote
-and reads only MessagePack values without a key. Release 0.2.0 reads Kafka's offset values up to
-version 3, and ignores unknown MessagePack fields.
+only MessagePack values without a key.
 """
 
 from functools import lru_cache
@@ -43,24 +42,22 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(DurableRecord)
 
 
-def encode_records(record: DurableRecord, *, keyed: bool, current: bool) -> list[Record]:
+def encode_records(record: DurableRecord) -> list[Record]:
     """Encode a record. If Kafka's format omits part of an offset, a complete copy follows it."""
-    encoded = [encode_record(record, keyed=keyed, current=current)]
-    if isinstance(record, OffsetRecord) and encoded[0].key not in (None, _OWN_KEY):
+    encoded = [encode_record(record)]
+    if isinstance(record, OffsetRecord) and encoded[0].key != _OWN_KEY:
         committed = record.committed
-        if (committed.topic_id or committed.beyond_end) and _version(committed, current) < 4:
+        if (committed.topic_id or committed.beyond_end) and _version(committed) < 4:
             encoded.append(Record(_encoder.encode(record), _OWN_KEY))
     return encoded
 
 
-def encode_record(record: DurableRecord, *, keyed: bool, current: bool = True) -> Record:
-    """Encode a record; without `keyed` for release 0.1.0, and without `current` for 0.2.0."""
-    if not keyed:
-        return Record(_encoder.encode(record))
+def encode_record(record: DurableRecord) -> Record:
+    """Encode a record, in Kafka's format if there is one for it."""
     try:
         match record:
             case OffsetRecord():
-                return Record(_offset_value(record.committed, current), _offset_key(record))
+                return Record(_offset_value(record.committed), _offset_key(record))
             case OffsetDeleted():
                 return Record(None, _offset_key(record))
             case GroupDeleted():
@@ -123,15 +120,15 @@ def _offset_key(record: OffsetRecord | OffsetDeleted) -> bytes:
     return _OFFSET_KEY + names + _INT32.pack(record.partition)
 
 
-def _version(committed: CommittedOffset, current: bool) -> int:
+def _version(committed: CommittedOffset) -> int:
     if committed.expires_at is not None:
         return 1
-    return 4 if current and committed.topic_id else 3
+    return 4 if committed.topic_id else 3
 
 
-def _offset_value(committed: CommittedOffset, current: bool) -> bytes:
+def _offset_value(committed: CommittedOffset) -> bytes:
     time = _INT64.pack(committed.committed_at // NS_PER_MS)
-    if _version(committed, current) == 4:
+    if _version(committed) == 4:
         head = _VALUE_V3.pack(4, committed.offset, committed.leader_epoch)
         text = committed.metadata.encode()
         tags = _TAGS.pack(1 + committed.beyond_end, _TOPIC_ID_TAG, committed.topic_id)

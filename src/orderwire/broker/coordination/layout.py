@@ -3,7 +3,7 @@
 Everything is below `/orderwire`, in the chroot of the ensemble's address:
 `brokers/<id>` · `topics/<name>/<index>/{epoch,original,isr,syncStart,syncEnd,lost,lock/<id>}` ·
 `config/acls` · `config/users/<name>` · `cluster_id` · `producer_ids` · `deleted/<topic id>` ·
-`checkpoints/<directory id>` · `generation` · `recovering` · `outdated/<id>` · `levels/<id>`.
+`checkpoints/<directory id>` · `generation` · `recovering`.
 """
 
 import re
@@ -30,14 +30,10 @@ DELETED = f"{ROOT}/deleted"
 CHECKPOINTS = f"{ROOT}/checkpoints"
 GENERATION = f"{ROOT}/generation"
 RECOVERING = f"{ROOT}/recovering"
-OUTDATED = f"{ROOT}/outdated"
-LEVELS = f"{ROOT}/levels"
-FOLDERS = (BROKERS, TOPICS, USERS, DELETED, OUTDATED, LEVELS)
+FOLDERS = (BROKERS, TOPICS, USERS, DELETED)
 """The parent znodes, which must be created first."""
-FEATURE_LEVEL = 2
-"""Raised by a release that writes or sends something that older brokers cannot read."""
-OUTDATED_BELOW = 1
-"""`OUTDATED` lists the brokers below this level. Brokers of level 1 maintain it too."""
+PROTOCOL_VERSION = 2
+"""All brokers of a cluster must have the same. Raise it only when their protocol changes."""
 BROKER_ID_MAX = (1 << 31) - 1
 REPLICAS_MAX = 128
 """The most replicas of one partition."""
@@ -59,11 +55,26 @@ class BrokerData(msgspec.Struct, frozen=True):
     """New at every start of a process."""
     listeners: dict[str, str] = {}
     """Further listeners for clients by name, as HOST:PORT."""
-    level: int = 0
-    """The `FEATURE_LEVEL` of its release."""
+    protocol_version: int = msgspec.field(default=PROTOCOL_VERSION, name="level")
     rack: str | None = None
+    disk: str = "ok"
+    """Its `DiskState`."""
+
+
+class _Versioned(msgspec.Struct):
+    """The part of a registration that identifies its protocol."""
+
+    level: int = 0
     disk: str | None = None
-    """Its `DiskState`; None for release 0.3.0 and older."""
+
+    @property
+    def version(self) -> int:
+        """Version 2 includes the disk's state, so a registration without it is older."""
+        return min(self.level, 1) if self.disk is None else self.level
+
+
+class ProtocolMismatch(Malformed):
+    """A registered broker has another `PROTOCOL_VERSION`."""
 
 
 class OriginalData(msgspec.Struct, frozen=True):
@@ -186,6 +197,16 @@ def decode_broker_id(path: str, name: str) -> BrokerId:
     if not 0 <= number <= BROKER_ID_MAX:
         raise Malformed(f"{path} is not a valid broker id")
     return BrokerId(number)
+
+
+def decode_broker(path: str, data: bytes) -> BrokerData:
+    """Decode a broker's registration. Raises Malformed, or its subclass ProtocolMismatch."""
+    if (version := decode(_Versioned, path, data).version) != PROTOCOL_VERSION:
+        raise ProtocolMismatch(
+            f"broker {path.rpartition('/')[2]} has protocol version {version}, but this release has"
+            f" {PROTOCOL_VERSION}; stop all brokers, and start them all with the same release"
+        )
+    return decode(BrokerData, path, data)
 
 
 def decode_isr(path: str, data: bytes) -> IsrData:

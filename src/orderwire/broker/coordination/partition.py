@@ -23,7 +23,7 @@ from orderwire.broker.coordination.layout import (
     topic_path,
 )
 from orderwire.broker.metadata.topics import Topic
-from orderwire.broker.replication.effects import ChangeIsr, Lose, Replace, SetSync, Switch
+from orderwire.broker.replication.effects import ChangeIsr, RecordLoss, Replace, SetSync, Switch
 from orderwire.broker.replication.view import BrokerId, Loss, Move, PartitionView, with_loss
 from orderwire.kernel.znodes import Check, Create, Delete, Operation, Set, Znode
 
@@ -224,7 +224,7 @@ def set_sync(
 
 
 def lose(
-    paths: PartitionPaths, now: Seen, me: BrokerId, wish: Lose
+    paths: PartitionPaths, now: Seen, me: BrokerId, wish: RecordLoss
 ) -> tuple[Operation, ...] | None:
     """Build the transaction that records a loss of committed offsets. [S004:4.8]
 

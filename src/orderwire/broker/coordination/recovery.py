@@ -11,7 +11,7 @@ from orderwire.broker.log.cutting import EPOCHS
 from orderwire.broker.log.empty import is_compacted
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.segment import LOG, segment_name
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.lanes.cuts import CUTS
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId, Loss
@@ -144,9 +144,9 @@ def rebuild_partition(
     return PartitionState(epoch, 0, isr, losses, unclean)
 
 
-def _kept(storage: Storage) -> Kept | None:
+def _kept(storage: Storage) -> DurableState | None:
     try:
-        return Kept(storage)
+        return DurableState(storage)
     except LogDamaged:  # The broker quarantines this replica when it opens it.
         return None
 

@@ -44,21 +44,20 @@ class Question(IntEnum):
     EPOCH = 4
     """Any replica: return the epoch of its last batch, or −1 if it has none. A blank replica, which
     does not stand for election, returns −3 minus that value. With a positive value: return the
-    epoch of the record before that offset. Release 0.5.0 ignores the value."""
+    epoch of the record before that offset."""
     LOG_END = 5
     """Any replica: return its log end offset, including uncommitted records. With a positive
-    value: return −1 minus its high watermark. Release 0.5.0 ignores the value, which shows in the
-    sign of its response."""
+    value: return −1 minus its high watermark. An older broker of this protocol version ignores the
+    value, which shows in the sign of its response."""
     KNOWN_RANK = 6
     """Any broker: the rank of this client among a topic's clients, or −1."""
     ALLOCATE_RANK = 7
     """The live broker with the lowest id: the same, after allocating a rank if there is none."""
     OFFLINE = 8
-    """Any replica: the sender's replica is closed until the next connection. Release 0.3.0 does not
-    know this request."""
+    """Any replica: the sender's replica is closed until the next connection."""
     LEASE = 9
     """A follower: promise not to contend for the partitions in the detail, and return for how many
-    of them. Release 0.3.0 does not know this question."""
+    of them."""
     WRITE_MARKER = 16
     """The leader in this epoch: write the transaction marker in the detail, and commit it."""
     VERIFY = 17
@@ -106,14 +105,6 @@ class Cluster(Protocol):
 
     def now(self) -> Instant:
         """The clock that ends leases, read on each call for the same reason."""
-        ...
-
-    def is_upgraded(self) -> bool:
-        """Whether no broker, live or stopped, was last seen running release 0.1.0."""
-        ...
-
-    def is_current(self) -> bool:
-        """Whether every broker that is live or holds a replica has this release's feature level."""
         ...
 
     def brokers(self) -> Sequence[BrokerAddress]:

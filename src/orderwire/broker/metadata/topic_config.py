@@ -15,7 +15,7 @@ VALUE_CHARACTERS_MAX = (1 << 15) - 1
 IMMUTABLE = ("orderwire.mode", "orderwire.coordination")
 """Settings on which all replicas of a topic must agree from its first record."""
 RECORD_FORMAT = ("cleanup.policy", "compression.type", "message.timestamp.type")
-"""Settings that change stored records. A 0.1.0 broker knows only their defaults."""
+"""Settings that change stored records."""
 _INTEGER = re.compile(r"[+-]?[0-9]{1,30}")
 _DECIMAL = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
 _REPLICA = re.compile(r"[0-9]{1,10}:[0-9]{1,10}")
@@ -26,11 +26,6 @@ class Refusal(msgspec.Struct, frozen=True):
 
     error: ErrorCode
     message: str
-
-
-def needs_upgrade(feature: str, error: ErrorCode = ErrorCode.INVALID_REQUEST) -> Refusal:
-    """Refuse a feature during a rolling upgrade."""
-    return Refusal(error, f"{feature} is unavailable until every broker is upgraded from 0.1.0")
 
 
 class ConfigType(IntEnum):
@@ -534,11 +529,3 @@ def conflict(configs: Mapping[str, str]) -> Refusal | None:
         return None
     message = f"min.compaction.lag.ms ({least}) must not exceed max.compaction.lag.ms ({most})"
     return Refusal(ErrorCode.INVALID_CONFIG, message)
-
-
-def upgrade_refusal(configs: Mapping[str, str]) -> Refusal | None:
-    """Refuse canonical settings that a 0.1.0 broker would ignore."""
-    for name in RECORD_FORMAT:
-        if name in configs and configs[name] != TOPIC_KEYS[name].default:
-            return needs_upgrade(f"{name}={configs[name]}", ErrorCode.INVALID_CONFIG)
-    return None

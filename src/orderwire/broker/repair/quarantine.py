@@ -20,7 +20,7 @@ from orderwire.broker.log.syncing import CHECKPOINT
 from orderwire.broker.repair.extents import Extent, SegmentReader, batches
 from orderwire.broker.repair.snapshots import bases_of
 from orderwire.broker.replication.damage import QUARANTINE_PREFIX, is_log_file
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.lanes.cuts import CUTS, CutHistory
 from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.broker.wire.batch import CONTROL, BatchHeader, place
@@ -112,7 +112,7 @@ def restore(storage: Storage) -> None:
     """
     if storage.read_file(DAMAGED) != _MOVING_BACK.encode():
         storage.replace_file(DAMAGED, RESTORE.encode())
-        Kept.make_blank(storage)
+        DurableState.make_blank(storage)
         for name in filter(is_log_file, storage.names()):
             storage.rename(name, f"{QUARANTINE_PREFIX}{name}{REPLACED}")
         storage.sync_directory()

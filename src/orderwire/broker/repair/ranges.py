@@ -1,7 +1,6 @@
 """Fetches the batches of a replica's holes from the other replicas.  [S004:9.10]
 
-The request is `Question.START` with the offset plus one as its value. Brokers up to release 0.3.0
-ignore the value and respond with a number, which identifies them. Only committed batches are
+The request is `Question.START` with the offset plus one as its value. Only committed batches are
 exchanged, since those are the same on every replica.
 """
 
@@ -154,14 +153,11 @@ class RangeFetch:
         self._left[:1] = clipped(self._left[:1], offset, self._left[0].end)
         self._responses, self._fallback = [], None
 
-    def _responded(self, response: bytes | int | Refused) -> None:
+    def _responded(self, response: bytes | Refused) -> None:
         hole, peer = self._left[0], self._peers[len(self._responses)]
         found = unseal(response, Range) if isinstance(response, bytes) else None
         self._responses.append(found if found and found.lacks_until > hole.start else None)
-        if isinstance(response, int):
-            if not hole.copied:  # Otherwise a whole copy would bring the placeholder again.
-                self._fall_back(peer, f"{COPY_WHOLE}broker {peer} cannot send {hole.offsets}")
-        elif found is not None and found.records and not self.partition.given_up:
+        if found is not None and found.records and not self.partition.given_up:
             try:
                 self._take(hole, peer, found)
             except StorageError:  # such as a full disk: the next pass tries again

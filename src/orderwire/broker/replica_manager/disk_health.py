@@ -41,8 +41,8 @@ class DiskHealth:
     def __init__(self, broker: PartitionLookup, replicas: LocalReplicas) -> None:
         self._broker = broker
         self._replicas = replicas
-        self.states: Mapping[BrokerId, str | None] = {}
-        """The disk state of every registered broker; None for release 0.3.0 and older."""
+        self.states: Mapping[BrokerId, str] = {}
+        """The disk state of every registered broker."""
         self.hung = False
         """Whether this broker's disk is hung."""
         self._full_since: Instant | None = None
@@ -50,7 +50,7 @@ class DiskHealth:
         self._recovered_at: dict[BrokerId, Instant] = {}
         """When each disk recovered, for those that are still in their grace period."""
 
-    def update(self, states: Mapping[BrokerId, str | None], now: Instant) -> None:
+    def update(self, states: Mapping[BrokerId, str], now: Instant) -> None:
         """Take the current states. Call it periodically too."""
         for broker, state in states.items():
             if state == DiskState.OK and self.states.get(broker) not in (DiskState.OK, None):
@@ -82,7 +82,7 @@ class DiskHealth:
             other
             for other in view.replicas
             if other != broker
-            and self.states.get(other, DiskState.HUNG) in (DiskState.OK, None)
+            and self.states.get(other, DiskState.HUNG) == DiskState.OK
             and other not in self._recovered_at
             and not cluster.may_have_ended(other)
         }

@@ -86,9 +86,8 @@ class LaneRanks:
         self._allocated.pop(topic_id, None)
 
     def unranked(self, topics: Sequence[Topic], client: int) -> list[Topic]:
-        """Return the topics to `resolve`: none during a rolling upgrade, as old brokers hash."""
-        missing = [topic for topic in topics if self.known(topic.topic_id, client) == UNKNOWN]
-        return missing if missing and self._cluster.is_current() else []
+        """Return the topics to `resolve`, in which the client's rank is unknown here."""
+        return [topic for topic in topics if self.known(topic.topic_id, client) == UNKNOWN]
 
     def resolve(
         self, topics: Sequence[Topic], client: int, then: Callable[[Instant], None], now: Instant

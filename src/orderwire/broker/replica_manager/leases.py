@@ -135,8 +135,6 @@ class Leases:
                     claims[other].append((*key, epoch, self.holds(partition)))
                     example[other] = partition
         for other in sorted(claims.keys() - self._requests_in_flight):
-            if self._replicas.disks.states.get(other) is None:  # release 0.3.0 grants none
-                continue
             self._requests_in_flight.add(other)
             detail = b"".join(_CLAIM.pack(*each) for each in claims[other])
             done = partial(self._granted, other, claims[other], Instant(now + LEASE_NS))

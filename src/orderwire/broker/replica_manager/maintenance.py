@@ -230,4 +230,4 @@ def filled_up(
         replicas.append(tuple(more))
     if topic.revision:
         return topic.with_replicas(replicas)
-    return msgspec.structs.replace(topic, replicas=tuple(replicas))  # readable by 0.1.0
+    return msgspec.structs.replace(topic, replicas=tuple(replicas))

@@ -145,8 +145,6 @@ class Replicas:
         """The partitions whose next deadline may differ from the scheduled one."""
         self._connected: set[BrokerId] = set()
         self._in_doubt = False
-        self._is_current = False
-        """Whether every broker has this release's feature level, as the replicas are configured."""
         self._opening: dict[tuple[bytes, int], _Opening] = {}
         self.has_seen_peers = False
         """Whether another broker is known to have joined the cluster."""
@@ -290,9 +288,6 @@ class Replicas:
         topic = partition.of
         index = partition.index
         self._send_offline(topic, index, self._connected)
-        states = self.disks.states
-        if any(states.get(BrokerId(other), "") is None for other in topic.replicas[index]):
-            self.cluster.break_links()  # release 0.3.0 then waits for its round timeout only
         view = None if partition.replica is None else partition.replica.view
         if view is not None and view.original == self.me:
             self.cluster.carry_out(topic, index, Note(Deposed(view.epoch, reason)))
@@ -300,8 +295,7 @@ class Replicas:
 
     def _send_offline(self, topic: Topic, index: int, brokers: set[BrokerId]) -> None:
         for other in sorted(brokers.intersection(topic.replicas[index])):
-            if self.disks.states.get(other) is not None:
-                self.cluster.ask(other, Question.OFFLINE, topic, index, _NO_VALUE, lambda _: None)
+            self.cluster.ask(other, Question.OFFLINE, topic, index, _NO_VALUE, lambda _: None)
 
     def peer_closed(self, topic_id: bytes, index: int, other: BrokerId, now: Instant) -> None:
         """Another broker's replica is offline: continue as if its process had ended."""
@@ -334,7 +328,7 @@ class Replicas:
     def _is_closed_at(self, other: BrokerId, partition: Partition) -> bool:
         return (partition.topic_id, partition.index) in self._closed_at.get(other, ())
 
-    def disks_changed(self, states: Mapping[BrokerId, str | None], now: Instant) -> None:
+    def disks_changed(self, states: Mapping[BrokerId, str], now: Instant) -> None:
         """Take the disk state of every registered broker."""
         self.disks.update(states, now)
         self._avoid_bad_disks(now)
@@ -494,7 +488,6 @@ class Replicas:
 
     def wake(self, now: Instant) -> None:
         """Act on every deadline at or before `now`, each once."""
-        self._follow_feature_level(now)
         self.questions.wake(now)
         self.upkeep.wake(now)
         self.settling.wake(now)
@@ -652,7 +645,6 @@ class Replicas:
             replication_settings(self._broker.topics, topic, replicas),
             flush=self._broker.settings.flush,
             throttled=self._throttle.limits(topic),
-            relays=self._is_current,
         )
 
     def configure(self, partition: Partition, now: Instant) -> None:
@@ -660,13 +652,6 @@ class Replicas:
         assert partition.replica is not None
         settings = self._settings(partition.of, partition.index)
         self.have(partition, lambda it: it.configure(settings, now), now)
-
-    def _follow_feature_level(self, now: Instant) -> None:
-        if self._is_current != self.cluster.is_current():
-            self._is_current = not self._is_current
-            for partition in self._all():
-                if partition.mode is Mode.ACTIVE_ACTIVE_LANES:
-                    self.configure(partition, now)
 
     def topic_changed(self, before: Topic | None, topic: Topic, now: Instant) -> None:
         """Handle a new or changed topic, including changes of its replica assignment."""
@@ -749,7 +734,6 @@ class Replicas:
 
     def connected(self, other: BrokerId, now: Instant) -> None:
         """Handle a new connection to another broker."""
-        self._follow_feature_level(now)
         self._connected.add(other)
         for topic, index in self._suspended:
             self._send_offline(topic, index, {other})

@@ -45,7 +45,7 @@ class LogState(NamedTuple):
     """Of the last batch. It ranks first, because a later leader may have discarded a tail."""
     end: int
     high_watermark: int
-    """−1 for release 0.5.0 and older, which do not report it."""
+    """Negative if the broker does not report it; see `Question.LOG_END`."""
 
 
 def contenders(logs: Mapping[BrokerId, LogState]) -> list[BrokerId]:
@@ -189,7 +189,7 @@ class _Election:
             self._done(logs)
             return
         ranked = contenders(logs)
-        if len(ranked) == 1 or logs[ranked[0]].high_watermark < 0:  # An older release cannot tell.
+        if len(ranked) == 1 or logs[ranked[0]].high_watermark < 0:
             self._replace(ranked[0])
             return
         ranked = [each for each in ranked if logs[each].high_watermark >= 0]

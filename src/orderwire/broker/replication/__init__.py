@@ -3,7 +3,7 @@
 `replica.Replica` is the interface, and `standby`, `active` and `lanes` implement one mode each. All
 are state machines that return `effects` instead of using the network, ZooKeeper or a clock.
 
-Znodes, JSON keys and released names keep the terms of Seo, Yeo and Oh [S004]:
+Znodes and JSON keys keep the terms of Seo, Yeo and Oh [S004]:
 - original: the partition's leader. Arguments named `office` take its `Leadership`.
 - S, `syncStart`: the last committed offset. The high watermark is S + 1.
 - E, `syncEnd`: the last offset of the open round.

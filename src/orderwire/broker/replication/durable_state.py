@@ -4,7 +4,6 @@ import msgspec
 
 from orderwire.broker.log import LogDamaged, PartitionLog, Storage
 from orderwire.broker.log.sealed import seal, unseal
-from orderwire.broker.replication.aliases import released_names
 
 REPLICA = "replica"
 _CHECKPOINT = "replica-notes"
@@ -29,7 +28,6 @@ class _CheckpointFile(msgspec.Struct, array_like=True):
     lost_epoch: int = -1
 
 
-@released_names(lose="apply_loss", lose_log="become_blank")
 class DurableState:
     """The checkpoint and the blank flag: two small files in a partition's directory.
 
@@ -96,8 +94,6 @@ class DurableState:
             self._storage.replace_file(REPLICA, seal(_ReplicaFile(self.known_epoch)))
             self.is_blank = self.is_unconfirmed = False
 
-    settle = clear_blank  # a released name
-
     def note_high_watermark(self, offset: int) -> None:
         """Checkpoint the high watermark, without fsync. Raises StorageError."""
         if offset == self.high_watermark:
@@ -117,7 +113,3 @@ class DurableState:
     def _checkpoint(self) -> None:
         checkpoint = _CheckpointFile(self.high_watermark, self.known_epoch, self.lost_epoch)
         self._storage.write_file(_CHECKPOINT, seal(checkpoint))
-
-
-Kept = DurableState  # released names
-behind_batch = batch_boundary

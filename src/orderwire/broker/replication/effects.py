@@ -253,4 +253,3 @@ Effect: TypeAlias = (
     | Note
 )
 Effects: TypeAlias = list[Effect]
-Lose = RecordLoss  # a released name

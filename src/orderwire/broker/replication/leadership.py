@@ -9,7 +9,6 @@ from collections.abc import Callable
 import msgspec
 
 from orderwire.broker.log import PartitionLog
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.effects import (
     ChangeIsr,
@@ -43,8 +42,6 @@ class Transfer(msgspec.Struct, frozen=True):
     """When the transfer is abandoned and the leader accepts writes again."""
 
 
-@released_names(original="leader", lose="step_down", floor="apply_losses", tell_loss="record_loss")
-@released_names(leave="begin_transfer", leaves="transfer_pending", leaving="transfer")
 class Leadership:
     """One replica's election state for a partition and, while it leads, its ISR changes."""
 
@@ -385,7 +382,3 @@ class Leadership:
 def _age(view: PartitionView) -> tuple[int, int, bool]:
     """Order views by age. Within an epoch, the leader can only disappear."""
     return view.epoch, view.version, view.leader is None
-
-
-Office = Leadership  # released names
-Leaving = Transfer

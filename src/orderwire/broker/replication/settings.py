@@ -97,8 +97,6 @@ class ReplicationSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     """Most record bytes in one message to another replica, unless a single batch is larger."""
     throttled: bool = False
     """Whether the rate at which replicas catch up may be limited."""
-    relays: bool = True
-    """Whether a busy lane may be relayed from member to member; not during a rolling upgrade."""
 
     @property
     def copy_bytes(self) -> int:

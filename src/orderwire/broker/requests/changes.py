@@ -8,13 +8,12 @@ from zlib import crc32
 import msgspec
 
 from orderwire.broker.metadata.cluster import (
-    GROUPS_TOPIC,
     INTERNAL_TOPICS,
     Done,
     eligible_brokers,
     placed,
 )
-from orderwire.broker.metadata.topic_config import Refusal, needs_upgrade
+from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.replies import Outcome, Reply, Request, reply
@@ -232,8 +231,6 @@ def made_by_itself(broker: BrokerState, name: str, now: Instant) -> Topic | Refu
         return made
     partitions, configs = -1, dict[str, str]()
     if name in INTERNAL_TOPICS:
-        if name != GROUPS_TOPIC and not broker.upgraded:  # 0.1.0 would let clients write to it
-            return needs_upgrade(f"topic {name}", ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         partitions, configs = broker.settings.group_partitions, INTERNAL_CONFIGS
     checked = broker.topics.create(name, partitions, configs, dry_run=True)
     if isinstance(checked, Refusal):

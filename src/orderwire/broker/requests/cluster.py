@@ -86,12 +86,11 @@ _TRANSACTION_VERSION = "transaction.version"
 def api_versions(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """List the APIs and versions that are served, and the version of the transaction protocol."""
     keys = _ADVERTISED if request.client.login is None else _ALL
-    level = 2 if broker.is_current else 1
     response = ApiVersionsResponse(
         api_keys=keys,
         supported_features=[SupportedFeatureKey(_TRANSACTION_VERSION, 1, 2)],
-        finalized_features_epoch=level,  # clients keep the features of the highest epoch
-        finalized_features=[FinalizedFeatureKey(_TRANSACTION_VERSION, level, level)],
+        finalized_features_epoch=2,  # clients keep the features of the highest epoch
+        finalized_features=[FinalizedFeatureKey(_TRANSACTION_VERSION, 2, 2)],
     )
     return reply(request, response)
 

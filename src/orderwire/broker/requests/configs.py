@@ -19,9 +19,7 @@ from orderwire.broker.metadata.topic_config import (
     Refusal,
     conflict,
     list_items,
-    needs_upgrade,
     parse_configs,
-    upgrade_refusal,
 )
 from orderwire.broker.metadata.topics import Topic, name_error
 from orderwire.broker.ports import LOG_LEVELS, ROOT_LOGGER
@@ -273,15 +271,14 @@ def _alter_topic(
     changed = broker.topics.configure(topic, changes, dry_run=True)
     if isinstance(changed, Refusal):
         return changed
-    refusal = None if broker.upgraded else upgrade_refusal(configs)
     if broker.replicas is not None:
         for key in IMMUTABLE:
             default = TOPIC_KEYS[key].default
             if configs.get(key, default) != topic.configs.get(key, default):
                 message = f"{key} cannot be changed after the topic is created"
-                refusal = Refusal(ErrorCode.INVALID_CONFIG, message)
-    if refusal is not None or dry_run:
-        return refusal
+                return Refusal(ErrorCode.INVALID_CONFIG, message)
+    if dry_run:
+        return None
     if broker.replicas is not None:
         return partial(broker.replicas.cluster.change, changed)
     try:
@@ -302,8 +299,6 @@ def _alter_broker(
                 " replication throttles can (see `orderwire broker --help-all` for other options)"
             )
             return Refusal(ErrorCode.INVALID_REQUEST, message)
-    if not broker.upgraded:
-        return needs_upgrade("changing broker settings")
 
     def change(document: Document) -> Document | Refusal:
         own = {} if replaces else document.brokers.get(name, {})

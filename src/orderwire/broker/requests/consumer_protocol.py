@@ -10,7 +10,6 @@ from orderwire.broker.consumer_groups.group_model import (
     by_topic,
 )
 from orderwire.broker.consumer_groups.patterns import pattern_error
-from orderwire.broker.metadata.topic_config import needs_upgrade
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.groups import coordinator_for, group_operations, warn_of_limit
 from orderwire.broker.requests.permission import Operation, may_topic
@@ -54,9 +53,6 @@ def consumer_group_heartbeat(
 
 def _refusal(broker: BrokerState, request: Request) -> HeartbeatResult | None:
     body = request.body
-    if not broker.upgraded:
-        refusal = needs_upgrade("group.protocol=consumer", ErrorCode.UNSUPPORTED_VERSION)
-        return HeartbeatResult(refusal.error, refusal.message)
     if (problem := _malformation(request)) is not None:
         return HeartbeatResult(ErrorCode.INVALID_REQUEST, problem)
     if body.server_assignor is not None and body.server_assignor not in ASSIGNORS:

@@ -214,8 +214,6 @@ def txn_offset_commit(broker: BrokerState, request: Request, now: Instant) -> Re
     at = coordinator_for(broker, request, Operation.READ, body.group_id, now)
     if isinstance(at, ErrorCode):
         return _delayed_reply(request, respond({}, at))
-    if not broker.upgraded:
-        return reply(request, respond({}, ErrorCode.UNSUPPORTED_VERSION))
     producer = body.producer_id, body.producer_epoch
 
     def verified(refused: Refused | None, later: Instant) -> Reply | Outcome:

@@ -5,7 +5,7 @@ from functools import partial
 
 from orderwire.broker.coordination.reassignment import start_moves, target_error
 from orderwire.broker.metadata.cluster import Done, eligible_brokers
-from orderwire.broker.metadata.topic_config import Refusal, needs_upgrade
+from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
@@ -121,8 +121,6 @@ class _Change:
             message = f"{name}: this broker is standalone, so the only valid replicas are [{me}]"
             valid = list(target) == [me]
             return None if valid else Refusal(ErrorCode.INVALID_REPLICA_ASSIGNMENT, message)
-        if not broker.upgraded:
-            return needs_upgrade("partition reassignment")
         eligible = [one.broker_id for one in eligible_brokers(broker.replicas.cluster)]
         if error := target_error(topic, index, target, eligible):
             return Refusal(ErrorCode.INVALID_REPLICA_ASSIGNMENT, f"{name}: {error}")

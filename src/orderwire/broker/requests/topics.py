@@ -3,7 +3,7 @@
 from functools import partial
 
 from orderwire.broker.log import StorageFull
-from orderwire.broker.metadata.topic_config import TOPIC_KEYS, Refusal, upgrade_refusal
+from orderwire.broker.metadata.topic_config import TOPIC_KEYS, Refusal
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replies import Outcome, Reply, Request
 from orderwire.broker.requests.changes import (
@@ -137,8 +137,7 @@ def _checked(broker: BrokerState, ask: CreatableTopic) -> Topic | Refusal:
     made = broker.topics.create(ask.name, partitions, configs, dry_run=True)
     if standalone or isinstance(made, Refusal):
         return made
-    refusal = None if broker.upgraded else upgrade_refusal(made.configs)
-    return refusal or with_replicas(broker, made, ask.replication_factor, assigned)
+    return with_replicas(broker, made, ask.replication_factor, assigned)
 
 
 def _created(broker: BrokerState, name: str, made: Topic | Refusal) -> CreatableTopicResult:

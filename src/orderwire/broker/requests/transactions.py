@@ -6,7 +6,7 @@ from functools import partial
 from orderwire.broker.internal_topics import Failed
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS
-from orderwire.broker.metadata.topic_config import Refusal, needs_upgrade
+from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import Operation, may_group, may_topic, may_transaction
@@ -44,10 +44,6 @@ def transactions_refusal(
     if len(key) > ID_CHARACTERS_MAX:
         message = f"a transactional id of {len(key)} characters exceeds {ID_CHARACTERS_MAX}"
         return Refusal(ErrorCode.INVALID_REQUEST, message)
-    if broker.replicas is not None and not broker.upgraded:
-        if not broker.replicas.cluster.is_sure():
-            error = ErrorCode.COORDINATOR_NOT_AVAILABLE
-        return needs_upgrade("transactional.id", error)
     if (topic := broker.topics.get(TRANSACTIONS_TOPIC)) and not topic.is_internal:
         message = (
             f"transactions need the topic name {topic.name}, which a client's topic has;"

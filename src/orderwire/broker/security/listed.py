@@ -1,7 +1,7 @@
 """Keeps a --users file from restoring a password that was revoked.
 
 Next to its credentials by mechanism, a stored user can have two SCRAM-SHA-256 verifiers that allow
-no login. Releases up to 0.4.0 ignore them.
+no login.
 """
 
 from collections.abc import Callable, Mapping

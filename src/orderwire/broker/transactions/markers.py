@@ -48,9 +48,9 @@ class MarkerRequest(Marker, frozen=True):
     """A marker on its way to another broker."""
 
     attempt: int = 0
-    """Rises with each request of a broker. Release 0.4.0 ignores it and sends none."""
+    """Rises with each request of a broker."""
     decided_ms: int = -1
-    """The marker's timestamp. Without it, and in release 0.5.0, the leader's clock sets that."""
+    """The marker's timestamp. Without it, the leader's clock sets that."""
 
 
 class TransactionHost(ShardHost, Protocol):

@@ -5,8 +5,8 @@ A partition does not know the transactional id, so its leader asks every coordin
 transaction is active. If not, it collects every broker's `Evidence`, and writes the marker that
 `was_committed` derives from it. Without a result, the transaction stays open and in doubt.
 
-The search needs a leader for every active-standby partition, and no broker of release 0.5.0 or
-older. Until then the transaction stays open.
+The search needs a leader for every active-standby partition. Until then the transaction stays
+open.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -62,13 +62,13 @@ class Knowledge(IntEnum):
 
 
 class EvidenceRequest(msgspec.Struct, frozen=True, tag="evidence-1"):
-    """Asks a broker for its `Evidence`. Release 0.5.0 refuses it."""
+    """Asks a broker for its `Evidence`."""
 
     producer_id: int
 
 
 class LossNotice(msgspec.Struct, frozen=True, tag="loss-1"):
-    """Asks a broker to examine its open transactions soon. Release 0.5.0 refuses it."""
+    """Asks a broker to examine its open transactions soon."""
 
 
 class Evidence(msgspec.Struct, frozen=True):
@@ -200,7 +200,7 @@ class Orphans:
             elif not self._hurried:
                 message = (
                     f"the outcome of a transaction of {_place(partition, producer_id)} was lost. It"
-                    " stays open until every partition has a leader of this release"
+                    " stays open until every partition has a leader"
                 )
                 self._broker.warnings.add("orphaned transaction waits", message, later)
 

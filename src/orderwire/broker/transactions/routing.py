@@ -21,7 +21,7 @@ _INCONCLUSIVE = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.INVALID_REQUEST)
 
 
 class Forwarded(msgspec.Struct, frozen=True, tag="forwarded-1"):
-    """A request's detail on both hops. Release 0.4.0, which accepts late markers, refuses it."""
+    """A request's detail on both hops."""
 
     to: BrokerId
     topic_id: bytes

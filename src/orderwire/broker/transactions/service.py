@@ -58,7 +58,7 @@ class _Verification(msgspec.Struct, frozen=True, array_like=True):
     producer: Producer
     partitions: Sequence[TopicPartition]
     adds: bool = False
-    """Whether to add the partitions. Release 0.2.0 ignores this field and only verifies."""
+    """Whether to add the partitions, instead of only verifying them."""
 
 
 _Tagged: TypeAlias = Forwarded | Inquiry | EvidenceRequest | LossNotice
@@ -66,7 +66,7 @@ _Request: TypeAlias = _Verification | MarkerRequest | _Tagged
 
 
 def _decode_request(question: Question, detail: bytes) -> _Request:
-    """The details that release 0.4.0 knows are arrays, and the others are tagged maps."""
+    """Verifications and markers are arrays, and the other details are tagged maps."""
     content = msgspec.msgpack.decode(detail)
     if isinstance(content, dict):
         tagged: _Tagged = msgspec.convert(content, _Tagged)

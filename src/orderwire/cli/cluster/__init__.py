@@ -362,8 +362,8 @@ async def _standalone_status(address: str, *, check: bool, as_json: bool) -> int
         is_healthy = not disks
     if disks is None:
         progress(
-            "warning: the disk was not checked, because the broker is of an older release or "
-            "requires a client certificate; use its /readyz"
+            "warning: the disk was not checked, because the broker requires a client "
+            "certificate; use its /readyz"
         )
     if as_json:
         emit_json({"brokers": [], "bad_disks": disks or {}} | unhealthy([], ()))

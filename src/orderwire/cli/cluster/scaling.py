@@ -86,7 +86,6 @@ async def rebalance(plan: Plan) -> int:
     Spreads each partition over racks and moves as few replicas as it can, while clients continue.
     Run it again to resume waiting.
     """
-    plan.require_upgraded()
     if offline := sorted(plan.holders - plan.live.keys() - plan.decommissioned):
         raise click.ClickException(
             f"broker {offline[0]} holds replicas but is offline; start it, or retire it with"
@@ -112,7 +111,8 @@ async def decommission(plan: Plan, broker: int, undo: bool) -> int:
     Changes nothing if too few brokers would remain or records would be lost. Run it again to resume
     waiting.
     """
-    if broker not in {*plan.live, *plan.holders, *plan.decommissioned, *await plan.former()}:
+    members = await plan.assignments.members()
+    if broker not in {*plan.live, *plan.holders, *plan.decommissioned, *members}:
         raise click.ClickException(
             f"broker {broker} has never joined this cluster; live brokers are {list(plan.live)}"
         )
@@ -126,9 +126,6 @@ async def decommission(plan: Plan, broker: int, undo: bool) -> int:
         else:
             emit(f"broker {broker} may get replicas again; run `orderwire cluster rebalance`")
         return EXIT_GOOD
-    if broker not in plan.live:
-        plan.outdated.discard(broker)
-    plan.require_upgraded()
     plan.decommissioned.add(broker)
     if not plan.live.keys() - plan.decommissioned:
         raise click.ClickException(f"no live broker would remain without broker {broker}")

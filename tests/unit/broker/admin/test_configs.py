@@ -11,7 +11,6 @@ from orderwire.broker.metadata.topic_config import ConfigSource, Refusal, parse_
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.replies import Outcome
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.batch import COMPRESSION_MASK, read_header
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.records import Record, build_batch, read_records
@@ -128,13 +127,6 @@ def test_topic_then_broker_then_cluster_then_static_then_default(node):
 def test_a_refused_change_changes_nothing(node, name, configs, error):
     assert alter(node, configs, BROKER, name) == error
     assert values(node, "retention.ms") == [("604800000", ConfigSource.DEFAULT)]
-
-
-def test_a_rolling_upgrade_refuses_what_old_brokers_would_ignore(node, monkeypatch):
-    monkeypatch.setattr(BrokerState, "upgraded", False)
-    assert alter(node, {"compression.type": "producer", "retention.ms": "5"}) == 0
-    assert alter(node, {"message.timestamp.type": "LogAppendTime"}) == ErrorCode.INVALID_CONFIG
-    assert alter(node, {"log.retention.ms": "5"}, BROKER, "") == ErrorCode.INVALID_REQUEST
 
 
 def test_stored_version_1_opens_and_a_later_one_is_refused():

@@ -10,7 +10,6 @@ from orderwire.broker.flush import Flush
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.security.acls import Operation
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.records import Record, build_batch
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
@@ -298,11 +297,6 @@ def test_refusals_name_the_problem_and_change_nothing(fields, error, message):
     assert response.error_code == error
     assert message in response.error_message
     assert world.listed() == [("consumer", "Stable")]
-
-
-def test_a_rolling_upgrade_postpones_the_protocol(world, monkeypatch):
-    monkeypatch.setattr(BrokerState, "upgraded", False)
-    assert "until every broker is upgraded" in Member(world, "a").send().error_message
 
 
 class Denials:

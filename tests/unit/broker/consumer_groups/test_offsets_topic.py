@@ -5,13 +5,14 @@ from random import Random
 
 import msgspec
 import pytest
+from broker_harness.group_journal import write_journal, write_snapshot
 from broker_harness.nodes import START, Node, decode
 from released import unpack
 
 from orderwire.aio.cluster.recovery_files import StoppedDirectory
 from orderwire.broker import internal_topics
 from orderwire.broker.consumer_groups import group_model as model
-from orderwire.broker.consumer_groups.journal import Journal, frame
+from orderwire.broker.consumer_groups.journal import Journal
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_record
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import MemoryStorage
@@ -90,9 +91,9 @@ def fetch(node, group="g", *, stable=False):
 def test_stored_records_decode_and_both_formats_round_trip():
     assert [decode_record(each) for each in read_records(FIXTURE.read_bytes())] == RECORDS
     for record in [*RECORDS, model.OffsetRecord("g" * 40_000, "t", 1, COMMITTED)]:
-        assert decode_record(encode_record(record, keyed=True)) == record
+        assert decode_record(encode_record(record)) == record
     for record in RECORDS[:4]:
-        assert encode_record(record, keyed=False) == Record(msgspec.msgpack.encode(record))
+        assert decode_record(Record(msgspec.msgpack.encode(record))) == record
 
 
 def test_stored_offsets_with_topic_ids_decode():
@@ -168,8 +169,8 @@ def test_metadata_marks_the_topic_as_internal_and_resolves_ids_as_java_sends_the
 def test_a_released_journal_is_imported_once_even_if_the_disk_is_full_at_first():
     node, disk = start()
     journal = Journal(node.files)
-    journal.replace([frame(model.OffsetRecord("g", "t", 0, COMMITTED))])
-    journal.append(frame(model.OffsetRecord("h", "t", 0, COMMITTED)))
+    write_snapshot(node.files, [model.OffsetRecord("g", "t", 0, COMMITTED)])
+    write_journal(node.files, [model.OffsetRecord("h", "t", 0, COMMITTED)], number=1)
     disk.disk.room_bytes = 100
     node = restart(node)
     assert (fetch(node), journal.exists) == (-ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, True)
@@ -185,7 +186,7 @@ def test_a_released_journal_is_imported_once_even_if_the_disk_is_full_at_first()
 def test_an_imported_journal_is_removed_from_a_full_disk():
     node, _ = start()
     commit(node, 1)
-    Journal(node.files).replace([frame(model.OffsetRecord("g", "t", 0, COMMITTED))])
+    write_snapshot(node.files, [model.OffsetRecord("g", "t", 0, COMMITTED)])
     node.files.disk.room_bytes = 0
     node = restart(node)
     assert fetch(node) == 5

@@ -24,7 +24,7 @@ def after_a_year(*metadata: str, member: str = "", clock=None) -> GroupCoordinat
     for offset, text in enumerate(metadata):
         offsets = {("t", 0): CommittedOffset(offset, -1, text, START)}
         for effect in before.commit("g", member, offsets, START)[1]:
-            for record in encode_records(effect.record, keyed=True, current=True):
+            for record in encode_records(effect.record):
                 after.replay(decode_record(record), YEAR_LATER)
     after.start(YEAR_LATER)
     after.wake(after.next_deadline())

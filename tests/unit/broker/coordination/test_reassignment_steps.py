@@ -14,12 +14,12 @@ from orderwire.broker.log import DiskStorage, MemoryStorage
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replica_manager.maintenance import filled_up
 from orderwire.broker.replication.active.orphans import Orphans
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.effects import Elect, Resign, Switch
 from orderwire.broker.replication.lanes.cuts import CutHistory
 from orderwire.broker.replication.lanes.lane import Lane
 from orderwire.broker.replication.lanes.messages import CutRecord
-from orderwire.broker.replication.leadership import FIRST_PRECEDENCE_NS, PRECEDENCE_NS, Office
+from orderwire.broker.replication.leadership import FIRST_PRECEDENCE_NS, PRECEDENCE_NS, Leadership
 from orderwire.broker.replication.view import Move, PartitionView
 from orderwire.kernel import NS_PER_S
 
@@ -78,9 +78,9 @@ def test_only_a_change_of_configuration_merges_with_a_concurrent_move():
 
 def leader(origin, target, isr, dead=(), unconfirmed=(), minimum=1):
     """Return broker 0 as the leader of epoch 5, during move 9."""
-    kept = Kept(MemoryStorage())
-    kept.settle()
-    office = Office(
+    kept = DurableState(MemoryStorage())
+    kept.clear_blank()
+    office = Leadership(
         0,
         NS_PER_S,
         kept,
@@ -137,7 +137,7 @@ def test_a_dead_replica_is_replaced_without_an_election_even_if_another_is_dead(
     ("reached", "wait_ns"), [({1}, FIRST_PRECEDENCE_NS), (set(), PRECEDENCE_NS)]
 )
 def test_the_first_election_waits_for_a_preferred_leader_that_is_connected(reached, wait_ns):
-    office = Office(0, NS_PER_S, Kept(MemoryStorage()), reached.__contains__)
+    office = Leadership(0, NS_PER_S, DurableState(MemoryStorage()), reached.__contains__)
     view = PartitionView(-1, None, (0, 1), 0, (0, 1), 1)
     opened = NOW + 60 * NS_PER_S  # Long after the first view, which came with the request to open.
     assert office.viewed(view, NOW) == office.viewed(view, opened) == []

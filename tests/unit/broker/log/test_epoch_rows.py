@@ -7,19 +7,19 @@ from orderwire.broker.log import LogConfig, PartitionLog, StorageError
 from orderwire.broker.log.cutting import EPOCHS
 from orderwire.broker.log.epochs import EpochHistory, epoch_row
 from orderwire.broker.log.faulty import FaultyStorage
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 
 
 def test_starting_an_epoch_does_not_wait_for_the_disk() -> None:
     storage = FaultyStorage()
     log = PartitionLog.open(storage, LogConfig(), 0)
-    kept = Kept(storage)
+    kept = DurableState(storage)
     storage.disk.sync_fails = True
     kept.raise_epoch(4)
     log.append(batch(b"x"), 4, 0)
     log.append(batch(b"y"), 5, 0)
     assert log.epochs.entries == [(4, 0), (5, 1)]
-    assert Kept(storage).known_epoch == 4
+    assert DurableState(storage).known_epoch == 4
     work = log.begin_sync()
     assert work is not None
     with pytest.raises(StorageError):

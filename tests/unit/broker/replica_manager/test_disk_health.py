@@ -112,13 +112,6 @@ def test_a_full_leader_resigns_after_the_grace_period():
     assert world.requests() == [Resign(3)]
 
 
-def test_release_0_3_0_gets_a_new_connection_instead_of_a_question_that_it_cannot_decode():
-    world = Disks("ok", None, "ok")
-    world.hang()
-    assert world.cluster.answer(Question.OFFLINE, 0) == [2]
-    assert world.breaks
-
-
 @pytest.mark.parametrize(
     ("states", "expected"),
     [(("ok", "hung", "ok"), [Evict(1)]), (("ok", "slow", "ok"), []), (("slow", "hung", "ok"), [])],

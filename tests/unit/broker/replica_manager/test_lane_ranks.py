@@ -14,7 +14,7 @@ TOPIC = Topic("t", bytes(range(16)), 1, {}, ((0, 1, 2),))
 
 class Brokers:
     def __init__(self):
-        self.questions, self.unreachable, self.current, self.served = deque(), set(), True, []
+        self.questions, self.unreachable, self.served = deque(), set(), []
         self.ranks = {}
         for me in range(3):
             self.start(me)
@@ -25,7 +25,6 @@ class Brokers:
                 me=me,
                 brokers=lambda: [BrokerAddress(each, "", 0) for each in self.ranks],
                 may_have_ended=lambda _: False,
-                is_current=lambda: self.current,
                 ask=lambda *question: self.questions.append(question),
             )
         )
@@ -77,13 +76,6 @@ def test_a_request_is_served_when_a_broker_does_not_respond():
     assert brokers.ranks[0].next_deadline() == WAIT_NS
     brokers.ranks[0].wake(WAIT_NS)
     assert brokers.served == [WAIT_NS]
-
-
-def test_old_brokers_are_not_queried():
-    brokers = Brokers()
-    brokers.current = False
-    brokers.request(0, 7)
-    assert not brokers.questions
 
 
 def test_only_the_clients_of_a_failed_replica_move_and_they_spread():

@@ -8,24 +8,24 @@ from broker_harness.logs import placed
 from orderwire.broker.log import LogDamaged, MemoryStorage
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.active.orphans import Orphans
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 
 
 @pytest.mark.paper("S004:R2")
 def test_epoch_and_sync_start_are_persisted_and_never_run_ahead() -> None:
     storage = FaultyStorage()
-    kept = Kept(storage)
+    kept = DurableState(storage)
     assert (kept.known_epoch, kept.high_watermark) == (-1, 0)
     for epoch in (0, 3):
         kept.raise_epoch(epoch)
         kept.note_high_watermark(10 * epoch)
-        again = Kept(storage)
+        again = DurableState(storage)
         assert (again.known_epoch, again.high_watermark) == (epoch, 10 * epoch)
     hints = set()
     for seed in range(20):
         kept.note_high_watermark(40 + seed)
         storage = storage.after_crash(Random(seed))
-        kept = Kept(storage)
+        kept = DurableState(storage)
         assert kept.known_epoch in (-1, 3)
         assert kept.high_watermark in (0, 40 + seed)
         if kept.known_epoch < 3:
@@ -38,10 +38,10 @@ def test_epoch_and_sync_start_are_persisted_and_never_run_ahead() -> None:
 
 def test_a_corrupt_replica_state_file_is_reported() -> None:
     storage = MemoryStorage()
-    Kept(storage).settle()
+    DurableState(storage).clear_blank()
     storage.files["replica"].content[-1] ^= 1
     with pytest.raises(LogDamaged, match="replica fails its checksum"):
-        Kept(storage)
+        DurableState(storage)
 
 
 @pytest.mark.paper("S004:R8")

@@ -3,9 +3,9 @@
 import msgspec
 
 from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog
-from orderwire.broker.replication.durable_state import Kept
-from orderwire.broker.replication.effects import Elect, Lose, LostRange, Note, Resign
-from orderwire.broker.replication.leadership import PRECEDENCE_NS, Office
+from orderwire.broker.replication.durable_state import DurableState
+from orderwire.broker.replication.effects import Elect, LostRange, Note, RecordLoss, Resign
+from orderwire.broker.replication.leadership import PRECEDENCE_NS, Leadership
 from orderwire.broker.replication.view import BrokerId, Loss, PartitionView
 from orderwire.kernel import NS_PER_S, Instant
 
@@ -14,10 +14,10 @@ ALL = (FIRST, ME, THIRD)
 NOW = Instant(1_700_000_000_000_000_000)
 
 
-def make_leadership(reached: set[BrokerId]) -> Office:
-    kept = Kept(MemoryStorage())
-    kept.settle()
-    return Office(ME, NS_PER_S, kept, reached.__contains__)
+def make_leadership(reached: set[BrokerId]) -> Leadership:
+    kept = DurableState(MemoryStorage())
+    kept.clear_blank()
+    return Leadership(ME, NS_PER_S, kept, reached.__contains__)
 
 
 def view(epoch: int = 4, original: BrokerId | None = None, **changes: object) -> PartitionView:
@@ -76,15 +76,15 @@ def test_a_leader_transfers_leadership_only_to_a_reachable_member() -> None:
 
 
 def test_an_unclean_election_accepts_an_empty_replica_which_reports_the_loss() -> None:
-    kept = Kept(MemoryStorage())
-    me = Office(ME, NS_PER_S, kept, set().__contains__)
+    kept = DurableState(MemoryStorage())
+    me = Leadership(ME, NS_PER_S, kept, set().__contains__)
     assert me.viewed(view(), NOW) == [], "it has lost its disk"
     alone = {"isr": (ME,), "version": 8, "unclean": True}
     assert me.viewed(view(**alone), NOW) == [Elect(4)]
     assert not kept.is_blank
     me.viewed(view(5, ME, **alone), NOW)
     assert me.unclean
-    assert me.tell_loss(3, 9, NOW) == (False, [Lose(5, 3, 9, True)])
+    assert me.tell_loss(3, 9, NOW) == (False, [RecordLoss(5, 3, 9, True)])
     losses = (Loss(5, 3, 9, True),)
     me.viewed(view(5, ME, isr=(ME,), version=9, losses=losses), NOW)
     assert me.unclean, "until its epoch is over"

@@ -10,7 +10,7 @@ from orderwire.broker.log import LogConfig, LogDamaged, MemoryStorage, Partition
 from orderwire.broker.log.model import DAMAGED
 from orderwire.broker.metadata.topics import Topic, TopicSettings, TopicStore
 from orderwire.broker.replication.damage import open_or_set_aside
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.effects import Resign
 from orderwire.broker.replication.lanes.store import LaneStore
 from orderwire.broker.replication.view import BrokerId
@@ -80,7 +80,7 @@ def test_an_interrupted_quarantine_keeps_what_it_has_moved() -> None:
     group = with_lagging_replica()
     storage, segment = group.storage[FIRST], f"{0:020}.log"
     storage.replace_file(DAMAGED, b"corrupt")
-    Kept.make_blank(storage)
+    DurableState.make_blank(storage)
     storage.rename(segment, f"aside-{segment}.kept")
     open_or_set_aside(storage, lambda: group.open(0), 0)
     assert f"aside-{segment}.kept" in storage.names()

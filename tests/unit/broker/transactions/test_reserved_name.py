@@ -7,7 +7,7 @@ from broker_harness.replicated_world import World, produced
 from msgspec.structs import replace
 
 from orderwire.broker.log import Appended
-from orderwire.broker.requests.changes import made_by_itself, of_the_cluster
+from orderwire.broker.requests.changes import of_the_cluster
 from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
@@ -40,14 +40,3 @@ def test_a_clients_topic_stays_writable_and_deletable_and_keeps_its_policy(world
     assert of_the_cluster(world.broker, TRANSACTIONS_TOPIC) is None
     compacted = replace(world.partition.of, configs={"cleanup.policy": "compact"})
     assert world.broker.log_config(compacted).retention_ms == -1
-
-
-def test_the_state_topic_is_not_created_while_an_old_broker_would_let_clients_write_it():
-    world = World("active-standby")
-    world.cluster.upgraded = False
-    made_by_itself(world.broker, TRANSACTIONS_TOPIC, world.now)
-    assert not world.cluster.made
-    world.cluster.upgraded = True
-    made_by_itself(world.broker, TRANSACTIONS_TOPIC, world.now)
-    ((topic, _),) = world.cluster.made
-    assert topic.is_internal

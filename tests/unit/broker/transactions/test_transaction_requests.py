@@ -326,16 +326,6 @@ def test_every_request_checks_its_acl():
     assert session.end(commit=True) == ErrorCode.NONE
 
 
-def test_transactions_are_refused_during_a_rolling_upgrade():
-    world = World("active-standby")
-    world.cluster.upgraded = False
-    _, found = world.send(ApiKey.FIND_COORDINATOR, 3, FindCoordinatorRequest("x", 1))
-    _, initialised = world.send(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest("x", 1_000))
-    assert "upgraded" in decode(ApiKey.FIND_COORDINATOR, 3, found).error_message
-    error = decode(ApiKey.INIT_PRODUCER_ID, 4, initialised).error_code
-    assert error == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-
-
 def test_a_marker_for_another_leader_epoch_is_not_written():
     world, results = World("active-standby"), []
     partition, detail = world.partition, msgpack.encode(Marker(1, 0, True, 0))
@@ -359,7 +349,7 @@ def test_a_marker_may_use_the_reserve_of_a_full_disk(exhausted):
 
 def test_offsets_may_be_retried_at_a_broker_that_has_no_zookeeper_session_yet():
     world = World("active-standby")
-    world.cluster.upgraded = world.cluster.sure = False
+    world.cluster.sure = False
     topics = [TxnOffsetCommitRequestTopic("t", [TxnOffsetCommitRequestPartition(0, 1)])]
     body = TxnOffsetCommitRequest("x", "g", 1, 0, topics=topics)
     _, reply = world.send(ApiKey.TXN_OFFSET_COMMIT, 3, body)
@@ -466,11 +456,9 @@ def test_a_forbidden_write_does_not_add_its_partition():
     assert session.node.broker.transactions.open_count == 0
 
 
-def test_version_2_is_advertised_once_every_broker_has_it():
-    world, seen = World("active-standby"), []
-    for world.cluster.current in (False, True):
-        _, reply = world.send(ApiKey.API_VERSIONS, 3, ApiVersionsRequest("test", "1"))
-        answer = decode(ApiKey.API_VERSIONS, 3, reply)
-        (feature,) = answer.finalized_features
-        seen.append((feature.name, feature.max_version_level, answer.finalized_features_epoch))
-    assert seen == [("transaction.version", 1, 1), ("transaction.version", 2, 2)]
+def test_version_2_is_advertised():
+    _, reply = World("active-standby").send(ApiKey.API_VERSIONS, 3, ApiVersionsRequest("test", "1"))
+    answer = decode(ApiKey.API_VERSIONS, 3, reply)
+    (feature,) = answer.finalized_features
+    assert (feature.name, feature.max_version_level) == ("transaction.version", 2)
+    assert answer.finalized_features_epoch == 2

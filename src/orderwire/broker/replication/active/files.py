@@ -19,7 +19,6 @@ from orderwire.broker.replication.active.orphans import Orphans
 from orderwire.broker.replication.active.pending_journal import PendingJournal
 from orderwire.broker.replication.active.seal import Seal, make_seal, may_be_seal, read_seal
 from orderwire.broker.replication.active.spans import Span
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.durable_state import DurableState, batch_boundary
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.wire.batch import CONTROL, BatchHeader, place, read_header, walk
@@ -51,7 +50,6 @@ class FilesSync:
             self.log.run()
 
 
-@released_names(kept="state")
 class ReplicaFiles:
     """One partition's files at one replica."""
 

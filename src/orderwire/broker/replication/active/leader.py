@@ -21,7 +21,6 @@ from orderwire.broker.replication.active.messages import (
     RelayAppend,
 )
 from orderwire.broker.replication.active.spans import Span
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Answer
 from orderwire.broker.replication.gaps import retriable
 from orderwire.broker.replication.leadership import Leadership
@@ -57,7 +56,6 @@ class _Session:
         """The number of its requests that are in doubt until a round resolves them."""
 
 
-@released_names(office="leadership")
 class Leader:
     """The leader's produce path for one epoch."""
 
@@ -508,6 +506,3 @@ class Leader:
             (found.producer_id, found.producer_epoch, found.base_sequence)
             == (header.producer_id, header.producer_epoch, header.base_sequence)
         )
-
-
-Original = Leader  # a released name

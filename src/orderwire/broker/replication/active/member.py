@@ -25,7 +25,6 @@ from orderwire.broker.replication.active.messages import (
 )
 from orderwire.broker.replication.active.seal import Seal
 from orderwire.broker.replication.active.spans import Span
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Advance, Orphaned, Sync
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.links import Links
@@ -62,7 +61,6 @@ class _Copying:
         self.done_sent = False
 
 
-@released_names(office="leadership")
 class Member:
     """A replica's side of storing batches and of rounds."""
 

@@ -10,7 +10,6 @@ from orderwire.broker.replication.active.messages import (
     CommittedLog,
     RejoinFetch,
 )
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Advance, Orphaned, Sync
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.links import Links
@@ -21,7 +20,6 @@ from orderwire.broker.wire.batch import CONTROL, BatchHeader, read_header, walk
 from orderwire.kernel import Instant
 
 
-@released_names(office="leadership")
 class Rejoining:
     """A replica's side of rejoining the ISR."""
 

@@ -40,7 +40,6 @@ from orderwire.broker.replication.active.messages import (
 from orderwire.broker.replication.active.rejoin import Rejoining
 from orderwire.broker.replication.active.republish import Republisher
 from orderwire.broker.replication.active.rounds import Rounds
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Answer, Deposed, Effects, Elected, Lock, Orphaned
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.links import Hello, Links
@@ -70,7 +69,6 @@ _WITHIN_A_ROUND = frozenset((RelayAppend, Copied, SyncClose, Closed, Done))
 """The most frequent messages. Unless they end a round, they make no further step possible."""
 
 
-@released_names(office="leadership", original="leader")
 class ActiveActiveReplica:
     """The active-active implementation of `Replica`."""
 

@@ -18,7 +18,6 @@ from orderwire.broker.replication.active.messages import (
     RelayRefused,
     RelayStored,
 )
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Republished
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.links import Links
@@ -36,7 +35,6 @@ _Key = tuple[int, int, int]
 """An idempotent producer's id, epoch and first sequence."""
 
 
-@released_names(office="leadership")
 class Republisher:
     """Offers one replica's orphans to the leader, and removes them once they are committed."""
 

@@ -4,7 +4,6 @@ import msgspec
 
 from orderwire.broker.replication.active.messages import Held, Pull
 from orderwire.broker.replication.active.spans import Span, common, missing, union, without
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.settings import Coordination, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
@@ -22,7 +21,6 @@ class Plan(msgspec.Struct, frozen=True):
     """Keyed by the member that fetches."""
 
 
-@released_names(epoch_behind="epoch_after")
 class Round:
     """A round over the offsets [start, end). Each attempt collects `closed` from all members, is
     then `planned`, and collects `done`."""

@@ -21,7 +21,6 @@ from orderwire.broker.replication.active.messages import (
 )
 from orderwire.broker.replication.active.round import Joining, Round
 from orderwire.broker.replication.active.spans import Span, common, union
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import (
     Advance,
     Committed,
@@ -45,7 +44,6 @@ _RECOVERY_FACTOR = 10
 """Round timeouts allowed for a recovery's copying, whose size is not limited like a round's."""
 
 
-@released_names(office="leadership", original="leader")
 class Rounds:
     """The rounds of one epoch. At most one is open, and the first is the recovery round."""
 

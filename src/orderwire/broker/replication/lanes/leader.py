@@ -12,7 +12,6 @@ from the leader's log. [S004:4.3]
 from enum import Enum
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import (
     Committed,
     Effects,
@@ -56,7 +55,6 @@ class Phase(Enum):
     ORDERING = "ordering"
 
 
-@released_names(is_done="record_done")
 class LaneLeader:
     """The leader's state for one epoch."""
 
@@ -524,6 +522,3 @@ class LaneLeader:
         ):
             due.append(self._next_round)
         return min(due, default=None)
-
-
-LaneOriginal = LaneLeader  # a released name

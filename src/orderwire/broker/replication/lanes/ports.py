@@ -3,7 +3,6 @@
 from typing import Protocol
 
 from orderwire.broker.log import PartitionLog
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.lanes.messages import (
     LaneCut,
@@ -21,7 +20,6 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import Instant
 
 
-@released_names(is_done="record_done")
 class LeaderRole(Protocol):
     """The leader, as the other roles of the same replica see it."""
 
@@ -54,7 +52,6 @@ class MemberRole(Protocol):
         """Stop copying another replica's log."""
 
 
-@released_names(original="leader")
 class LaneReplica(Protocol):
     """The state and operations that the roles share."""
 

@@ -17,7 +17,6 @@ from typing import Any
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import PartitionLog, Storage, StorageError
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.durable_state import batch_boundary
 from orderwire.broker.replication.effects import (
     Advance,
@@ -67,7 +66,6 @@ from orderwire.kernel.errors import RemoteProtocolError
 from orderwire.kernel.time import earliest
 
 
-@released_names(office="leadership", original="leader")
 class ActiveActiveLanes:
     """The implementation of `Replica` with lanes."""
 

@@ -203,7 +203,6 @@ class LaneSender:
         if (
             self._own_bytes < PUSH_BYTES
             or len(members) < 2
-            or not replica.settings.relays
             or now < self._direct_until
             or 100 * self._own_bytes * len(members) < _BUSY_PERCENT * sum(self._recent.values())
         ):

@@ -4,7 +4,6 @@ from collections.abc import Iterable
 
 from orderwire.broker.log import Appended, LogDamaged, PartitionLog, Storage, StorageError, SyncJob
 from orderwire.broker.log.storage import LogFile
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.lanes.copy import LaneCopy
 from orderwire.broker.replication.lanes.cuts import CutHistory
@@ -49,7 +48,6 @@ class LaneSync:
             self.log.run()
 
 
-@released_names(kept="state")
 class LaneStore:
     """The log, its cuts, the local lane and the checkpoint."""
 

@@ -2,7 +2,6 @@
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import PartitionLog, Refused
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.durable_state import DurableState, batch_boundary
 from orderwire.broker.replication.effects import Advance, Effects, Note, Sync, Tell, Truncated
 from orderwire.broker.replication.standby.messages import (
@@ -21,7 +20,6 @@ _CHECKPOINT_NS = 5 * NS_PER_S
 """Least interval between checkpoints of the high watermark, from which a restart serves reads."""
 
 
-@released_names(kept="state")
 class LocalLog:
     """How far the local log is durable, and how far it is committed."""
 
@@ -154,6 +152,3 @@ class Following:
         return Stored(
             local.state.known_epoch, self.attempt, local.log.end_offset, local.durable_end
         )
-
-
-Own = LocalLog  # a released name

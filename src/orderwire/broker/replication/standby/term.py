@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Iterable
 
 from orderwire.broker.log import PartitionLog, Refused
 from orderwire.broker.log.epochs import EpochHistory
-from orderwire.broker.replication.aliases import released_names
 from orderwire.broker.replication.effects import Effects, Tell
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.standby.messages import (
@@ -143,7 +142,6 @@ class Follower:
         self.mark, self.mark_at = end, now
 
 
-@released_names(lose="disconnected", everybody_has="lowest_ack")
 class Term:
     """The leader's replication state for one epoch."""
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import msgspec
 
 from orderwire.broker.metadata.dynamic_config import Document, Quota
-from orderwire.broker.metadata.topic_config import INT64_MAX, Refusal, needs_upgrade
+from orderwire.broker.metadata.topic_config import INT64_MAX, Refusal
 from orderwire.broker.quotas import CLIENT_ID, QUOTA_KEYS, REQUEST, USER
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import carried_out
@@ -77,9 +77,7 @@ def _matches(component: describe.ComponentData, quota: Quota) -> bool:
 def alter_client_quotas(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Apply the valid entries of a request in one write."""
     asked = request.body.entries
-    refusal = None if broker.upgraded else needs_upgrade("setting quotas")
-    if not may_cluster(broker, request, Operation.ALTER_CONFIGS):
-        refusal = _FORBIDDEN
+    refusal = None if may_cluster(broker, request, Operation.ALTER_CONFIGS) else _FORBIDDEN
     counts = Counter(map(_entity, asked))
     refusals = [refusal or _entry_refusal(entry, counts[_entity(entry)]) for entry in asked]
     valid = [entry for entry, refused in zip(asked, refusals, strict=True) if refused is None]

@@ -185,7 +185,7 @@ class Cluster:
                 broker.operations.append(effect)
                 self.offer("zk", who)
 
-    def _lost(self, broker: Broker, event: asked.Lose) -> None:
+    def _lost(self, broker: Broker, event: asked.RecordLoss) -> None:
         held = {
             batch
             for each in self.brokers
@@ -267,11 +267,11 @@ class Cluster:
         znodes = self.znodes
         locks = len(znodes.locks)
         changed = znodes.apply(broker.session, operation)
-        if changed and isinstance(operation, asked.Lose):
+        if changed and isinstance(operation, asked.RecordLoss):
             self._lost(broker, operation)
         if changed:
             self.tell_all()
-        elif isinstance(operation, asked.Elect | asked.Resign | asked.ChangeIsr | asked.Lose):
+        elif isinstance(operation, asked.Elect | asked.Resign | asked.ChangeIsr | asked.RecordLoss):
             self.offer("read", who)
         if isinstance(operation, asked.SetSync):
             begin, end = znodes.sync_start[0], znodes.sync_end[0]

@@ -4,7 +4,7 @@ from orderwire.broker.replication.effects import (
     ChangeIsr,
     Elect,
     Lock,
-    Lose,
+    RecordLoss,
     Replace,
     Resign,
     SetSync,
@@ -82,7 +82,7 @@ class PartitionZnodes:
     def apply(
         self,
         session: Session,
-        operation: Elect | Resign | ChangeIsr | SetSync | Lose | Lock | Unlock,
+        operation: Elect | Resign | ChangeIsr | SetSync | RecordLoss | Lock | Unlock,
     ) -> bool:
         """Apply one request if its session is live; return whether the view changed."""
         broker = self.sessions.get(session)
@@ -116,7 +116,7 @@ class PartitionZnodes:
                     self.sync_start = (start, epoch, number)
                 if end is not None and end >= least:
                     self.sync_end = (end, epoch, number)
-            case Lose(epoch, start, end, unclean):
+            case RecordLoss(epoch, start, end, unclean):
                 if self.owner != session or epoch != self.epoch:
                     return False
                 self.losses = with_loss(self.losses, Loss(epoch, start, end, unclean))

@@ -21,7 +21,7 @@ from orderwire.broker.replication.active.messages import (
     SyncCopy,
 )
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
-from orderwire.broker.replication.durable_state import Kept
+from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.links import Hello
 from orderwire.broker.replication.settings import OrphanPolicy, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
@@ -455,7 +455,7 @@ def test_i8_a_leader_that_lacks_committed_records_yields_to_a_replica_with_them(
     for each in group.ids:
         group.crash(each)
     group.files[BrokerId(2)] = storage = MemoryStorage()
-    Kept(storage).settle()
+    DurableState(storage).clear_blank()
     group.start(2)
     assert group.original == 2
     for each in (0, 1):

@@ -58,9 +58,9 @@ def test_no_member_sends_a_byte_twice_however_producers_are_spread(lanes, count)
     assert not messages_of(side, LaneFetch)
 
 
-@pytest.mark.parametrize(("lanes", "relays"), [([0, 1, 2], True), ([0], False)])
-def test_even_lanes_and_upgrading_clusters_use_no_relay(lanes, relays):
-    side = busy(lanes, relays=relays)
+def test_even_lanes_use_no_relay():
+    lanes = [0, 1, 2]
+    side = busy(lanes)
     write(side, lanes)
     assert messages_of(side, LaneData)
     assert not messages_of(side, LaneRelay)
