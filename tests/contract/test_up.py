@@ -134,7 +134,7 @@ def test_total_order_and_growth_from_one_broker(up, tmp_path):
     ("options", "message"),
     [
         (["--replicas=3"], "replication needs ZooKeeper"),
-        (["--broker-option=--flush=never"], "broker-0 did not start"),
+        (["--broker-option=--flush=never"], "broker-0 exited with status 2"),
     ],
 )
 def test_a_failed_start_is_explained(options, message, tmp_path, monkeypatch):

@@ -11,7 +11,7 @@ from zlib import crc32
 
 import msgspec
 
-from orderwire.demo.children import ChildError
+from orderwire.aio.launch.service import ChildError
 from orderwire.demo.member import turn_of
 from orderwire.demo.settings import CHAT_TOPIC, LIFETIME_MS, ORDERED
 from orderwire.participant import DeltaCausal, Participant, Sample

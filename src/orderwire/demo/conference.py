@@ -149,7 +149,7 @@ class Conference:
         await asyncio.sleep(VISIT_S)
         self._guest.kill()
         # A killed process cannot trace its own end, but the audit needs that event.
-        await self._members[0].tell({"do": "gone", "id": self._guest_id})
+        await self._members[0].send({"do": "gone", "id": self._guest_id})
         self._guest = await self._start(self._listens, True)
         there = await self._guest.wait_for("there", READY_SECONDS_MAX)
         self._sightings.restarted(there["since"])
@@ -182,7 +182,7 @@ class Conference:
         await self.quiesce()
         await asyncio.sleep(max(0.0, self._settled_at - time.monotonic()))
         await self._order("leave")
-        await self._guest.tell({"do": "leave"})
+        await self._guest.send({"do": "leave"})
         for child in (*self._members, self._guest):
             left = await child.wait_for("left", LEAVE_SECONDS_MAX, self._record_observations)
             self._record_observations(left)
@@ -191,7 +191,7 @@ class Conference:
 
     async def _order(self, what: str) -> None:
         for child in self._members:
-            await child.tell({"do": what})
+            await child.send({"do": what})
 
     async def _all(self, what: str, seconds: float) -> list[dict[str, Any]]:
         return await asyncio.gather(

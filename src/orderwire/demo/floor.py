@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire.aio.launch.service import server_command
 from orderwire.demo.audits import audit_told, checks_table
 from orderwire.demo.children import Child
 from orderwire.demo.settings import (
@@ -85,7 +86,7 @@ async def trade(
     for number in (1, 2):
         relay = await _start_relay(f"relay-{number}", zookeeper, logs)
         started.append(relay)
-        await relay.wait_until_running(READY_SECONDS_MAX)
+        await relay.receive(READY_SECONDS_MAX, "its start")
         relays.append(relay)
     trace = folder / BOOK
     readers = {name: sum(_reads(reads, name) for reads in TRADERS.values()) for name in INSTRUMENTS}
@@ -104,12 +105,12 @@ async def trade(
         started.append(trader)
         traders.append(trader)
     await _all(traders, "ready", READY_SECONDS_MAX)
-    await asyncio.gather(*(each.tell({"do": "trade"}) for each in traders))
+    await asyncio.gather(*(each.send({"do": "trade"}) for each in traders))
     await asyncio.sleep(KILL_AFTER_S)
     relays[0].kill()
     killed_ns = time.time_ns()
     traded = await _all(traders, "traded", TRADE_SECONDS_MAX)
-    await asyncio.gather(*(each.tell({"do": "leave"}) for each in traders))
+    await asyncio.gather(*(each.send({"do": "leave"}) for each in traders))
     left = await _all(traders, "left", LEAVE_SECONDS_MAX)
     await relays[1].stop()
     return FoundFloor(
@@ -138,7 +139,9 @@ async def _start_relay(name: str, zookeeper: str, logs: Path) -> Child:
     """Start a relay for the book's group. It is a standby while another relay is active."""
     where = ("--listen=127.0.0.1:0", f"--zookeeper={zookeeper}", f"--group={BOOK}")
     session = f"--session-ms={RELAY_SESSION_MS}"
-    return await Child.command(name, "channel", *where, session, folder=logs)
+    relay = Child(name, logs)
+    await relay.spawn(server_command(["channel", *where, session]))
+    return relay
 
 
 async def _all(traders: list[Child], what: str, seconds: float) -> list[dict[str, Any]]:

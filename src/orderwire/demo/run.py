@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import signal
 import sys
-import threading
 import time
 from collections.abc import Awaitable
 from pathlib import Path
@@ -15,9 +14,10 @@ from confluent_kafka import KafkaError, KafkaException, Message, Producer
 from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
 
 from orderwire.aio.child_process import reap_async, spawn_async
+from orderwire.aio.launch.service import ChildError
 from orderwire.demo.brokers import REPLICAS, Brokers
 from orderwire.demo.chat_log import read_chat
-from orderwire.demo.children import Child, ChildError
+from orderwire.demo.children import Child
 from orderwire.demo.conference import READY_SECONDS_MAX, Conference
 from orderwire.demo.floor import trade
 from orderwire.demo.history import NOT_TOLD, Sent
@@ -80,13 +80,11 @@ class Demo:
         self._seed = seed
         self._display = display
         self._children: list[Child] = []
-        self._interrupted = threading.Event()
 
     async def run(self) -> dict[str, Any]:
         """Run every step, stop all processes and return the JSON result.
 
-        Raises CancelledError after SIGINT or SIGTERM; ChildError, OrderwireError or OSError if a
-        step fails.
+        Raises CancelledError after SIGINT or SIGTERM; OrderwireError or OSError if a step fails.
         """
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(
@@ -94,7 +92,8 @@ class Demo:
             )
         self._logs.mkdir()
         self._text_path.write_bytes(self._text)  # The original may be a pipe, or may change.
-        with contextlib.closing(await self._start_brokers()) as brokers:
+        async with contextlib.AsyncExitStack() as stack:
+            brokers = await self._start_brokers(stack)
             try:
                 return await self._scenes(brokers)
             except KafkaException as error:
@@ -105,25 +104,23 @@ class Demo:
                 await asyncio.gather(*(child.stop() for child in self._children))
 
     def _interrupt(self, task: asyncio.Task[Any] | None) -> None:
-        if task is not None and not self._interrupted.is_set():
-            self._interrupted.set()
+        if task is not None and not task.cancelling():
             task.cancel()
 
-    async def _start_brokers(self) -> Brokers:
+    async def _start_brokers(self, stack: contextlib.AsyncExitStack) -> Brokers:
         self._display.step("starting ZooKeeper and three active-active brokers")
-        starting = asyncio.create_task(
-            asyncio.to_thread(Brokers.start, self._folder / "brokers", self._interrupted)
-        )
-        try:
-            # Fill the bytecode cache once; processes that start together would each compile.
+
+        async def fill_bytecode_cache() -> None:
+            """Otherwise the processes that start together would each compile."""
             command = [sys.executable, "-c", f"import {_SHARED_MODULES}"]
             warm_up = await spawn_async(command, self._logs / "imports.log")
             await reap_async(warm_up, READY_SECONDS_MAX)
-            return await asyncio.shield(starting)
-        except BaseException:
-            with contextlib.suppress(Exception):
-                (await starting).close()
-            raise
+
+        brokers: Brokers
+        brokers, _ = await _together(
+            Brokers.start(self._folder / "brokers", stack), fill_bytecode_cache()
+        )
+        return brokers
 
     async def _scenes(self, brokers: Brokers) -> dict[str, Any]:
         display, bootstrap = self._display, brokers.cluster.bootstrap
@@ -166,11 +163,11 @@ class Demo:
         await analyst.wait_for("ingested", ANALYSIS_SECONDS_MAX, show)
         display.step("comparing the replicas")
         replicas = await brokers.found(TEXT_TOPIC, sent, prefix)
-        await analyst.tell(
+        await analyst.send(
             {"replicas": replicas, "floor": book, "received": conference.received, "chat": chat}
         )
         answer, _ = await _together(
-            analyst.wait_for("found", ANALYSIS_SECONDS_MAX, show), asyncio.to_thread(brokers.close)
+            analyst.wait_for("found", ANALYSIS_SECONDS_MAX, show), brokers.close()
         )
         if cell is not None:
             await cell.stop()
@@ -213,7 +210,7 @@ class Demo:
         cell = await Child.start("cell", "orderwire.demo.cell.shift", folder, self._logs)
         self._children.append(cell)
         finished = await cell.wait_for("finished", SHIFT_SECONDS_MAX)
-        await analyst.tell(finished["shift"])
+        await analyst.send(finished["shift"])
         return cell
 
     async def _start_analyst(self, bootstrap: str) -> Child:

@@ -44,13 +44,6 @@ class Sightings:
         """Record when the guest was restarted."""
         self._restarted_at = at
 
-    @property
-    def guests(self) -> dict[str, int]:
-        """The incarnation of the guest that each member saw last."""
-        return {
-            each.member: each.there[self._guest] for each in self._all if self._guest in each.there
-        }
-
     def found(self) -> Found:
         """Return the discovery times."""
         return Found(

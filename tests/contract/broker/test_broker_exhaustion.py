@@ -367,7 +367,9 @@ def start_limited(data, monkeypatch, soft, hard, *options):
     )
     python.chmod(0o755)
     with monkeypatch.context() as patch:
-        patch.setattr(service, "ORDERWIRE", (os.fspath(python), *service.ORDERWIRE[1:]))
+        patch.setattr(
+            "orderwire.aio.launch.broker.ORDERWIRE", (os.fspath(python), *service.ORDERWIRE[1:])
+        )
         return BrokerProcess.start(data, *options, tied=True)
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import shutil
 import signal
 import socket
@@ -138,6 +139,18 @@ def test_brokers_end_with_the_shell_that_is_killed(tmp_path: Path) -> None:
         lambda: not any(is_running(one["pid"]) for one in told["brokers"]),
         "a broker goes on alone",
     )
+
+
+def test_a_killed_broker_is_restarted_at_its_address(tmp_path: Path) -> None:
+    with cluster_up(f"--data={tmp_path}", "--json") as process:
+        assert process.stdout is not None
+        assert process.stderr is not None
+        told = json.loads(process.stdout.readline())
+        os.kill(told["brokers"][0]["pid"], signal.SIGKILL)
+        assert any("broker-0 exited with status -9" in line for line in process.stderr)
+        make_topic(told["bootstrap"], "t")
+        process.terminate()
+        assert process.wait(DEADLINE_S) == 0
 
 
 @contextlib.contextmanager

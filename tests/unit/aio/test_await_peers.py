@@ -1,32 +1,34 @@
 """The wait for brokers to connect, which all launchers share."""
 
 import asyncio
-from threading import Event
 from types import SimpleNamespace
 
 from click.testing import CliRunner
 
-from orderwire.aio.launch import supervisor
+from orderwire.aio.launch import local_cluster
 from orderwire.cli.main import main
 
 
 def waited(monkeypatch, replies, **options):
-    """Broker N gives `replies[N]` in order. The wait is cancelled when one has no more."""
-    given_up = Event()
+    """Broker N gives `replies[N]` in order. The wait times out when one has no more."""
 
     async def ask_status(address, tls):
-        left = replies[int(address)]
+        if not (left := replies[int(address)]):
+            timeout.reschedule(0)
+            await asyncio.Event().wait()
         if isinstance(reply := left.pop(0), OSError):
             raise reply
-        if not left and int(address) == len(replies) - 1:
-            given_up.set()
         return {"connected": reply}
 
-    monkeypatch.setattr(supervisor, "ask_status", ask_status)
-    monkeypatch.setattr(supervisor, "_POLL_S", 0)
-    brokers = [SimpleNamespace(internal=str(index)) for index in range(len(replies))]
-    tls = [None] * len(brokers)
-    return asyncio.run(supervisor.await_peers(brokers, tls, given_up=given_up, **options))
+    async def wait():
+        brokers = [SimpleNamespace(internal=str(index)) for index in range(len(replies))]
+        return await local_cluster.await_peers(brokers, [None] * len(brokers), **options)
+
+    timeout = asyncio.Timeout(None)
+    monkeypatch.setattr(asyncio, "timeout", lambda seconds: timeout)
+    monkeypatch.setattr(local_cluster, "ask_status", ask_status)
+    monkeypatch.setattr(local_cluster, "_POLL_S", 0)
+    return asyncio.run(wait())
 
 
 def test_it_retries_until_each_broker_is_connected_to_all_others(monkeypatch):
@@ -41,7 +43,7 @@ def test_it_names_the_broker_that_lacks_a_peer(monkeypatch):
 
 
 def test_a_restarting_broker_is_awaited_until_the_timeout():
-    waiting = supervisor.await_peers([SimpleNamespace(internal="")], [None], seconds=0)
+    waiting = local_cluster.await_peers([SimpleNamespace(internal="")], [None], seconds=0)
     assert asyncio.run(waiting) == (0, [])
 
 

@@ -11,9 +11,10 @@ import pytest
 from click.testing import CliRunner
 from polling import DEADLINE_S
 
+from orderwire.aio.launch.service import ChildError
 from orderwire.cli.demo import display
 from orderwire.cli.demo.command import _create_folder, command
-from orderwire.demo.children import Child, ChildError
+from orderwire.demo.children import Child
 from orderwire.demo.environment import child_environment
 
 
@@ -55,7 +56,7 @@ def test_child_failure_names_the_log_file(ending: str, seconds: float, problem: 
     async def run() -> None:
         child = await Child.start("anna", "child", {}, Path())
         try:
-            await child.wait_until_running(60)
+            await child.receive(60, "its start")
             with pytest.raises(ChildError, match=f"anna {problem}.*anna.log:\na warning"):
                 await child.wait_for("ready", seconds)
         finally:
@@ -77,7 +78,7 @@ def test_progress_restarts_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
         for message in ("step", "step", "ready"):
             await asyncio.wait_for(steps.get(), DEADLINE_S)
             monkeypatch.setattr(loop, "time", lambda clock=loop.time: clock() + 60)
-            await child.tell({"is": message})
+            await child.send({"is": message})
         assert await waiting == {"is": "ready"}
         await child.stop()
 

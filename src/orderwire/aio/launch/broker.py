@@ -9,13 +9,12 @@ import signal
 import subprocess
 import time
 from pathlib import Path
-from threading import Event
 from typing import IO
 
 import msgspec
 
-from orderwire.aio.child_process import reap, spawn
-from orderwire.aio.launch.service import STOP_SECONDS_MAX, Launch
+from orderwire.aio.child_process import log_tail, reap, spawn
+from orderwire.aio.launch.service import ORDERWIRE, STOP_SECONDS_MAX
 from orderwire.kernel.errors import OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.kernel.pipes import wait_readable
@@ -23,7 +22,6 @@ from orderwire.kernel.pipes import wait_readable
 START_SECONDS_MAX = 75.0
 """Longer than a broker waits for its cluster, so that the error has the broker's own reason."""
 _END_S = 5.0
-_POLL_S = 0.2
 
 
 class BrokerDidNotStart(OrderwireError):
@@ -76,27 +74,37 @@ class BrokerProcess:
         log: Path | None = None,
         seconds: float = START_SECONDS_MAX,
         tied: bool = False,
-        given_up: Event | None = None,
     ) -> "BrokerProcess":
         """Start a broker over this data directory and wait until it listens.
 
         `options` go to `orderwire broker`. A `tied` broker exits with this process, even if that is
-        killed. Setting `given_up` cancels the start. Raises BrokerDidNotStart.
+        killed. Raises BrokerDidNotStart.
         """
         data.mkdir(parents=True, exist_ok=True)
         log = log if log is not None else data.with_name(data.name + ".log")
-        launch = Launch(
-            ["broker", "--data", str(data), "--listen", listen, *options], log, tied=tied
-        )
-        process = spawn(launch.command, log, **launch.streams)
+        log_start = log.stat().st_size if log.exists() else 0
+        command = [
+            *ORDERWIRE,
+            "broker",
+            "--data",
+            str(data),
+            "--listen",
+            listen,
+            "--json",
+            *options,
+        ]
+        if tied:
+            command.append("--end-with-input")
+        stdin = subprocess.PIPE if tied else subprocess.DEVNULL
+        process = spawn(command, log, stdin=stdin, stdout=subprocess.PIPE)
         assert process.stdout is not None
         try:
-            line = _first_line(process.stdout, seconds, given_up)
+            line = _first_line(process.stdout, seconds)
             told = msgspec.json.decode(line, type=_Listening)
         except (TimeoutError, *UNREADABLE) as error:
             status = reap(process, _END_S if isinstance(error, _Ended) else 0)
             raise BrokerDidNotStart(
-                launch.failure("the broker", str(error)),
+                f"the broker did not start ({error}; see {log}): {log_tail(log, start=log_start)}",
                 None if status == -signal.SIGKILL else status,
             ) from error
         except BaseException:
@@ -149,17 +157,15 @@ class BrokerProcess:
         self.stop()
 
 
-def _first_line(pipe: IO[bytes], seconds: float, given_up: Event | None) -> bytes:
+def _first_line(pipe: IO[bytes], seconds: float) -> bytes:
     """Read one line without waiting longer than `seconds`.  Raises TimeoutError."""
     until = time.monotonic() + seconds
     line = b""
     while not line.endswith(b"\n"):
         left = until - time.monotonic()
-        if given_up is not None and given_up.is_set():
-            raise TimeoutError("startup was cancelled")
         if left <= 0:
             raise TimeoutError(f"not listening after {seconds} s")
-        if not wait_readable(pipe.fileno(), min(left, _POLL_S)):
+        if not wait_readable(pipe.fileno(), left):
             continue
         piece = os.read(pipe.fileno(), 4_096)
         if not piece:

@@ -1,4 +1,4 @@
-"""A cluster as child processes: for `orderwire cluster up`, the demo, tests and benchmarks.
+"""A cluster with a blocking API and no restarts: for tests, fault runs and benchmarks.
 
 with ClusterProcess.start(folder, mode=Mode.ACTIVE_ACTIVE) as cluster:
     Producer({"bootstrap.servers": cluster.bootstrap})
@@ -11,15 +11,11 @@ import signal
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from threading import Event
 
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
-from orderwire.aio.launch.supervisor import await_peers
-from orderwire.aio.net.tls import Credentials
+from orderwire.aio.launch.local_cluster import await_peers, internal_tls
 from orderwire.aio.zookeeper.server import (
-    HEAP_MIB,
     ManagedZookeeper,
-    ZookeeperServerSettings,
     managed_zookeeper,
 )
 from orderwire.broker.coordination.layout import REPLICAS_MAX
@@ -37,7 +33,6 @@ class ClusterProcess:
         server: ManagedZookeeper | None,
         options: Sequence[str],
         each: Sequence[Sequence[str]] = (),
-        given_up: Event | None = None,
     ) -> None:
         self.zookeeper = zookeeper
         """Address of the ensemble."""
@@ -47,7 +42,6 @@ class ClusterProcess:
         self._folder = folder
         self._options = options
         self._each = each
-        self._cancelled = given_up
 
     @classmethod
     def start(
@@ -60,15 +54,12 @@ class ClusterProcess:
         listen: Sequence[str] = (),
         session_ms: int = 6_000,
         each: Sequence[Sequence[str]] = (),
-        given_up: Event | None = None,
-        zookeeper_heap_mib: int = HEAP_MIB,
     ) -> "ClusterProcess":
         """Start it in this folder and wait until every broker listens, and knows the others.
 
         `options` go to every `orderwire broker`, and `each` has further options per broker.
-        `listen` has an address per broker, by default a free port. Setting `given_up` from another
-        thread cancels the start. Raises BrokerDidNotStart, LocalProtocolError, and OSError if
-        ZooKeeper does not start.
+        `listen` has an address per broker, by default a free port. Raises BrokerDidNotStart,
+        LocalProtocolError, and OSError if ZooKeeper does not start.
         """
         if not 1 <= replicas <= REPLICAS_MAX or len(listen) not in (0, replicas):
             raise LocalProtocolError(
@@ -78,13 +69,11 @@ class ClusterProcess:
         folder.mkdir(parents=True, exist_ok=True)
         server = None
         if zookeeper is None:
-            server = managed_zookeeper(
-                folder / "zookeeper", ZookeeperServerSettings(heap_mib=zookeeper_heap_mib)
-            )
+            server = managed_zookeeper(folder / "zookeeper")
             server.start()
             zookeeper = server.address
         told = [f"--session-ms={session_ms}", f"--topic-config=orderwire.mode={mode.value}"]
-        cluster = cls(folder, zookeeper, server, [*told, *options], each, given_up)
+        cluster = cls(folder, zookeeper, server, [*told, *options], each)
         try:
             with ThreadPoolExecutor(replicas) as starters:
                 addresses = listen or ["127.0.0.1:0"] * replicas
@@ -97,8 +86,10 @@ class ClusterProcess:
                     cluster.brokers = [one.result() for one in results if not one.exception()]
                     for one in results:
                         one.result()  # raises the first error
-                tls = [cluster._internal_tls(n) for n in range(replicas)]
-                meeting = await_peers(cluster.brokers, tls, given_up=given_up)
+                tls = [
+                    internal_tls([*options, *(each[n] if each else ())]) for n in range(replicas)
+                ]
+                meeting = await_peers(cluster.brokers, tls)
                 # In a thread, because the caller may be running an event loop.
                 if missing := starters.submit(asyncio.run, meeting).result():
                     index, known = missing
@@ -118,19 +109,7 @@ class ClusterProcess:
             *(self._each[index] if self._each else ()),
             listen=listen,
             tied=True,
-            given_up=self._cancelled,
         )
-
-    def _internal_tls(self, index: int) -> Credentials | None:
-        """Return the credentials of this broker's internal listener, if it has any."""
-        told = dict(
-            option.partition("=")[::2]
-            for option in (*self._options, *(self._each[index] if self._each else ()))
-        )
-        if "--internal-cert" not in told:
-            return None
-        cert, key, ca = (Path(told[f"--internal-{one}"]) for one in ("cert", "key", "ca"))
-        return Credentials.load(cert=cert, key=key, ca=ca)
 
     @property
     def bootstrap(self) -> str:

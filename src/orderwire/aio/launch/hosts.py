@@ -21,13 +21,13 @@ from orderwire.aio.launch.host_exchange import (
 from orderwire.aio.launch.host_list import PORTS_PER_HOST
 from orderwire.aio.launch.host_record import BROKERS_PER_HOST_MAX, REPLICATION, Secrets
 from orderwire.aio.launch.host_rotation import Rotator, secrets_in_use
+from orderwire.aio.launch.local_cluster import await_peers
 from orderwire.aio.launch.restored import check_not_ahead, check_not_restored
-from orderwire.aio.launch.service import Service
+from orderwire.aio.launch.service import Service, start_together
 from orderwire.aio.launch.single_host import await_import
 from orderwire.aio.launch.supervisor import (
     Supervisor,
     SupervisorSettings,
-    await_peers,
     can_run_zookeeper,
 )
 from orderwire.aio.net.addresses import join_address, split_address
@@ -116,7 +116,7 @@ class HostSupervisor(Supervisor):
         await Rotator(self._data, self._exchange, self).run()
 
     async def apply_secrets(self) -> None:
-        """Internal: see `HostServices`."""
+        """See `HostServices`."""
         if self._secrets == (secrets := secrets_in_use(self._exchange.record)):
             return
         self._write_credentials()  # first, so that a full disk stops no service
@@ -129,7 +129,7 @@ class HostSupervisor(Supervisor):
         self._secrets = secrets
 
     async def unhealthy(self) -> str | None:
-        """Internal: see `HostServices`."""
+        """See `HostServices`."""
         reports = []
         for host, role in zip(self._hosts, self._exchange.record.current_roles(), strict=True):
             for position, node in enumerate(role.nodes):
@@ -144,7 +144,7 @@ class HostSupervisor(Supervisor):
         return summary(found) if any(found.values()) else None
 
     async def replace_zookeeper_user(self, old: str, new: str) -> None:
-        """Internal: see `HostServices`."""
+        """See `HostServices`."""
         async with self._metadata_client([self._own], f"{old}\n{new}") as client:
             await client.sync("/")
             await replace_user(client, old, new)
@@ -179,11 +179,11 @@ class HostSupervisor(Supervisor):
             ENSEMBLE_DIRECTORY, ports.zookeeper, f"--host={settings.host}", ensemble, *self._secured
         )
         await self._compare_with_running_hosts(ids)
-        await self._start_all([self._discovery(ports), server])
+        await start_together([self._discovery(ports), server], self._stack)
         await self._await_own_zookeeper()
         await self._prepare_metadata(ids)
         brokers = [self._member(*each, ports, options) for each in enumerate(ids)]
-        await self._start_all(brokers)
+        await start_together(brokers, self._stack)
         await self._await_brokers(brokers)
         await self._start_relays(zookeeper)
         responder.ports = replace(ports, hosts=msgspec.UNSET)

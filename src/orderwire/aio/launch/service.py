@@ -1,29 +1,33 @@
-"""An `orderwire` server as a child process: one launch, and a service that is restarted.
+"""Child processes that speak JSON lines, and `orderwire` servers that are restarted.
 
-`Service.start` raises if the first launch fails, so that `up` reports a bad configuration at once.
+A `ChildProcess` is one process. It exits when its standard input closes, so it ends even if its
+parent is killed. A `Service` keeps a server running as a series of such processes, for `up`,
+`cluster up` and the demo.
+
+`Service.start` raises if the first launch fails, so that a bad configuration is reported at once.
 After that, every exit and failed launch is retried with exponential backoff, indefinitely. A server
 that hangs is not restarted.
-
-The child exits when its standard input closes, so it ends even if `up` is killed. It also inherits
-the data directory's lock, which keeps a second `up` out until every child has exited.
 """
 
 import asyncio
 import logging
 import os
 import shutil
+import socket
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from subprocess import DEVNULL, PIPE
+from subprocess import PIPE
 from typing import Any
 
 import msgspec
 
-from orderwire.aio.child_process import log_tail, reap_async, spawn_async
+from orderwire.aio.child_process import kill_group, log_tail, reap_async, spawn_async
+from orderwire.aio.net.addresses import family_of
 from orderwire.kernel.backoff import Backoff
+from orderwire.kernel.parsing import UNREADABLE
 
 _LOG = logging.getLogger(__name__)
 
@@ -39,6 +43,7 @@ _EXIT_USAGE = 2
 BACKOFF_MIN_S = 0.25
 BACKOFF_MAX_S = 30.0
 """The longest pause before a restart. A service that ran for this long resets the backoff."""
+LINE_BYTES_MAX = 8 << 20
 LOG_BYTES_MAX = 16 << 20
 LOG_CHECK_S = 1.0
 INGEST_OOM_SCORE = 800
@@ -57,29 +62,99 @@ def rotate(log: Path) -> None:
                 os.truncate(log, 0)
 
 
-class Launch:
-    """One start of a server, which prints a JSON line once it listens and appends to `log`."""
+def server_command(arguments: Sequence[str]) -> list[str]:
+    """Return the command line of a server that prints JSON and exits when its input closes."""
+    return [*ORDERWIRE, *arguments, "--json", "--end-with-input"]
 
-    def __init__(self, arguments: Sequence[str], log: Path, *, tied: bool = True) -> None:
-        """Prepare a server's command line and standard streams.
 
-        A `tied` server exits when its standard input closes, as it does if this process dies.
-        """
-        self.command = [*ORDERWIRE, *arguments, "--json"]
-        if tied:
-            self.command.append("--end-with-input")
-        self.streams: dict[str, Any] = {"stdin": PIPE if tied else DEVNULL, "stdout": PIPE}
+class ChildError(OSError):
+    """A child process exited early, or did not respond in time."""
+
+    def __init__(self, message: str, status: int | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+        """Its exit status, if it has exited."""
+
+    @property
+    def is_usage_error(self) -> bool:
+        """Whether the child rejected its command line, so that another start cannot succeed."""
+        return self.status == _EXIT_USAGE
+
+
+class ChildProcess:
+    """A process in its own group, whose standard error is appended to `log`."""
+
+    def __init__(self, name: str, log: Path, stop_s: float = STOP_SECONDS_MAX) -> None:
+        self.name = name
         self._log = log
-        self._offset = log.stat().st_size if log.exists() else 0
+        self._log_start = log.stat().st_size if log.exists() else 0
+        self._stop_s = stop_s
+        self._is_reaped = False
 
-    def failure(self, name: str, reason: str = "") -> str:
-        """Return the message for a failed start, with what this launch logged."""
-        tail = log_tail(self._log, start=self._offset)
-        return f"{name} did not start ({reason and f'{reason}; '}see {self._log}): {tail}"
+    async def spawn(self, command: Sequence[str], pass_fds: Sequence[int] = ()) -> None:
+        """Start the process. Call this once, before any other method. Raises OSError."""
+        self.process = await spawn_async(
+            command, self._log, stdin=PIPE, stdout=PIPE, limit=LINE_BYTES_MAX, pass_fds=pass_fds
+        )
 
+    async def send(self, message: object) -> None:
+        """Write one JSON line. Raises ChildError if the process has exited."""
+        stdin = self.process.stdin
+        assert stdin is not None
+        try:
+            stdin.write(msgspec.json.encode(message) + b"\n")
+            await stdin.drain()
+        except (BrokenPipeError, ConnectionResetError):
+            raise await self._exit_error() from None
 
-class _Warning(msgspec.Struct):
-    warning: str
+    async def read(self) -> dict[str, Any] | None:
+        """Return the next JSON object, or None at the end of the output.
+
+        Other lines go to the log. The JVM, for example, prints its warnings on standard output.
+        """
+        stdout = self.process.stdout
+        assert stdout is not None
+        while True:
+            with suppress(ValueError):  # a very long line
+                if not (line := await stdout.readline()):
+                    return None
+                with suppress(*UNREADABLE):
+                    return msgspec.json.decode(line, type=dict[str, Any])
+                with suppress(OSError), self._log.open("ab") as log:
+                    log.write(line)
+
+    async def receive(self, seconds: float, expected: str) -> dict[str, Any]:
+        """Like `read`, but raise ChildError if the process exits or `seconds` pass."""
+        try:
+            async with asyncio.timeout(seconds):
+                message = await self.read()
+        except TimeoutError:
+            raise self._error(f"made no progress for {seconds:g} s (expected {expected})") from None
+        if message is None:
+            raise await self._exit_error()
+        return message
+
+    async def stop(self) -> None:
+        """Close its standard input, wait up to `stop_s`, then kill its whole process group."""
+        assert self.process.stdin is not None
+        self.process.stdin.close()
+        if not self._is_reaped:
+            await reap_async(self.process, self._stop_s)
+            self._is_reaped = True
+
+    def kill(self) -> None:
+        """Kill the process group at once."""
+        if not self._is_reaped:
+            kill_group(self.process.pid)
+
+    async def _exit_error(self) -> ChildError:
+        await self.stop()
+        return self._error(f"exited with status {self.process.returncode}")
+
+    def _error(self, problem: str) -> ChildError:
+        tail = log_tail(self._log, start=self._log_start)
+        message = f"{self.name} {problem}; see {self._log}:\n{tail}"
+        return ChildError(message, self.process.returncode)
 
 
 class Service:
@@ -90,23 +165,26 @@ class Service:
         name: str,
         arguments: Sequence[str],
         directory: Path,
-        lock: int,
+        lock: int | None = None,
         prepare: Callable[[], object] = lambda: None,
     ) -> None:
-        """Define a service, which inherits the descriptor `lock` and logs to `directory`.
+        """Define a service, which logs to `directory`.
 
-        `prepare` runs in a thread before each start.
+        It inherits the descriptor `lock`, which keeps a second `up` out of the directory until
+        every child has exited. `prepare` runs in a thread before each start.
         """
         self.name = name
         self.listening: dict[str, Any] = {}
         """The JSON line that it printed at its latest start."""
         self.starts = 0
+        self.pid = 0
+        """The process id of its latest start."""
         self._arguments = [*arguments]
-        self._log = directory / f"{name}.log"
-        self._lock = lock
+        self.log = directory / f"{name}.log"
+        self._inherited = () if lock is None else (lock,)
         self._prepare = prepare
         self._relaying: asyncio.Task[None] | None = None
-        self._process: asyncio.subprocess.Process | None = None
+        self._child: ChildProcess | None = None
         self._supervising: asyncio.Task[None] | None = None
 
     @property
@@ -131,10 +209,9 @@ class Service:
         """Like `start`, but raise only for a usage error, and retry any other failed launch."""
         try:
             await self._launch()
-        except OSError as error:
-            process = self._process
+        except ChildError as error:
             await self._reap()
-            if process is None or process.returncode == _EXIT_USAGE:
+            if error.is_usage_error:
                 raise
             _LOG.warning("%s; starting it again", error)
         self.supervise()
@@ -142,6 +219,12 @@ class Service:
     def supervise(self) -> None:
         """Keep the server running in the background, starting it if necessary."""
         self._supervising = asyncio.create_task(self._keep_running())
+
+    async def kill(self) -> None:
+        """End the server as a crash would, but do not restart it until the next `start`."""
+        if self._child is not None:
+            self._child.kill()
+        await self.stop()
 
     async def stop(self) -> None:
         """Shut the server down, and kill it if that takes too long."""
@@ -152,51 +235,45 @@ class Service:
 
     async def _launch(self) -> None:
         await asyncio.to_thread(self._prepare)
-        rotate(self._log)
-        launch = Launch(self._arguments, self._log)
+        rotate(self.log)
         self.listening = {}
         self.starts += 1
-        self._process = process = await spawn_async(
-            launch.command, self._log, pass_fds=(self._lock,), **launch.streams
-        )
-        if score := _OOM_SCORES.get(self._arguments[0]):
+        command = self._arguments[0]
+        child = ChildProcess(self.name, self.log, _STOP_SECONDS_MAX.get(command, STOP_SECONDS_MAX))
+        await child.spawn(server_command(self._arguments), self._inherited)
+        self._child = child
+        self.pid = child.process.pid
+        if score := _OOM_SCORES.get(command):
             with suppress(OSError):
-                Path(f"/proc/{process.pid}/oom_score_adj").write_text(str(score))
-        assert process.stdout is not None
-        try:
-            async with asyncio.timeout(START_S):
-                self.listening = msgspec.json.decode(await process.stdout.readline())
-        except (TimeoutError, ValueError):
-            raise OSError(launch.failure(self.name)) from None
+                Path(f"/proc/{self.pid}/oom_score_adj").write_text(str(score))
+        self.listening = await child.receive(START_S, "its start")
         state = f"listens on {self.listening['listen']}" if "listen" in self.listening else "runs"
-        _LOG.info("%s %s (pid %d)", self.name, state, process.pid)
+        _LOG.info("%s %s (pid %d)", self.name, state, self.pid)
         for warning in self.listening.get("warnings", ()):
             _LOG.warning("%s: %s", self.name, warning)
-        self._relaying = asyncio.create_task(self._relay_warnings(process.stdout))
+        self._relaying = asyncio.create_task(self._relay_warnings(child))
 
-    async def _relay_warnings(self, output: asyncio.StreamReader) -> None:
+    async def _relay_warnings(self, child: ChildProcess) -> None:
         """Log each later line of the form `{"warning": TEXT}`, until the process exits."""
-        while True:
-            with suppress(ValueError):  # another kind of line, or a very long one
-                if not (line := await output.readline()):
-                    return
-                warning = msgspec.json.decode(line, type=_Warning).warning
-                _LOG.warning("%s: %s", self.name, warning)
+        while (message := await child.read()) is not None:
+            if "warning" in message:
+                _LOG.warning("%s: %s", self.name, message["warning"])
 
     async def _keep_running(self) -> None:
         backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S)
         while True:
             try:
-                if self._process is None:
+                if self._child is None:
                     await self._launch()
-                assert self._process is not None
+                assert self._child is not None
+                process = self._child.process
                 started = time.monotonic()
-                while (status := self._process.returncode) is None:
-                    rotate(self._log)
+                while (status := process.returncode) is None:
+                    rotate(self.log)
                     with suppress(TimeoutError):
                         async with asyncio.timeout(LOG_CHECK_S):
-                            await self._process.wait()
-                reason = f"{self.name} exited with status {status} (see {self._log})"
+                            await process.wait()
+                reason = f"{self.name} exited with status {status} (see {self.log})"
                 if time.monotonic() - started > BACKOFF_MAX_S:
                     backoff.reset()
             except OSError as error:
@@ -206,14 +283,34 @@ class Service:
             await asyncio.sleep(backoff.next())
 
     async def _reap(self) -> None:
-        if (process := self._process) is None:
+        if (child := self._child) is None:
             return
-        assert process.stdin is not None
-        process.stdin.close()
-        if not self.listening and not (process.stdout and process.stdout.at_eof()):
+        if not self.listening:
             with suppress(ProcessLookupError):
-                process.terminate()  # it does not watch its input yet
-        await reap_async(process, _STOP_SECONDS_MAX.get(self._arguments[0], STOP_SECONDS_MAX))
-        self._process = None
+                child.process.terminate()  # it does not watch its input yet
+        await child.stop()
+        self._child = None
         if self._relaying is not None:
             self._relaying.cancel()
+
+
+async def start_together(services: Sequence[Service], stack: AsyncExitStack) -> None:
+    """Start services concurrently, and raise the first failure. Closing `stack` stops them."""
+    stack.push_async_callback(lambda: asyncio.gather(*(each.stop() for each in services)))
+    try:
+        async with asyncio.TaskGroup() as starting:
+            for service in services:
+                starting.create_task(service.start())
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None
+
+
+def hold_port(host: str, port: int, stack: AsyncExitStack) -> int:
+    """Bind without listening, so that Linux keeps the port free for a service that restarts."""
+    held = stack.enter_context(socket.socket(family_of(host)))
+    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    held.bind((host, port))
+    port = int(held.getsockname()[1])
+    if sys.platform != "linux":
+        held.close()
+    return port

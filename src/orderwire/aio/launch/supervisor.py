@@ -13,14 +13,10 @@ import asyncio
 import importlib.util
 import logging
 import os
-import socket
-import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from threading import Event
-from typing import Protocol
 from urllib.parse import quote
 
 import msgspec
@@ -29,14 +25,15 @@ from orderwire.aio.child_process import log_tail, reap_async, spawn_async
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.discovery.local import registered_deployment
 from orderwire.aio.launch.host_record import read_host_record
+from orderwire.aio.launch.local_cluster import start_brokers
 from orderwire.aio.launch.orphans import supervising
 from orderwire.aio.launch.relays import run_relays
 from orderwire.aio.launch.reserve import Reserve
 from orderwire.aio.launch.restored import check_not_restored
-from orderwire.aio.launch.service import ORDERWIRE, START_S, Service
+from orderwire.aio.launch.service import ORDERWIRE, START_S, Service, hold_port, start_together
 from orderwire.aio.monitoring.children import CHILD_OPTION, Children
 from orderwire.aio.monitoring.families import Family, Source, by, counter
-from orderwire.aio.net.addresses import family_of, is_wildcard, join_address
+from orderwire.aio.net.addresses import is_wildcard, join_address
 from orderwire.aio.net.deployment import DEFAULT_DOMAIN, LOOPBACK, PortResponder, Ports
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.storage.files import (
@@ -56,8 +53,6 @@ _LOG = logging.getLogger(__name__)
 
 PORTS_FILE = "ports.json"
 _BIND_ATTEMPTS = 10
-_MEET_S = 60.0
-_POLL_S = 0.05
 _LEADER_POLL_S = 0.25
 
 
@@ -146,10 +141,10 @@ class Supervisor:
             name = "zookeeper" if self._is_private else "zookeeper-groups"
             first.append(self._zookeeper(name, ports.zookeeper, f"--host={host}", *self._secured))
         if clustered:
-            await self._start_all(first)
+            await start_together(first, self._stack)
             await self._start_cluster(ports)
         else:
-            await self._start_all([*first, self._broker(0, ports)])
+            await start_together([*first, self._broker(0, ports)], self._stack)
         if ports.zookeeper:
             await self._start_relays(join_address(settings.local_host, ports.zookeeper))
         responder.ports = ports
@@ -160,7 +155,7 @@ class Supervisor:
         await asyncio.Event().wait()
 
     async def offline_partitions(self, wait_s: float) -> list[str]:
-        """Internal: return the partitions that are offline, after waiting for their leaders."""
+        """Return the partitions that are offline, after waiting for their leaders."""
         broker = self._brokers[0]
         deadline = time.monotonic() + wait_s
         while True:
@@ -198,18 +193,20 @@ class Supervisor:
         """Start a service that readiness ignores, and return its JSON output. Raises OSError."""
         self._optional.add(command)
         service = self._service(command, command, *options)
-        await self._start_all([service])
+        await start_together([service], self._stack)
         return service.listening
 
     async def require(self, name: str, command: str, *options: str, has_http: bool) -> None:
-        """Internal: start a service that counts for readiness. Raises OSError.
+        """Start a service that counts for readiness. Raises OSError.
 
         One that `has_http` in its own configuration keeps that address.
         """
-        await self._start_all([self._service(name, command, *options, has_http=has_http)])
+        await start_together(
+            [self._service(name, command, *options, has_http=has_http)], self._stack
+        )
 
     async def keep_trying(self, name: str, command: str, *options: str, has_http: bool) -> None:
-        """Internal: like `require`, for a service whose start depends on another system.
+        """Like `require`, for a service whose start depends on another system.
 
         Only a usage error raises OSError. After any other failure, readiness names the service.
         """
@@ -304,14 +301,8 @@ class Supervisor:
         )
 
     def hold_port(self, host: str, port: int) -> int:
-        """Internal: bind without listening, so that Linux keeps the port free for a service."""
-        held = self._stack.enter_context(socket.socket(family_of(host)))
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind((host, port))
-        port = int(held.getsockname()[1])
-        if sys.platform != "linux":
-            held.close()
-        return port
+        """Keep a port free for a service, and return it. Port 0 selects a free one."""
+        return hold_port(host, port, self._stack)
 
     def _service(self, name: str, command: str, *options: str, has_http: bool = False) -> Service:
         needs_http = self._settings.monitored and not has_http
@@ -366,15 +357,6 @@ class Supervisor:
         insecure = ["insecure=true"] if self._settings.insecure else []
         return "--listener=" + ",".join(["name=ipv4", f"listen=0.0.0.0:{port}", *same, *insecure])
 
-    async def _start_all(self, services: list[Service]) -> None:
-        self._stack.push_async_callback(lambda: asyncio.gather(*(s.stop() for s in services)))
-        try:
-            async with asyncio.TaskGroup() as starting:
-                for service in services:
-                    starting.create_task(service.start())
-        except ExceptionGroup as failures:
-            raise failures.exceptions[0] from None
-
     async def _start_cluster(self, ports: Ports) -> None:
         count = len(ports.brokers)
         options = (f"--zookeeper={LOOPBACK}:{ports.metadata}", f"--replication={count}")
@@ -388,12 +370,7 @@ class Supervisor:
         async with ZookeeperClient(f"{LOOPBACK}:{ports.metadata}") as client:
             await check_not_restored(client, self._data, range(count))
         brokers = [self._broker(index, ports, *options) for index in range(count)]
-        # If ZooKeeper has lost its data, an empty broker must not found a new cluster in it.
-        existing = [brokers[index] for index in self._cluster_members()]
-        await self._start_all(existing)
-        await self._start_all([broker for broker in brokers if broker not in existing])
-        if await await_peers(brokers, [None] * count):
-            raise OSError(f"the brokers did not connect; see {self._data}/broker-*.log")
+        await start_brokers(brokers, self._cluster_members(), None, self._stack)
 
     async def _start_relays(self, zookeeper: str) -> None:
         def relay_for(group: str) -> Service:
@@ -421,45 +398,6 @@ class Supervisor:
 
     async def _await_zookeeper(self, client: ZookeeperClient) -> None:
         await client.exists("/")
-
-
-class _Broker(Protocol):
-    @property
-    def internal(self) -> str: ...
-
-
-async def await_peers(
-    brokers: Sequence[_Broker],
-    tls: Sequence[Credentials | None],
-    *,
-    seconds: float = _MEET_S,
-    suffice: Callable[[set[int]], bool] | None = None,
-    given_up: Event | None = None,
-) -> tuple[int, object] | None:
-    """Wait until brokers 0 … n − 1 are connected to each other, or each one's peers `suffice`.
-
-    Until then, a new topic would not get all its replicas. After `seconds`, or once `given_up` is
-    set, return the index of a broker that is not ready, and its peers or the error in asking it.
-    """
-    is_ready = suffice or (lambda peers: {*range(len(brokers))} <= {index, *peers})
-    index = 0
-    seen: object = []
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            while index < len(brokers):
-                try:
-                    if address := brokers[index].internal:
-                        seen = peers = (await ask_status(address, tls[index]))["connected"]
-                        if is_ready({*peers}):
-                            index = index + 1
-                            seen = []
-                            continue
-                except OSError as error:
-                    seen = [str(error)]
-                if given_up is not None and given_up.is_set():
-                    break
-                await asyncio.sleep(_POLL_S)
-    return (index, seen) if index < len(brokers) else None
 
 
 def can_run_zookeeper(*, required: bool) -> bool:

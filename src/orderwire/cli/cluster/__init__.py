@@ -3,11 +3,9 @@
 import asyncio
 import contextlib
 import tempfile
-import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +15,13 @@ from orderwire.aio.cluster.health import bad_disks, summary, unhealthy
 from orderwire.aio.cluster.standalone import query_bad_disks
 from orderwire.aio.cluster.status import STATUS_WAIT_S, find_brokers, query_current_status
 from orderwire.aio.cluster.zookeeper_assignments import Assignments
-from orderwire.aio.launch.broker import BrokerDidNotStart
-from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.aio.launch.local_cluster import LocalCluster, start_cluster
+from orderwire.aio.launch.service import ChildError
 from orderwire.aio.monitoring.children import CHILD_OPTION, Children
 from orderwire.aio.monitoring.families import Source
 from orderwire.aio.net.addresses import is_bindable, split_address
 from orderwire.aio.server.history_options import HISTORY_TOPIC
 from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.server import HEAP_MIB
 from orderwire.broker.coordination.layout import REPLICAS_MAX, Malformed
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster.recovery import command as recover
@@ -37,13 +34,12 @@ from orderwire.cli.options.protection import credentials
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.shell.help import OWN, SectionedCommand
-from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, EXIT_USAGE, emit, emit_json, progress
+from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import run_until_stopped
 from orderwire.cli.zookeeper import heap_option
 from orderwire.kernel import OrderwireError
 from orderwire.persistence.names import any_name
 
-_LOOK_S = 0.5
 _LONG_S = 10.0
 """The interval between progress messages during a slow start."""
 _HEAD = (
@@ -145,11 +141,11 @@ def up(
     history: bool,
     broker_option: tuple[str, ...],
     as_json: bool,
-    zookeeper_heap_mib: int = HEAP_MIB,
+    zookeeper_heap_mib: int,
 ) -> None:
     """Run a local cluster until SIGINT or SIGTERM.
 
-    Starts ZooKeeper unless --zookeeper is given. If a broker exits, the others keep running.
+    Starts ZooKeeper unless --zookeeper is given. A server that exits is restarted.
     """
     if listen and len(listen) != replicas:
         raise click.UsageError(
@@ -157,47 +153,36 @@ def up(
         )
 
     async def work(stop: asyncio.Event) -> int:
-        with contextlib.ExitStack() as stack:
-            folder = data
-            if folder is None:
-                folder = Path(
-                    stack.enter_context(tempfile.TemporaryDirectory(prefix="orderwire-cluster-"))
-                )
-            start = partial(
-                ClusterProcess.start,
-                folder,
+        async with contextlib.AsyncExitStack() as stack:
+            folder = data or Path(
+                stack.enter_context(tempfile.TemporaryDirectory(prefix="orderwire-cluster-"))
+            )
+            options = [
+                f"--session-ms={session_ms}",
+                f"--topic-config=orderwire.mode={mode}",
                 f"--replication={replication}",
                 *([f"--history-topic={HISTORY_TOPIC}"] if history else []),
                 *([CHILD_OPTION] if is_monitored() else []),
                 *broker_option,
-                replicas=replicas,
-                mode=Mode(mode),
-                zookeeper=zookeeper,
+            ]
+            start = start_cluster(
+                folder,
+                replicas,
+                options,
+                stack,
                 listen=listen,
-                session_ms=session_ms,
+                zookeeper=zookeeper,
                 zookeeper_heap_mib=zookeeper_heap_mib,
             )
-            cluster = await _started(stop, start, folder)
-            if cluster is None:
-                return EXIT_GOOD
-            try:
-                endpoints = {f"broker-{n}": one.http for n, one in enumerate(cluster.brokers)}
-                children = Children(lambda: endpoints)
+            if (cluster := await _started(stop, start, folder)) is not None:
+                brokers = cluster.brokers
+                children = Children(
+                    lambda: {one.name: one.listening.get("http") for one in brokers}
+                )
                 http = monitor(Source(children.metrics, children.unready), stop)
                 _print_addresses(cluster, http, as_json=as_json)
-                running = set(range(replicas))
-                while running:
-                    for index in sorted(running):
-                        if not cluster.brokers[index].is_running:
-                            running.discard(index)
-                            progress(f"broker {index} exited; see {cluster.brokers[index].log}")
-                    with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(stop.wait(), _LOOK_S)
-                        return EXIT_GOOD
-                progress("all brokers have exited")
-                return EXIT_FAILED
-            finally:
-                await asyncio.to_thread(cluster.stop)
+                await stop.wait()
+        return EXIT_GOOD
 
     run_until_stopped(work)
 
@@ -206,44 +191,33 @@ command.add_command(up)
 
 
 async def _started(
-    stop: asyncio.Event, start: Callable[..., ClusterProcess], folder: Path
-) -> ClusterProcess | None:
-    """Start a cluster. Return None if `stop` interrupts the start.
-
-    Raises BrokerDidNotStart for invalid options, click.ClickException if a broker fails to start
-    for another reason, and any other error of `start`.
-    """
-    given_up = threading.Event()
-    starting = asyncio.ensure_future(asyncio.to_thread(start, given_up=given_up))
+    stop: asyncio.Event, start: Awaitable[LocalCluster], folder: Path
+) -> LocalCluster | None:
+    """Wait for the cluster's start. Return None if `stop` interrupts it."""
+    starting = asyncio.ensure_future(start)
     stopping = asyncio.ensure_future(stop.wait())
+    stopping.add_done_callback(lambda _: starting.cancel())
     try:
-        while not await _ended(starting, stopping):
+        while not (await asyncio.wait([starting], timeout=_LONG_S))[0]:
             progress(f"waiting for the brokers to start; see {folder}/broker-*.log")
-        if stop.is_set():
-            given_up.set()
-        return await starting
-    except BrokerDidNotStart as error:
-        if stop.is_set():
-            return None
-        if error.status == EXIT_USAGE:
-            raise
-        raise click.ClickException(str(error)) from None
-    except asyncio.CancelledError:
-        given_up.set()
+        return None if starting.cancelled() else starting.result()
+    except ChildError as error:
+        if error.is_usage_error:
+            raise click.UsageError(str(error)) from None
         raise
     finally:
         stopping.cancel()
 
 
-async def _ended(*work: "asyncio.Future[Any]") -> bool:
-    done, _ = await asyncio.wait(work, timeout=_LONG_S, return_when=asyncio.FIRST_COMPLETED)
-    return bool(done)
-
-
-def _print_addresses(cluster: ClusterProcess, http: dict[str, str], *, as_json: bool) -> None:
+def _print_addresses(cluster: LocalCluster, http: dict[str, str], *, as_json: bool) -> None:
     if as_json:
         brokers = [
-            {"id": index, "listen": one.address, "internal": one.internal, "pid": one.pid}
+            {
+                "id": index,
+                "listen": one.listening["listen"],
+                "internal": one.internal,
+                "pid": one.pid,
+            }
             for index, one in enumerate(cluster.brokers)
         ]
         emit_json(

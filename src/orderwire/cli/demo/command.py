@@ -13,7 +13,6 @@ from typing import Any
 import click
 
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, plain_console, progress
-from orderwire.demo.children import ChildError
 from orderwire.demo.environment import child_environment
 from orderwire.demo.script import MEMBER_NAMES, ScriptError, read_text
 from orderwire.demo.settings import ANALYSIS_SECONDS_MAX, KAFKA_SECONDS_MAX, SPARK_START_SECONDS_MAX
@@ -102,7 +101,7 @@ def command(
     except (asyncio.CancelledError, KeyboardInterrupt):
         progress("interrupted; all processes have been stopped")
         sys.exit(130)
-    except (ChildError, OrderwireError, OSError) as error:
+    except (OrderwireError, OSError) as error:
         progress(f"failed while {display.current}: {error}")
         progress(f"log files are in {folder / 'logs'} and {folder / 'brokers'}")
         sys.exit(EXIT_FAILED)

@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
+from orderwire.aio.launch.service import ChildError
 from orderwire.demo.cell.messages import ALL_TOPICS, CELSIUS_MAX, Shift
-from orderwire.demo.children import ChildError
 from orderwire.pipeline import Lake, TopicSource, causal_past, ingest_table
 
 TABLE = "cell"
