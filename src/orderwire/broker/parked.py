@@ -89,12 +89,6 @@ class ParkedRequests:
         """Keep a join or sync until its coordinator answers it."""
         self._parked[request.token] = msgspec.structs.replace(request, body=None)
 
-    def expected(self, token: int) -> Request | None:
-        """Return a join or sync, if it still waits."""
-        request = self._parked.get(token)
-        assert request is None or isinstance(request, Request)
-        return request
-
     def answer(self, token: int, done: Reply) -> None:
         """Answer a request, if it still waits."""
         if self._parked.pop(token, None) is not None:

@@ -17,6 +17,7 @@ from orderwire.kafka.api import Api
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
 from orderwire.kafka.parts import joined
 from orderwire.kernel import NS_PER_S, Instant
+from orderwire.kernel.caches import remember
 
 USER = "user"
 CLIENT_ID = "client-id"
@@ -169,10 +170,8 @@ class Quotas:
                     None if by_user is _ABSENT else user,
                     None if by_id is _ABSENT else client_id[:1_000],
                 )
-                bucket = self._buckets.pop(shared_by, None) or _Bucket(rate, now)
+                bucket = self._buckets.get(shared_by) or _Bucket(rate, now)
                 bucket.rate = rate
-                self._buckets[shared_by] = bucket
-                if len(self._buckets) > BUCKETS_MAX:
-                    del self._buckets[next(iter(self._buckets))]
+                remember(self._buckets, shared_by, bucket, BUCKETS_MAX)
                 return bucket
         return None

@@ -16,6 +16,7 @@ from orderwire.broker.wire.batch import HEADER_BYTES, BatchHeader, walk
 from orderwire.broker.wire.compression import decompress
 from orderwire.broker.wire.records import Record, records_of_batch
 from orderwire.kernel import NS_PER_S, Instant, RemoteProtocolError
+from orderwire.kernel.caches import remember
 
 FENCE_NS = 3_600 * NS_PER_S
 """Longer than TCP retransmits a request, and than a cut-off member considers itself a member."""
@@ -63,14 +64,13 @@ class StreamFences:
         for stream in streams:
             old = fences.get(stream)
             if raises if old is None else old.claimant != claimant:
-                fences.pop(stream, None)
-                fences[stream] = _Fence(claimant, now + FENCE_NS)
+                remember(fences, stream, _Fence(claimant, now + FENCE_NS), FENCES_MAX)
         for each in list(self.topics):
             self._expire(each, now)
 
     def _expire(self, topic: str, now: Instant) -> None:
         fences = self.topics[topic]
-        while len(fences) > FENCES_MAX or (fences and next(iter(fences.values())).until <= now):
+        while fences and next(iter(fences.values())).until <= now:
             del fences[next(iter(fences))]
         if not fences:
             del self.topics[topic]

@@ -42,7 +42,7 @@ from orderwire.aio.zookeeper.errors import (
     ZookeeperUnavailable,
 )
 from orderwire.aio.zookeeper.folder import ZnodeFolder
-from orderwire.aio.zookeeper.scope import ScopeLimits, SessionScope
+from orderwire.aio.zookeeper.scope import SessionScope
 from orderwire.aio.zookeeper.verified import VerifiedClient
 from orderwire.broker.coordination.layout import (
     BROKER_ID_MAX,
@@ -135,7 +135,6 @@ class ClusterZookeeper:
         times: ClusterTimes | None = None,
         client: ClientSettings | None = None,
         access: ZookeeperAccess | None = None,
-        limits: ScopeLimits | None = None,
         by_zookeeper: Callable[[Topic], bool] = lambda topic: False,
         predecessor: SessionKey | None = None,
         keep: Callable[[SessionKey], None] | None = None,
@@ -159,7 +158,7 @@ class ClusterZookeeper:
         self.cluster_id = ""
         """Immutable and shared by all brokers; empty until `open`."""
         self.client = VerifiedClient(ensemble, client, access=access, on_session=self._on_session)
-        self.scope = SessionScope(self.client, limits)
+        self.scope = SessionScope(self.client)
         self.partitions: dict[bytes, list[FollowedPartition]] = {}
         """By topic id, then partition index. A topic's list only grows."""
         self.sessions = 0

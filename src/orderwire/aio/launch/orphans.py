@@ -5,13 +5,14 @@ Every service inherits the data directory's lock file, and ends by itself after 
 """
 
 import asyncio
-import fcntl
 import logging
 import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+
+from orderwire.kernel.locks import try_lock, wait_for_lock
 
 _LOG = logging.getLogger(__name__)
 
@@ -26,7 +27,7 @@ def supervising(data: Path) -> Iterator[None]:
     descriptor = os.open(data, os.O_RDONLY)
     try:
         with suppress(OSError):  # not every file system can lock a directory
-            fcntl.flock(descriptor, fcntl.LOCK_SH)
+            wait_for_lock(descriptor, shared=True)
         yield
     finally:
         os.close(descriptor)
@@ -56,9 +57,8 @@ def _is_locked(path: Path) -> bool:
     except OSError:
         return False
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
+        return not try_lock(descriptor)
+    except OSError:
+        return False
     finally:
         os.close(descriptor)
-    return False

@@ -5,7 +5,6 @@ DIR/topics/<topic id>/<partition>/…
 DIR/created/<topic id>-<partition>
 """
 
-import fcntl
 import logging
 import os
 import re
@@ -46,6 +45,7 @@ from orderwire.broker.replication.lanes.lane import Lane
 from orderwire.broker.replication.settings import Mode
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import OrderwireError
+from orderwire.kernel.locks import open_locked
 
 _LOG = logging.getLogger(__name__)
 _DELETED = ".deleted"
@@ -58,9 +58,9 @@ def read_record(directory: Path) -> DirectoryRecord | None:
     return decode_record(path.read_bytes(), str(path)) if path.exists() else None
 
 
-def write_record(directory: Path, record: DirectoryRecord, space: DiskSpace | None = None) -> None:
+def write_record(directory: Path, record: DirectoryRecord) -> None:
     """Replace the directory record durably.  It is private because it holds credentials."""
-    PrivateStorage(directory, space).replace_file(RECORD_FILE, msgspec.json.encode(record))
+    PrivateStorage(directory).replace_file(RECORD_FILE, msgspec.json.encode(record))
 
 
 def is_standalone(directory: Path) -> bool:
@@ -134,14 +134,10 @@ class DataDirectoryInUse(OrderwireError):
 
 def lock_directory(directory: Path) -> int:
     """Lock a data directory until the returned descriptor is closed.  Raises DataDirectoryInUse."""
-    lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:
-        os.close(lock)
+    if (lock := open_locked(directory / "lock", 0o644)) is None:
         raise DataDirectoryInUse(
             f"{directory} is locked by another broker; stop it, or choose another directory"
-        ) from None
+        )
     return lock
 
 

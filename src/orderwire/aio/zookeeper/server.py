@@ -9,7 +9,6 @@ process, even if that is killed.
 
 import asyncio
 import contextlib
-import fcntl
 import importlib.util
 import logging
 import os
@@ -37,6 +36,7 @@ from orderwire.aio.zookeeper.ensemble import JAVA_OPTIONS, EnsembleMember
 from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
 from orderwire.kernel.files import write_atomically
 from orderwire.kernel.java import find_java
+from orderwire.kernel.locks import open_locked
 
 if TYPE_CHECKING:
     from orderwire.aio.zookeeper.tls_proxy import TlsProxy
@@ -522,12 +522,10 @@ def _reserve_port(host: str, port: int) -> socket.socket:
 @contextlib.contextmanager
 def _locked(data: Path) -> Iterator[int]:
     """Lock the folder, because ZooKeeper lets two servers corrupt each other's logs."""
-    lock = os.open(data / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    if (lock := open_locked(data / "lock", 0o600)) is None:
+        raise OSError(f"{data} is in use by another ZooKeeper server")
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield lock
-    except BlockingIOError:
-        raise OSError(f"{data} is in use by another ZooKeeper server") from None
     finally:
         os.close(lock)
 

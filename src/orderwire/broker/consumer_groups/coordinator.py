@@ -408,15 +408,6 @@ class GroupCoordinator:
 
         return effects + self._begin_sweep(drop, now)
 
-    def forget_topics(self, topics: Collection[str]) -> GroupEffects:
-        """Drop all offsets of deleted topics."""
-        effects = self._pending.drop_topics(topics)
-        for group_id in sorted(self._groups):
-            group = self._groups[group_id]
-            gone = [key for key in group.offsets if key[0] in topics]
-            effects += self._drop_offsets(group, gone)
-        return effects
-
     def clamp_offsets(
         self,
         log_ends: Mapping[TopicPartition, int],
@@ -477,13 +468,6 @@ class GroupCoordinator:
                 for member in group.members.values()
             ),
         )
-
-    def overview(self, states: Collection[str] = ()) -> Iterator[tuple[str, str, str]]:
-        """Yield (group, protocol type, state), all or those in one of these states."""
-        wanted = {state.lower() for state in states}
-        for each in self.summaries():
-            if not wanted or each.state.lower() in wanted:
-                yield each.group_id, each.protocol_type, each.state
 
     def summaries(self, *, ordered: bool = True) -> Iterator[GroupSummary]:
         """Yield every group, by default in order of id. Groups may change meanwhile."""

@@ -5,6 +5,7 @@ from typing import Any
 import re2  # type: ignore[import-untyped]
 
 from orderwire.broker.metadata.topics import TopicStore
+from orderwire.kernel.caches import remember
 
 PATTERN_CHARACTERS_MAX = 8_192
 _INSTRUCTIONS_MAX = 10_000
@@ -69,9 +70,8 @@ class PatternMatcher:
         if self._version != self._topics.version:
             self._version = self._topics.version
             self._names = [each.name for each in self._topics]
-        scan = self._scans[pattern] = self._scans.pop(pattern, _Scan())  # most recently used last
-        if len(self._scans) > _PATTERNS_MAX:
-            del self._scans[next(iter(self._scans))]
+        scan = self._scans.get(pattern, _Scan())
+        remember(self._scans, pattern, scan, _PATTERNS_MAX)
         if scan.names is None or (scan.result is not None and scan.names is not self._names):
             scan.result, scan.names, scan.position = None, self._names, 0
         if scan.result is None:

@@ -168,10 +168,6 @@ class Segment:
             return header.max_timestamp
         return stored_max_timestamp(self.file.read(position, header.size_bytes))
 
-    def retained_from_ms(self, latest_ms: int) -> int:
-        """Return the largest timestamp, or the last append if that is missing or too late."""
-        return self.newest_ms if 0 <= self.newest_ms <= latest_ms else self.written_ms
-
     def age_ms(self, now_ms: int, config: LogConfig) -> int:
         """Return the age of the newest record, for retention and the compaction lag.
 

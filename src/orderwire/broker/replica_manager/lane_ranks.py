@@ -17,6 +17,7 @@ from orderwire.broker.metadata.cluster import Cluster, Question
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_S, Instant
+from orderwire.kernel.caches import trim
 
 RANKS_MAX = 200_000
 """Pairs of topic and client that a broker remembers; the least recently used is dropped."""
@@ -78,8 +79,7 @@ class LaneRanks:
     def _remember(self, topic_id: bytes, client: int, rank: int) -> None:
         self._ranks[topic_id, client] = rank
         self._allocated[topic_id] = max(self._allocated[topic_id], rank + 1)
-        if len(self._ranks) > RANKS_MAX:
-            self._ranks.popitem(last=False)
+        trim(self._ranks, RANKS_MAX)
 
     def forget(self, topic_id: bytes) -> None:
         """Drop the counter of a deleted topic."""

@@ -22,6 +22,7 @@ from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.fetch import FetchPartition, PartitionData
 from orderwire.kafka.parts import FileSlice
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
+from orderwire.kernel.caches import remember
 from orderwire.kernel.errors import RemoteProtocolError
 
 STEP_BYTES = 2 << 20
@@ -160,9 +161,8 @@ class StreamSearch(FetchPlan):
             if claimant != self._claimant and now < until:
                 return False
         for stream in self._streams:
-            claims.pop(stream, None)
-            claims[stream] = self._claimant, now + CLAIM_NS
-        while len(claims) > CLAIMS_MAX or next(iter(claims.values()))[1] <= now:
+            remember(claims, stream, (self._claimant, now + CLAIM_NS), CLAIMS_MAX)
+        while next(iter(claims.values()))[1] <= now:
             del claims[next(iter(claims))]
         if may_topic(self._broker, self.request, Operation.WRITE, partition.topic):
             raises = len(self._claimant) == FENCING_DIGITS

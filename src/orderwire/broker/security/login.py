@@ -14,6 +14,7 @@ from orderwire.broker.security.scram import (
     ScramServer,
 )
 from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kernel.caches import trim
 from orderwire.kernel.errors import RemoteProtocolError
 
 ANONYMOUS = "User:ANONYMOUS"
@@ -60,10 +61,6 @@ class Accounts:
             self.stored.pop(name, None)
         return damaged
 
-    def remove_user(self, name: str) -> None:
-        """Forget a user."""
-        self._users.pop(name, None)
-
     def find(self, name: str, mechanism: Mechanism) -> Credential | None:
         """Return a credential."""
         return self._users.get(name, {}).get(mechanism)
@@ -85,8 +82,7 @@ class Accounts:
         """Cache a verified password."""
         for each in list(self._users.get(login.user, {}).values())[:1]:
             self._verified[self._cache_key(login, each)] = None
-        while len(self._verified) > PASSWORDS_KNOWN_MAX:
-            self._verified.popitem(last=False)
+        trim(self._verified, PASSWORDS_KNOWN_MAX)
 
     def _cache_key(self, login: PlainLogin, credential: Credential) -> bytes:
         message = f"{login.user}\0{login.password}\0".encode() + credential.stored_key

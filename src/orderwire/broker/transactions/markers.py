@@ -37,6 +37,7 @@ from orderwire.broker.transactions.routing import Router
 from orderwire.broker.wire.marker import Marker, build_marker
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.kernel.caches import remember
 
 NOT_LEADER = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
 _STALE = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this marker is a duplicate or was overtaken")
@@ -123,10 +124,7 @@ class MarkerWriter:
             if number <= latest:
                 done(_STALE)
                 return
-            self._latest[key] = number
-            self._latest.move_to_end(key)
-            if len(self._latest) > _ATTEMPTS_KEPT:
-                self._latest.popitem(last=False)
+            remember(self._latest, key, number, _ATTEMPTS_KEPT)
         self.write(request, partition, done, now)
 
     def watch(self, producer_id: int, partitions: Iterable[TopicPartition]) -> PendingWrite:

@@ -36,6 +36,7 @@ from orderwire.broker.wire.batch import BATCH_HEADER, PLACE, BatchHeader, read_h
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.kernel.caches import remember
 
 _SESSIONS_MAX = 100_000
 _ROUND_FACTOR = 4
@@ -215,13 +216,8 @@ class Leader:
         return None
 
     def _session(self, key: SessionKey) -> _Session:
-        session = self._sessions.pop(key, None)
-        if session is None:
-            session = _Session()
-            while len(self._sessions) >= _SESSIONS_MAX:
-                oldest = next(iter(self._sessions))
-                del self._sessions[oldest]
-        self._sessions[key] = session
+        session = self._sessions.get(key) or _Session()
+        remember(self._sessions, key, session, _SESSIONS_MAX)
         return session
 
     def _owner(self, session: _Session, *, sticky: bool) -> BrokerId:

@@ -45,13 +45,13 @@ def may_be_seal(header: BatchHeader) -> bool:
     return bool(header.attributes & CONTROL) and header.count == 1
 
 
-def read_seal(batch: Buffer, at: int = 0) -> Seal | None:
+def read_seal(batch: Buffer) -> Seal | None:
     """Decode a seal; return None for any other batch."""
-    header = read_header(batch, at)
+    header = read_header(batch)
     if not may_be_seal(header):
         return None
     try:
-        record = next(records_of_batch(batch, at))
+        record = next(records_of_batch(batch))
     except RemoteProtocolError:
         return None
     value = record.value

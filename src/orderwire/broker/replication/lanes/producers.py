@@ -10,6 +10,7 @@ import msgspec
 
 from orderwire.broker.log import Admitted
 from orderwire.broker.replication.view import BrokerId
+from orderwire.kernel.caches import remember
 
 
 class Request(msgspec.Struct, gc=False):
@@ -45,13 +46,8 @@ class LaneProducers:
 
     def bind(self, producer_id: int, broker: int) -> None:
         """Bind a producer to a broker's lane."""
-        bound = self.bound
-        if bound.get(producer_id) == broker:
-            return
-        bound.pop(producer_id, None)
-        bound[producer_id] = broker
-        while len(bound) > self._producers_max:
-            del bound[next(iter(bound))]
+        if self.bound.get(producer_id) != broker:
+            remember(self.bound, producer_id, broker, self._producers_max)
 
     def decide(self, producer_id: int, asker: BrokerId, isr: tuple[BrokerId, ...]) -> int:
         """As leader, return a producer's lane, rebinding it to `asker` if none is in the ISR."""
