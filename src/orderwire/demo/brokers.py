@@ -5,16 +5,15 @@ import contextlib
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from threading import Event, Lock
 
 from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AdminClient
 
 from orderwire.aio.cluster.status import ask_status
-from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.aio.launch.local_cluster import LocalCluster, start_cluster
+from orderwire.aio.launch.service import ChildError
 from orderwire.aio.net.kafka_reader import NO_END, KafkaReader
 from orderwire.broker.replication.settings import Mode
-from orderwire.demo.children import ChildError
 from orderwire.demo.evidence import folder_name
 from orderwire.demo.history import Life, Moved, Sample, Sent, histories
 from orderwire.demo.replicas import FoundReplicas, Places, found_partitions
@@ -35,11 +34,9 @@ _CONSUMED_MAX = 500
 class Brokers:
     """Starts, kills, queries and stops the brokers."""
 
-    def __init__(self, cluster: ClusterProcess, folder: Path) -> None:
+    def __init__(self, cluster: LocalCluster, folder: Path) -> None:
         self.cluster = cluster
         self._folder = folder
-        self._changing = Lock()
-        """Makes `close` wait for a worker thread that starts or stops brokers."""
         self._killed: int | None = None
         self._took_over_s: float | None = None
         self._in_sync_s: float | None = None
@@ -50,12 +47,10 @@ class Brokers:
         """High watermarks by topic."""
 
     @classmethod
-    def start(cls, folder: Path, cancelled: Event | None = None) -> "Brokers":
-        """Start three active-active brokers and a ZooKeeper in this folder."""
-        cluster = ClusterProcess.start(
-            folder, replicas=REPLICAS, mode=Mode.ACTIVE_ACTIVE, given_up=cancelled
-        )
-        return cls(cluster, folder)
+    async def start(cls, folder: Path, stack: contextlib.AsyncExitStack) -> "Brokers":
+        """Start three active-active brokers and a ZooKeeper. Closing `stack` stops them."""
+        options = [f"--topic-config=orderwire.mode={Mode.ACTIVE_ACTIVE.value}"]
+        return cls(await start_cluster(folder, REPLICAS, options, stack), folder)
 
     async def lose_one(self, topic: str) -> None:
         """Kill the leader of this topic's first partition, and restart it."""
@@ -76,7 +71,7 @@ class Brokers:
         }
         self._killed = victim
         began = time.monotonic()
-        await asyncio.to_thread(self.cluster.brokers[victim].kill)
+        await self.cluster.brokers[victim].kill()
         while True:
             places = await self._query_status()
             after_s = time.monotonic() - began
@@ -89,7 +84,7 @@ class Brokers:
             self._check(began, "a leader in every partition")
         self._took_over_s = after_s
         await asyncio.sleep(AWAY_S)
-        await asyncio.to_thread(self._restart, victim)
+        await self.cluster.brokers[victim].start()
         began = time.monotonic()
         while not _in_sync(await self._query_status()):
             await asyncio.sleep(_LOOK_S)
@@ -124,14 +119,9 @@ class Brokers:
             history=str(history),
         )
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Stop all brokers."""
-        with self._changing:
-            self.cluster.stop()
-
-    def _restart(self, broker: int) -> None:
-        with self._changing:
-            self.cluster.restart(broker)
+        await asyncio.gather(*(broker.stop() for broker in self.cluster.brokers))
 
     def _write_history(
         self, path: Path, topic: str, places: Places, sent: Sequence[Sent], prefix: str
@@ -170,7 +160,7 @@ class Brokers:
         """Query the status of every running broker."""
         places: Places = {}
         for broker in self.cluster.brokers:
-            if not broker.is_running:
+            if not (broker.is_supervised and broker.internal):
                 continue
             with contextlib.suppress(OSError, TimeoutError, OrderwireError):
                 answer = await ask_status(broker.internal)

@@ -194,6 +194,14 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             "log.cleaner.delete.retention.ms",
         ),
         ConfigKey(
+            "errors.deadletterqueue.group.enable",
+            ConfigType.BOOLEAN,
+            "false",
+            "Applies only to share groups, which are not supported.",
+            _boolean,
+            support=Support.NO_EFFECT,
+        ),
+        ConfigKey(
             "file.delete.delay.ms",
             ConfigType.LONG,
             "60000",
@@ -267,6 +275,14 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             "log.cleaner.max.compaction.lag.ms",
         ),
         ConfigKey(
+            "max.decompressed.message.bytes",
+            ConfigType.INT,
+            "2147483639",
+            "Only the default is accepted. The broker has a fixed limit per decompressed batch.",
+            _one_of("2147483639"),
+            support=Support.REFUSED,
+        ),
+        ConfigKey(
             "max.message.bytes",
             ConfigType.INT,
             "1048588",
@@ -329,6 +345,22 @@ TOPIC_KEYS: Mapping[str, ConfigKey] = {
             "Segment files grow as they are written; Kafka needs this mainly on Windows.",
             _boolean,
             "log.preallocate",
+            support=Support.NO_EFFECT,
+        ),
+        ConfigKey(
+            "remote.copy.lag.bytes",
+            ConfigType.LONG,
+            "-1",
+            _TIERED_ONLY,
+            between(-1),
+            support=Support.NO_EFFECT,
+        ),
+        ConfigKey(
+            "remote.copy.lag.ms",
+            ConfigType.LONG,
+            "0",
+            _TIERED_ONLY,
+            between(-1),
             support=Support.NO_EFFECT,
         ),
         ConfigKey(

@@ -22,6 +22,7 @@ from orderwire.broker.consumer_groups.group_model import (
     SyncGroup,
     SyncResult,
 )
+from orderwire.broker.metadata.topics import Topic
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S, Instant, ms
 
@@ -419,7 +420,7 @@ def test_offsets_of_an_empty_group_expire_with_the_group() -> None:
     world.advance(EXPIRY_EVERY_NS + 1)
     assert not world.groups.offsets_of("g")
     assert world.journal[-2:] == [OffsetDeleted("g", "t", 0), GroupDeleted("g")]
-    assert list(world.groups.overview()) == []
+    assert list(world.groups.summaries()) == []
 
 
 def test_retention_of_old_commit_requests_is_honoured() -> None:
@@ -444,8 +445,8 @@ def test_deleting_needs_an_empty_group() -> None:
 def test_deleting_a_topic_deletes_its_offsets() -> None:
     world = World()
     commit(world, "g", "", committed(world, 5))
-    assert world.groups.forget_topics({"other"}) == []
-    world.apply(world.groups.forget_topics({"t"}))
+    assert world.groups.topic_deleted(Topic("other", b"o" * 16, 1, {}), world.now) == []
+    world.apply(world.groups.topic_deleted(Topic("t", b"t" * 16, 1, {}), world.now))
     assert not world.groups.offsets_of("g")
 
 
@@ -457,7 +458,7 @@ def test_restart_keeps_generation_assignment_and_offsets() -> None:
     assert after.beat(first) is ErrorCode.NONE
     assert after.synced(after.sync(second)).assignment == second.member_id.encode()
     assert after.groups.offsets_of("g")["t", 0].offset == 5
-    assert list(after.groups.overview(["stable"])) == [("g", "consumer", "Stable")]
+    assert [(each.group_id, each.state) for each in after.groups.summaries()] == [("g", "Stable")]
     after.advance(SESSION_NS)
     assert after.groups.describe("g").state == "Empty"
 
