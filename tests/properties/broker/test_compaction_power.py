@@ -5,10 +5,10 @@ from contextlib import suppress
 from random import Random
 
 import pytest
-from broker_harness.compacted import keyed, table, visible
+from broker_harness.compacted import compact, keyed, table, visible
 from broker_harness.logs import NOW_MS
 
-from orderwire.broker.compaction.job import Compaction, compact
+from orderwire.broker.compaction.job import Compaction
 from orderwire.broker.log import Appended, LogConfig, MemoryStorage, PartitionLog, StorageError
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.storage import LogDamaged, LogOutdated

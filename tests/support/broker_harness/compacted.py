@@ -4,7 +4,7 @@ from itertools import islice
 
 from broker_harness.logs import NOW_MS, content, open_log
 
-from orderwire.broker.compaction.job import compact
+from orderwire.broker.compaction.job import KEYS_MAX, Compaction
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, walk
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.marker import Marker, build_marker, read_marker
@@ -85,3 +85,13 @@ def leave_compacted_log(storage, values, now_ms):
     log.sync()
     assert compact(log, log.end_offset, now_ms)
     log.close()
+
+
+def compact(log, high_watermark, now_ms, keys_max=KEYS_MAX):
+    """Compact a log in this thread, if it is due; return whether it was. Raises StorageError."""
+    job = Compaction(log, min(high_watermark, log.synced_offset), now_ms, keys_max=keys_max)
+    if job.is_due:
+        while work := job.step(now_ms):
+            work()
+        job.close()
+    return job.is_due

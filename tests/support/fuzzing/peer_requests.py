@@ -1,18 +1,26 @@
 """The requests and responses between brokers, with the claims of a lease request."""
 
 from fuzzing.examples import example
-from orderwire.aio.cluster.frames import Ask, FrameKind, Told, content_of, read_request
+from orderwire.aio.cluster.frames import (
+    FrameKind,
+    PeerRequest,
+    PeerResponse,
+    content_of,
+    read_request,
+)
 from orderwire.broker.metadata.cluster import Question
 from orderwire.broker.replica_manager.leases import read_claims
 
 
 def seeds():
-    yield bytes([FrameKind.TOLD]) + content_of(example(Told))
+    yield bytes([FrameKind.RESPONSE]) + content_of(example(PeerResponse))
     for question in Question:
-        yield bytes([FrameKind.ASK]) + content_of(Ask(1, question, bytes(16), 2, 3, bytes(50)))
+        yield bytes([FrameKind.REQUEST]) + content_of(
+            PeerRequest(1, question, bytes(16), 2, 3, bytes(50))
+        )
 
 
 def parse(data):
     message = read_request(data[0], memoryview(data)[1:])
-    if isinstance(message, Ask) and message.question is Question.LEASE:
+    if isinstance(message, PeerRequest) and message.question is Question.LEASE:
         assert all(len(topic_id) == 16 for topic_id, *_ in read_claims(message.detail))

@@ -1,9 +1,8 @@
 """Which time counts towards an age: stops, restores and wrong clocks."""
 
 import pytest
-from broker_harness.compacted import keyed, visible
+from broker_harness.compacted import compact, keyed, visible
 
-from orderwire.broker.compaction.job import compact
 from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog
 from orderwire.broker.retention_clock import HOLD_MS, PAUSE_MS, PAUSES_MAX, RetentionClock, Uptime
 

@@ -244,13 +244,3 @@ class Compaction:
                 passes.pop()
             passes.append((now_ms, current.end))
         file.update(cleaned=current.end, passes=tuple(passes), expired=expired)
-
-
-def compact(log: PartitionLog, high_watermark: int, now_ms: int, keys_max: int = KEYS_MAX) -> bool:
-    """Compact a log in this thread, if it is due; return whether it was. Raises StorageError."""
-    job = Compaction(log, min(high_watermark, log.synced_offset), now_ms, keys_max=keys_max)
-    if job.is_due:
-        while work := job.step(now_ms):
-            work()
-        job.close()
-    return job.is_due

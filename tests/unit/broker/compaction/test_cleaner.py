@@ -1,11 +1,11 @@
 """The log cleaner of a standalone broker: when it runs, what it keeps, and what stops it."""
 
 import pytest
-from broker_harness.compacted import keyed, visible
+from broker_harness.compacted import compact, keyed, visible
 from broker_harness.logs import NOW_MS, batch, content, open_log
 from broker_harness.nodes import Node, decode, fetch_request
 
-from orderwire.broker.compaction.job import Compaction, compact
+from orderwire.broker.compaction.job import Compaction
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import DiskStorage, LogDamaged, MemoryStorage, StorageFull, TimedOffset
 from orderwire.broker.log.compaction_state import COMPACTING, COMPACTION, CompactionState

@@ -1,12 +1,11 @@
 """Replicas catch up from a compacted log, in every replication mode."""
 
 import pytest
-from broker_harness.compacted import keyed, table, visible
+from broker_harness.compacted import compact, keyed, table, visible
 from broker_harness.logs import batch
 from broker_harness.replica_group import ReplicaGroup
 from broker_harness.replication_cores import CORES
 
-from orderwire.broker.compaction.job import compact
 from orderwire.broker.coordination.recovery import summarize_replica
 from orderwire.broker.log import Appended, LogConfig, MemoryStorage
 from orderwire.broker.log.compaction_state import CompactionFile

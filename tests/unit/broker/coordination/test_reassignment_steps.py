@@ -109,7 +109,7 @@ def leader(origin, target, isr, dead=(), unconfirmed=(), minimum=1):
 )
 def test_no_switch_costs_redundancy(case):
     office = leader(**case)
-    assert (office.wake(NOW), office.leaving, office.hand_over()) == ([], None, [Resign(5)])
+    assert (office.wake(NOW), office.transfer, office.hand_over()) == ([], None, [Resign(5)])
 
 
 def test_a_cancellation_drops_the_new_replica_once_the_old_one_is_back():
@@ -120,17 +120,19 @@ def test_a_cancellation_drops_the_new_replica_once_the_old_one_is_back():
 def test_a_leader_pauses_writes_and_resigns_when_the_isr_shrinks():
     office = leader((0, 1), (2, 3), (0, 1, 2, 3))
     assert office.wake(NOW) == []
-    assert office.leaves(NOW)
-    assert not office.leaves(NOW + NS_PER_S // 2), "writes resume if they cannot be committed"
+    assert office.transfer_pending(NOW)
+    assert not office.transfer_pending(NOW + NS_PER_S // 2), (
+        "writes resume if they cannot be committed"
+    )
     office.wake(office.next_deadline())
-    assert office.leaving is not None
+    assert office.transfer is not None
     assert office.hand_over() == [Switch((2, 3), 7, 5, 9, True), Resign(5)]
 
 
 def test_a_dead_replica_is_replaced_without_an_election_even_if_another_is_dead():
     office = leader((0, 1, 2), (0, 1, 3), (0, 3), dead=(1, 2))
     assert office.wake(NOW) == [Switch((0, 3), 7, 5, 9, False)]
-    assert office.leaving is None
+    assert office.transfer is None
 
 
 @pytest.mark.parametrize(

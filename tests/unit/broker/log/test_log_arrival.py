@@ -4,10 +4,10 @@ import os
 import time
 
 import pytest
+from broker_harness.compacted import compact
 from broker_harness.logs import batch
 from msgspec.structs import replace
 
-from orderwire.broker.compaction.job import compact
 from orderwire.broker.log import DiskStorage, LogConfig, MemoryStorage, PartitionLog
 from orderwire.broker.wire.records import Record, build_batch
 

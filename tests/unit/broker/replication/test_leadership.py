@@ -58,21 +58,21 @@ def test_a_leader_transfers_leadership_only_to_a_reachable_member() -> None:
     me.viewed(view(), Instant(NOW - NS_PER_S))
     me.wake(NOW)
     me.viewed(view(5, ME), NOW)
-    assert not me.leave(THIRD, NOW)
-    assert not me.leave(ME, NOW)
-    assert me.leave(FIRST, NOW)
-    assert me.leaves(NOW)
+    assert not me.begin_transfer(THIRD, NOW)
+    assert not me.begin_transfer(ME, NOW)
+    assert me.begin_transfer(FIRST, NOW)
+    assert me.transfer_pending(NOW)
     until = me.next_deadline()
     assert until is not None
-    assert not me.leaves(until)
-    assert me.leaving is None
-    assert me.leave(FIRST, NOW)
+    assert not me.transfer_pending(until)
+    assert me.transfer is None
+    assert me.begin_transfer(FIRST, NOW)
     reached.clear()
-    assert not me.leaves(NOW)
+    assert not me.transfer_pending(NOW)
     reached.add(FIRST)
-    assert me.leave(FIRST, NOW)
+    assert me.begin_transfer(FIRST, NOW)
     assert me.resign() == [Resign(5)]
-    assert me.leaving is None
+    assert me.transfer is None
 
 
 def test_an_unclean_election_accepts_an_empty_replica_which_reports_the_loss() -> None:
@@ -84,12 +84,12 @@ def test_an_unclean_election_accepts_an_empty_replica_which_reports_the_loss() -
     assert not kept.is_blank
     me.viewed(view(5, ME, **alone), NOW)
     assert me.unclean
-    assert me.tell_loss(3, 9, NOW) == (False, [RecordLoss(5, 3, 9, True)])
+    assert me.record_loss(3, 9, NOW) == (False, [RecordLoss(5, 3, 9, True)])
     losses = (Loss(5, 3, 9, True),)
     me.viewed(view(5, ME, isr=(ME,), version=9, losses=losses), NOW)
     assert me.unclean, "until its epoch is over"
-    assert me.tell_loss(3, 9, NOW) == (True, [Note(LostRange(5, 3, 9, True))])
-    me.lose()
+    assert me.record_loss(3, 9, NOW) == (True, [Note(LostRange(5, 3, 9, True))])
+    me.step_down()
     me.viewed(view(5, isr=(ME,), version=9, losses=losses), NOW)
     me.viewed(view(6, ME, isr=(ME,), version=9, losses=losses), NOW)
     assert not me.unclean
@@ -101,7 +101,7 @@ def test_a_log_that_is_of_a_later_epoch_has_taken_a_loss_into_account() -> None:
     me = make_leadership(set())
     me.viewed(view(losses=(Loss(3, 5, 9),)), NOW)
     log.epochs.begin(3, 0)
-    assert me.floor(8, log) is None
+    assert me.apply_losses(8, log) is None
     me = make_leadership(set())
     me.viewed(view(losses=(Loss(3, 5, 9), Loss(4, 6, 9))), NOW)
-    assert me.floor(8, log) == 6, "it has not heard of the later one"
+    assert me.apply_losses(8, log) == 6, "it has not heard of the later one"

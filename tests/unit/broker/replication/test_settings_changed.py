@@ -102,13 +102,13 @@ def test_every_part_of_an_active_active_replica_has_the_same_settings() -> None:
     replica = group.at(0)
     settings = msgspec.structs.replace(group.settings, orphan_policy=OrphanPolicy.DROP)
     replica.configure(settings, group.now)
-    assert replica.original is not None
+    assert replica.leader is not None
     assert replica.rounds is not None
     parts = (
         replica.member,
         replica.rejoining,
         replica.republisher,
-        replica.original,
+        replica.leader,
         replica.rounds,
     )
     assert all(part.settings == replica.settings == settings for part in parts)

@@ -111,7 +111,7 @@ def test_g10_a_zombie_commits_nothing_and_steps_down() -> None:
     token = group.produce(at=0)
     group.pass_time(500)
     assert isinstance(group.answers[token], Refused)
-    assert group.at(0).original is None
+    assert group.at(0).leader is None
     assert group.at(0).files.known_epoch == 1
     assert [type(each) for each in group.events_of(asked.Deposed)] == [asked.Deposed]
     assert group.messages_of(Fenced) or group.messages_of(Collect)

@@ -310,7 +310,7 @@ def test_a_leader_of_an_earlier_incarnation_resigns(side: Side) -> None:
     side.start(0)
     side.settle(NS_PER_S)
     assert side.znodes.epoch == 1
-    assert side.replicas[side.original()].original.epoch == 1
+    assert side.replicas[side.original()].leader.epoch == 1
     assert committed_texts(side) == []
 
 
@@ -590,12 +590,12 @@ def test_the_log_start_offset_is_sent_at_once(side: Side) -> None:
     side.settle()
     who = side.original()
     original = side.replicas[who]
-    rounds = original.original.round
+    rounds = original.leader.round
     original.log.delete_records(2, side.now // NS_PER_MS, original.high_watermark)
     side._do(who, original.start_moved(side.now))
     side.settle()
     assert [each.log.start_offset for each in side.replicas] == [2, 2, 2]
-    assert original.original.round == rounds, "no round is needed for that"
+    assert original.leader.round == rounds, "no round is needed for that"
 
 
 def test_a_lane_uses_disk_space_only_for_uncommitted_batches(
@@ -724,7 +724,7 @@ def test_a_member_that_reopens_without_committed_records_copies_them_from_an_idl
 
 def test_an_idle_leader_can_find_a_member_whose_disk_hangs(side: Side) -> None:
     side.unsynced.add(2)
-    side._do(0, side.replicas[0].original.check_members(side.now))
+    side._do(0, side.replicas[0].leader.check_members(side.now))
     side.settle(3 * NS_PER_S)
     assert side.replicas[0].isr == (0, 1)
     side.unsynced.clear()
