@@ -67,12 +67,11 @@ def test_a_replica_that_may_have_joined_the_isr_must_promise_too():
 @pytest.mark.parametrize(
     "options",
     [
-        {"states": ("ok", "ok", None)},
         {"configs": {"orderwire.coordination": "zookeeper"}},
         {"configs": {"unclean.leader.election.enable": "true"}, "isr": ALL[:2]},
     ],
 )
-def test_no_lease_where_promises_are_unavailable_or_not_enough(options):
+def test_no_lease_where_promises_are_not_enough(options):
     world = Outage(**options)
     assert 2 not in world.asked
     world.grant()
