@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from functools import partial
 
 import pytest
-from bridge_harness.processes import Mosquitto, program, suspended
+from bridge_harness.processes import Mosquitto, program
 from broker_harness.monitoring import Scrape, get
 from click.testing import CliRunner
 from loopback import free_members
@@ -21,6 +21,7 @@ from polling import DEADLINE_S, Poller
 from process_harness.set_ups import configure, init_server, orderwire, settings
 from process_state import is_running
 
+from orderwire.chaos.processes import suspended
 from orderwire.cli.fleet import enrolment
 from orderwire.cli.main import main
 
