@@ -26,7 +26,6 @@ TYPE_TICKET = "?"
 """With 32 random hexadecimal digits, it stands in for the hash of a writer that has none."""
 SPARKPLUG_SEQ_HEADER = "sparkplug-seq"
 """Name of the header that holds the `seq` of a Sparkplug B message, in decimal."""
-SCHEMA_RECORDS = 1_000
 ARRAY_SCHEMA = b'{"contentMediaType":"application/x-npy"}'
 """The whole `SCHEMA_HEADER` of an array, as release 0.2.0 wrote it."""
 PARTITION = 0
