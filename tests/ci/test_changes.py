@@ -38,6 +38,18 @@ def test_a_branch_is_compared_with_its_upstream_or_the_named_base(project, monke
         Changes.find("", project.folder)
 
 
+def test_only_new_and_edited_functions_have_changed_when_a_file_moves(project):
+    same, edited = "def test_same(): assert f(1)\n", "def test_edited(): assert f({})\n"
+    project.commit({"tests/test_a.py": "from a import f\n" + same + edited.format(2)})
+    project.git("rm", "-q", "tests/test_a.py")
+    added = "def test_added(): assert f(4)\n"
+    project.commit({"tests/b/test_a.py": "from b import f\n" + same + edited.format(3) + added}, 10)
+    changes = Changes.find("", project.folder)
+    names = ("same", "edited", "added")
+    found = [name for name in names if changes.has_function(f"tests/b/test_a.py::test_{name}")]
+    assert found == ["edited", "added"]
+
+
 def test_a_test_is_close_to_the_changed_files_that_it_names(project):
     texts = {
         "tests/a/test_folder.py": ("from orderwire.broker.log.segment import X", SAME_FOLDER),

@@ -1,5 +1,6 @@
 """What has changed in the checkout, and which test files are close to that."""
 
+import ast
 import hashlib
 import os
 import re
@@ -8,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from selection.cases import ROOT
+from selection.cases import ROOT, file_of
 from selection.rules import SelectionError
 
 RECENT_S = 6 * 3_600
@@ -23,6 +24,8 @@ class Changes:
     base: str
     paths: frozenset[str] = frozenset()
     """The files that differ from the base, committed or not."""
+    kept: frozenset[str] = frozenset()
+    """The test functions in those files that the base has with the same code, in any file."""
 
     @classmethod
     def find(cls, passed: str, root: Path = ROOT) -> "Changes":
@@ -33,7 +36,25 @@ class Changes:
         base = _base(root, commit, passed)
         changed = _paths(root, "diff", "--name-only", "--no-renames", base)
         untracked = _paths(root, "ls-files", "--others", "--exclude-standard")
-        return cls(commit, base, frozenset(changed + untracked))
+        paths = frozenset(changed + untracked)
+        files = list(filter(is_test_file, paths))
+        earlier = {
+            code
+            for file in files
+            for code in _functions(_git(root, "show", f"{base}:{file}")).values()
+        }
+        kept = frozenset(
+            f"{file}::{name}"
+            for file in files
+            if (root / file).exists()
+            for name, code in _functions((root / file).read_text()).items()
+            if code in earlier
+        )
+        return cls(commit, base, paths, kept)
+
+    def has_function(self, function: str) -> bool:
+        """Return whether a test function is new or edited. Moving its file does not count."""
+        return file_of(function) in self.paths and function not in self.kept
 
     def distances(self, test_files: Iterable[str], root: Path = ROOT) -> dict[str, int]:
         """Rank each test file by what it names.
@@ -42,7 +63,10 @@ class Changes:
         """
         near, packages, folders = set(), set(), []
         for path in map(PurePosixPath, self.paths):
-            if path.parts[:2] == ("src", "orderwire"):
+            if path.parts[:3] == ("lab", "src", "orderwire_lab"):
+                packages.add("lab")
+                near.add(".".join(path.parts[2:-1]))
+            elif path.parts[:2] == ("src", "orderwire"):
                 package = PurePosixPath(path.parts[2]).stem
                 packages.add(package)
                 near.add(".".join(path.parts[1:-1]) if path.parts[3:] else f"orderwire.{package}")
@@ -68,6 +92,15 @@ class Changes:
 
 def is_test_file(path: str) -> bool:
     return re.fullmatch(r"tests/(.*/)?test_[^/]*\.py", path) is not None
+
+
+def _functions(source: str) -> dict[str, str]:
+    """Return the code of each function of a module, without its layout and comments."""
+    return {
+        node.name: ast.dump(node)
+        for node in ast.parse(source).body
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    }
 
 
 def digest_of(file: Path) -> str:

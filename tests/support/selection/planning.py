@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from selection.cases import Case, Fixture, by_function, file_of
+from selection.cases import Case, Fixture, by_function
 from selection.changes import UNRELATED, Changes
 from selection.costs import Costs
 from selection.rules import Rules, SelectionError, matching
@@ -85,7 +85,7 @@ class Plan:
             )
         self._add_cheap_and_listed()
         for name, function in functions.items():
-            if file_of(name) in changes.paths or name in unmeasured:
+            if changes.has_function(name) or name in unmeasured:
                 self._add(self._share(function), CHANGED)
 
     def fill(self, changes: Changes, distances: Mapping[str, int]) -> None:
