@@ -7,16 +7,17 @@
 Add the commit to `released.COMMITS`. Never regenerate a folder with newer code. This script suits
 the next release; for an earlier one, use the script of the commit that added its folder.
 
-Name `interface`, `keys` and the parts whose formats the release has added or changed. Capture
-`keys` last, because its commands read other parts.
+Name `standalone` and the parts whose formats the release has added or changed.
 
-`bridges`, `ring`, `latched` and `voters` store clock readings. Capture them in another boot and in
-the past, so that their tests see the same on every machine:
+The parts with a spool or a total-order group store clock readings. Capture them in another boot and
+in the past, so that their tests see the same on every machine:
 
     uuidgen > ../boot_id
     cc -shared -fPIC -o ../past_clock.so tests/compat/past_clock.c
     unshare --mount sh -c 'mount --bind ../boot_id /proc/sys/kernel/random/boot_id &&
         LD_PRELOAD=$PWD/../past_clock.so uv run python tests/compat/capture.py RELEASE PART'
+
+Omit `LD_PRELOAD` for `enrolled` and `init_fleet`, because OpenSSL reads the true time.
 """
 
 import asyncio
@@ -32,16 +33,17 @@ from pathlib import Path
 
 import capture_fleet
 import capture_incidents
+import capture_init
 import capture_plant
 import capture_recorder
+import capture_total
 import released
 from bag_harness import TEXT, text, write_mcap
 from confluent_kafka import Consumer, Producer, TopicPartition, admin
 from loopback import free_members
 from polling import DEADLINE_S
-from public_interface import command_line, json_keys, promised_names, python_names
-from release_harness import outputs as released_outputs
-from released import digest, finish, login, results, run, serving, spawn
+from public_interface import json_keys
+from released import digest, finish, login, remove_logs, results, run, serving, spawn
 
 import orderwire
 from orderwire import Fifo, Participant, Persistent, Position, Topic, sync
@@ -54,12 +56,6 @@ from orderwire.trace.reader import read_trace, write_trace
 RELEASE = sys.argv[1]
 CHECKOUT = Path(orderwire.__file__).parents[2]
 BROKER = ("--listen=127.0.0.1:0", "--topic-config=retention.ms=-1")
-
-
-def interface(_):
-    first = released.expected("interface")["python"]
-    names = promised_names(RELEASE, python_names(), CHECKOUT / "docs", first)
-    return {"python": names, "cli": dict(command_line(main))}
 
 
 def join_and_commit(client, protocol):
@@ -94,13 +90,6 @@ def transact(client):
     producer.commit_transaction()
     released.transaction(client, "aborted", "aborted").abort_transaction()
     released.transaction(client, "open", "open")
-
-
-def remove_logs(folder):
-    """Process logs and generated configuration name local paths."""
-    for path in (*folder.glob("*.log"), *folder.glob("zookeeper*/*")):
-        if path.is_file():
-            path.unlink()
 
 
 def deployment(folder):
@@ -329,18 +318,10 @@ def history(folder):
     return {"chaos": sorted(printed[0]), "audit": run("audit", folder / "history.parquet")[0]}
 
 
-def keys(folder):
-    inputs = released.unpack("files", folder.parent)
-    return {
-        each.__name__: released_outputs.output_keys(each, inputs)
-        for each in released_outputs.OUTPUTS
-    }
-
-
 @contextlib.contextmanager
 def scratch_folder():
-    """Logs and tables store absolute paths, so use the same one on every machine. Needs root."""
-    folder = Path("/srv/fixture")
+    """Needs root."""
+    folder = released.CAPTURED_IN
     folder.mkdir()
     try:
         yield folder
@@ -360,9 +341,10 @@ if __name__ == "__main__":
     target = released.FIXTURES / RELEASE
     target.mkdir(exist_ok=True)
     parts = dict.fromkeys(released.DEPLOYMENTS, deployment)
-    parts |= {part.__name__: part for part in (interface, keys, files, history, typed, tables)}
+    parts |= {part.__name__: part for part in (files, history, typed, tables)}
     parts |= {part.__name__: part for part in (up, partitions, inputs, certificates)}
-    for module in (capture_recorder, capture_fleet, capture_incidents, capture_plant):
+    modules = capture_recorder, capture_fleet, capture_incidents, capture_plant
+    for module in (*modules, capture_init, capture_total):
         parts |= {part.__name__: part for part in module.PARTS}
     for name in sys.argv[2:] or parts:
         with scratch_folder() as scratch:

@@ -1,4 +1,4 @@
-"""The parts of `capture.py` for accounts, device payloads, enrolment and bridges."""
+"""The parts of `capture.py` for accounts, device payloads, enrolment, bridges and definitions."""
 
 import contextlib
 import json
@@ -8,6 +8,7 @@ from bridge_harness import released_bridges
 from bridge_harness.released_robots import publish_dds, start_broker
 from confluent_kafka import Producer
 from lake_harness.recorders import at
+from lake_harness.robots import Robots
 from loopback import free_members
 from namespaces import network
 from polling import DEADLINE_S
@@ -15,9 +16,11 @@ from release_harness import fleet
 from released import lake_digests, run, spark_commands
 from view_cluster import until
 
+from orderwire import Schema
 from orderwire.cli.main import main
 from orderwire.persistence.status.records import Drop
 from orderwire.pipeline import Lake
+from orderwire.schemas.verification import definition_hash
 
 
 def account(folder):
@@ -109,4 +112,21 @@ def bridges(folder):
     return found | {"session": json.loads(session.read_text())["client_id"]}
 
 
-PARTS = (account, devices, enrolled, bridges)
+def definitions(folder):
+    """A lake with two dead letters, whose samples a bridge stored before it had their definition.
+
+    The log has since got the definition for the first, which names it by its hash. The second has
+    a ticket that is still open. The result has the robots' Kafka topics.
+    """
+    schema, undefined = fleet.LATE_SCHEMA, Schema(fleet.LATE_SCHEMA.name, "cdr")
+    with start_broker(folder / "broker") as broker:
+        robots = Robots(broker.address, folder / "lake")
+        for heat, identity in (60, definition_hash(schema)), (70, fleet.LATE_TICKET):
+            robots.log("r1", undefined, schema.encode({"heat": heat}), identity)
+        assert robots.ingest() == {"state_dead_letters": 2}
+        topic = robots.topics["r1"]
+        fleet.define_late(broker.address, topic, definition_hash(schema))
+    return {"topics": [*robots.topics.values()]}
+
+
+PARTS = (account, devices, enrolled, bridges, definitions)

@@ -1,15 +1,11 @@
-"""The parts of `capture.py` for tag tables, the Spark source and groups with voters."""
+"""The parts of `capture.py` for tag tables and the Spark source."""
 
-import asyncio
 import json
 import shutil
 
 from bridge_harness.released_robots import start_broker
-from broker_harness.persistent_topics import numbers, take
-from polling import DEADLINE_S
 from release_harness import plant as harness
 from released import lake_digests, run
-from service_harness.total_log import crash, service
 
 from orderwire.pipeline import Lake
 from orderwire.pipeline.spark.session import spark_session
@@ -57,26 +53,4 @@ def checkpoints(folder):
     return {}
 
 
-def voters(folder):
-    """The log of a group with voters, and the spool of its writer `client`, which has died.
-
-    That writer wrote the samples 0 to 7, and a voter then wrote 8 and 9.
-    The result has the token of each sample, from a reader that got them live.
-    """
-
-    async def write(brokers):
-        options = {"client": {"spool": folder / "spool"}, "retention_ms": -1}
-        async with service(brokers, "ledger", **options) as group:
-            group.writer.write_many(numbers(8))
-            samples, _ = [await take(reader, 8) for reader in group.readers]
-            await group.client.flush_spool(DEADLINE_S)
-            await crash(group.client)
-            group.a.writer(group.topic).write_many(numbers(8, 10))
-            await group.a.flush(DEADLINE_S)
-            return [each.token for each in samples + await take(group.readers[0], 2)]
-
-    with start_broker(folder / "broker") as broker:
-        return {"tokens": asyncio.run(write(broker.address))}
-
-
-PARTS = (plant, checkpoints, voters)
+PARTS = (plant, checkpoints)

@@ -1,4 +1,4 @@
-"""A robot of the previous release works with a server of this one, and the reverse."""
+"""A robot of an earlier release works with a server of this one, and the reverse."""
 
 import contextlib
 import json
@@ -22,7 +22,8 @@ print(json.dumps([released.run_inline(*each)[-1] for each in json.loads(sys.argv
 
 
 def environment(source):
-    return os.environ | {"PYTHONPATH": f"{source}:{Path(released.__file__).parent}"}
+    """Select a release's package, and its own `released.py`, which knows its import paths."""
+    return os.environ | {"PYTHONPATH": f"{source}:{source.parent / 'tests/support'}"}
 
 
 def run_commands(env, *commands):
@@ -32,14 +33,16 @@ def run_commands(env, *commands):
 
 
 @pytest.mark.needs("git", "packages", "root")
-@pytest.mark.parametrize("older", ["robot", "server"])
-def test_triggered_and_fetched_windows_become_rows_without_gaps(older, tmp_path):
-    previous = released.RELEASES[-1]
+@pytest.mark.parametrize(
+    ("older", "release"),
+    [*(("robot", each) for each in released.RELEASES[-2:]), ("server", released.RELEASES[-1])],
+)
+def test_triggered_and_fetched_windows_become_rows_without_gaps(older, release, tmp_path):
     robot_python, server_source = sys.executable, Path(__file__).parents[2] / "src"
     if older == "robot":  # its bridge needs that release's Cyclone DDS
-        robot_python = install_release(previous, "ros2,persistent,metrics,tls", tmp_path)
+        robot_python = install_release(release, "ros2,persistent,metrics,tls", tmp_path)
     else:
-        server_source = released.check_out(previous, tmp_path)
+        server_source = released.check_out(release, tmp_path, "tests/support")
     server = environment(server_source)
     lake = tmp_path / "lake"
     with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""Accounts, status records and remembered decoding options continue. See `capture_fleet.py`."""
+"""Accounts, status records, decoding options and dead letters continue. See `capture_fleet.py`."""
 
 from datetime import UTC, datetime
 
@@ -6,13 +6,14 @@ import pytest
 import released
 from bridge_harness.released_robots import start_broker
 from confluent_kafka import Producer
+from lake_harness.inline_spark import inline_spark
 from lake_harness.recorders import listed, totals
 from polling import DEADLINE_S
 from release_harness import fleet
 from released import expected, releases_with, unpack
 from web_harness.console import console
 
-from orderwire.pipeline import Lake, find_gaps
+from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet
 from orderwire.pipeline.account.lakes import combined, table_reports
 
 each_account = pytest.mark.parametrize("release", releases_with("account"))
@@ -93,3 +94,20 @@ def test_a_table_remembers_how_to_read_its_devices(release, tmp_path):
         "at": [datetime(2026, 7, 1, 10, tzinfo=UTC), datetime(2026, 1, 1, 11, tzinfo=UTC), None],
         "unit": ["°C", "€", None],
     }
+
+
+@pytest.mark.parametrize("release", releases_with("definitions"))
+def test_dead_letters_become_rows_with_their_late_definitions(release, tmp_path):
+    folder = unpack("definitions", tmp_path, release)
+    lake, topics = Lake(folder / "lake"), expected("definitions", release)["topics"]
+    with start_broker(folder / "broker") as broker:
+
+        def heats():
+            source = TopicSource(bootstrap=broker.address)
+            ingest_fleet(inline_spark(), source, lake, topics=topics)
+            return sorted(lake.read_arrow("state")["heat"].to_pylist())
+
+        assert heats() == [60]
+        fleet.define_late(broker.address, topics[0], fleet.LATE_TICKET)
+        assert heats() == [60, 70]
+    assert lake.rows("state_dead_letters") == 0

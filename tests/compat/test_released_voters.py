@@ -1,48 +1,67 @@
-"""A group with voters continues from its log after a takeover. See `capture_plant.py`.
+"""Total-order groups and replicated services continue from their data. See `capture_total.py`.
 
 In the log of 0.7.0, the writer appended the samples 0 to 2, and another member took over 3 to 7.
 Brokers keep fences only in memory, so it is the log that stops the dead writer's repetitions.
 """
 
 import asyncio
+from contextlib import ExitStack
 
 import pytest
 from bridge_harness.released_robots import start_broker
 from broker_harness.persistent_topics import consume, data, numbers, persistent, take
 from polling import DEADLINE_S
+from release_harness import journal
 from released import expected, releases_with, unpack
-from service_harness.total_log import SOLE_VOTER, values
+from service_harness.total_log import SOLE_VOTER, members, values
 from service_harness.voter_groups import people
+from view_cluster import QUICK
+
+from orderwire import Position
+from orderwire.aio.zookeeper.server import managed_zookeeper
 
 pytestmark = pytest.mark.network
 LEDGER = persistent("ledger", SOLE_VOTER, retention_ms=-1)
 
 
-@pytest.mark.parametrize("release", releases_with("voters"))
-def test_readers_continue_after_their_tokens(release, tmp_path):
-    tokens = expected("voters", release)["tokens"]
-    assert [token.partition(".")[0] for token in tokens] == ["ow1"] * 10
+@pytest.mark.parametrize(
+    ("kind", "release"),
+    [(kind, release) for kind in ("voters", "zookeeper") for release in releases_with(kind)],
+)
+def test_readers_continue_after_their_tokens_and_positions(kind, release, tmp_path):
+    tokens = expected(kind, release)["tokens"]
+    assert len(set(tokens)) == 10
 
-    async def resume(brokers):
-        async with people(brokers=brokers) as group:
-            voter = await group.start("a")
-            whole = voter.reader(LEDGER, start="earliest")
+    async def resume(brokers, zookeeper):
+        async with members(brokers, "ledger", zookeeper) as group:
+            ledger = persistent("ledger", group.order, retention_ms=-1)
+            member = await group.start("a")
+            starts = [*enumerate(tokens, 1)]
+            if release != "0.7.0":  # which has no position
+                starts.append((4, Position("auditor")))
+            resumed = [(first, member.reader(ledger, start=start)) for first, start in starts]
+            whole = member.reader(ledger, start="earliest")
             replayed = [(each.source, each.data) for each in await take(whole, 10)]
             assert replayed == [*zip(["client"] * 8 + ["a"] * 2, numbers(10), strict=True)]
-            resumed = [voter.reader(LEDGER, start=token) for token in tokens]
-            for reader in resumed:
+            for _, reader in resumed:
                 await reader.wait_replayed(DEADLINE_S)
-            voter.writer(LEDGER).write(b"10")
-            for number, reader in enumerate(resumed):
-                assert await data(reader, 10 - number) == numbers(number + 1, 11)
-            await voter.flush(DEADLINE_S)
+            member.writer(ledger).write(b"10")
+            for first, reader in resumed:
+                assert await data(reader, 11 - first) == numbers(first, 11)
+            await member.flush(DEADLINE_S)
+            assert await values(brokers, "ledger") == numbers(11)
 
-    with start_broker(unpack("voters", tmp_path, release) / "broker") as broker:
-        asyncio.run(resume(broker.address))
+    with ExitStack() as stack:
+        zookeeper = None
+        if kind == "zookeeper":
+            zookeeper = stack.enter_context(managed_zookeeper(settings=QUICK)).address
+        broker = stack.enter_context(start_broker(unpack(kind, tmp_path, release) / "broker"))
+        asyncio.run(resume(broker.address, zookeeper))
 
 
-def test_the_dead_writers_spool_repeats_nothing_that_was_taken_over(tmp_path):
-    folder = unpack("voters", tmp_path, "0.7.0")
+@pytest.mark.parametrize("release", releases_with("voters"))
+def test_the_dead_writers_spool_repeats_nothing_that_was_taken_over(release, tmp_path):
+    folder = unpack("voters", tmp_path, release)
     assert any(folder.glob("spool/*.db"))
 
     async def restart(brokers):
@@ -60,3 +79,25 @@ def test_the_dead_writers_spool_repeats_nothing_that_was_taken_over(tmp_path):
     with start_broker(folder / "broker") as broker:
         assert [each.value() for each in consume(broker.address, "ledger")] == numbers(10)
         assert asyncio.run(restart(broker.address)) == numbers(11)
+
+
+@pytest.mark.parametrize("release", releases_with("replicas"))
+def test_two_of_three_voters_resume_and_replicas_start_from_their_snapshots(release, tmp_path):
+    """Without their directories, the voters would wait for the third."""
+    folder = unpack("replicas", tmp_path, release)
+    journal.Journal.applied.clear()
+
+    async def resume(brokers):
+        async with people(brokers=brokers) as group:
+            a, b = [await journal.start_voter(group, folder, name) for name in "ab"]
+            b.writer(journal.ENTRIES)  # a voter joins with its first writer or reader
+            async with journal.replica(a, folder, "a") as whole:
+                assert await whole.submit(journal.Entry(10), DEADLINE_S) == sum(range(11))
+            assert journal.Journal.applied == [10]
+            async with journal.replica(b, folder, "b") as partial:
+                assert await partial.submit(journal.Entry(11), DEADLINE_S) == sum(range(12))
+                assert partial.state.numbers == [*range(12)]
+            assert journal.Journal.applied == [10, *range(6, 12)]
+
+    with start_broker(folder / "broker") as broker:
+        asyncio.run(resume(broker.address))

@@ -31,6 +31,8 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 
 FIXTURES = Path(__file__).parents[1] / "compat"
+CAPTURED_IN = Path("/srv/fixture")
+"""Logs, tables and settings store absolute paths, so every capture uses this folder."""
 COMMITS = {
     "0.1.0": "69ff7de",
     "0.2.0": "2e32016b",
@@ -39,6 +41,7 @@ COMMITS = {
     "0.5.0": "99adb1c4",
     "0.6.0": "0dbb9951",
     "0.7.0": "8bac7573",
+    "0.8.0": "af9cdbef",
 }
 RELEASES = tuple(COMMITS)
 DEPLOYMENTS = ("standalone", *(mode.value for mode in Mode))
@@ -100,6 +103,13 @@ def unpack_hosts(folder, release, name="hosts"):
         record["secrets"] |= renewed
         path.write_text(json.dumps(record))
     return hosts
+
+
+def remove_logs(folder):
+    """Process logs and generated configuration name local paths."""
+    for path in (*folder.glob("*.log"), *folder.glob("zookeeper*/*")):
+        if path.is_file():
+            path.unlink()
 
 
 def redate(folder, name):

@@ -1,4 +1,4 @@
-"""The servers and writers of the fixtures `account` and `enrolled`, for capture and tests."""
+"""The servers and writers of the fixtures `account`, `enrolled` and `definitions`."""
 
 import contextlib
 from pathlib import Path
@@ -6,16 +6,21 @@ from pathlib import Path
 import released
 from bag_harness import TEXT, text
 from bridge_harness.released_robots import start_broker
+from confluent_kafka import Producer
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder
+from lake_harness.robots import version
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Persistent, Topic, sync
+from orderwire.persistence.schemas import encode_schema, schemas_topic
 
 ACCOUNT_LAKES = {"raw": (), "typed": ("--table=plant",), "fleet": ("--table-per=topic",)}
 """The lakes of `account`, and the options of their ingests."""
 ADMIN = "--client-config=admin.properties"
 """The paths in the properties of `enrolled` are relative, so work in that fixture's folder."""
+LATE_SCHEMA = version("float32 heat")
+LATE_TICKET = "?" + "7" * 32
 
 
 def recorder(brokers, robot, stream, *, serial=0):
@@ -91,3 +96,10 @@ def drive_enrolled(brokers, name, numbers):
 def ingest_enrolled(brokers, lake="lake"):
     options = ("--lake", lake, "--topic=fleet/**", "--table-per=topic")
     return released.run_inline("ingest", "--bootstrap", brokers, ADMIN, *options)
+
+
+def define_late(brokers, topic, identity):
+    """Log `LATE_SCHEMA` for the samples of this Kafka topic that have this hash or ticket."""
+    producer = Producer({"bootstrap.servers": brokers})
+    producer.produce(schemas_topic(topic), encode_schema(LATE_SCHEMA), identity)
+    assert producer.flush(DEADLINE_S) == 0
