@@ -15,7 +15,6 @@ from view_cluster import until
 from orderwire.aio.child_process import reap
 from orderwire.chaos import namespaces
 from orderwire.chaos.edge import mosquitto
-from orderwire.chaos.processes import suspended as suspended
 
 ROBOT_PYTHON = os.environ.get("ROBOT_PYTHON", sys.executable)
 """The interpreter of the programs that run on a robot. `.ci/arm` sets an emulated one."""
