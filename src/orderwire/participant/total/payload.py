@@ -30,9 +30,6 @@ from orderwire.participant.envelopes import pack_envelopes, unpack_envelopes
 from orderwire.participant.topics import NAME_BYTES_MAX
 from orderwire.persistence.samples import Envelope
 
-MESSAGE_BYTES_MAX = 47_000
-"""Size limit of a payload that must fit one UDP datagram. See `fragments` for larger ones."""
-
 BURST = b"\x05**"
 """The header of a burst (see `bursts`), which is that of an invalid topic name."""
 
