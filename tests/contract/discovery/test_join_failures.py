@@ -29,7 +29,7 @@ async def test_another_domain_or_version(monkeypatch):
         assert "serves another domain than 'plant'" in why
         assert "hidden" not in why
         monkeypatch.setattr(transport, "VERSION", 9)
-        assert "discovery protocol 9" in await refusal(bootstrap=address, domain="hidden")
+        assert "protocol 1, not 9; upgrade" in await refusal(bootstrap=address, domain="hidden")
 
 
 @in_a_loop
