@@ -3,7 +3,6 @@
 import re
 from decimal import Decimal
 
-from orderwire.kernel.timestamps import zone_named as zone_named
 
 _FLAGS = re.ASCII | re.IGNORECASE
 _FINITE = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)(e[-+]?\d{1,9})?", _FLAGS)
