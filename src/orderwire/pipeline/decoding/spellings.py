@@ -3,7 +3,6 @@
 import re
 from decimal import Decimal
 
-
 _FLAGS = re.ASCII | re.IGNORECASE
 _FINITE = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)(e[-+]?\d{1,9})?", _FLAGS)
 _NON_FINITE = re.compile(r"[-+]?((?P<nan>nan(\(\w*\))?)|inf|infinity)", _FLAGS)
