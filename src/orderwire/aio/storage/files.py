@@ -58,9 +58,9 @@ def read_record(directory: Path) -> DirectoryRecord | None:
     return decode_record(path.read_bytes(), str(path)) if path.exists() else None
 
 
-def write_record(directory: Path, record: DirectoryRecord) -> None:
+def write_record(directory: Path, record: DirectoryRecord, space: DiskSpace | None = None) -> None:
     """Replace the directory record durably.  It is private because it holds credentials."""
-    PrivateStorage(directory).replace_file(RECORD_FILE, msgspec.json.encode(record))
+    PrivateStorage(directory, space).replace_file(RECORD_FILE, msgspec.json.encode(record))
 
 
 def is_standalone(directory: Path) -> bool:
