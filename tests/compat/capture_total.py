@@ -6,7 +6,7 @@ from bridge_harness.released_robots import start_broker
 from broker_harness.persistent_topics import numbers, take
 from polling import DEADLINE_S
 from release_harness import journal
-from service_harness.total_log import crash, service
+from service_harness.total_log import crash, service, settled
 from service_harness.voter_groups import VOTERS, people
 from view_cluster import QUICK
 
@@ -43,6 +43,8 @@ def _group_log(folder, zookeeper=None):
             await crash(group.client)
             group.a.writer(group.topic).write_many(numbers(8, 10))
             await group.a.flush(DEADLINE_S)
+            if zookeeper:
+                await settled(group.a, group.b)  # they append what the dead writer has not
             await take(auditor, 4)
             await auditor.commit()
             return [each.token for each in samples + await take(group.readers[0], 2)]

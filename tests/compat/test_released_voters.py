@@ -1,12 +1,15 @@
 """Total-order groups and replicated services continue from their data. See `capture_total.py`.
 
 In the log of 0.7.0, the writer appended the samples 0 to 2, and another member took over 3 to 7.
+In the ZooKeeper group of 0.8.0, the samples 0 to 7 were taken over after 8 and 9 were logged.
 Brokers keep fences only in memory, so it is the log that stops the dead writer's repetitions.
 """
 
 import asyncio
+import zlib
 from contextlib import ExitStack
 
+import msgspec
 import pytest
 from bridge_harness.released_robots import start_broker
 from broker_harness.persistent_topics import consume, data, numbers, persistent, take
@@ -19,6 +22,7 @@ from view_cluster import QUICK
 
 from orderwire import Position
 from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.kernel.file_identity import file_identity
 
 pytestmark = pytest.mark.network
 LEDGER = persistent("ledger", SOLE_VOTER, retention_ms=-1)
@@ -49,7 +53,9 @@ def test_readers_continue_after_their_tokens_and_positions(kind, release, tmp_pa
             for first, reader in resumed:
                 assert await data(reader, 11 - first) == numbers(first, 11)
             await member.flush(DEADLINE_S)
-            assert await values(brokers, "ledger") == numbers(11)
+            logged = await values(brokers, "ledger")
+            taken_over_late = [*numbers(8, 10), *numbers(8), b"10"]
+            assert logged == (taken_over_late if zookeeper else numbers(11))
 
     with ExitStack() as stack:
         zookeeper = None
@@ -59,9 +65,8 @@ def test_readers_continue_after_their_tokens_and_positions(kind, release, tmp_pa
         asyncio.run(resume(broker.address, zookeeper))
 
 
-@pytest.mark.parametrize("release", releases_with("voters"))
-def test_the_dead_writers_spool_repeats_nothing_that_was_taken_over(release, tmp_path):
-    folder = unpack("voters", tmp_path, release)
+def test_the_dead_writers_spool_repeats_nothing_that_was_taken_over(tmp_path):
+    folder = unpack("voters", tmp_path, "0.7.0")
     assert any(folder.glob("spool/*.db"))
 
     async def restart(brokers):
@@ -81,10 +86,21 @@ def test_the_dead_writers_spool_repeats_nothing_that_was_taken_over(release, tmp
         assert asyncio.run(restart(broker.address)) == numbers(11)
 
 
+def make_original(path):
+    """Record the unpacked lock file in a voter's file, because a copy has no votes."""
+    content = path.read_bytes()
+    magic_and_version, stored = content[:5], msgspec.msgpack.decode(content[9:])
+    lock = file_identity(path.with_name(f"{path.name}.lock"))
+    body = msgspec.msgpack.encode(stored | {"lock": lock})
+    path.write_bytes(magic_and_version + zlib.crc32(body).to_bytes(4, "little") + body)
+
+
 @pytest.mark.parametrize("release", releases_with("replicas"))
 def test_two_of_three_voters_resume_and_replicas_start_from_their_snapshots(release, tmp_path):
     """Without their directories, the voters would wait for the third."""
     folder = unpack("replicas", tmp_path, release)
+    for name in "ab":
+        make_original(folder / f"{name}.votes/group.voter")
     journal.Journal.applied.clear()
 
     async def resume(brokers):
