@@ -1,7 +1,7 @@
 """How bytes become text, and how text becomes the fields of CSV and back.
 
-The byte order mark decides the character set. Without one it is the set that the user has stated,
-or else UTF-8. Nothing is guessed, and no second character set is tried.
+A file's byte order mark decides its character set. Without one it is the set that the user has
+stated, or else UTF-8. Nothing is guessed, and no second character set is tried.
 """
 
 import codecs

@@ -1,7 +1,9 @@
 """Payloads that are text: their character set, a single value such as `ON`, and a line of CSV."""
 
+import codecs
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from orderwire.kernel.text import encoding_of
@@ -34,8 +36,26 @@ def _text_of(payload: bytes, charset: str = "") -> str:
     return text
 
 
+def _encoding(payload: bytes, charset: str) -> str:
+    """Return a payload's codec. Unlike a file, a table has many senders, and `charset` is for some.
+
+    Text with one byte per character is hardly ever valid UTF-8, so that tells them apart.
+    """
+    if charset and _is_single_byte(charset):
+        with suppress(UnicodeDecodeError):
+            payload.decode()
+            return encoding_of(payload)
+    return encoding_of(payload, charset)
+
+
+@cache
+def _is_single_byte(charset: str) -> bool:
+    new_decoder = codecs.getincrementaldecoder(charset)
+    return all(new_decoder("replace").decode(bytes([byte])) for byte in range(256))
+
+
 def _decoded(payload: bytes, charset: str) -> str:
-    encoding = encoding_of(payload, charset)
+    encoding = _encoding(payload, charset)
     try:
         return payload.decode(encoding)
     except UnicodeError as error:
@@ -65,7 +85,8 @@ def csv_payloads(payload: bytes | None, notation: Notation) -> Sequence[bytes | 
         return [payload]
     if len(lines) < 2:
         return [payload]
-    return [line.encode(encoding_of(payload, notation.charset)) for line in lines]
+    encoding = _encoding(payload, notation.charset)
+    return [line.encode(encoding) for line in lines]
 
 
 def with_first_line(payload: bytes | None, first_line: bytes, notation: Notation) -> bytes | None:

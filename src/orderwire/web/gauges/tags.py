@@ -50,9 +50,7 @@ class TagNumbers:
         self, lists: Iterable[str], client: Mapping[str, Any], folder: Path | None
     ) -> None:
         # A unit such as °C in another character set must not hide a payload's numbers.
-        self._settings = TagSettings(
-            lists=tuple(map(TagList.parse, lists)), charset_errors="replace"
-        )
+        self._settings = TagSettings(lists=tuple(map(TagList.parse, lists)), charset="latin-1")
         self._client_settings = [each for each in client.items() if each[0] not in FIXED_SETTINGS]
         self._folder = folder
         self._client: KafkaClient | None = None

@@ -105,7 +105,7 @@ def test_a_decimal_comma_is_read_only_where_it_is_declared(payload):
     ("charset", "sent_as", "text"),
     [
         ("latin-1", "latin-1", "21 °C"),
-        ("Windows-1252", "cp1252", "Â°"),  # which is valid UTF-8 too
+        ("Windows-1252", "utf-8", "21 °C"),
         ("Windows-1252", "utf-8-sig", "21 °C"),
         ("cp1252", "utf-16", "21 °C"),
         ("gbk", "gbk", "状态"),  # which is valid UTF-8 too

@@ -162,15 +162,9 @@ def test_a_decimal_comma_and_a_charset_leave_other_devices_alone():
     options = {"decimal_comma": True, "charset": "cp1252"}
     assert rows("1.234,5", **options) == [Row("value", 1_234.5, "1.234,5")]
     assert rows("1.234", **options) == [Row("value", 1.234)]
-    for encoding in ("cp1252", "utf-8-sig"):
+    for encoding in ("cp1252", "utf-8", "utf-8-sig"):
         assert numbers('{"°C":"23,5"}'.encode(encoding), **options) == [("°C", 23.5)]
     assert rows(b"\xff\xd8\0\x10", **options) == [Row("value", bytes=b"\xff\xd8\0\x10")]
-
-
-def test_a_payload_is_read_only_in_the_stated_character_set():
-    assert numbers('{"Â°":1}'.encode("cp1252"), charset="cp1252") == [("Â°", 1)]
-    assert numbers('{"a":1}'.encode("utf-16-le"), charset="utf-16-le") == [("a", 1)]
-    assert rows(b"\xff\xfe\x34\x62") == [Row("value", bytes=b"\xff\xfe\x34\x62")]
 
 
 @pytest.mark.parametrize("mark", [b"1", b"superseded"])

@@ -46,7 +46,6 @@ _LEAF = rf"{_STRING}|{NUMERAL}|true|false|null|\[\]|\{{\}}"
 _ITEM = rf"[\[{{{_SPACE}]*(?:{_LEAF})[\]}}{_SPACE}]*"
 _TOKENS = rf"^{_ITEM}(?:[,:]{_ITEM})*$"
 """Valid keys and values with punctuation between them. Parsing the layout checks the nesting."""
-_ASCII = bytes(range(ord(" "), ord("~") + 1)) + _SPACE.encode()
 _NEEDS_PARSING = r'(?i)^" *([-+]?[0-9., ]+(e[-+]?[0-9]+)?|true|false) *"$|[^ -~]|\\'
 """Strings that may be a number, or that have an escape."""
 _END = b"\0"
@@ -85,7 +84,7 @@ class BulkReader:
         `zones` has the time zone of each payload, if that depends on its topic.
         """
         is_small = pc.less_equal(pc.binary_length(payloads), PAYLOAD_BYTES_MAX)
-        chosen = np.flatnonzero(wanted & _mask(is_small) & self._reads_like_utf8(payloads))
+        chosen = np.flatnonzero(wanted & _mask(is_small))
         chosen = chosen[_mask(pc.match_substring_regex(_some(payloads, chosen), _TOKENS))]
         if not len(chosen):
             return None
@@ -114,15 +113,6 @@ class BulkReader:
             tokens = tokens.filter(is_kept)
             records = records[is_kept]
         return Leaves(records, tags, *self._values(tokens), times_us[records])
-
-    def _reads_like_utf8(self, payloads: pa.Array) -> np.ndarray | bool:
-        """Return which payloads have the same text in the stated character set as in UTF-8."""
-        charset = self._settings.charset
-        if charset in ("", "utf-8"):
-            return True
-        if _ASCII.decode(charset, "replace") != _ASCII.decode():
-            return False
-        return ~_mask(pc.match_substring_regex(payloads, r"[\x80-\xFF]"))
 
     def _parse_layout(self, layout: str) -> list[str] | None:
         message = Message(self._settings)

@@ -7,7 +7,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from orderwire.kernel.text import encoding_of
 from orderwire.pipeline.decoding.formats.tags import (
     documents,
     line_protocol,
@@ -25,8 +24,7 @@ from orderwire.pipeline.decoding.time_fields import MISSING
 DIVIDED_CHARACTERS_MAX = 8_000_000
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f]")
 """Text has no control characters but tabs, line ends, and the escapes of a coloured log."""
-_MARKED = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE + b"{\0", codecs.BOM_UTF16_BE + b"\0{")
-"""UTF-16's mark counts only before a JSON object, because a binary number may start like it."""
+_UTF16_OBJECTS = (codecs.BOM_UTF16_LE + b"{\0", codecs.BOM_UTF16_BE + b"\0{")
 
 
 def read_payload(
@@ -49,7 +47,7 @@ def read_payload(
     """
     settings = settings.for_topic(topic)
     message = Message(settings, recorded_us, is_replayed)
-    text = _text_of(payload or b"", settings)
+    text = _text_of(payload or b"", settings.charset)
     if text is None:
         message.add_whole("", payload)
     else:
@@ -63,14 +61,20 @@ def read_payload(
     return message
 
 
-def _text_of(payload: bytes, settings: TagSettings) -> str | None:
-    """Decode a payload as text, or return None if it is binary."""
-    encoding = encoding_of(payload if payload.startswith(_MARKED) else b"", settings.charset)
-    try:
-        text = _without_terminator(payload.decode(encoding, settings.charset_errors))
-    except UnicodeError:
-        return None
-    return text if text.isprintable() or not _CONTROL.search(text) or _is_object(text) else None
+def _text_of(payload: bytes, charset: str) -> str | None:
+    """Decode a payload as text, or return None if it is binary.
+
+    UTF-8 comes first, because the devices of one plant differ.
+    """
+    other = "utf-16" if payload.startswith(_UTF16_OBJECTS) else charset
+    for encoding in ("utf-8", other) if other else ("utf-8",):
+        try:
+            text = _without_terminator(payload.decode(encoding).removeprefix("\ufeff"))
+        except UnicodeError:
+            continue
+        if text.isprintable() or not _CONTROL.search(text) or _is_object(text):
+            return text
+    return None
 
 
 def _without_terminator(text: str) -> str:

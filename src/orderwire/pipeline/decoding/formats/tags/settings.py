@@ -63,8 +63,6 @@ class TagSettings:
     epoch_units: Mapping[str, str] = field(default_factory=dict)
     decimal_comma: bool = False
     charset: str = ""
-    charset_errors: str = "strict"
-    """As for `bytes.decode`. With `strict`, a payload that has an invalid byte is binary."""
     lists: tuple[TagList, ...] = ()
     time_reader: Callable[[str, str], int] | None = None
     """An import's stricter rules for a time, given its text and unit. Its errors are passed on."""
