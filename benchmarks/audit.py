@@ -45,7 +45,7 @@ from orderwire.pipeline.analysis.audit.jobs import audit_files, audit_frame
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
 from orderwire.research.generators.discovery_synthetic import (
     DomainFaults,
-    DomainSettings,
+    SyntheticDomain,
     synthetic_domain_batches,
 )
 from orderwire.research.generators.group_synthetic import (
@@ -54,7 +54,7 @@ from orderwire.research.generators.group_synthetic import (
     synthetic_group_batches,
 )
 from orderwire.research.generators.synthetic import (
-    Faults,
+    SyntheticFaults,
     SyntheticSettings,
     synthetic_batches,
     synthetic_table,
@@ -63,11 +63,11 @@ from orderwire.trace.schema import arrow_schema, spark_ddl
 from orderwire.verify.batch.audit import AuditOptions, audit, plan_run
 from orderwire.verify.batch.source import ParquetSource, settings_of
 from orderwire.verify.external.audit import audit_events
-from orderwire.verify.external.log import Log, LogFormat
-from orderwire.verify.external.reader import LogFile
+from orderwire.verify.external.log import EventLog, LogFormat
+from orderwire.verify.external.reader import EventFile
 from orderwire.verify.kernels.slices import audit_slice
 from orderwire.verify.kernels.survey import SURVEYED, survey
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 
 SIZES = (100_000, 1_000_000, 2_000_000, 10_000_000)
 QUICK_SIZES = (20_000, 100_000)
@@ -82,7 +82,7 @@ WARM_EVENTS = 500_000
 """The session's first audit, told by itself: enough events for a worker on each core."""
 SHUFFLED_EVENTS_MAX = 1_000_000
 ROW_GROUP_EVENTS = 131_072
-FAULTS = Faults(delayed=0.0001, lost=0.001, vanished=0.00001, late=0.001, doubled=0.00001)
+FAULTS = SyntheticFaults(delayed=0.0001, lost=0.001, vanished=0.00001, late=0.001, doubled=0.00001)
 WORKLOADS = ("causal", "skewed", "total", "log", "chain")
 CHAIN_MESSAGES = 100_000
 LOG_PROCESSES = 50
@@ -106,13 +106,13 @@ class Cost(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def make_trace(
-    path: Path, settings: SyntheticSettings | DomainSettings | GroupTraceSettings
+    path: Path, settings: SyntheticSettings | SyntheticDomain | GroupTraceSettings
 ) -> None:
     """Write a trace in the order of time."""
     match settings:
         case SyntheticSettings():
             batches = synthetic_batches(settings)
-        case DomainSettings():
+        case SyntheticDomain():
             batches = synthetic_domain_batches(settings)
         case GroupTraceSettings():
             batches = synthetic_group_batches(settings)
@@ -142,7 +142,7 @@ def children_cpu_s() -> float:
     return total / _TICKS_PER_S
 
 
-def measured(work: Callable[[], Report]) -> tuple[Cost, Report]:
+def measured(work: Callable[[], AuditReport]) -> tuple[Cost, AuditReport]:
     """Run an audit; CPU of this process and of all below it."""
     wall, own, below = time.perf_counter(), time.process_time(), children_cpu_s()
     found = work()
@@ -167,18 +167,18 @@ def kernel_cpu_s(path: Path) -> float:
     return total
 
 
-def one_process(path: Path) -> Report:
+def one_process(path: Path) -> AuditReport:
     """Audit without an engine."""
     return audit(ParquetSource([str(path)]))[0]
 
 
-def on_spark(spark: SparkSession, path: Path) -> Report:
+def on_spark(spark: SparkSession, path: Path) -> AuditReport:
     """Audit in the default shape."""
     with audit_files(spark, [str(path)]) as found:
         return found.report
 
 
-def shuffled(spark: SparkSession, path: Path) -> Report:
+def shuffled(spark: SparkSession, path: Path) -> AuditReport:
     """Audit in the shape for tables without files."""
     frame = spark.read.schema(spark_ddl()).parquet(str(path))
     with audit_frame(frame) as found:
@@ -190,7 +190,7 @@ def compare(
 ) -> tuple[dict[str, Any], dict[str, float]]:
     """Audit one trace with every contestant, in turn; kernels alone where it is of order."""
     events = pq.read_metadata(path).num_rows
-    contestants: dict[str, Callable[[], Report]] = {
+    contestants: dict[str, Callable[[], AuditReport]] = {
         "one_process": lambda: one_process(path),
         "spark": lambda: on_spark(spark, path),
     }
@@ -296,9 +296,11 @@ def audit_workload(name: str, path: Path, spark: SparkSession | None = None) -> 
     """Return the report of Spark, or of this process."""
     if name != "log":
         return one_process(path) if spark is None else on_spark(spark, path)
-    files, check = [LogFile(path, path.name)], partial(audit_events, orders=("causal", "total"))
+    files, check = [EventFile(path, path.name)], partial(audit_events, orders=("causal", "total"))
     return (
-        check(Log(files))[0] if spark is None else audit_on_spark(spark, files, LogFormat(), check)
+        check(EventLog(files))[0]
+        if spark is None
+        else audit_on_spark(spark, files, LogFormat(), check)
     )
 
 
@@ -469,7 +471,7 @@ def main() -> int:
         domains: dict[str, Any] = {}
         for participants in domain_sizes:
             path = folder / f"domain-{participants}.parquet"
-            settings_of_domain = DomainSettings(
+            settings_of_domain = SyntheticDomain(
                 participants=participants, heartbeats=HEARTBEATS, faults=DOMAIN_FAULTS
             )
             make_trace(path, settings_of_domain)

@@ -27,7 +27,7 @@ from peers.broker_servers import Frames, Process
 
 from orderwire.broker.log import DiskStorage, LogConfig, PartitionLog
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.generated.fetch import decode_fetch_response
 from orderwire.kafka.generated.produce import decode_produce_response
 
@@ -88,7 +88,7 @@ def kafka_batched(server: Process, count: int) -> int:
 
 def kafka_unbatched(server: Process, count: int) -> int:
     """One message per request, 64 requests at once."""
-    batch = build_batch([Record(os.urandom(MESSAGE_BYTES), timestamp=int(time.time() * 1000))])
+    batch = build_batch([KafkaRecord(os.urandom(MESSAGE_BYTES), timestamp=int(time.time() * 1000))])
     window = servers.produce_request(batch) * DEPTH
     with server.connect() as peer:
         frames = Frames(peer)
@@ -124,7 +124,7 @@ def kafka_fetch(start: int) -> Load:
 
 def fill(server: Process, size: int) -> int:
     """Put batches of 64 KiB into the topic (1 KiB messages); returns the first offset."""
-    records = [Record(os.urandom(KIB), timestamp=int(time.time() * 1000)) for _ in range(63)]
+    records = [KafkaRecord(os.urandom(KIB), timestamp=int(time.time() * 1000)) for _ in range(63)]
     request = servers.produce_request(build_batch(records))
     first = -1
     with server.connect() as peer:
@@ -225,7 +225,7 @@ def empty_stream(server: Process) -> None:
 
 def recovery(batch_bytes: int, size: int, *, checkpoints: bool) -> dict[str, float | str]:
     """Open a log of one segment that was not closed; CPU of this process."""
-    record = Record(os.urandom(max(1, batch_bytes - 70)), timestamp=1_700_000_000_000)
+    record = KafkaRecord(os.urandom(max(1, batch_bytes - 70)), timestamp=1_700_000_000_000)
     batch = build_batch([record])
     with tempfile.TemporaryDirectory() as folder:
         config = LogConfig(segment_bytes=2 * GIB, max_message_bytes=8 << 20)

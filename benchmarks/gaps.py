@@ -25,7 +25,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness import arguments, report
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.persistence.records import RecordHeader, Spread, SpreadHeader, encode_header
+from orderwire.persistence.records import RecordHeader, SpreadHeader, StreamSpread, encode_header
 from orderwire.persistence.status import records as status
 from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake, Progress, TopicSource, ingest_fleet, ingest_table
@@ -71,7 +71,7 @@ class Bridges:
             fields = 2**62 + robot, before + 1, self.topics[robot], log, "bridge", time.time_ns()
             header = RecordHeader(1, *fields)
             if self.partitions > 1:
-                header = SpreadHeader(2, *fields, spread=Spread(1, 0, self.partitions, 0))
+                header = SpreadHeader(2, *fields, spread=StreamSpread(1, 0, self.partitions, 0))
             headers = {"orderwire": encode_header(header), "orderwire-prefix": name}
             key = f"{name}/device{number % MQTT_TOPICS}"
             self.producer.produce(log, b'{"celsius": %d.5}' % number, key, headers=headers)
@@ -84,9 +84,9 @@ class Bridges:
         for robot, name in enumerate(self.names):
             names = self.topics[robot], self.logs[robot]
             stream = status.StreamStatus(2**62 + robot, *names, last, last, last, *times)
-            identity = status.Identity("bridge", "mqtt", (f"{name}/**",))
+            identity = status.RunIdentity("bridge", "mqtt", (f"{name}/**",))
             page = status.Page(robot, last, 0, (stream,), (), identity)
-            for record in (page, status.Heartbeat(robot, last, "running", *times, last)):
+            for record in (page, status.RunHeartbeat(robot, last, "running", *times, last)):
                 value, key = status.encode_status(record), status.status_key(record)
                 self.producer.produce(status_topic(name), value, key)
         assert self.producer.flush(120) == 0

@@ -32,7 +32,7 @@ from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.trace.reader import read_trace, write_trace
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource, open_source
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 
 MEMBERS = 3
 PAYLOAD = bytes(200)
@@ -221,7 +221,7 @@ def judge(folder: Path, *, spark: bool) -> dict[str, Any]:
     return found
 
 
-def _on_spark(path: Path) -> Report:
+def _on_spark(path: Path) -> AuditReport:
     command = [sys.executable, "-m", "orderwire", "audit", str(path), "--engine", "spark", "--json"]
     done = subprocess.run(command, capture_output=True, timeout=AUDIT_S, check=False)
     lines = [line for line in done.stdout.splitlines() if line.startswith(b"{")]
@@ -229,7 +229,7 @@ def _on_spark(path: Path) -> Report:
         raise RuntimeError(f"audit of {path} failed: {done.stderr.decode()[-500:]}")
     if len(done.stdout.splitlines()) > 1:
         print(f"unexpected output from Spark: {done.stdout!r}", file=sys.stderr)
-    return msgspec.json.decode(lines[0], type=Report)
+    return msgspec.json.decode(lines[0], type=AuditReport)
 
 
 def main() -> int:

@@ -23,7 +23,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from paho.mqtt.client import CallbackAPIVersion, Client
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.chaos.namespaces import Namespace, Switch, program
+from orderwire.chaos.namespaces import Namespace, NetworkSwitch, program
 from orderwire.recorder.spool.store import waiting_samples
 
 LOG = "10.77.0.1:9092"
@@ -45,7 +45,7 @@ class Site:
         self.stack = stack
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         os.environ["ORDERWIRE_RUNTIME_DIR"] = os.environ["XDG_STATE_HOME"] = str(self.folder)
-        self.switch = Switch(stack, OSError, "eth0")
+        self.switch = NetworkSwitch(stack, OSError, "eth0")
         self.server, self.robot = Namespace(stack, OSError), Namespace(stack, OSError)
         self.port = self.switch.attach(self.server, "10.77.0.1", "gso_max_segs 1")
         self.switch.attach(self.robot, "10.77.0.2", "gso_max_segs 1")

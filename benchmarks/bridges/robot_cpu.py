@@ -33,7 +33,7 @@ from robot_harness.deployment import BRIDGE_METRICS, BROKER, ROBOT, Deployment
 from robot_harness.robot import Robot
 
 from orderwire.bridges.dds.adapter import RECORDING_BATCH_S
-from orderwire.bridges.dds.cyclone import Node
+from orderwire.bridges.dds.cyclone import DdsNode
 from orderwire.bridges.dds.readers import READER_SAMPLES_MAX
 
 PAUSES_S = {"bare_reader": 0, "batching_bare_reader": RECORDING_BATCH_S}
@@ -61,7 +61,7 @@ def bare_reader(path, pause_s):
     stopped = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopped.set())
     channels = {}
-    with closing(Node(DDS_DOMAIN, path.stem)) as node, path.open("wb") as file:
+    with closing(DdsNode(DDS_DOMAIN, path.stem)) as node, path.open("wb") as file:
         bag = Writer(file, compression=CompressionType.ZSTD)
         bag.start("ros2")
         print(flush=True)

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from orderwire.chaos.namespaces import Namespace, Switch
+from orderwire.chaos.namespaces import Namespace, NetworkSwitch
 
 INTERFACE = "owbench0"
 """The interface of every host. Nodes that multicast refuse to start where it does not exist."""
@@ -100,7 +100,7 @@ class Testbed:
         self.nodes: list[Node] = []
         self.hosts = [Namespace(stack, RunError) for _ in range(hosts)]
         if hosts:
-            self.switch = Switch(stack, RunError, INTERFACE)
+            self.switch = NetworkSwitch(stack, RunError, INTERFACE)
 
     def start(self, host: int, *command: object) -> Node:
         enter = self.hosts[host].prefix if self.hosts else ()

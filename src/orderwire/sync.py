@@ -38,7 +38,7 @@ from orderwire.participant.process.signals import without_signals
 from orderwire.participant.process.stalls import LoopBlockedError
 from orderwire.participant.qos import Order
 from orderwire.participant.samples import DiscoveryCounters, MemberChange
-from orderwire.participant.services.calls import Request
+from orderwire.participant.services.calls import CallRequest
 from orderwire.participant.services.responder import Handler
 
 __all__ = ["Participant", "Reader", "Responder", "Writer"]
@@ -136,14 +136,14 @@ class Participant:
 
     def request(self, service: Service | str, data: Any = b"", **options: Any) -> Sample:
         """Return one responder's reply; see `orderwire.Participant.request`."""
-        request = Request(service, data, **options, to_all=False)
+        request = CallRequest(service, data, **options, to_all=False)
         return self._inner._request_blocking(self._owner, request).reply()
 
     def request_all(
         self, service: Service | str, data: Any = b"", **options: Any
     ) -> list[Sample | Exception]:
         """Return every responder's outcome; see `orderwire.Participant.request_all`."""
-        request = Request(service, data, **options, to_all=True)
+        request = CallRequest(service, data, **options, to_all=True)
         return self._inner._request_blocking(self._owner, request).outcomes()
 
     def wait_responders(

@@ -25,13 +25,13 @@ from orderwire.bridges.report import Report
 from orderwire.cli.main import main
 from orderwire.cli.options.times import time_text
 from orderwire.persistence.records import decode_header
-from orderwire.persistence.requests import Request, decode_request
-from orderwire.pipeline.account.window import Window
+from orderwire.persistence.requests import UploadRequest, decode_request
+from orderwire.pipeline.account.window import AccountWindow
 from orderwire.recorder.ring import recorder
 from orderwire.recorder.ring.ledger import read_ledger
 from orderwire.recorder.ring.store import RingStore
 from orderwire.recorder.status.run import BridgeRole
-from orderwire.web.fleet.sources import SourceSummary, Totals
+from orderwire.web.fleet.sources import RunTotals, SourceSummary
 
 MINUTE_NS = 60 * 10**9
 
@@ -71,7 +71,7 @@ def is_uploaded(source):
 
 
 def gaps_of(log, source, kafka_topic):
-    window = Window()
+    window = AccountWindow()
     for record in consume(log, kafka_topic):
         window.add(decode_header(record.headers()[0][1]))
     return window.report([source], [kafka_topic]).gaps
@@ -321,7 +321,7 @@ def test_fetches_work_in_any_order_and_while_the_robot_is_off(stack, tmp_path, l
     gaps = [each for each in gaps_of(log, source, "fleet") if each.topic == "r4/camera/front"]
     assert [each.state for each in gaps] == ["lost", "overwritten", "kept", "kept"]
     assert not any(each.overlaps(times[2], times[4] - 1_000) for each in gaps)
-    summary = SourceSummary(source, Totals())
+    summary = SourceSummary(source, RunTotals())
     assert [each["topic"] for each in summary.kept] == ["r4/camera/front"] * 2
     assert [each["samples"] for each in summary.windows] == [10, 10, 0, 0]
     assert bridge.stop() == 1
@@ -373,6 +373,6 @@ def test_options_that_do_not_fit_are_refused(options, problem):
 
 def test_requests_of_version_1_are_read_and_others_are_not():
     stored = b'{"version":1,"id":7,"start_ns":10,"end_ns":20,"topics":["r1/camera/**"]}'
-    assert decode_request(stored) == Request(1, 7, 10, 20, ("r1/camera/**",))
+    assert decode_request(stored) == UploadRequest(1, 7, 10, 20, ("r1/camera/**",))
     for value in None, b"\xff", stored.replace(b":1,", b":2,"), stored.replace(b"10", b"-1"):
         assert decode_request(value) is None

@@ -17,10 +17,10 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.bridges import handover
 from orderwire.bridges import report as reporting
 from orderwire.bridges.dds.peers import ALONE_S, report_peers
-from orderwire.bridges.dds.progress import Progress
-from orderwire.bridges.mqtt.packets import Message
+from orderwire.bridges.dds.progress import WriterProgress
+from orderwire.bridges.mqtt.packets import MqttMessage
 from orderwire.bridges.mqtt.server_queue import ServerQueue
-from orderwire.bridges.mqtt.sparkplug import Sequences
+from orderwire.bridges.mqtt.sparkplug import NodeSequences
 from orderwire.bridges.report import Report
 from orderwire.persistence.status.records import Continuity
 from orderwire.recorder.status.drops import DropLog
@@ -133,7 +133,7 @@ def test_version_1_of_the_last_run_shows_a_boot_and_a_new_name(tmp_path):
 @pytest.mark.parametrize("retain", [False, True])
 def test_a_jump_of_packet_ids_is_an_overflow(ids, retain, has_loss, assumption):
     status = Status()
-    ServerQueue(status.report, 100).add([Message(mid, 1, retain, False) for mid in ids])
+    ServerQueue(status.report, 100).add([MqttMessage(mid, 1, retain, False) for mid in ids])
     assert status.listed() == [("server_queue",)] * has_loss
     assert status.assumptions == (assumption,)
 
@@ -164,7 +164,7 @@ def test_packet_ids_must_continue_after_a_trusted_stop(tmp_path, repeated, new, 
     status = Status(tmp_path)
     queue = ServerQueue(status.report, 100, is_trusted=True)
     queue.load(tmp_path)
-    queue.add([Message(mid, 1, False, mid != new) for mid in (*repeated, new)])
+    queue.add([MqttMessage(mid, 1, False, mid != new) for mid in (*repeated, new)])
     assert status.listed() == [("server_queue",)] * has_loss
 
 
@@ -178,11 +178,11 @@ def test_packet_ids_must_continue_after_a_trusted_stop(tmp_path, repeated, new, 
     ],
 )
 def test_only_unbroken_dds_numbers_excuse_a_stop(tmp_path, next_numbers, missed_nothing):
-    before = Progress((first := Status(tmp_path)).report)
+    before = WriterProgress((first := Status(tmp_path)).report)
     before.open(tmp_path, lambda _: True)
     before.stop({"a": ("t", 5), "b": ("t", 2)})
     first.report.recording.hand_over()
-    after = Progress((second := Status(tmp_path)).report)
+    after = WriterProgress((second := Status(tmp_path)).report)
     after.open(tmp_path, lambda _: True)
     for writer, number in next_numbers.items():
         after.first_sample(writer, number, has_history=False)
@@ -202,10 +202,10 @@ def test_only_unbroken_dds_numbers_excuse_a_stop(tmp_path, next_numbers, missed_
 )
 def test_a_sparkplug_count_is_a_lower_bound(later, expected):
     status = Status()
-    sequences = Sequences(status.report, lambda _: True)
+    sequences = NodeSequences(status.report, lambda _: True)
     for second, (kind, number) in enumerate([("NBIRTH", 0), ("NDATA", 1), *later]):
         data = payload(metric("speed", value=3), sent_ms=1_000 + number, seq=number % 256)
-        sequences.headers(Message(0, 0, False, False, f"spBv1.0/g/{kind}/n", data), 10 * second)
+        sequences.headers(MqttMessage(0, 0, False, False, f"spBv1.0/g/{kind}/n", data), 10 * second)
         sequences.expire(10 * second + 5)
     assert status.listed("count", "is_lower_bound") == expected
 

@@ -15,7 +15,7 @@ from view_cluster import until
 from orderwire import Fifo, Sample, Topic, sync
 from orderwire.bridges import outbound
 from orderwire.bridges.adapter import Adapter, Selection
-from orderwire.participant.recording import BATCH_SAMPLES, Recorder, Recording
+from orderwire.participant.recording import BATCH_SAMPLES, Recording, RecordingWriter
 
 SMALL_QUEUES = """
 import runpy
@@ -134,7 +134,7 @@ def test_a_failed_write_of_a_recording_is_raised_again(tmp_path, monkeypatch):
         def write_batch(self, batch):
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    recorder = Recorder(tmp_path / "out.arrow", Fifo())
+    recorder = RecordingWriter(tmp_path / "out.arrow", Fifo())
     with monkeypatch.context() as patch:
         patch.setattr(recorder, "_writer", FullDisk())
         for number in range(BATCH_SAMPLES - 1):

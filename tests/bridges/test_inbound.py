@@ -11,7 +11,7 @@ from loopback import free_members
 from orderwire import Fifo, Participant, Persistent, Volatile
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.refusals import HELD_MESSAGES_MAX, Refusal
+from orderwire.bridges.refusals import HELD_MESSAGES_MAX, TopicRefusal
 from orderwire.bridges.report import Report
 from orderwire.recorder.failures import Failure
 
@@ -116,7 +116,7 @@ async def test_a_warning_precedes_thousands_of_kafka_topics(brokers, monkeypatch
 def test_a_refusal_that_may_affect_every_topic_drops_nothing(code, alone, beside_others):
     failure = Failure.of(KafkaError(code, "any wording")).in_context("cannot write the schema")
     error = failure.kind(failure.text)
-    refusal = Refusal()
+    refusal = TopicRefusal()
     refusal.fail(error, [(b"", None, None)] * HELD_MESSAGES_MAX)
     assert not refusal.delays_others(True)
     refusal.fail(error, [])

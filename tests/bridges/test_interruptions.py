@@ -10,7 +10,7 @@ import pytest
 from orderwire.bridges import recording, report
 from orderwire.bridges.mqtt import server_queue
 from orderwire.kernel import NS_PER_S
-from orderwire.persistence.status.records import Drop, Heartbeat, Page
+from orderwire.persistence.status.records import Drop, Page, RunHeartbeat
 from orderwire.persistence.status.runs import Run
 from orderwire.recorder.status import drops
 
@@ -40,7 +40,7 @@ class Bridge:
     def gaps(self):
         for index, entries in self.drops.slots.take_changes():
             self.pages[index + 1] = Page(1, 1, index + 1, drops=entries)
-        return Run(Heartbeat(1, 1, "running", 0, self.now_ns(), 0), 0, 0, self.pages).drops()
+        return Run(RunHeartbeat(1, 1, "running", 0, self.now_ns(), 0), 0, 0, self.pages).drops()
 
 
 def test_the_gap_of_a_lost_session_ends_at_the_reconnection(monkeypatch):
@@ -70,7 +70,9 @@ def test_an_entry_that_release_0_7_left_open_ends_with_its_continuation(entries,
     listed = [
         Drop("", "disconnected", *times, None, ongoing=is_open) for *times, is_open in entries
     ]
-    run = Run(Heartbeat(1, 1, "running", 0, 99, 0), 0, 0, {2: Page(1, 1, 2, drops=tuple(listed))})
+    run = Run(
+        RunHeartbeat(1, 1, "running", 0, 99, 0), 0, 0, {2: Page(1, 1, 2, drops=tuple(listed))}
+    )
     assert [(each.start_ns, each.end_ns) for each in run.drops()] == expected
 
 

@@ -15,7 +15,7 @@ from orderwire.bridges.black_box import BlackBox, Triggers, TriggerState
 from orderwire.bridges.report import Report
 from orderwire.bridges.triggers.syntax import parse_condition
 from orderwire.incidents import latched, scan
-from orderwire.incidents.excerpt import Request, read_window
+from orderwire.incidents.excerpt import ExcerptRequest, read_window
 from orderwire.persistence.bridged import DDS
 from orderwire.recorder.ring.ledger import read_ledger
 from orderwire.recorder.status import writers
@@ -69,7 +69,7 @@ class Robot:
     def discover(self, *leaving, **depths):
         """Tell the status of latched writers that have left, and of new ones with their depths."""
         run = self.report.recording.run
-        self.present |= {name: writers.Seen(it, run.now_ns()) for name, it in depths.items()}
+        self.present |= {name: writers.SeenWriter(it, run.now_ns()) for name, it in depths.items()}
         self.present = {name: it for name, it in self.present.items() if name not in leaving}
         run.writers.update(self.present, run.now_ns())
 
@@ -94,7 +94,7 @@ class Robot:
         return time.time_ns()
 
     def saved(self, start_ns, pattern="**", warnings=0):
-        request = Request([f"{self.name}/{pattern}"], start_ns)
+        request = ExcerptRequest([f"{self.name}/{pattern}"], start_ns)
         with read_window({"bootstrap.servers": self.log}, request, print) as excerpt:
             assert len(excerpt.warnings) == warnings, excerpt.warnings
             return [each.data.strip() for each in excerpt.latched], list(excerpt.samples)

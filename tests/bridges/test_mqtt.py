@@ -26,7 +26,7 @@ from view_cluster import until
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, TransientLocal
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.mqtt.connection import KEEPALIVE_S, Connection, Protocol, Server
+from orderwire.bridges.mqtt.connection import KEEPALIVE_S, MqttConnection, MqttServer, Protocol
 from orderwire.chaos.processes import suspended
 from orderwire.persistence.names import kafka_name
 from orderwire.sync import Participant
@@ -413,8 +413,8 @@ def test_an_outage_of_the_log_is_reported_and_a_reconnection_repeats_nothing(log
 async def test_a_paused_connection_outlasts_the_keep_alive(server, monkeypatch):
     ahead_s = 0
     monkeypatch.setattr("paho.mqtt.client.time_func", lambda: time.monotonic() + ahead_s)
-    address = Server(host="127.0.0.1", port=server.port, client_id="paused", session_s=0)
-    connection = Connection(address, Protocol.V5, print, print)
+    address = MqttServer(host="127.0.0.1", port=server.port, client_id="paused", session_s=0)
+    connection = MqttConnection(address, Protocol.V5, print, print)
 
     async def pass_three_intervals():
         nonlocal ahead_s
@@ -650,8 +650,8 @@ async def test_a_server_that_limits_the_filters_per_packet_gets_them_all():
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as listener:
         port = listener.sockets[0].getsockname()[1]
-        limited = Server(host="127.0.0.1", port=port, client_id="a", session_s=0)
-        with contextlib.closing(Connection(limited, Protocol.V311, print, print)) as connection:
+        limited = MqttServer(host="127.0.0.1", port=port, client_id="a", session_s=0)
+        with contextlib.closing(MqttConnection(limited, Protocol.V311, print, print)) as connection:
             await connection.open()
             assert await connection.subscribe(filters) == 1
     assert subscribed == filters

@@ -16,7 +16,7 @@ from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.chaos.processes import suspended
-from orderwire.pipeline.account.window import Window
+from orderwire.pipeline.account.window import AccountWindow
 
 pytestmark = pytest.mark.needs("mosquitto")
 
@@ -78,7 +78,7 @@ class Plant:
         self.bridge.stop()
         stopped = ["stopped"] * self._runs
         source = source_when(self._log, self._name, lambda source: states(source) == stopped)
-        report = Window().report([source], [self._name])
+        report = AccountWindow().report([source], [self._name])
         return {gap.reason for gap in report.gaps if gap.state == "unknown" and gap.end_ns}, report
 
 

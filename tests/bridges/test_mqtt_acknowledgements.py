@@ -14,8 +14,8 @@ from orderwire import Fifo, Participant, Persistent
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.mqtt import adapter
-from orderwire.bridges.mqtt.connection import Protocol, Server
-from orderwire.bridges.mqtt.packets import Message
+from orderwire.bridges.mqtt.connection import MqttServer, Protocol
+from orderwire.bridges.mqtt.packets import MqttMessage
 from orderwire.participant import participant as opening
 
 
@@ -37,7 +37,7 @@ class ScriptedConnection:
         return self
 
     def deliver(self, packet_id, payload, *, dup=False):
-        self._on_read([Message(packet_id, 1, False, dup, "a", payload)])
+        self._on_read([MqttMessage(packet_id, 1, False, dup, "a", payload)])
 
     def acknowledge(self, messages):
         for message in messages:
@@ -65,12 +65,12 @@ def bridge(tmp_path, monkeypatch):
     """Return a context manager that runs a bridge whose log is unreachable."""
     monkeypatch.setattr(opening, "FIRST_ATTEMPT_S", 0.01)
     brokers, spool = free_members("log")["log"], tmp_path / "disk" / "spool"
-    server = Server(host="127.0.0.1", port=1883, client_id="bridge", session_s=0)
+    server = MqttServer(host="127.0.0.1", port=1883, client_id="bridge", session_s=0)
 
     @asynccontextmanager
     async def run():
         connection = ScriptedConnection(disk, spool)
-        monkeypatch.setattr(adapter, "Connection", connection.attach)
+        monkeypatch.setattr(adapter, "MqttConnection", connection.attach)
         mqtt = adapter.MqttAdapter(Selection(["a"]), Selection([]), server, [Protocol.V5])
         async with Participant("bridge", brokers=brokers, spool=spool) as participant:
             inbound = Inbound(participant, Fifo(), Persistent(), mqtt.report)

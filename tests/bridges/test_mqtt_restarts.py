@@ -12,7 +12,7 @@ from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.mqtt.sessions import Sessions
+from orderwire.bridges.mqtt.sessions import MqttSessions
 from orderwire.chaos.processes import suspended
 
 pytestmark = pytest.mark.needs("mosquitto")
@@ -103,7 +103,7 @@ def test_crossing_patterns_replace_the_wider_filter_of_an_earlier_release(
     plant, tmp_path, protocol, duplicates
 ):
     site = plant(f"allow_duplicate_messages {duplicates}")
-    sessions = Sessions(site.server.address, "", ["*/status", "plant/**"], "site1")
+    sessions = MqttSessions(site.server.address, "", ["*/status", "plant/**"], "site1")
     sessions.save(resumed=False)
     sessions.close()
     [file] = (tmp_path / "state").rglob("*.json")

@@ -4,15 +4,15 @@ import math
 import time
 
 from orderwire.bridges.mqtt import retained
-from orderwire.bridges.mqtt.packets import Message
-from orderwire.bridges.mqtt.retained import Replay, Values
+from orderwire.bridges.mqtt.packets import MqttMessage
+from orderwire.bridges.mqtt.retained import RetainedReplay, Values
 
 VERSION_1 = b"orderwire-ret-1\n" + bytes.fromhex("99222c8b84d16c94f6fc42039fba3776")
 """The value `1` of the topic `a`, in the scope `plant`."""
 
 
 def value(payload, topic="a", qos=0):
-    return Message(0, qos, True, False, topic, payload)
+    return MqttMessage(0, qos, True, False, topic, payload)
 
 
 def loaded(path, scope="plant"):
@@ -54,7 +54,7 @@ def test_the_file_does_not_grow_with_the_changes(tmp_path, monkeypatch):
 
 
 def test_a_replay_has_one_message_per_topic_and_filter():
-    replay = Replay(["a/#", "+/b"], 0)
+    replay = RetainedReplay(["a/#", "+/b"], 0)
     assert not replay.takes(value(b"1", "a/b", qos=1))
     assert [replay.takes(value(b"1", "a/b")) for _ in range(3)] == [True, True, False]
     assert [replay.takes(value(b"1", "a/c")) for _ in range(2)] == [True, False]

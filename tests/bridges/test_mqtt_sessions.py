@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.mqtt.copies import INDEX_BITS
 from orderwire.bridges.mqtt.names import filters_matching, matches
-from orderwire.bridges.mqtt.packets import Message, parse_publish
-from orderwire.bridges.mqtt.sessions import Sessions
-from orderwire.bridges.mqtt.subscription import Subscription
+from orderwire.bridges.mqtt.packets import MqttMessage, parse_publish
+from orderwire.bridges.mqtt.sessions import MqttSessions
+from orderwire.bridges.mqtt.subscription import MqttSubscription
 from orderwire.bridges.report import Report
 
 
@@ -22,7 +22,7 @@ def start(stack, tmp_path, monkeypatch):
     present = set()
 
     def choose(*patterns, server="plant:1883"):
-        sessions = Sessions(server, "host", patterns, None)
+        sessions = MqttSessions(server, "host", patterns, None)
         stack.callback(sessions.close)
         while sessions.has_alternative and sessions.current.client_id not in present:
             sessions.skip()
@@ -68,11 +68,13 @@ def test_an_unusable_state_directory_is_reported(start, tmp_path, caplog):
 )
 def test_equal_messages_are_copies_only_through_different_filters(arrivals, publications):
     """`c` has the current identifier, `o` has none, and `0` overtakes the queue at QoS 0."""
-    subscription = Subscription(Selection(["a"]), Report(), lasts=True)
+    subscription = MqttSubscription(Selection(["a"]), Report(), lasts=True)
     current = (subscription._filter_set << INDEX_BITS,)
     connection = SimpleNamespace(session_present=True)
     messages = [
-        Message(1, int(each != "0"), False, False, "a", b"1", None, () if each == "o" else current)
+        MqttMessage(
+            1, int(each != "0"), False, False, "a", b"1", None, () if each == "o" else current
+        )
         for each in arrivals
     ]
     assert sum(not subscription.is_copy(each, connection) for each in messages) == publications

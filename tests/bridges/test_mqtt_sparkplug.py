@@ -8,22 +8,22 @@ from registry_harness.sparkplug import metric, payload
 from registry_harness.sparkplug_sessions import REORDERINGS, delayed, sessions, shuffled
 
 from orderwire.bridges.adapter import Selection
-from orderwire.bridges.mqtt.packets import Message
-from orderwire.bridges.mqtt.sparkplug import FILE, REORDER_S, Sequences
-from orderwire.bridges.mqtt.subscription import Subscription
+from orderwire.bridges.mqtt.packets import MqttMessage
+from orderwire.bridges.mqtt.sparkplug import FILE, REORDER_S, NodeSequences
+from orderwire.bridges.mqtt.subscription import MqttSubscription
 from orderwire.bridges.report import Report
 
 
 class Node:
     def __init__(self, pattern="spBv1.0/**"):
         self.report = Report()
-        subscription = Subscription(Selection([pattern]), self.report, lasts=False)
-        self.sequences = Sequences(self.report, subscription.receives_all)
+        subscription = MqttSubscription(Selection([pattern]), self.report, lasts=False)
+        self.sequences = NodeSequences(self.report, subscription.receives_all)
 
     def send(self, kind, seq, name="edge", retain=False):
         topic = f"spBv1.0/hall/{kind}/{name}" + "/pump" * kind.startswith("D")
         data = payload(metric("x" * 200, value=3), sent_ms=1_710_000_000_123, seq=seq)
-        return self.sequences.check(Message(0, 0, retain, False, topic, data), 0)
+        return self.sequences.check(MqttMessage(0, 0, retain, False, topic, data), 0)
 
     def receive(self, sent, step_s=0.005):
         for at, each in enumerate(sent):
@@ -104,7 +104,7 @@ def test_a_missed_birth_does_not_inflate_the_lower_bound(birth, bound):
     for number in range(birth + 1, 229):
         node.send("NDATA", number)
     node.sequences.check(
-        Message(0, 0, False, False, "spBv1.0/hall/NDATA/edge", payload(seq=birth + 4)), 60
+        MqttMessage(0, 0, False, False, "spBv1.0/hall/NDATA/edge", payload(seq=birth + 4)), 60
     )
     assert node.lost() == bound
 

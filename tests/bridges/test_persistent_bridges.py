@@ -21,7 +21,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
-from orderwire.cli.bridge.running import Flow, _warn_of_download
+from orderwire.cli.bridge.running import BridgeFlow, _warn_of_download
 from orderwire.cli.bridge.spooling import default_spool
 from orderwire.cli.main import main
 
@@ -166,7 +166,7 @@ def test_unusable_fleet_options_are_refused(options, problem):
 def test_a_bridge_warns_if_its_position_would_download_the_shared_topic(incoming, warns, caplog):
     topics = {"topics_in": Selection([incoming]), "topics_out": Selection(["cmd/go"])}
     adapter = SimpleNamespace(report=Report(), **topics)
-    _warn_of_download(adapter, Flow(kafka_topic="fleet"))
+    _warn_of_download(adapter, BridgeFlow(kafka_topic="fleet"))
     assert not caplog.text
-    _warn_of_download(adapter, Flow(kafka_topic="fleet", position="r1"))
+    _warn_of_download(adapter, BridgeFlow(kafka_topic="fleet", position="r1"))
     assert ("downloads all of Kafka topic 'fleet'" in caplog.text) == warns

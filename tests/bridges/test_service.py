@@ -17,7 +17,7 @@ from view_cluster import until
 
 from orderwire import sync
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.mqtt.sessions import Sessions
+from orderwire.bridges.mqtt.sessions import MqttSessions
 from orderwire.bridges.report import Report
 from orderwire.cli.bridge import running
 from orderwire.cli.bridge.spooling import default_spool
@@ -151,7 +151,7 @@ def test_state_in_the_users_directory_stays_in_use(tmp_path, monkeypatch):
     earlier = default_spool("mqtt", "server", ["a"])
     with sync.Participant("ana", brokers=LOG, spool=earlier) as ana:
         ana.writer(persistent("a")).write(b"kept")
-    before = Sessions("server", "host", ["a"], "chosen")
+    before = MqttSessions("server", "host", ["a"], "chosen")
     before.save(resumed=False)
     before.close()
 
@@ -162,7 +162,7 @@ def test_state_in_the_users_directory_stays_in_use(tmp_path, monkeypatch):
     assert default_spool("mqtt", "server", ["a"]) == earlier
     renamed = default_spool("mqtt", "server", ["a", "b"])
     assert (renamed.parent, earlier.exists(), empty.exists()) == (earlier.parent, False, True)
-    after = Sessions("server", "host", ["b"], "chosen")
+    after = MqttSessions("server", "host", ["b"], "chosen")
     after.close()
     assert after.current.patterns == ("a",)
 

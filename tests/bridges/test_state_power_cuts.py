@@ -11,10 +11,10 @@ from view_cluster import until
 
 from orderwire.bridges.dds import known_topics
 from orderwire.bridges.dds.cyclone import Profile
-from orderwire.bridges.dds.progress import Progress
-from orderwire.bridges.mqtt.packets import Message
-from orderwire.bridges.mqtt.sessions import Sessions
-from orderwire.bridges.mqtt.sparkplug import Sequences
+from orderwire.bridges.dds.progress import WriterProgress
+from orderwire.bridges.mqtt.packets import MqttMessage
+from orderwire.bridges.mqtt.sessions import MqttSessions
+from orderwire.bridges.mqtt.sparkplug import NodeSequences
 from orderwire.bridges.report import Report
 
 
@@ -29,12 +29,12 @@ def cut_power(disk, directory):
 
 
 def test_the_first_progress_of_a_dds_bridge_is_durable(disk, state_home):
-    before = Progress(Report())
+    before = WriterProgress(Report())
     before.open(state_home, lambda topic: True)
     before.stop({"writer": ("rt/a", 10)})
     cut_power(disk, state_home)
 
-    after = Progress(report := Report())
+    after = WriterProgress(report := Report())
     after.open(state_home, lambda topic: True)
     after.first_sample("writer", 15, has_history=False)
     assert report.dropped == {("in", "restart"): 4}
@@ -56,14 +56,14 @@ def test_the_known_dds_topics_are_durable(disk, state_home):
 
 def test_sparkplug_sequence_numbers_are_durable(disk, state_home):
     def message(kind, seq):
-        return Message(0, 0, False, False, f"spBv1.0/hall/{kind}/edge", payload(seq=seq))
+        return MqttMessage(0, 0, False, False, f"spBv1.0/hall/{kind}/edge", payload(seq=seq))
 
-    before = Sequences(Report(), lambda topic: True)
+    before = NodeSequences(Report(), lambda topic: True)
     before.check(message("NBIRTH", 0), 0)
     before.save(state_home)
     cut_power(disk, state_home)
 
-    after = Sequences(report := Report(), lambda topic: True)
+    after = NodeSequences(report := Report(), lambda topic: True)
     after.load(state_home)
     after.check(message("NDATA", 3), 0)
     after.expire(math.inf)
@@ -71,7 +71,7 @@ def test_sparkplug_sequence_numbers_are_durable(disk, state_home):
 
 
 def test_the_record_of_an_mqtt_session_is_durable(disk, state_home):
-    with closing(Sessions("plant:1883", "host", ["a/**"], None)) as sessions:
+    with closing(MqttSessions("plant:1883", "host", ["a/**"], None)) as sessions:
         sessions.choose()
         sessions.save(resumed=False)
     (record,) = state_home.rglob("*.json")

@@ -32,7 +32,7 @@ from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
 from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.settings import BootstrapSettings
-from orderwire.participant.domain import Domain
+from orderwire.participant.domain import ChannelDomain
 from orderwire.participant.store_first import Recorder
 
 COUNT, SIZE = 800, 50_000
@@ -236,7 +236,7 @@ async def test_a_message_that_the_order_refuses_is_still_recorded(log, monkeypat
         raise LocalProtocolError("too many messages may be undelivered")
 
     async with recording(log, "refused") as (write, _, _):
-        monkeypatch.setattr(Domain, "admit", refuse)
+        monkeypatch.setattr(ChannelDomain, "admit", refuse)
         write(b"second")
     assert [each.value() for each in consume(log, "refused")] == [b"first", b"second"]
     assert "not sent live" in caplog.text

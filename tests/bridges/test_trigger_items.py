@@ -11,7 +11,7 @@ from orderwire.bridges.report import Report
 from orderwire.bridges.triggers import items, rules, waiting
 from orderwire.bridges.triggers.rules import ConditionRule, FilterRule
 from orderwire.bridges.triggers.syntax import parse_condition
-from orderwire.bridges.triggers.waiting import Waiting
+from orderwire.bridges.triggers.waiting import WaitingMessages
 from orderwire.cli.bridge import dds, mqtt
 from orderwire.cli.main import main
 from orderwire.kernel import NS_PER_S, LocalProtocolError
@@ -159,7 +159,7 @@ def test_waiting_messages_are_bounded_and_each_is_judged_or_counted(monkeypatch,
     schema = Schema.from_ros2("std_msgs/msg/Bool")
     report = Report()
     check = rule_of("t.data == true", FilterRule, report).check_for("t", Schema(schema.name, "cdr"))
-    queue = Waiting(report)
+    queue = WaitingMessages(report)
     for at in range(30):
         queue.add("fast" if at else "rare", check, b"a", schema.encode({"data": True})[:5], at)
     assert "too many wait" in caplog.text

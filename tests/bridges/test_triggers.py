@@ -8,7 +8,7 @@ import pytest
 
 from orderwire.bridges.report import Report
 from orderwire.bridges.triggers import limits, rules
-from orderwire.bridges.triggers.limits import Shares, Storms
+from orderwire.bridges.triggers.limits import Storms, TriggerShares
 from orderwire.bridges.triggers.rules import ConditionRule, Firing, Trigger
 from orderwire.bridges.triggers.syntax import parse_condition
 from orderwire.kernel import LocalProtocolError
@@ -210,7 +210,7 @@ class Outage:
     """Each window takes 1/128 of the ring, and none is uploaded."""
 
     def __init__(self):
-        self.shares, self.windows = Shares(is_single=False), 0
+        self.shares, self.windows = TriggerShares(is_single=False), 0
 
     def accepted(self, triggers):
         before = self.windows

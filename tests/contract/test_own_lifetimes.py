@@ -30,7 +30,7 @@ from orderwire import (
 from orderwire.cli.main import main
 from orderwire.kernel import NS_PER_S, ms
 from orderwire.participant.lifetimes import delivered_within_ns
-from orderwire.participant.recording import Recorder, Recording
+from orderwire.participant.recording import Recording, RecordingWriter
 from orderwire.trace import events_from_table, read_trace
 from orderwire.trace.events import EventKind
 from orderwire.verify.batch.audit import AuditOptions, audit
@@ -178,7 +178,7 @@ def test_a_recording_keeps_lifetimes_and_is_replayed_with_them(tmp_path: Path) -
         async with Participant("me", members={"me": "127.0.0.1:0"}) as me:
             reader, writer = me.reader(topic), me.writer(topic)
             await writer.wait_matched(1, timeout_s=DEADLINE_S)
-            with Recorder(file, order) as recorder:
+            with RecordingWriter(file, order) as recorder:
                 for lifetime_ms in (None, 15_000, 19_999.999):
                     writer.write(b"x", lifetime_ms=lifetime_ms)
                     recorder.add(await reader.read(timeout_s=DEADLINE_S))
@@ -196,7 +196,7 @@ def test_a_recording_keeps_lifetimes_and_is_replayed_with_them(tmp_path: Path) -
 
 def test_a_recording_without_lifetimes_still_reads(tmp_path: Path) -> None:
     file = tmp_path / "new.arrow"
-    with Recorder(file, ORDER) as recorder:
+    with RecordingWriter(file, ORDER) as recorder:
         recorder.add(Sample("t", b"x", "ana", 0, 1, 2, 3))  # type: ignore[arg-type]
     table = Recording(file).table
     metadata = dict(table.schema.metadata) | {b"orderwire.recording.version": b"1"}

@@ -14,7 +14,7 @@ from polling import DEADLINE_S
 from orderwire import Fifo, Sample, Topic, Unordered
 from orderwire.cli.main import main
 from orderwire.participant.discovery import discovering
-from orderwire.participant.recording import Recorder, Recording
+from orderwire.participant.recording import Recording, RecordingWriter
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.network
@@ -117,7 +117,7 @@ def test_record_names_incompatible_writers_and_saves_each_sample_once(ana, start
 
 def test_replay_with_a_topic_that_has_no_reader(ana, start, tmp_path):
     file = tmp_path / "in.arrow"
-    with Recorder(file, Fifo()) as recorder:
+    with RecordingWriter(file, Fifo()) as recorder:
         for topic in ("a/x", "b/x"):
             recorder.add(Sample(topic, b"data", "ben", 0, 1, 1, 1))
     reader = ana.reader("a/*", order=Fifo())

@@ -38,7 +38,7 @@ from orderwire import (
 )
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.aio.pubsub.host import Host
+from orderwire.aio.pubsub.host import ChannelHost
 from orderwire.kernel import (
     InputsHeader,
     Instant,
@@ -55,7 +55,7 @@ from orderwire.kernel import (
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.pdu import Delivered, Discarded, Multicast, OrderingCommand
 from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenario import Liveness, Scenario, ScriptedSend, Workload
+from orderwire.research.sim.causal.scenario import LivenessPhase, Scenario, ScriptedSend, Workload
 from orderwire.research.sim.engine.delays import Constant
 from orderwire.research.sim.engine.network import LinkDelay, NetworkSettings
 from orderwire.trace import MemorySink
@@ -136,7 +136,7 @@ def scenario(case: Case, seed: int) -> Scenario:
         ),
         workload=Workload(messages=0, script=tuple(script)),
         network=NetworkSettings(links=links),
-        liveness=Liveness(rounds=0),
+        liveness=LivenessPhase(rounds=0),
         safety_ns=at_ns + ms(200),
     )
 
@@ -198,16 +198,16 @@ async def on_sockets(
     start = loop.now_ns + 2 * GRAIN_NS
     start -= start % GRAIN_NS
     outcome: list[Timelines] = [[[] for _ in range(MEMBERS)] for _ in scenarios]
-    hosts: list[Host[OrderingCommand, Any, Any]] = []
+    hosts: list[ChannelHost[OrderingCommand, Any, Any]] = []
 
-    def host(of: Scenario, index: int, member: Endpoint) -> Host[OrderingCommand, Any, Any]:
+    def host(of: Scenario, index: int, member: Endpoint) -> ChannelHost[OrderingCommand, Any, Any]:
         def on_indication(indication: Any) -> None:
             what = event(loop.now_ns - start, indication)
             if what is not None:
                 outcome[index][member.me].append(what)
 
         entry = ALGORITHMS[of.algorithm]
-        return Host(
+        return ChannelHost(
             entry.create(member.me, of.settings),
             entry.codec(member.me, of.settings),
             member.channel(index, of.settings.lifetime_ns),

@@ -57,7 +57,7 @@ from sweeps import swept
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.chaos.faults import FAULTS
 from orderwire.chaos.run import TOPIC, ChaosResult, ChaosSettings
 from orderwire.kafka.apis import ApiKey
@@ -138,7 +138,7 @@ def five_in_flight(address: str, sent_ms: int) -> list[PartitionProduceResponse]
     with RawClient(address) as client:
         for sequence in range(5):
             records = build_batch(
-                [Record(b"%d" % sequence, timestamp=sent_ms)],
+                [KafkaRecord(b"%d" % sequence, timestamp=sent_ms)],
                 producer_id=1 << 40,
                 producer_epoch=0,
                 base_sequence=sequence,

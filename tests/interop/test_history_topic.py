@@ -21,9 +21,9 @@ from orderwire.trace.kafka_batches import batches_of
 from orderwire.verify.replicated.history import by_partition, parts_from, write_history
 from orderwire.verify.replicated.invariants import (
     Acknowledged,
-    Committed,
-    Delivered,
-    Elected,
+    CommitEvent,
+    DeliveryEvent,
+    ElectionEvent,
     Event,
     Held,
     Requested,
@@ -69,7 +69,7 @@ def consumed(cluster: ClusterProcess) -> list[Event]:
                 records.append((message.offset() or 0, value.decode().strip("<>")))
     assert len(records) == 2 * MESSAGES
     position = records[-1][0] + 1
-    return [Delivered("c", -1, 0, position, position, tuple(records))]
+    return [DeliveryEvent("c", -1, 0, position, position, tuple(records))]
 
 
 def on_disk(folder: Path, broker: int) -> bytes:
@@ -101,7 +101,7 @@ def wait_until_written(source: str, high: int) -> None:
             if topic == TOPIC
             for each in parts_from(rows).written.values()
             for noted in each
-            if isinstance(noted.event, Committed) and noted.event.high_watermark == high
+            if isinstance(noted.event, CommitEvent) and noted.event.high_watermark == high
         }
         time.sleep(0.2)
     assert brokers == {0, 1, 2}
@@ -120,7 +120,7 @@ def test_the_topic_gives_the_verdicts_of_the_files(tmp_path: Path, mode: Mode) -
         cluster.restart(0)
         events += produced(cluster, MESSAGES)
         events += consumed(cluster)
-        high = max(event.next_position for event in events if isinstance(event, Delivered))
+        high = max(event.next_position for event in events if isinstance(event, DeliveryEvent))
         wait_until_written(source, high)
         disks = {
             broker: tuple(
@@ -136,8 +136,8 @@ def test_the_topic_gives_the_verdicts_of_the_files(tmp_path: Path, mode: Mode) -
         _, alone = verdicts(source)
     heard = [event for event in events if isinstance(event, Requested)]
     rest = [event for event in events if not isinstance(event, Requested)]
-    committed = [Committed(broker, 0, 0, high, held) for broker, held in disks.items()]
-    of_files: list[Event] = [*heard, Elected(0, 0), *committed, *rest]
+    committed = [CommitEvent(broker, 0, 0, high, held) for broker, held in disks.items()]
+    of_files: list[Event] = [*heard, ElectionEvent(0, 0), *committed, *rest]
     write_history(files, {("run", TOPIC, 0): of_files})
     by_files, _ = verdicts(str(files))
     assert by_topic == by_files

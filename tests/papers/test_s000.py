@@ -12,7 +12,7 @@ from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
 from orderwire.ordering.jang_delta import JangDelta
 from orderwire.ordering.jang_delta_codec import JangDeltaCodec, JangDeltaPdu
 from orderwire.ordering.pdu import Delivered, Multicast
-from orderwire.research.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
+from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
 from orderwire.research.sim.vectors import check_paths
 from orderwire.verify.oracles.history import rebuild
 
@@ -37,7 +37,7 @@ def run(
     epsilon: int = 0,
     offsets: tuple[int, ...] = (),
     granularity: int = 1,
-) -> tuple[Schedule, Replayed]:
+) -> tuple[Schedule, ReplayedSchedule]:
     schedule = Schedule(
         processes=processes,
         lifetime=lifetime,
@@ -49,7 +49,7 @@ def run(
     return schedule, replay(schedule, algorithm, send_empty_entries=empties)
 
 
-def entries_of(replayed: Replayed, name: str) -> dict[str, set[int]]:
+def entries_of(replayed: ReplayedSchedule, name: str) -> dict[str, set[int]]:
     """CI of a message: name of the entry's message → destinations left."""
     pdu = next(iter(replayed.messages[name].pdus.values()))
     at_stamp = {(m.sender, m.stamp): m.id for m in replayed.messages.values()}
@@ -60,7 +60,7 @@ def entries_of(replayed: Replayed, name: str) -> dict[str, set[int]]:
     }
 
 
-def waits_of(replayed: Replayed, name: str, process: int) -> set[str]:
+def waits_of(replayed: ReplayedSchedule, name: str, process: int) -> set[str]:
     """DC of a copy."""
     at_stamp = {(m.sender, m.stamp): m.id for m in replayed.messages.values()}
     return {at_stamp[wait] for wait in replayed.messages[name].pdus[process].waits}

@@ -17,7 +17,7 @@ from orderwire.ordering.bounded_jang_codec import NO_FLOOR
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
 from orderwire.ordering.pdu import Delivered
 from orderwire.research.baselines.causal.fixed_delay import FixedDelay
-from orderwire.research.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
+from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
 from orderwire.research.sim.causal.vectors import read_scenario, schedule_of
 from orderwire.research.sim.vectors import check_paths
 from orderwire.verify.oracles.causal import (
@@ -40,12 +40,12 @@ def send(name: str, at: int, sender: int, arrive: Mapping[int, int | None]) -> S
 
 def run(
     name: str, *sends: ScheduledSend, processes: int = 6, **options: Any
-) -> tuple[Schedule, Replayed]:
+) -> tuple[Schedule, ReplayedSchedule]:
     schedule = Schedule(processes=processes, lifetime=DELTA, sends=sends)
     return schedule, replay(schedule, ALGORITHMS[name], **options)
 
 
-def sets_of(replayed: Replayed, name: str) -> dict[int, list[str]]:
+def sets_of(replayed: ReplayedSchedule, name: str) -> dict[int, list[str]]:
     """CB of a message: destination → names of the messages, newest first."""
     pdu = next(iter(replayed.messages[name].pdus.values()))
     at_stamp = {(m.stamp, m.sender): m.id for m in replayed.messages.values()}

@@ -14,7 +14,7 @@ from sweeps import swept
 
 from orderwire.kernel import ms
 from orderwire.research.baselines.discovery.sdp_settings import MODERN, PAPER, SdpSettings
-from orderwire.research.sim.discovery.population import TopicSettings, case, uniform
+from orderwire.research.sim.discovery.population import TopicPopulation, case, uniform
 from orderwire.research.sim.discovery.sdp_run import SdpResult, SdpScenario, run_sdp
 from orderwire.research.sim.switched.lan import LanSettings
 
@@ -217,7 +217,7 @@ def test_bloom_takes_as_long_as_what_matches(
     Within 20 %: its rules are known from a summary only, and in our drawing participants with
     many endpoints want more than those with few.
     """
-    settings = TopicSettings(topics=topics, zipf_exponent=exponent)
+    settings = TopicPopulation(topics=topics, zipf_exponent=exponent)
     result = run("1-4", topics=settings)
     assert result.max_s == pytest.approx(expected_s, abs=max(1.0, 0.2 * expected_s))
 

@@ -5,7 +5,7 @@ from mutants.selective_total_mutants import NoHeld, OwnOrder
 
 from orderwire.ordering.total.tachikawa_st import TachikawaST
 from orderwire.research.sim.total.paper_selective_total import Pak, PaperGroup, Step4
-from orderwire.research.sim.total.vectors import Script, ScriptConfig, ScriptStep
+from orderwire.research.sim.total.vectors import ScriptConfig, ScriptStep, TotalScript
 from orderwire.verify.oracles.selective_total import Logs
 
 
@@ -168,7 +168,7 @@ def test_one_member_decides_in_which_order_sources_are_sorted(
     form: type[TachikawaST], at_2: str
 ) -> None:
     """[S003:sec.4.3] As corrected the lowest member's ORDR counts; each its own breaks it, too."""
-    script = Script(3, ScriptConfig(), form)
+    script = TotalScript(3, ScriptConfig(), form)
     script.run(ScriptStep(op="lose", kind="PAK", src=1, lost=[2]))
     for source, name, lost in ((1, "a", [3]), (2, "b", [3]), (1, "c", [])):
         script.run(ScriptStep(op="send", src=source, id=name, dst=[1, 2, 3], lost=lost))
@@ -197,7 +197,7 @@ def test_pdus_buffered_after_a_gap_are_not_retransmitted(
     form: type[TachikawaST], again: int
 ) -> None:
     """[S003:sec.4.3] As corrected only a is sent again; without HELD all are, as printed."""
-    script = Script(2, ScriptConfig(), form)
+    script = TotalScript(2, ScriptConfig(), form)
     for name in ("a", *BEHIND_A_GAP):
         script.run(ScriptStep(op="compose", src=1, id=name, dst=[2]))
     script.run(ScriptStep(op="put", src=1, lost=[2]))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from orderwire import Persistent
-from orderwire.persistence.epochs import Epochs, Verdict
+from orderwire.persistence.epochs import Epochs, EpochVerdict
 from orderwire.persistence.marks import decode_log, decode_marks, encode_marks
 from orderwire.persistence.merge import Entry, Merge, MergeLimits
 from orderwire.persistence.names import kafka_name, topic_name
@@ -41,12 +41,12 @@ def read_epochs(epochs, log, needed):
         for offset in range(epochs.resume(needed), len(log)):
             if log[offset] is not None:
                 verdict = epochs.check(offset, log[offset], needed)
-                if verdict is Verdict.DIVERGED:
+                if verdict is EpochVerdict.DIVERGED:
                     return offset
-                if verdict is Verdict.STEP_BACK:
+                if verdict is EpochVerdict.STEP_BACK:
                     break
         else:
-            if epochs.check_end(len(log)) is Verdict.CONSISTENT:
+            if epochs.check_end(len(log)) is EpochVerdict.CONSISTENT:
                 return None
 
 

@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import pkcs12
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.net.kafka_connection import LoginRefusedError, RequestError
-from orderwire.aio.net.kafka_groups import Commit, Groups
+from orderwire.aio.net.kafka_connection import KafkaRequestError, LoginRefusedError
+from orderwire.aio.net.kafka_groups import GroupClient, GroupOffset
 from orderwire.aio.security.authority import Authority
 
 pytestmark = pytest.mark.needs("maven")
@@ -114,8 +114,8 @@ def test_each_login_of_librdkafka_can_commit_list_and_delete(cluster, logins):
         reference = AdminClient(settings(cluster, changes))
         reference.poll(0)
         assert "t" in reference.list_topics(timeout=DEADLINE_S).topics, name
-        with closing(Groups(settings(cluster, changes), DEADLINE_S)) as groups:
-            commits = {name: {("t", 0): Commit(7, name)}}
+        with closing(GroupClient(settings(cluster, changes), DEADLINE_S)) as groups:
+            commits = {name: {("t", 0): GroupOffset(7, name)}}
             groups.commit(commits).complete()
             assert groups.commits(groups.list_all().complete()).complete() == commits
             assert groups.delete([name, "absent"]).complete() == {name: True, "absent": False}
@@ -124,13 +124,13 @@ def test_each_login_of_librdkafka_can_commit_list_and_delete(cluster, logins):
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_members_are_described_with_their_partitions(cluster, protocol):
     own = {"group.id": "members", "group.protocol": protocol, "client.id": "c1"}
-    with closing(Groups(cluster.config(), DEADLINE_S)) as groups:
+    with closing(GroupClient(cluster.config(), DEADLINE_S)) as groups:
         with closing(Consumer(cluster.config() | own)) as consumer:
             consumer.subscribe(["t"])
             Poller().blocking(lambda: [consumer.poll(0.1), consumer.assignment()][1])
             found = groups.describe(["members"]).complete()["members"]
             assert found[1:] == (protocol, [("c1", "/127.0.0.1", [("t", 0)])])
-            with pytest.raises(RequestError, match="NON_EMPTY_GROUP"):
+            with pytest.raises(KafkaRequestError, match="NON_EMPTY_GROUP"):
                 groups.delete(["members"]).complete()
         groups.delete(["members"]).complete()
 
@@ -140,18 +140,21 @@ def test_members_are_described_with_their_partitions(cluster, protocol):
     [
         ({"sasl.password": "wrong"}, LoginRefusedError, "refused the login"),
         (OAUTH | {"oauth_cb": lambda _: (token(-60), 0)}, LoginRefusedError, "refused the token"),
-        ({"ssl.ca.location": None}, RequestError, "certificate verify failed"),
-        (NO_FILES, RequestError, "broker 127.0.0.1"),
-        ({"sasl.mechanism": "GSSAPI"}, RequestError, "SASL GSSAPI"),
+        ({"ssl.ca.location": None}, KafkaRequestError, "certificate verify failed"),
+        (NO_FILES, KafkaRequestError, "broker 127.0.0.1"),
+        ({"sasl.mechanism": "GSSAPI"}, KafkaRequestError, "SASL GSSAPI"),
     ],
 )
 def test_a_failed_login_is_no_empty_list(cluster, changes, error, message):
-    with closing(Groups(settings(cluster, changes))) as groups, pytest.raises(error, match=message):
+    with (
+        closing(GroupClient(settings(cluster, changes))) as groups,
+        pytest.raises(error, match=message),
+    ):
         groups.list_all().complete()
 
 
 def test_a_revoked_broker_gets_no_password(cluster):
     (authority := Authority(cluster.keys)).revoke("server")
-    groups = Groups(settings(cluster, {"ssl.crl.location": str(authority.crl)}))
-    with closing(groups), pytest.raises(RequestError, match="certificate revoked"):
+    groups = GroupClient(settings(cluster, {"ssl.crl.location": str(authority.crl)}))
+    with closing(groups), pytest.raises(KafkaRequestError, match="certificate revoked"):
         groups.list_all().complete()

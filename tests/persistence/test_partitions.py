@@ -40,7 +40,13 @@ from orderwire import (
 )
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.persistence.records import HEADER, Spread, SpreadHeader, decode_header, encode_header
+from orderwire.persistence.records import (
+    HEADER,
+    SpreadHeader,
+    StreamSpread,
+    decode_header,
+    encode_header,
+)
 from orderwire.recorder.upload import appender
 
 SET = AlterConfigOpType.SET
@@ -53,7 +59,7 @@ def write(writer, first, last):
 
 
 def logged(name, sequence, partition, index):
-    spread = Spread(index, 0, 2, 0)
+    spread = StreamSpread(index, 0, 2, 0)
     header = SpreadHeader(2, 1, sequence, name, name, "w", sequence, spread=spread)
     headers = {HEADER: encode_header(header)}
     return {"value": b"%d" % sequence, "partition": partition, "headers": headers}
@@ -61,7 +67,7 @@ def logged(name, sequence, partition, index):
 
 def test_the_stored_header_is_read_and_written_unchanged():
     header = decode_header(STORED["header"].encode())
-    assert (header.sequence, header.spread) == (9, Spread(3, 6, 4, 250))
+    assert (header.sequence, header.spread) == (9, StreamSpread(3, 6, 4, 250))
     assert encode_header(header).decode() == STORED["header"]
 
 

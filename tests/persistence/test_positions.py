@@ -36,7 +36,7 @@ from orderwire.aio.net.kafka_connection import UnsupportedMechanismError
 from orderwire.cli.main import main
 from orderwire.participant.persistent import positions
 from orderwire.persistence import marks
-from orderwire.persistence.records import HEADER, Spread, SpreadHeader, encode_header
+from orderwire.persistence.records import HEADER, SpreadHeader, StreamSpread, encode_header
 
 FIRST = 2**62
 """Stream ids are as long as real ones."""
@@ -44,7 +44,7 @@ FIRST = 2**62
 
 def spread(name, stream, sequence, partition):
     """A record of a writer that alternates between two partitions."""
-    place = Spread((sequence + 1) // 2, sequence - 1, 2, 0)
+    place = StreamSpread((sequence + 1) // 2, sequence - 1, 2, 0)
     header = SpreadHeader(2, stream, sequence, name, name, f"w{stream}", sequence, spread=place)
     record = logged(name, stream, sequence)
     return record | {"headers": {HEADER: encode_header(header)}, "partition": partition}
@@ -241,7 +241,7 @@ async def test_pages_work_with_a_login_that_only_librdkafka_has(
     def refuse(*_):
         raise UnsupportedMechanismError("they cannot be requested with SASL GSSAPI")
 
-    monkeypatch.setattr("orderwire.aio.net.kafka_groups.Connection", refuse)
+    monkeypatch.setattr("orderwire.aio.net.kafka_groups.KafkaConnection", refuse)
     await read_past_a_waiting_record(orderwire_broker, name, 260)
     assert committed(orderwire_broker, name, name).metadata.startswith("orderwire3 ")
     produce(orderwire_broker, name, [logged(name, 3, 1)])

@@ -13,7 +13,7 @@ from orderwire.participant import participant as opening
 from orderwire.persistence.durability import SPOOL_SYNC_MS_MAX
 from orderwire.recorder.spool import searches, segment
 from orderwire.recorder.spool.backlog import Backlog
-from orderwire.recorder.status.journal import Journal
+from orderwire.recorder.status.journal import StatusJournal
 
 
 @pytest.fixture
@@ -171,7 +171,7 @@ async def test_closing_makes_the_samples_and_the_status_durable(offline, disk, s
         await until(lambda: ana.spool.problems)  # closing then does not wait for the log
         writer.write(b"last")
     assert payloads_in(disk.synced_image(spool), rebooted) == [b"flushed", b"last"]
-    assert [run.heartbeat.state for run in Journal(rebooted).open()] == ["stopped"]
+    assert [run.heartbeat.state for run in StatusJournal(rebooted).open()] == ["stopped"]
 
 
 @asynchronous

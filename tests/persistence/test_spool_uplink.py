@@ -115,7 +115,7 @@ async def test_the_search_finds_each_streams_last_record_and_reads_little_else(
     produce(brokers, name, records)
     received, identity_of = [], scan.header_of
     monkeypatch.setattr(scan, "header_of", lambda m: received.append(m) or identity_of(m))
-    search = scan.Search(name, frozenset([6, 7, 8]), {0: 1}, {0: len(records)}, left_ms, 0, "")
+    search = scan.TopicSearch(name, frozenset([6, 7, 8]), {0: 1}, {0: len(records)}, left_ms, 0, "")
     assert await scan.last_logged(Brokers(brokers, None), search) == {6: {}, 7: {0: 2}, 8: {0: 1}}
     assert len(received) < len(fleet) or not clocks_agree
 

@@ -29,8 +29,8 @@ from orderwire.pipeline.sequences.segments import Account, Segments
 from orderwire.pipeline.sequences.spans import Series, Span
 from orderwire.recorder.status.drops import DropLog
 from orderwire.web.fleet.metrics import fleet_families
-from orderwire.web.fleet.roster import Roster
-from orderwire.web.polling import Snapshot
+from orderwire.web.fleet.roster import SourceRoster
+from orderwire.web.polling import PollResult
 
 NOW_MS = 1_800_000_000_000
 
@@ -73,7 +73,7 @@ def test_ever_new_topics_stay_bounded_and_counted():
 
 
 def console(drops):
-    roster, topic = Roster(), status_topic("fleet/r1")
+    roster, topic = SourceRoster(), status_topic("fleet/r1")
     for record in status_records(1, NOW_MS, drops=drops):
         roster.fold.add(topic, 0, NOW_MS, encode_status(record))
     roster.update([topic])
@@ -82,7 +82,7 @@ def console(drops):
 
 def metrics(roster):
     tables = {"sources": roster.rows(NOW_MS), "ingests": []}
-    families = fleet_families(Snapshot({"warnings": []}, tables))
+    families = fleet_families(PollResult({"warnings": []}, tables))
     return {each.name: list(each.samples) for each in families}
 
 

@@ -40,7 +40,7 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.persistence.records import HEADER, decode_header
 from orderwire.persistence.status.fold import StatusFold, TopicStatus
-from orderwire.persistence.status.records import Heartbeat, decode_status, encode_status
+from orderwire.persistence.status.records import RunHeartbeat, decode_status, encode_status
 from orderwire.persistence.status.topics import status_topic
 from orderwire.recorder.spool import watch
 from orderwire.recorder.status import reporter
@@ -229,7 +229,7 @@ async def test_idle_streams_are_sent_again_only_if_the_topic_is_deleted(
         ana.writer(persistent(name))
         await awaited_source(orderwire_broker, robot, lambda source: source.runs[0].offset > 8)
         for each in consume(orderwire_broker, status_topic(robot))[6:]:
-            assert isinstance(decode_status(each.value()), Heartbeat)
+            assert isinstance(decode_status(each.value()), RunHeartbeat)
             assert len(each.value()) < 64
         administer(orderwire_broker, "delete_topics", status_topic(robot))
         assert progress(await awaited_source(orderwire_broker, robot)) == [(0, 0, 0)]
@@ -239,7 +239,7 @@ def test_a_follower_resumes_and_notices_a_recreated_topic(orderwire_broker, robo
     topic, config = status_topic(robot), {"bootstrap.servers": orderwire_broker}
 
     def log(*runs):
-        heartbeats = [Heartbeat(run, 1, "running", 1, 2, 0) for run in runs]
+        heartbeats = [RunHeartbeat(run, 1, "running", 1, 2, 0) for run in runs]
         records = [{"value": encode_status(each), "timestamp": each.run} for each in heartbeats]
         produce(orderwire_broker, topic, records)
 
@@ -270,7 +270,7 @@ def test_a_follower_does_not_read_past_runs_again_after_compaction(orderwire_bro
 
     topic, config = status_topic(robot), {"bootstrap.servers": orderwire_broker}
     administer(orderwire_broker, "create_topics", NewTopic(topic, 1, config=KEEP_FOREVER))
-    heartbeats = [Heartbeat(run, 1, "running", 1, 2, 0) for run in (1, 2, 3, 4)]
+    heartbeats = [RunHeartbeat(run, 1, "running", 1, 2, 0) for run in (1, 2, 3, 4)]
     records = [{"value": encode_status(each), "timestamp": 10 * each.run} for each in heartbeats]
     produce(orderwire_broker, topic, records)
     fold = StatusFold({topic: TopicStatus(position=3, logged_ms=30)})

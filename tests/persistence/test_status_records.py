@@ -13,12 +13,12 @@ from orderwire.kernel import NS_PER_S
 from orderwire.persistence.status.fold import StatusFold
 from orderwire.persistence.status.records import (
     FORGOTTEN_WRITERS,
-    Backlog,
+    BacklogStatus,
     Drop,
-    Heartbeat,
-    Identity,
     Page,
     RingStatus,
+    RunHeartbeat,
+    RunIdentity,
     StreamStatus,
     WriterPresence,
     decode_status,
@@ -27,20 +27,22 @@ from orderwire.persistence.status.records import (
 )
 from orderwire.persistence.status.topics import COMMON_TOPIC, source_of, status_topic
 from orderwire.recorder.status.drops import ENTRIES_MAX, SERIES_MAX, DropLog
-from orderwire.recorder.status.journal import Journal
-from orderwire.recorder.status.pages import Snapshot
+from orderwire.recorder.status.journal import StatusJournal
+from orderwire.recorder.status.pages import StatusSnapshot
 
 FIXTURE = Path(__file__).with_name("status-1.json")
 TOPIC = "_orderwire_status.fleet.r1"
-ROS = Identity("bridge-1", "ros2", ("fleet/r1/**",), "fleet", 77)
+ROS = RunIdentity("bridge-1", "ros2", ("fleet/r1/**",), "fleet", 77)
 STREAM = StreamStatus(9, "fleet/r1/** in fleet", "fleet", 30, 10, 30, 100, 190)
 PAGES = (
     Page(5, 1, 0, identity=ROS),
     Page(5, 3, 1, streams=(STREAM,)),
     Page(5, 2, 2, drops=(Drop("fleet/r1/imu", "spool_corrupt", 120, 130, 2, 1, 9, 7, 8),)),
 )
-HEARTBEAT = Heartbeat(5, 3, "running", 100, 200, 6, 0, 5_000, 31, Backlog(20, 900, 140), -4)
-SNAPSHOT = Snapshot(TOPIC, HEARTBEAT, PAGES, "boot", 1_000)
+HEARTBEAT = RunHeartbeat(
+    5, 3, "running", 100, 200, 6, 0, 5_000, 31, BacklogStatus(20, 900, 140), -4
+)
+SNAPSHOT = StatusSnapshot(TOPIC, HEARTBEAT, PAGES, "boot", 1_000)
 
 
 def folded(*records, step_ms=0):
@@ -51,7 +53,7 @@ def folded(*records, step_ms=0):
 
 
 def another_run(identity, started_ns, *streams, run=6, **more):
-    heartbeat = Heartbeat(run, 1, "running", started_ns, started_ns + 100, 1, **more)
+    heartbeat = RunHeartbeat(run, 1, "running", started_ns, started_ns + 100, 1, **more)
     return Page(run, 1, 0, streams, identity=identity), heartbeat
 
 
@@ -60,7 +62,7 @@ def test_version_1_stays_readable(tmp_path):
     for record, (key, value) in zip([*PAGES, HEARTBEAT], stored["records"].items(), strict=True):
         assert (status_key(record).hex(), decode_status(bytes.fromhex(value))) == (key, record)
     (tmp_path / "0000000001.status").write_bytes(bytes.fromhex(stored["spooled"]))
-    assert Journal(tmp_path).open() == [SNAPSHOT]
+    assert StatusJournal(tmp_path).open() == [SNAPSHOT]
 
 
 def test_stored_pages_with_latched_writers_stay_readable():
@@ -116,8 +118,8 @@ def test_a_record_cannot_speak_for_another_source():
     [
         (another_run(ROS, 300), 10, (200, 300, "killed")),
         (another_run(ROS, 300, replace(STREAM, last=25, held=25)), 25, (200, 300, "killed")),
-        (another_run(Identity("b", "ros2", ("fleet/r1/imu",)), 300), 10, (200, 300, "killed")),
-        (another_run(Identity("uploader", spool=77), 300, STREAM), 30, (200, None, "killed")),
+        (another_run(RunIdentity("b", "ros2", ("fleet/r1/imu",)), 300), 10, (200, 300, "killed")),
+        (another_run(RunIdentity("uploader", spool=77), 300, STREAM), 30, (200, None, "killed")),
         (another_run(replace(ROS, kind="mqtt"), 300), 30, (200, None, "running")),
         (another_run(replace(ROS, participant="b"), 150), 30, (200, None, "running")),
     ],

@@ -14,15 +14,15 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli import topic as commands
 from orderwire.recorder.upload.brokers import Brokers
 from orderwire.recorder.upload.kafka_topics import request
-from orderwire.web.admin import Requests
-from orderwire.web.client import Client
+from orderwire.web.admin import AdminRequests
+from orderwire.web.client import ConsoleClient
 
 
 @pytest.fixture
 def stopped(tmp_path):
     """An admin client that still knows a leader which has frozen, and its metadata."""
     with BrokerProcess.start(tmp_path / "data") as broker:
-        client = Client(AdminClient, {"bootstrap.servers": broker.address, "log_level": 0})
+        client = ConsoleClient(AdminClient, {"bootstrap.servers": broker.address, "log_level": 0})
         client.api.create_topics([NewTopic("t", 1)])["t"].result(DEADLINE_S)
         assert commands._offsets(client.api, "t", [0], OffsetSpec.latest()) == {0: 0}
         metadata = client.metadata()
@@ -42,7 +42,7 @@ def test_a_command_takes_no_timeout_for_the_end_of_the_log(stopped, monkeypatch)
 def test_the_console_computes_no_lag_from_a_timeout(stopped, monkeypatch):
     monkeypatch.setattr("orderwire.web.admin.REQUEST_S", 0.3)
     client, metadata = stopped
-    requests = Requests(client)
+    requests = AdminRequests(client)
     assert requests.offsets(metadata, ["t"], OffsetSpec.latest()) == [{}]
     assert list(requests.warnings) == ["Cannot read some offsets: the leader has not responded"]
 

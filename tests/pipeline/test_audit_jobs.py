@@ -23,13 +23,17 @@ from orderwire.pipeline.analysis.audit.jobs import (
 )
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import arrow_schema, table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.kernels.violations import VIOLATIONS, merge
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 from orderwire.verify.verdict import Verdict
 
 pytestmark = pytest.mark.spark
@@ -60,7 +64,7 @@ def runs() -> pa.Table:
 
 
 @pytest.fixture(scope="module")
-def expected(runs: pa.Table) -> tuple[Report, list[dict[str, object]]]:
+def expected(runs: pa.Table) -> tuple[AuditReport, list[dict[str, object]]]:
     report, violations = audit(TableSource(runs))
     kinds = {(row["check"], row["kind"]) for row in violations.to_pylist()}
     assert len(kinds) >= 7, f"only {kinds}: the faults are too tame for this test"
@@ -73,7 +77,7 @@ def test_tasks_that_read_files_find_what_one_process_finds(
     spark: SparkSession,
     tmp_path: Path,
     runs: pa.Table,
-    expected: tuple[Report, list[dict[str, object]]],
+    expected: tuple[AuditReport, list[dict[str, object]]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(tmp_path)  # the workers stay where they are
@@ -103,7 +107,7 @@ def test_violations_too_many_to_keep_are_found_again(
     spark: SparkSession,
     tmp_path: Path,
     runs: pa.Table,
-    expected: tuple[Report, list[dict[str, object]]],
+    expected: tuple[AuditReport, list[dict[str, object]]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(audit_jobs, "VIOLATIONS_KEPT_BYTES", 0)
@@ -115,7 +119,7 @@ def test_violations_too_many_to_keep_are_found_again(
 
 
 def test_shuffled_rows_find_what_one_process_finds(
-    spark: SparkSession, runs: pa.Table, expected: tuple[Report, list[dict[str, object]]]
+    spark: SparkSession, runs: pa.Table, expected: tuple[AuditReport, list[dict[str, object]]]
 ) -> None:
     frame = spark.createDataFrame(runs.replace_schema_metadata(None)).repartition(3)
     with audit_frame(frame, SLICED) as found:
@@ -124,7 +128,7 @@ def test_shuffled_rows_find_what_one_process_finds(
 
 
 def test_a_long_run_is_cut_and_pruned(spark: SparkSession, tmp_path: Path) -> None:
-    faults = Faults(delayed=0.002, lost=0.002, vanished=0.0002, late=0.002, doubled=0.0002)
+    faults = SyntheticFaults(delayed=0.002, lost=0.002, vanished=0.0002, late=0.002, doubled=0.0002)
     made = SyntheticSettings(events=60_000, interval_ns=1_000_000, faults=faults)
     table = synthetic_table(made)
     path = tmp_path / "long.parquet"
@@ -203,7 +207,7 @@ def test_a_large_run_is_split(
     table = synthetic_group(GroupTraceSettings(messages=1_600, swapped=9, dropped=3))
     if case == "losses":  # too many to settle on the driver
         monkeypatch.setattr(audit_jobs, "VIOLATIONS_KEPT_BYTES", 0)
-        faults = Faults(lost=0.1, vanished=0.01)
+        faults = SyntheticFaults(lost=0.1, vanished=0.01)
         table = synthetic_table(SyntheticSettings(events=21_000, faults=faults))
     if case == "conflict":
         other = table.slice(500, 1).set_column(4, table.schema.field(4), [[0]])

@@ -14,7 +14,11 @@ from lake_harness.frames import produce
 from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.trace.reader import record_bytes, write_trace
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
@@ -39,7 +43,7 @@ def test_a_connect_client_reads_a_topic_and_audits_it(
     spark: SparkSession, servers: str, new_topic: Callable[..., str], tmp_path: Path
 ) -> None:
     table = synthetic_table(
-        SyntheticSettings(events=4_000, members=5, fan_out=3, faults=Faults(lost=0.01))
+        SyntheticSettings(events=4_000, members=5, fan_out=3, faults=SyntheticFaults(lost=0.01))
     )
     write_trace(tmp_path / "trace.parquet", table)
     topic = new_topic("connect", 2)

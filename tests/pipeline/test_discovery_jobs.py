@@ -21,10 +21,14 @@ from orderwire.pipeline.analysis.audit.jobs import (
 )
 from orderwire.research.generators.discovery_synthetic import (
     DomainFaults,
-    DomainSettings,
+    SyntheticDomain,
     synthetic_domain,
 )
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.trace.events import Event
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import table_from_events
@@ -34,7 +38,7 @@ from orderwire.verify.batch.source import TableSource, settings_of
 from orderwire.verify.kernels.discovery_measures import PAIRS
 from orderwire.verify.kernels.survey import SURVEYED, survey
 from orderwire.verify.kernels.violations import VIOLATIONS, merge
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 
 pytestmark = pytest.mark.spark
 
@@ -77,12 +81,14 @@ def runs() -> pa.Table:
     """Domains right and wrong, nonsense alone and with order, and a run of order only."""
     faults = DomainFaults(unheard=0.05, outdated=0.1, immortal=0.1, risen=0.3, stale=0.05)
     tables = [
-        synthetic_domain(DomainSettings(participants=9, run_id="clean", heartbeats=1)),
+        synthetic_domain(SyntheticDomain(participants=9, run_id="clean", heartbeats=1)),
         synthetic_domain(
-            DomainSettings(participants=14, run_id="faulty", crash_ratio=0.3, faults=faults)
+            SyntheticDomain(participants=14, run_id="faulty", crash_ratio=0.3, faults=faults)
         ),
         synthetic_table(
-            SyntheticSettings(events=1_500, members=5, faults=Faults(delayed=0.01, lost=0.01))
+            SyntheticSettings(
+                events=1_500, members=5, faults=SyntheticFaults(delayed=0.01, lost=0.01)
+            )
         ),
     ]
     for seed in range(12):
@@ -92,7 +98,9 @@ def runs() -> pa.Table:
 
 
 @pytest.fixture(scope="module")
-def expected(runs: pa.Table) -> tuple[Report, list[dict[str, object]], list[dict[str, object]]]:
+def expected(
+    runs: pa.Table,
+) -> tuple[AuditReport, list[dict[str, object]], list[dict[str, object]]]:
     report, violations = audit(TableSource(runs))
     kinds = {(row["check"], row["kind"]) for row in violations.to_pylist()}
     assert len([kind for kind in kinds if kind[0].startswith("D")]) >= 12, kinds
@@ -104,7 +112,7 @@ def test_shares_that_read_files_find_what_one_process_finds(
     spark: SparkSession,
     tmp_path: Path,
     runs: pa.Table,
-    expected: tuple[Report, list[dict[str, object]], list[dict[str, object]]],
+    expected: tuple[AuditReport, list[dict[str, object]], list[dict[str, object]]],
 ) -> None:
     half = runs.num_rows // 2
     files = [str(tmp_path / name) for name in ("a.parquet", "b.parquet")]
@@ -122,7 +130,7 @@ def test_shares_that_read_files_find_what_one_process_finds(
 def test_shuffled_shares_find_what_one_process_finds(
     spark: SparkSession,
     runs: pa.Table,
-    expected: tuple[Report, list[dict[str, object]], list[dict[str, object]]],
+    expected: tuple[AuditReport, list[dict[str, object]], list[dict[str, object]]],
 ) -> None:
     frame = spark.createDataFrame(runs.replace_schema_metadata(None)).repartition(3)
     with audit_frame(frame, SHARED_OUT) as found:
@@ -132,7 +140,8 @@ def test_shuffled_shares_find_what_one_process_finds(
 
 
 def test_ids_above_two_to_the_63_come_through_as_decimals(
-    spark: SparkSession, expected: tuple[Report, list[dict[str, object]], list[dict[str, object]]]
+    spark: SparkSession,
+    expected: tuple[AuditReport, list[dict[str, object]], list[dict[str, object]]],
 ) -> None:
     ids = {int(str(row["peer_id"])) for row in expected[2]}
     assert max(ids) >= 2**63
@@ -141,7 +150,7 @@ def test_ids_above_two_to_the_63_come_through_as_decimals(
 
 def test_the_command_line_reports_what_spark_finds(spark: SparkSession, tmp_path: Path) -> None:
     path = tmp_path / "domain.arrow"
-    broken = DomainSettings(participants=9, faults=DomainFaults(unheard=0.1))
+    broken = SyntheticDomain(participants=9, faults=DomainFaults(unheard=0.1))
     write_trace(path, synthetic_domain(broken))
     result = CliRunner().invoke(command, [str(path), "--json"])
     assert result.exit_code == 1, result.output

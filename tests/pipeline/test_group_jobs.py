@@ -10,7 +10,11 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.analysis.audit import jobs as audit_jobs
 from orderwire.pipeline.analysis.audit.jobs import SparkAudit, audit_files, audit_frame
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.research.sim.total.run import GENERATORS, run
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import table_from_events
@@ -18,12 +22,12 @@ from orderwire.trace.sinks import MemorySink
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.kernels.violations import VIOLATIONS, merge
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 
 pytestmark = pytest.mark.spark
 
 SLICED = AuditOptions(slice_events=60)
-Expected = tuple[Report, list[dict[str, object]]]
+Expected = tuple[AuditReport, list[dict[str, object]]]
 
 
 def rows(found: SparkAudit) -> list[dict[str, object]]:
@@ -44,7 +48,9 @@ def runs() -> pa.Table:
         for fault in chance.sample(FAULTS, seed % 4):
             events = broken(events, fault, chance)
         tables.append(table_from_events(events))
-    plain = SyntheticSettings(events=1_000, members=5, faults=Faults(delayed=0.02, lost=0.01))
+    plain = SyntheticSettings(
+        events=1_000, members=5, faults=SyntheticFaults(delayed=0.02, lost=0.01)
+    )
     return pa.concat_tables([*tables, synthetic_table(plain)])
 
 
@@ -85,7 +91,7 @@ def test_shuffled_parts_find_what_one_process_finds(
 def test_a_run_without_views_can_be_held_to_a_total_order(
     spark: SparkSession, tmp_path: Path
 ) -> None:
-    delayed = SyntheticSettings(events=3_000, members=6, faults=Faults(delayed=0.05))
+    delayed = SyntheticSettings(events=3_000, members=6, faults=SyntheticFaults(delayed=0.05))
     table = synthetic_table(delayed)
     options = AuditOptions(expect="tachikawa-st", slice_events=800)
     report, violations = audit(TableSource(table), options)

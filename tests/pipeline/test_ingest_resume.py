@@ -31,7 +31,7 @@ from orderwire.pipeline.ingestion.checkpoints import (
     check_topic,
     start_checked,
 )
-from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.progress import IngestTotals
 from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.log.client import ReadLimits
@@ -90,7 +90,7 @@ class Topic:
     def writer(self, starting: str = "earliest", **allowed: bool) -> Iterator[TopicWriter]:
         with (
             closing(NativeProbe(self.name, self.settings)) as probe,
-            open_writer(self.log, probe, starting, Recovery(**allowed), Totals()) as writer,
+            open_writer(self.log, probe, starting, Recovery(**allowed), IngestTotals()) as writer,
         ):
             if writer.plan.must_commit:
                 writer.commit_plan()
@@ -100,7 +100,7 @@ class Topic:
         rows, ends = self.read(writer.offsets)
         writer.commit(partial(self.lake.append_table, RAW, rows), ends)
 
-    def ingest(self, count: int = 0, starting: str = "earliest", **allowed: bool) -> Totals:
+    def ingest(self, count: int = 0, starting: str = "earliest", **allowed: bool) -> IngestTotals:
         """Write `count` more records, then ingest."""
         self.write(count)
         with self.writer(starting, **allowed) as writer:

@@ -24,9 +24,16 @@ from pyspark.sql import SparkSession
 from sweeps import swept
 
 from orderwire.cli.lab import command
-from orderwire.pipeline.analysis.sweep import SHIPPED, Result, Work, results, run_apart, sweep
+from orderwire.pipeline.analysis.sweep import (
+    SHIPPED,
+    SweepResult,
+    SweepWork,
+    results,
+    run_apart,
+    sweep,
+)
 from orderwire.pipeline.spark import session
-from orderwire.research.lab.config import Config, Row, run_spec
+from orderwire.research.lab.config import Config, SweepRow, run_spec
 from orderwire.research.lab.experiment import read_experiment
 from orderwire.research.lab.runs import CALIBRATION, ROWS, run
 
@@ -58,7 +65,7 @@ def test_failures_are_rows_and_good_rows_are_not_run_again(
         return spec + "!"
 
     names = ("good", "raise", "exit", "hang")
-    work = [Work(key=name, spec=name, replay=f"again {name}") for name in names]
+    work = [SweepWork(key=name, spec=name, replay=f"again {name}") for name in names]
     found = [
         *sweep(spark, work[:3], act, tmp_path, limit_s=DEADLINE_S),
         *sweep(spark, work[3:], act, tmp_path, limit_s=0.2),
@@ -77,7 +84,7 @@ def test_failures_are_rows_and_good_rows_are_not_run_again(
 
 
 def test_run_apart_reports_the_fatal_signal() -> None:
-    found: Result = run_apart(lambda spec: str(os.kill(os.getpid(), 9)), "k", "s", DEADLINE_S)
+    found: SweepResult = run_apart(lambda spec: str(os.kill(os.getpid(), 9)), "k", "s", DEADLINE_S)
     assert (found.status, found.error) == ("crashed", "the process ended by signal 9")
 
 
@@ -193,7 +200,7 @@ import json, os, sys
 from pathlib import Path
 from orderwire.research.lab.config import run_spec
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
-from orderwire.pipeline.analysis.sweep import Work, sweep
+from orderwire.pipeline.analysis.sweep import SweepWork, sweep
 
 def act(spec):
     import orderwire
@@ -204,7 +211,7 @@ if __name__ == "__main__":
     spec, folder, python, limit_s = sys.argv[1:]
     with spark_session(SessionSettings(master="local-cluster[2,1,1024]")) as spark:
         spark.sparkContext.pythonExec = python
-        work = [Work(key=f"k{at}", spec=spec) for at in range(6)]
+        work = [SweepWork(key=f"k{at}", spec=spec) for at in range(6)]
         found = sweep(spark, work, act, Path(folder), limit_s=float(limit_s))
         print(json.dumps([json.loads(each.result or repr(each.error)) for each in found]))
 """
@@ -218,7 +225,7 @@ def test_executors_in_other_jvms_without_our_package_find_the_same(tmp_path: Pat
     others.joinpath("others.pth").write_text(str(Path(pyspark.__file__).parents[1]))
     script = tmp_path / "elsewhere.py"
     script.write_text(ELSEWHERE)
-    row = Row(config=Config(algorithm="jang-delta", members=3, messages=40), seed=1)
+    row = SweepRow(config=Config(algorithm="jang-delta", members=3, messages=40), seed=1)
     spec = msgspec.json.encode(row).decode()
     arguments = spec, tmp_path / "cluster", python / "bin" / "python", str(DEADLINE_S)
     told = subprocess.run(

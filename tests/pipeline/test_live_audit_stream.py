@@ -16,16 +16,20 @@ from orderwire.cli.audit import command
 from orderwire.pipeline.analysis.audit.live import LiveAudit, start_live_audit
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.ingestion.builtin import TopicSource
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.trace.reader import record_bytes
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 from orderwire.verify.verdict import Verdict
 
 pytestmark = pytest.mark.spark
 
-FAULTS = Faults(delayed=0.005, lost=0.005, vanished=0.0005, late=0.003, doubled=0.0005)
+FAULTS = SyntheticFaults(delayed=0.005, lost=0.005, vanished=0.0005, late=0.003, doubled=0.0005)
 RECORD_EVENTS = 60
 
 
@@ -50,7 +54,7 @@ class TracedRuns:
                 )
             )
             for seed, (name, faults) in enumerate(
-                {"jang-delta": Faults(lost=0.01), "unordered": FAULTS}.items()
+                {"jang-delta": SyntheticFaults(lost=0.01), "unordered": FAULTS}.items()
             )
         ]
 
@@ -115,7 +119,7 @@ def test_a_restarted_audit_resumes_and_keeps_little_state(
             interval_ns=1_000_000,
             run_id="unordered",
             algorithm="unordered",
-            faults=Faults(delayed=0.01, lost=0.005, late=0.003),
+            faults=SyntheticFaults(delayed=0.01, lost=0.005, late=0.003),
         )
     )
     folder = tmp_path / "audit"
@@ -231,7 +235,7 @@ def test_the_command_reads_a_topic_without_spark(servers: str, traced: TracedRun
     told = CliRunner().invoke(command, [f"{traced.topic}@{servers}", "--json"])
     expected, _ = audit(TableSource(traced.whole))
     assert told.exit_code == 1
-    assert msgspec.json.decode(told.stdout, type=Report) == expected
+    assert msgspec.json.decode(told.stdout, type=AuditReport) == expected
     missing = CliRunner().invoke(command, [f"no-such-topic@{servers}"])
     assert missing.exit_code == 2
     assert "no topic 'no-such-topic'" in missing.stderr

@@ -17,9 +17,9 @@ from orderwire.pipeline.analysis.metrics import (
     window_totals,
 )
 from orderwire.pipeline.analysis.metrics_model import (
-    Counts,
+    DurationSpread,
+    MessageCounts,
     RunMetrics,
-    Spread,
     as_json,
     metric_rows,
     nice_window_ns,
@@ -27,11 +27,15 @@ from orderwire.pipeline.analysis.metrics_model import (
 from orderwire.pipeline.analysis.metrics_stream import start_window_metrics
 from orderwire.pipeline.storage.lake import Lake, spark_schema
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import write_trace
 
-FAULTS = Faults(
+FAULTS = SyntheticFaults(
     delayed=0.05, lost=0.03, vanished=0.02, late=0.04, doubled=0.02, expired=0.03, overtaken=0.02
 )
 MS = 1_000_000
@@ -111,7 +115,7 @@ def delays_us(trace: pa.Table, run_id: str, process: int | None = None) -> np.nd
 @pytest.mark.spark
 def test_counts_of_runs_and_members(measured: dict[str, RunMetrics], trace: pa.Table) -> None:
     for run_id, run in measured.items():
-        cases: list[tuple[int | None, Counts]] = [(None, run.total), *run.members.items()]
+        cases: list[tuple[int | None, MessageCounts]] = [(None, run.total), *run.members.items()]
         for member, counts in cases[:4]:
             expected = by_hand(trace, run_id, member)
             assert {name: getattr(counts, name) for name in expected} == expected
@@ -129,7 +133,7 @@ def test_percentiles_are_exact(measured: dict[str, RunMetrics], trace: pa.Table)
         values = delays_us(trace, "r1", member)
         run = measured["r1"]
         spread = (run.total if member is None else run.members[member]).delay_ms
-        assert spread == Spread(
+        assert spread == DurationSpread(
             samples=len(values),
             min=values.min() / 1_000,
             p50=round(float(np.quantile(values, 0.5)) / 1_000, 6),

@@ -7,7 +7,7 @@ import pytest
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.persistence import schemas
-from orderwire.pipeline.decoding.encodings.sources import Reference, SchemaSources
+from orderwire.pipeline.decoding.encodings.sources import SchemaReference, SchemaSources
 from orderwire.pipeline.errors import BrokerUnavailableError, SchemaLookupError
 from orderwire.pipeline.ingestion.failures import outage_of
 from orderwire.pipeline.log import kafka_client
@@ -61,7 +61,7 @@ def test_a_wrong_password_is_an_outage_only_after_a_success(tmp_path):
 def test_a_broker_that_fails_during_the_first_schema_lookup_is_an_outage(monkeypatch):
     monkeypatch.setattr(schemas, "READ_S", 0.1)
     with closing(SchemaSources(NO_BROKER)) as sources, pytest.raises(SchemaLookupError) as failure:
-        sources.look_up([Reference("log", "0" * 16)])
+        sources.look_up([SchemaReference("log", "0" * 16)])
     assert waits(failure.value) == (True, True)
 
 

@@ -17,7 +17,7 @@ from pyspark.sql.types import StructType
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.pipeline.errors import InterferenceError, OffsetsWentBackError, TopicChangedError
-from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.progress import IngestTotals
 from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.log import anchors
@@ -137,7 +137,7 @@ def test_an_unclean_election_stops_the_source_and_the_ingest(tmp_path, reader):
         planned = [running.partitions(start, end), batch.partitions()]
         with (
             closing(NativeProbe("t", {"bootstrap.servers": servers})) as probe,
-            open_writer(log, probe, "earliest", Recovery(), Totals()) as writer,
+            open_writer(log, probe, "earliest", Recovery(), IngestTotals()) as writer,
         ):
             writer.commit(nothing, {0: 15})
             cluster.brokers[0].kill()

@@ -31,7 +31,7 @@ from orderwire.verify.replicated.history import (
     table_of,
     write_history,
 )
-from orderwire.verify.replicated.invariants import Committed, Elected, Event, judge
+from orderwire.verify.replicated.invariants import CommitEvent, ElectionEvent, Event, judge
 from orderwire.verify.replicated.visibility import ALL_PARTITIONS
 from orderwire.verify.verdict import Verdict
 
@@ -117,9 +117,9 @@ def test_brokers_in_a_topic_join_their_clients_files(
     for partition in range(2):
         events = history(Random(partition))
         own["mine", "t", partition] = [
-            event for event in events if not isinstance(event, Committed | Elected)
+            event for event in events if not isinstance(event, CommitEvent | ElectionEvent)
         ]
-        told = [event for event in events if isinstance(event, Committed | Elected)]
+        told = [event for event in events if isinstance(event, CommitEvent | ElectionEvent)]
         if partition:
             told = [event for number, event in enumerate(told) if number != 5]
         noted = [(at + (at > 4 and partition), at, event) for at, event in enumerate(told)]

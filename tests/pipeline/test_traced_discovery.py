@@ -23,7 +23,7 @@ from orderwire.trace.reader import read_trace, write_trace
 from orderwire.trace.schema import events_from_table, table_from_events
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource, open_source
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 from orderwire.verify.streaming.audit import LiveRun
 from orderwire.verify.verdict import Verdict
 
@@ -245,7 +245,7 @@ def _listed_to_the_end(learnt: Event, events: list[Event]) -> bool:
 
 def _spark_report(
     spark: SparkSession, traces: Path, change: Callable[[list[Event]], list[Event]], folder: Path
-) -> Report:
+) -> AuditReport:
     path = folder / "doctored.parquet"
     events = change(events_from_table(read_trace(traces)))
     write_trace(path, events)

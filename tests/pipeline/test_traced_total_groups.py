@@ -15,7 +15,7 @@ from orderwire.trace.reader import read_trace, write_trace
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import open_source
 from orderwire.verify.kernels.violations import VIOLATIONS, merge
-from orderwire.verify.report import TOTAL_ORDER_CHECKS, Report
+from orderwire.verify.report import TOTAL_ORDER_CHECKS, AuditReport
 from orderwire.verify.verdict import Verdict
 
 pytestmark = [pytest.mark.spark, pytest.mark.network]
@@ -46,7 +46,7 @@ def traces(tmp_path_factory: pytest.TempPathFactory) -> Path:
         return cluster.trace
 
 
-def _on_spark(spark: SparkSession, source: Path) -> tuple[Report, pa.Table]:
+def _on_spark(spark: SparkSession, source: Path) -> tuple[AuditReport, pa.Table]:
     with audit_source(spark, str(source)) as found:
         return found.report, merge([found.violations.toArrow().cast(VIOLATIONS)])
 

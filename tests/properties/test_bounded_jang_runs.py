@@ -38,7 +38,7 @@ from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
 from orderwire.ordering.pdu import Discarded, Multicast
 from orderwire.ordering.wire import encode_head
 from orderwire.research.sim.causal.schedule import (
-    Replayed,
+    ReplayedSchedule,
     Schedule,
     ScheduledSend,
     _Replayer,
@@ -70,7 +70,7 @@ RUNS = scaled(12, sweep=1_700)
 """Times the modes: 10,000 runs of each bound."""
 
 
-def failed_checks(schedule: Schedule, replayed: Replayed) -> dict[str, str]:
+def failed_checks(schedule: Schedule, replayed: ReplayedSchedule) -> dict[str, str]:
     """Every check but the one that a bound gives up."""
     return {check: why for check, why in broken(schedule, replayed).items() if check != NEEDLESS}
 
@@ -89,7 +89,7 @@ def tag_bytes(pdu: BoundedJangPdu) -> int:
     return len(pdu.control) - len(encode_head(pdu.stamp, pdu.number, pdu.destinations))
 
 
-def longest_tag(replayed: Replayed) -> int:
+def longest_tag(replayed: ReplayedSchedule) -> int:
     pdus = [pdu for message in replayed.messages.values() for pdu in message.pdus.values()]
     return max(map(tag_bytes, pdus), default=0)
 
@@ -361,7 +361,7 @@ class _Notifying(_Replayer):
 
 def with_notices(
     schedule: Schedule, chance: Random, algorithm: Algorithm = BOUNDED, **bounds: Any
-) -> tuple[Replayed, int]:
+) -> tuple[ReplayedSchedule, int]:
     """Replay with notices for the lost copies; return how many came."""
     assert schedule.lifetime is not None
     lost: set[tuple[bytes, int]] = set()
@@ -395,7 +395,7 @@ def with_notices(
     return replayer.run(), replayer.notices
 
 
-def total_wait(replayed: Replayed) -> int:
+def total_wait(replayed: ReplayedSchedule) -> int:
     return sum(
         event.clock_ns - event.arrived_ns
         for event in replayed.events

@@ -24,7 +24,7 @@ from orderwire.kernel import Indicate, Instant, ProcessId, Send, destinations, m
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.pdu import Discarded, Multicast
 from orderwire.research.baselines.causal.adelstein_singhal import HOPS
-from orderwire.research.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
+from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
 from orderwire.trace.events import EventKind
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
@@ -57,7 +57,7 @@ RUNS = scaled(16, sweep=2_000)
 WAITING_RUNS = 160
 
 
-def run(case: str, seed: int | Random, how: dict[str, Any]) -> tuple[Schedule, Replayed]:
+def run(case: str, seed: int | Random, how: dict[str, Any]) -> tuple[Schedule, ReplayedSchedule]:
     """Replay one schedule; it keeps every promise of its algorithm."""
     name, options = CASES[case]
     chance = seed if isinstance(seed, Random) else Random(f"{seed}/bounded")
@@ -170,7 +170,7 @@ def check_scope(case: str, step: int) -> None:
 # Lifetimes of one's own
 
 
-def outcomes(schedule: Schedule, replayed: Replayed) -> tuple[int, int]:
+def outcomes(schedule: Schedule, replayed: ReplayedSchedule) -> tuple[int, int]:
     """Judge every arrival by the message's own lifetime; return (in time, overtaken)."""
     assert schedule.lifetime is not None
     lifetimes = {send.id: send.lifetime or schedule.lifetime for send in schedule.sends}
@@ -207,7 +207,7 @@ def outcomes(schedule: Schedule, replayed: Replayed) -> tuple[int, int]:
     return in_time, overtaken
 
 
-def wrong_or_premature(schedule: Schedule, replayed: Replayed) -> list[dict[str, Any]]:
+def wrong_or_premature(schedule: Schedule, replayed: ReplayedSchedule) -> list[dict[str, Any]]:
     """What the audit finds; a schedule's network reports no losses."""
     slack = schedule.timer_granularity - 1
     options = AuditOptions(waiting=True, waiting_slack_ns=slack)

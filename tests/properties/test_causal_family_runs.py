@@ -24,9 +24,9 @@ from sweeps import IS_SWEEP, scaled
 
 from orderwire.kernel import ms, us
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.research.sim.causal.measure import Plan, measure
+from orderwire.research.sim.causal.measure import MeasurePlan, measure
 from orderwire.research.sim.causal.scenario import Workload
-from orderwire.research.sim.causal.schedule import Replayed, Schedule, replay
+from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, replay
 from orderwire.research.sim.engine.delays import Exponential
 from orderwire.research.sim.engine.network import NetworkSettings
 
@@ -69,7 +69,7 @@ RUNS = scaled(25, sweep=1_700)
 """Per mode: more than 10,000 in all."""
 
 
-def without_sizes(replayed: Replayed) -> list[Any]:
+def without_sizes(replayed: ReplayedSchedule) -> list[Any]:
     """All events, but not how large the control information was."""
     return [replace(event, control_bytes=-1) for event in what_happened(replayed)]
 
@@ -154,7 +154,7 @@ def test_without_known_deliveries_prakash_is_still_correct_but_larger() -> None:
             schedule, reference = schedule_and_reference(seed, mode, TRAFFICS)
             assert without_sizes(replay(schedule, twin)) == reference, (mode, seed)
     for lifetime_ns in (ms(250), None):
-        plan = Plan(
+        plan = MeasurePlan(
             settings=OrderingSettings(members=10, lifetime_ns=lifetime_ns, tick_ns=us(100)),
             workload=Workload(messages=400, gap_mean_ns=ms(100), fan_out=3),
             network=NetworkSettings(delay=Exponential(offset_ns=ms(5), mean_ns=ms(45))),

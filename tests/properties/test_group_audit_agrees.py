@@ -15,28 +15,28 @@ from orderwire.trace.events import Event, EventKind
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.oracles.group_views import Group
+from orderwire.verify.oracles.group_views import GroupOracle
 from orderwire.verify.oracles.selective_total import Logs
-from orderwire.verify.report import TOTAL_ORDER_CHECKS, Report
+from orderwire.verify.report import TOTAL_ORDER_CHECKS, AuditReport
 from orderwire.verify.verdict import Verdict
 
 NAMES = ("check", "kind", "process", "position", "source", "number")
 NAMES += ("witness_source", "witness_number", "witness_position")
 
 
-def audited(events: list[Event]) -> tuple[Report, list[dict[str, Any]]]:
+def audited(events: list[Event]) -> tuple[AuditReport, list[dict[str, Any]]]:
     report, found = audit(TableSource(table_from_events(events)))
     return report, found.to_pylist()
 
 
-def by_definition(group: Group) -> list[tuple[object, ...]]:
+def by_definition(group: GroupOracle) -> list[tuple[object, ...]]:
     rows: list[tuple[object, ...]] = []
     for check in (group.order, group.atomicity, group.views, group.channel):
         rows += check()
     return sorted(rows)
 
 
-def is_cycle(group: Group, steps: list[list[int]]) -> bool:
+def is_cycle(group: GroupOracle, steps: list[list[int]]) -> bool:
     """Whether each step's message is before the next one's in the log of the step's process."""
     for at, (source, number, process) in enumerate(steps):
         names = [(event.source, event.number) for event in group.logs[process]]
@@ -48,7 +48,7 @@ def is_cycle(group: Group, steps: list[list[int]]) -> bool:
 
 def assert_agreement(events: list[Event]) -> list[dict[str, Any]]:
     report, rows = audited(events)
-    group = Group(events)
+    group = GroupOracle(events)
     mine = [row for row in rows if row["check"] in TOTAL_ORDER_CHECKS]
     found = sorted(tuple(row[name] for name in NAMES) for row in mine if row["check"] != "T2")
     assert found == by_definition(group)

@@ -5,11 +5,11 @@ import pytest
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import random_run
 
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication.effects import Resign
 from orderwire.broker.replication.settings import Mode
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.research.sim.replication.run import Faults, ReplicationRun
+from orderwire.research.sim.replication.run import ReplicationFaults, ReplicationRun
 
 MODES = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)
 
@@ -24,7 +24,9 @@ class Watched(ReplicationRun):
         world = self.world
         answered, carry_out = world.answered, world._do
 
-        def on_response(token: int, who: int, connection: int, result: Appended | Refused) -> None:
+        def on_response(
+            token: int, who: int, connection: int, result: LogAppended | Refused
+        ) -> None:
             if isinstance(result, Refused):
                 unknown = ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
                 self.unknown += result.error is unknown
@@ -44,7 +46,9 @@ def test_without_faults_a_leader_answers_every_request_before_it_resigns(mode: M
     for seed in range(12):
         drawn = random_run(seed, mode, replicas=(2, 3))
         run = Watched(
-            CORES[mode], msgspec.structs.replace(drawn, faults=Faults(hand_overs=8)), seed
+            CORES[mode],
+            msgspec.structs.replace(drawn, faults=ReplicationFaults(hand_overs=8)),
+            seed,
         )
         run.watch()
         outcome = run.run()

@@ -14,10 +14,10 @@ from orderwire.kernel import (
 )
 from orderwire.ordering.jang_delta import JangDelta
 from orderwire.ordering.jang_delta_codec import (
+    ControlLayout,
     Entries,
     JangDeltaCodec,
     JangDeltaPdu,
-    Layout,
     join_waits,
 )
 from orderwire.ordering.pdu import Delivered, Multicast
@@ -28,7 +28,7 @@ MEMBERS = 5
 WAITING_MAX = 20
 
 
-def random_pdu(chance: Random, layout: Layout, now: int) -> bytes:
+def random_pdu(chance: Random, layout: ControlLayout, now: int) -> bytes:
     """A datagram that parses, but follows no protocol."""
     stamp = max(40, now + chance.randint(-60, 40))
     mask = Destinations(chance.randrange(1, 1 << MEMBERS))
@@ -56,7 +56,7 @@ def test_any_peer_is_survived(seed: int, lifetime: int | None) -> None:
         future_guard_ns=20,
         waiting_messages_max=WAITING_MAX,
     )
-    layout = Layout(settings)
+    layout = ControlLayout(settings)
     codec = JangDeltaCodec(ProcessId(0), settings)
     core = JangDelta(ProcessId(0), settings)
     delivered: set[tuple[int, int]] = set()

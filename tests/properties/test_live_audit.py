@@ -13,7 +13,11 @@ from protocol_harness.drawn_groups import RandomGroup
 from protocol_harness.random_domains import S, arbitrary_trace, trio
 from protocol_harness.random_runs import FAULTS, OWN_FAULTS, RUN, RandomRun, damage, restarted
 
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.trace.events import Event, EventKind
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
@@ -193,7 +197,7 @@ def test_an_unfinished_run_is_never_valid(seed: int, kept: float) -> None:
 
 
 def test_memory_is_bounded_by_the_window_and_not_by_the_run() -> None:
-    faults = Faults(delayed=0.002, lost=0.01, late=0.005)
+    faults = SyntheticFaults(delayed=0.002, lost=0.01, late=0.005)
     made = SyntheticSettings(events=60_000, faults=faults, interval_ns=300_000)
     table = synthetic_table(made)
     options = AuditOptions()

@@ -16,7 +16,7 @@ from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.kernels.violations import merge
-from orderwire.verify.oracles.group_views import Group
+from orderwire.verify.oracles.group_views import GroupOracle
 from orderwire.verify.report import TOTAL_ORDER_CHECKS, RunReport
 from orderwire.verify.streaming import audit as live_module
 from orderwire.verify.streaming import order as live_order
@@ -92,7 +92,7 @@ def assert_agreement(events: list[Event], live: LiveRun, found: Rows, report: Ru
     verdicts = {check.id: (check.verdict, check.promised) for check in report.checks}
     assert verdicts == {check.id: (check.verdict, check.promised) for check in expected.checks}
     assert disagreeing(found) == disagreeing(rows)
-    knots = Group(events).knots()
+    knots = GroupOracle(events).knots()
     told = [(row["source"], row["number"]) for row in found if row["check"] == "T2"]
     assert all(any(name in told for name in knot) for knot in knots)
     assert all(any(name in knot for knot in knots) for name in told)

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from orderwire.broker.coordination.directory import DirectoryRecord
 from orderwire.broker.replication.settings import Mode
 from orderwire.kernel import RemoteProtocolError
-from orderwire.research.sim.replication.run import Faults, run_replication
+from orderwire.research.sim.replication.run import ReplicationFaults, run_replication
 
-OTHERS = Faults(crashes=2, power_failures=1, partings=2, expiries=1, deletions=1)
+OTHERS = ReplicationFaults(crashes=2, power_failures=1, partings=2, expiries=1, deletions=1)
 SEEDS = [range(2), range(2, 12)]
 
 

@@ -5,8 +5,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from orderwire.ordering.pdu import Delivered, Sent
-from orderwire.research.sim.causal.run import Run, simulate
-from orderwire.research.sim.causal.scenario import Liveness
+from orderwire.research.sim.causal.run import CausalRun, simulate
+from orderwire.research.sim.causal.scenario import LivenessPhase
 from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.research.sim.engine.clocks import BoundedClock
 from orderwire.trace.events import EventKind
@@ -17,7 +17,7 @@ ALGORITHM = st.sampled_from(["unordered", "fifo", "jang-delta"])
 SEED = st.integers(0, 1 << 32)
 
 
-def steady(seed: int, algorithm: str) -> Run:
+def steady(seed: int, algorithm: str) -> CausalRun:
     return simulate(replace(SCENARIOS["swarm-steady"], algorithm=algorithm), seed)
 
 
@@ -57,7 +57,7 @@ def test_order_costs_waiting_and_nothing_else(seed: int) -> None:
     open_loop = replace(
         scenario,
         workload=replace(scenario.workload, answer_ratio=0.0),
-        liveness=Liveness(rounds=0),
+        liveness=LivenessPhase(rounds=0),
     )
     delivered = {}
     for algorithm in ("unordered", "jang-delta"):

@@ -11,7 +11,11 @@ from order_harness.local_tasks import LocalSpread
 from protocol_harness import drawn_groups, random_runs
 
 from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, _audit_run
 from orderwire.verify.batch.source import TableSource, settings_of
@@ -110,7 +114,7 @@ def test_faulty_groups(seed):
 
 @pytest.mark.parametrize(("offset_ns", "drift"), [(0, 0), (HOUR_NS, 0.001)])
 def test_causal_traffic_is_split_whatever_the_clocks(offset_ns, drift):
-    faults = Faults(delayed=0.01, lost=0.02, vanished=0.001, doubled=0.001, overtaken=0.01)
+    faults = SyntheticFaults(delayed=0.01, lost=0.02, vanished=0.001, doubled=0.001, overtaken=0.01)
     made = SyntheticSettings(events=20_000, members=6, interval_ns=5_000_000, faults=faults)
     kinds, largest = compare(skewed(synthetic_table(made), offset_ns, drift), 1_500)
     assert {"O1 overtaken", "O2 overtaken", "C1 missing", "C2 not-overtaken"} <= kinds
@@ -167,7 +171,7 @@ def test_contradictory_traces_are_refused(change, reason):
 
 
 def test_disorder_throughout_a_group_goes_to_one_task():
-    made = SyntheticSettings(events=5_000, members=5, faults=Faults(delayed=0.5))
+    made = SyntheticSettings(events=5_000, members=5, faults=SyntheticFaults(delayed=0.5))
     kinds, largest = compare(synthetic_table(made), 1_000, "tachikawa-st")
     assert "T2 cycle" in kinds
     assert largest >= 4_000

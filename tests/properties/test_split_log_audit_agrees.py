@@ -12,10 +12,10 @@ from order_harness.local_tasks import LocalSpread
 
 from orderwire.verify.external import audit
 from orderwire.verify.external.audit import audit_events, named_violations
-from orderwire.verify.external.log import Log, LogFormat
-from orderwire.verify.external.reader import LogFile, pieces_of
+from orderwire.verify.external.log import EventLog, LogFormat
+from orderwire.verify.external.reader import EventFile, pieces_of
 from orderwire.verify.split.log import audit_split_log, sorted_violations
-from orderwire.verify.split.log_rows import Piece, position_rows
+from orderwire.verify.split.log_rows import FilePiece, position_rows
 from orderwire.verify.split.tasks import VIOLATIONS_TABLE, UnsplittableError
 
 SEEDS = range(100)
@@ -79,13 +79,13 @@ def write(path, rows, kind):
         (path := path.with_suffix(".csv")).write_bytes(
             gzip.compress(data) if kind == "gz" else data
         )
-    return LogFile(path, path.name)
+    return EventFile(path, path.name)
 
 
 def compare(files, target, orders=("causal", "total"), *, allow_duplicates=False):
     """Assert equal findings; return the report, and the rows of the largest task."""
     pieces = [
-        Piece(number, file, span)
+        FilePiece(number, file, span)
         for number, file in enumerate(files)
         for span in pieces_of(file, target, 40 * target)
     ]
@@ -94,7 +94,7 @@ def compare(files, target, orders=("causal", "total"), *, allow_duplicates=False
     found = audit_split_log(rows, orders, allow_duplicates=allow_duplicates, target=target)
     largest = max(numbered.reads)
     report, violations = audit_events(
-        log := Log(files, LAYOUT), orders, allow_duplicates=allow_duplicates
+        log := EventLog(files, LAYOUT), orders, allow_duplicates=allow_duplicates
     )
     assert found.report == report
     named = pa.concat_tables(sorted_violations(found, 20).tables(VIOLATIONS_TABLE))

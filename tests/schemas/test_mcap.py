@@ -16,7 +16,7 @@ from rosbags.rosbag2 import Writer as BagWriter
 from rosbags.typesys import Stores, get_typestore
 
 from orderwire import DeltaCausal, Fifo, Sample, Schema, Topic
-from orderwire.bags.blocks import Details
+from orderwire.bags.blocks import SampleDetails
 from orderwire.bags.layout import BagError, layout_of
 from orderwire.bags.playback import open_bag
 from orderwire.cli.shell.mcap_files import McapRecorder, topic_name, topic_of
@@ -45,7 +45,7 @@ def test_a_recording_keeps_schemas_keys_headers_and_delivery_order(stored, tmp_p
                 recorder.add(sample, CAUSAL if sample.topic == "a" else None)
     messages = list(open_bag(path).messages())
     assert [(m.channel.schema, m.data, m.details) for m in messages] == [
-        (s.schema, s.data, Details(s.source, s.key, s.headers or None)) for s in SAMPLES
+        (s.schema, s.data, SampleDetails(s.source, s.key, s.headers or None)) for s in SAMPLES
     ]
     assert [topic_of(m.channel, None).order for m in messages] == [CAUSAL, Fifo(), CAUSAL]
     with path.open("rb") as file:

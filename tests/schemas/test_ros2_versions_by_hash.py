@@ -7,7 +7,7 @@ import pytest
 
 from orderwire.schemas import SchemaError
 from orderwire.schemas.ros2 import Ros2Types
-from orderwire.schemas.ros2_description import Description
+from orderwire.schemas.ros2_description import TypeDescription
 
 FLOAT, CHAR, FIXED_STRING = 10, 13, 19
 
@@ -54,11 +54,13 @@ def test_a_file_does_not_hide_the_standard_type_from_its_hash(tmp_path):
 def test_a_field_that_is_a_python_keyword_is_hashed_under_its_own_name(tmp_path):
     description = described(**{"from": FLOAT})
     types = Ros2Types([write(tmp_path, Part="float32 from")])
-    assert types.with_hash("acme/Part", hash_of(description)) == Description(description).schema()
+    assert (
+        types.with_hash("acme/Part", hash_of(description)) == TypeDescription(description).schema()
+    )
 
 
 def test_a_description_that_needs_idl_keeps_its_hash():
-    description = Description(described(letter=CHAR))
+    description = TypeDescription(described(letter=CHAR))
     assert description.type_hash == hash_of(described(letter=CHAR))
     assert description.schema().decode(b"\0\1\0\0A") == {"letter": 65}
 
@@ -66,4 +68,4 @@ def test_a_description_that_needs_idl_keeps_its_hash():
 @pytest.mark.parametrize("fields", [{"text": FIXED_STRING}, {"a\nfloat32 b": FLOAT}, {"": FLOAT}])
 def test_a_description_that_no_file_can_express_is_refused(fields):
     with pytest.raises(SchemaError, match="acme/msg/Part"):
-        Description(described(**fields)).schema()
+        TypeDescription(described(**fields)).schema()

@@ -8,7 +8,7 @@ from orderwire.research.sim.causal.scenarios import find_scenario
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 from orderwire.verify.verdict import Verdict
 
 SCENARIOS = ["s000-small", "lossy", "skewed", "partition", "churn", "swarm"]
@@ -19,7 +19,7 @@ FAULTS = {
 }
 
 
-def audited(scenario: str, seed: int, algorithm: str) -> Report:
+def audited(scenario: str, seed: int, algorithm: str) -> AuditReport:
     chosen = msgspec.structs.replace(find_scenario(scenario), algorithm=algorithm)
     run = simulate(chosen, seed)
     assert scenario not in FAULTS or run.probes[FAULTS[scenario]], "the fault did not occur"

@@ -9,7 +9,7 @@ from orderwire.ordering.catalog import ALGORITHMS
 from orderwire.ordering.clock_sync import ClockSync
 from orderwire.ordering.recovery import Recovering
 from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenario import ClockFault, ClockFaults, Faults
+from orderwire.research.sim.causal.scenario import CausalFaults, ClockFault, ClockFaults
 from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.research.sim.engine.delays import Bimodal
 from orderwire.research.sim.engine.network import NetworkSettings
@@ -47,7 +47,7 @@ def test_catching_up_with_timestamps_is_what_keeps_order_when_estimates_are_poor
         network=NetworkSettings(
             delay=Bimodal(near_ns=ms(1), far_ns=ms(80), far_ratio=0.3, spread_ns=ms(5))
         ),
-        faults=Faults(
+        faults=CausalFaults(
             clocks=ClockFaults(processes=(ClockFault(process=0, drift_ppm=-100_000),), until_ns=0)
         ),
         liveness=replace(base.liveness, rounds=0),

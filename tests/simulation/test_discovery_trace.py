@@ -11,13 +11,13 @@ from orderwire.trace.events import RunSettings
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 from orderwire.verify.verdict import Verdict
 
 S = NS_PER_S
 
 
-def run_audit(domain: RecordedDomain, members: int) -> tuple[Report, list[dict[str, object]]]:
+def run_audit(domain: RecordedDomain, members: int) -> tuple[AuditReport, list[dict[str, object]]]:
     """Audit the trace, told how many participants it has."""
     events, run = domain.finish()
     run = msgspec.structs.replace(run, members=members)

@@ -6,18 +6,20 @@ import pytest
 from msgspec.structs import replace
 
 from orderwire.persistence.merge import Merge
-from orderwire.research.sim.durability import DurabilityRun, Faults
+from orderwire.research.sim.durability import DurabilityFaults, DurabilityRun
 
-EVERYTHING = Faults(writer_crashes=True, reader_crashes=True, outage=True, retention=True)
+EVERYTHING = DurabilityFaults(writer_crashes=True, reader_crashes=True, outage=True, retention=True)
 CASES = {
-    "effect before cause": Faults(),
-    "delivered but never logged": Faults(writer_crashes=True),
-    "backpressure": Faults(outage=True),
-    "retention": Faults(retention=True),
-    "resumed": Faults(reader_crashes=True),
+    "effect before cause": DurabilityFaults(),
+    "delivered but never logged": DurabilityFaults(writer_crashes=True),
+    "backpressure": DurabilityFaults(outage=True),
+    "retention": DurabilityFaults(retention=True),
+    "resumed": DurabilityFaults(reader_crashes=True),
     "rewound": EVERYTHING,
     "partitions": replace(EVERYTHING, partitions=3),
-    "compaction": Faults(partitions=3, compaction=True, writer_crashes=True, reader_crashes=True),
+    "compaction": DurabilityFaults(
+        partitions=3, compaction=True, writer_crashes=True, reader_crashes=True
+    ),
     "forgotten": replace(EVERYTHING, retention=False, partitions=3, crowded=True),
 }
 

@@ -6,19 +6,19 @@ import pytest
 from msgspec.structs import replace
 from mutants.broken_twins import MUTANTS
 
-from orderwire.research.sim.causal.run import Run, simulate
+from orderwire.research.sim.causal.run import CausalRun, simulate
 from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.trace import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 from orderwire.verify.verdict import Verdict
 
 ALL_CHECKS = AuditOptions(clocks=True)
 STEADY = SCENARIOS["swarm-steady"]
 
 
-def audited(run: Run, **options: object) -> Report:
+def audited(run: CausalRun, **options: object) -> AuditReport:
     table = table_from_events(run.events)
     return audit(TableSource(table), replace(ALL_CHECKS, **options))[0]
 

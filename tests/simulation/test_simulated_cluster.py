@@ -5,12 +5,12 @@ from cluster_simulator.scenario import simulate
 from msgspec.structs import replace
 from sweeps import swept
 
-from orderwire.broker.compaction.rewriting import Pass
+from orderwire.broker.compaction.rewriting import CompactionPass
 from orderwire.broker.log.compaction_state import CompactionFile
 from orderwire.broker.log.transactions import TransactionIndex
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.transactions.coordinator import TransactionCoordinator
-from orderwire.broker.transactions.model import State
+from orderwire.broker.transactions.model import TxnState
 
 MODES = pytest.mark.parametrize(
     "mode",
@@ -53,22 +53,22 @@ def abort_prepared_commits_after_a_restart(patch):
     replay = TransactionCoordinator.replay
 
     def mutant(self, key, transaction):
-        if transaction is not None and transaction.state is State.PREPARE_COMMIT:
-            transaction = replace(transaction, state=State.PREPARE_ABORT)
+        if transaction is not None and transaction.state is TxnState.PREPARE_COMMIT:
+            transaction = replace(transaction, state=TxnState.PREPARE_ABORT)
         replay(self, key, transaction)
 
     patch.setattr(TransactionCoordinator, "replay", mutant)
 
 
 def let_aborted_values_replace_others(patch):
-    is_aborted, build_map = Pass._is_aborted, Pass.map
+    is_aborted, build_map = CompactionPass._is_aborted, CompactionPass.map
 
     def mutant(self, chunk):
         self._is_aborted = lambda _: False
         build_map(self, chunk)
         self._is_aborted = lambda header: is_aborted(self, header)
 
-    patch.setattr(Pass, "map", mutant)
+    patch.setattr(CompactionPass, "map", mutant)
 
 
 def catch_up_past_expired_tombstones(patch):

@@ -7,7 +7,7 @@ from protocol_harness.simulated_voters import SESSION_NS, VoterGroup, random_fau
 from sweeps import swept
 
 from orderwire.kernel import ms
-from orderwire.ordering.total.voting.service import Fence, Join, Leave, Outrank
+from orderwire.ordering.total.voting.service import Fence, Outrank, RequestJoin, RequestLeave
 
 SIZES = pytest.mark.parametrize("voters", ["abc", "abcde"])
 DISKS = pytest.mark.parametrize("has_disks", [False, True], ids=["memory", "disks"])
@@ -222,9 +222,9 @@ def test_a_voter_that_leaves_cleanly_is_always_readmitted_at_once():
     for name in "abc" * 4:
         process = group.running[name]
         process.core = None
-        process.submit(Leave())
+        process.submit(RequestLeave())
         group.run(ms(100))
-        process.submit(Join())
+        process.submit(RequestJoin())
         group.run(ms(200))
         assert in_view(group, name) == "abc"
 

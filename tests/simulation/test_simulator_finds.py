@@ -11,7 +11,7 @@ from orderwire.kernel import ms, us
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenario import Liveness, Scenario, Workload
+from orderwire.research.sim.causal.scenario import LivenessPhase, Scenario, Workload
 from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.research.sim.engine.clocks import ClockSettings
 from orderwire.research.sim.engine.delays import Bimodal
@@ -75,7 +75,7 @@ def skewed_relays(epsilon_ns: int) -> Scenario:
             delay=Bimodal(near_ns=us(100), far_ns=ms(9), far_ratio=0.4, spread_ns=ms(4))
         ),
         clocks=ClockSettings(spread_ns=ms(8)),
-        liveness=Liveness(rounds=0),
+        liveness=LivenessPhase(rounds=0),
     )
 
 

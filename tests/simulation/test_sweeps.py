@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from sweeps import scaled
 
 from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.research.sim.causal.run import Run, simulate
+from orderwire.research.sim.causal.run import CausalRun, simulate
 from orderwire.research.sim.causal.scenario import Scenario
 from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.verify.verdict import Verdict
@@ -153,6 +153,6 @@ REGRESSIONS = msgspec.toml.decode(
 )
 def test_a_seed_that_failed_once_passes(case: Regression) -> None:
     assert case.story
-    run: Run = simulate(scenario_of(case.scenario, case.algorithm), case.seed)
+    run: CausalRun = simulate(scenario_of(case.scenario, case.algorithm), case.seed)
     assert run.verdict is Verdict.VALID, f"{run.judgement.why()}\n{run.replay_line}"
     assert case.probes <= run.probes.keys(), "this seed no longer reaches its fault"

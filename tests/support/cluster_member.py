@@ -9,7 +9,7 @@ from polling import DEADLINE_S, Poller
 from orderwire.aio.cluster.zookeeper import ClusterTimes, ClusterZookeeper
 from orderwire.aio.zookeeper.client import ClientSettings, SessionKey
 from orderwire.broker.coordination.layout import BrokerData
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import Elect
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_MS
@@ -21,7 +21,7 @@ class RecordingListener:
     def __init__(self) -> None:
         self.views: dict[tuple[bytes, int], PartitionView] = {}
         self.all_views: list[tuple[bytes, int, PartitionView]] = []
-        self.topics: dict[bytes, Topic] = {}
+        self.topics: dict[bytes, KafkaTopic] = {}
         self.gone: list[bytes] = []
         self.brokers = 0
         self.lost = 0
@@ -39,7 +39,7 @@ class RecordingListener:
     def sync_end_seen(self, topic_id: bytes, index: int, end: int, epoch: int, round: int) -> None:
         self.sync_ends.append((end, epoch, round))
 
-    def topic_changed(self, topic: Topic) -> None:
+    def topic_changed(self, topic: KafkaTopic) -> None:
         self.topics[topic.topic_id] = topic
 
     def topic_gone(self, topic_id: bytes) -> None:
@@ -86,9 +86,9 @@ def joined(
     return cluster, told
 
 
-def topic_of(name: str, partitions: int, brokers: tuple[int, ...], mark: int = 1) -> Topic:
+def topic_of(name: str, partitions: int, brokers: tuple[int, ...], mark: int = 1) -> KafkaTopic:
     """A topic whose every partition is at these brokers."""
-    return Topic(
+    return KafkaTopic(
         name, bytes([mark]) * 16, partitions, {}, tuple(brokers for _ in range(partitions))
     )
 

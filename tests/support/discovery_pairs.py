@@ -2,13 +2,13 @@
 
 import pyarrow as pa
 
-from orderwire.verify.batch.discovery_audit import Domain, read_share
+from orderwire.verify.batch.discovery_audit import DiscoveryInput, read_share
 from orderwire.verify.batch.source import TraceSource
 from orderwire.verify.kernels.discovery_measures import PAIRS
 from orderwire.verify.kernels.discovery_share import pairs_of_share
 
 
-def discovery_pairs(source: TraceSource, domain: Domain) -> pa.Table:
+def discovery_pairs(source: TraceSource, domain: DiscoveryInput) -> pa.Table:
     """Return when each participant first listed each other one: rows of `PAIRS`, sorted."""
     tables = [
         pairs_of_share(read_share(source, share, domain.assumed, domain.lives), domain.facts)

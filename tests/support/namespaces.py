@@ -97,7 +97,7 @@ def network(hosts):
     if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
         pytest.skip("this system does not permit network namespaces")
     with contextlib.ExitStack() as stack:
-        switch = namespaces.Switch(stack, AssertionError, INTERFACE)
+        switch = namespaces.NetworkSwitch(stack, AssertionError, INTERFACE)
         yield [Host(stack, switch, index) for index in range(hosts)]
 
 

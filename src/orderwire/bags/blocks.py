@@ -25,14 +25,14 @@ from orderwire.bags.layout import (
 from orderwire.kernel.extras import optional_imports
 
 DETAILS_TYPE = "application/vnd.orderwire.samples.v1"
-"""The attachment is zlib-compressed MessagePack: a map from log times to `Details`."""
+"""The attachment is zlib-compressed MessagePack: a map from log times to `SampleDetails`."""
 _EMPTY_CHUNK_BYTES_MAX = 64
 """A header of zeros is valid, and describes a chunk without records."""
 _MESSAGE = struct.Struct("<HIQQ")
 _INDEX, _INDEX_ENTRY = struct.Struct("<HI"), struct.Struct("<Q8x")
 
 
-class Record(msgspec.Struct, gc=False):
+class BagRecord(msgspec.Struct, gc=False):
     """A message as a file stores it."""
 
     channel_id: int
@@ -42,7 +42,7 @@ class Record(msgspec.Struct, gc=False):
     sequence: int = 0
 
 
-class Details(msgspec.Struct, array_like=True, gc=False):
+class SampleDetails(msgspec.Struct, array_like=True, gc=False):
     """The parts of a recorded sample for which an MCAP message has no field."""
 
     source: str | None = None
@@ -53,11 +53,11 @@ class Details(msgspec.Struct, array_like=True, gc=False):
     """Its own timestamp, if the publish time is that of a bridged system's publisher."""
 
 
-NO_DETAILS = Details()
-_decode_details = msgspec.msgpack.Decoder(dict[int, Details]).decode
+NO_DETAILS = SampleDetails()
+_decode_details = msgspec.msgpack.Decoder(dict[int, SampleDetails]).decode
 
 
-def encode_details(details: dict[int, Details]) -> bytes:
+def encode_details(details: dict[int, SampleDetails]) -> bytes:
     """Return the data of an attachment."""
     return zlib.compress(msgspec.msgpack.encode(details), 1)
 
@@ -93,7 +93,7 @@ def reading(name: str, what: str) -> Iterator[None]:
 
 def read_block(
     file: BinaryIO, name: str, block: Block, definitions: Definitions, data: bytes | None = None
-) -> list[tuple[Record, Details]]:
+) -> list[tuple[BagRecord, SampleDetails]]:
     """Return the messages with their details, and collect definitions. Raises BagError.
 
     `data` is the result of `block_bytes`, if the caller has it.
@@ -102,7 +102,7 @@ def read_block(
         from mcap import records
 
     data = data or block_bytes(file, name, block)
-    details: dict[int, Details] = {}
+    details: dict[int, SampleDetails] = {}
     with reading(name, f"the block at byte {block.offset}"):
         if data[0] != CHUNK and block.size == block.length:
             messages = _messages(data, definitions)
@@ -146,7 +146,7 @@ def _records(data: bytes) -> Iterator[tuple[int, int, int]]:
         yield opcode, start, end
 
 
-def _messages(data: bytes, definitions: Definitions) -> list[Record]:
+def _messages(data: bytes, definitions: Definitions) -> list[BagRecord]:
     from mcap import records
 
     messages = []
@@ -154,7 +154,7 @@ def _messages(data: bytes, definitions: Definitions) -> list[Record]:
         if opcode == MESSAGE:
             channel, sequence, log_time, publish_time = _MESSAGE.unpack_from(data, start)
             payload = data[start + _MESSAGE.size : end]
-            messages.append(Record(channel, log_time, payload, publish_time, sequence))
+            messages.append(BagRecord(channel, log_time, payload, publish_time, sequence))
         elif opcode == CHANNEL:
             record = _parse(records.Channel, data[start:end])
             definitions.channels.setdefault(record.id, record)
@@ -164,7 +164,7 @@ def _messages(data: bytes, definitions: Definitions) -> list[Record]:
     return messages
 
 
-def _check_chunk(messages: list[Record], index: bytes, first_ns: int, last_ns: int) -> None:
+def _check_chunk(messages: list[BagRecord], index: bytes, first_ns: int, last_ns: int) -> None:
     """Compare a chunk that has no checksum with its header and its message indexes."""
     if not all(first_ns <= each.log_time <= last_ns for each in messages):
         raise ValueError("a message is outside its time range")
@@ -180,7 +180,7 @@ def _check_chunk(messages: list[Record], index: bytes, first_ns: int, last_ns: i
 
 
 def check_index(
-    messages: list[Record], listed: Mapping[int, list[int]], first_ns: int, last_ns: int
+    messages: list[BagRecord], listed: Mapping[int, list[int]], first_ns: int, last_ns: int
 ) -> None:
     """Raise ValueError if a chunk lacks a log time that its index lists for a channel.
 

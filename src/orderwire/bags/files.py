@@ -11,7 +11,14 @@ from pathlib import Path
 from typing import BinaryIO
 
 from orderwire.bags import ros1, sqlite
-from orderwire.bags.blocks import NO_DETAILS, Details, Record, block_bytes, read_block, reading
+from orderwire.bags.blocks import (
+    NO_DETAILS,
+    BagRecord,
+    SampleDetails,
+    block_bytes,
+    read_block,
+    reading,
+)
 from orderwire.bags.compression import ZSTD_MAGIC, decompress_message, zstd_reader
 from orderwire.bags.layout import MAGIC, BagError, Block, Definitions, Layout, layout_of
 
@@ -116,7 +123,7 @@ class BagFile:
 
     def read(
         self, block: Block, definitions: Definitions
-    ) -> tuple[bytes | None, list[tuple[Record, Details]]]:
+    ) -> tuple[bytes | None, list[tuple[BagRecord, SampleDetails]]]:
         """Return the stored bytes, or None for SQLite, and the messages. Collect definitions."""
         head, name, stored = self._head(), self.name, None
         with reading(name, f"the block at byte {block.offset}"):

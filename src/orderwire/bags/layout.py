@@ -23,7 +23,7 @@ MAGIC = b"\x89MCAP0\r\n"
 RECORD = struct.Struct("<BQ")
 """The opcode and length that precede every record."""
 DETAILS_NAME = "orderwire.samples"
-"""Name of the attachments that hold what an MCAP message cannot; see `blocks.Details`."""
+"""Name of the attachments that hold what an MCAP message cannot; see `blocks.SampleDetails`."""
 LOOSE_BYTES = 4 << 20
 """Records outside chunks are grouped into blocks of about this size."""
 IDENTITY_BYTES = 1 << 20
@@ -143,7 +143,7 @@ def layout_of(
 
     `cuts` are offsets at which a block must end, by `Layout.identity`.
     """
-    window = Window(file)
+    window = ReadWindow(file)
     if window.read(0, len(MAGIC)) != MAGIC:
         raise BagError(f"{name} is {'not an MCAP file' if window.size else 'empty'}")
     layout = Layout()
@@ -185,7 +185,7 @@ def layout_of(
     return layout
 
 
-class Window:
+class ReadWindow:
     """Serves small reads from one buffer: a record's header is not worth a request to S3."""
 
     def __init__(self, file: BinaryIO) -> None:
@@ -223,7 +223,7 @@ class Window:
         return crc != expected
 
 
-def _identity(window: Window, end: int) -> str:
+def _identity(window: ReadWindow, end: int) -> str:
     """Return a digest of the bytes before `end`, which identifies a recording.
 
     A recording keeps its identity when its profile changes.
@@ -235,7 +235,7 @@ def _identity(window: Window, end: int) -> str:
     return hashlib.sha256(content).hexdigest()[:32]
 
 
-def _summary(file: BinaryIO, window: Window, layout: Layout) -> dict[int, tuple[int, Block]]:
+def _summary(file: BinaryIO, window: ReadWindow, layout: Layout) -> dict[int, tuple[int, Block]]:
     """Fill in the definitions and counts, and return the indexed records by offset."""
     with optional_imports():
         from mcap.reader import SeekingReader
@@ -276,7 +276,7 @@ def _summary(file: BinaryIO, window: Window, layout: Layout) -> dict[int, tuple[
 
 
 def _records(
-    window: Window,
+    window: ReadWindow,
     name: str,
     indexed: Mapping[int, tuple[int, Block]],
     finished: bool,
@@ -333,7 +333,7 @@ def _records(
         layout.damage = f"{name} {corrupt[0]}{more}"
 
 
-def _is_torn(window: Window, offset: int) -> bool:
+def _is_torn(window: ReadWindow, offset: int) -> bool:
     """Return whether an incomplete record is where a writer stopped, rather than corruption."""
     header = window.read(offset, 64)
     if len(header) < 64 or window.is_zero_from(offset + RECORD.size):
@@ -347,7 +347,7 @@ def _is_torn(window: Window, offset: int) -> bool:
     return opcode not in (0, FOOTER, _DATA_END) and length < 2**32
 
 
-def _next_file(window: Window, offset: int) -> int:
+def _next_file(window: ReadWindow, offset: int) -> int:
     """Return where a second file begins after this summary, as `cat` makes them, or else 0."""
     while len(header := window.read(offset, RECORD.size)) == RECORD.size and header[0]:
         offset += RECORD.size + RECORD.unpack(header)[1]

@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from orderwire.bags.blocks import Details, Record
+from orderwire.bags.blocks import BagRecord, SampleDetails
 from orderwire.bags.files import NO_FILES, BagFile, by_topic, reconcile
 from orderwire.bags.layout import QOS, BagChannel, BagError, Block, Layout
 from orderwire.bags.recorder import ORDER
@@ -17,13 +17,13 @@ from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.verification import definition_hash
 
 
-class Message(NamedTuple):
+class BagMessage(NamedTuple):
     """One recorded message."""
 
     channel: BagChannel
     log_ns: int
     data: bytes
-    details: Details
+    details: SampleDetails
 
 
 def cut_notice(name: object, offset: int) -> str:
@@ -146,7 +146,7 @@ class McapBag:
                 if record.channel_id == channel_id:
                     yield record.data
 
-    def _read(self, part: _Part, block: Block) -> list[tuple[Record, Details]]:
+    def _read(self, part: _Part, block: Block) -> list[tuple[BagRecord, SampleDetails]]:
         try:
             with closing(part.file):
                 return part.file.read(block, part.layout.definitions)[1]
@@ -154,7 +154,7 @@ class McapBag:
             self.damage[str(error)] = part.skipped[str(error)] = None
             return []
 
-    def messages(self) -> Iterator[Message]:
+    def messages(self) -> Iterator[BagMessage]:
         """Yield all messages. Those with equal times keep their order in the files."""
         blocks = sorted(
             (block.first_ns, index, block)
@@ -162,7 +162,7 @@ class McapBag:
             for block in part.layout.blocks
         )
         read = [Counter[int]() for _ in self._parts]
-        heap: list[tuple[int, int, int, int, Message]] = []
+        heap: list[tuple[int, int, int, int, BagMessage]] = []
         for first_ns, index, block in blocks:
             while heap and heap[0][0] < first_ns:
                 yield heapq.heappop(heap)[-1]
@@ -173,7 +173,7 @@ class McapBag:
                     self.damage[problem] = None
                     continue
                 read[index][record.channel_id] += 1
-                message = Message(channel, record.log_time, record.data, details)
+                message = BagMessage(channel, record.log_time, record.data, details)
                 heapq.heappush(heap, (record.log_time, index, block.offset, at, message))
         self._reconcile(read)
         while heap:

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
-from orderwire.bags.blocks import DETAILS_TYPE, Details, encode_details
+from orderwire.bags.blocks import DETAILS_TYPE, SampleDetails, encode_details
 from orderwire.bags.layout import DETAILS_NAME, MIXED_START, ORIGINAL_SCHEMA, QOS, BagError
 from orderwire.kernel.extras import optional_imports
 from orderwire.schemas import Schema
@@ -78,7 +78,7 @@ class McapWriter:
         self._trimmers: dict[Schema | None, Callable[[bytes], bytes] | None] = {}
         self._channels: dict[int, Callable[[bytes], bytes] | None] = {}
         """By id, what removes the spare bytes of its payloads."""
-        self._details: dict[int, Details] = {}
+        self._details: dict[int, SampleDetails] = {}
         """Those of the buffered messages, by log time, which is unique in the file."""
         self._bytes = 0
         """The approximate size of the buffered messages."""
@@ -134,7 +134,13 @@ class McapWriter:
             self._file.seek(end)
 
     def add(
-        self, channel: int, data: bytes, log_ns: int, publish_ns: int, number: int, details: Details
+        self,
+        channel: int,
+        data: bytes,
+        log_ns: int,
+        publish_ns: int,
+        number: int,
+        details: SampleDetails,
     ) -> None:
         """Buffer a message."""
         if trim := self._channels[channel]:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import BinaryIO, NamedTuple
 
-from orderwire.bags.blocks import Record, block_bytes, check_index, index_bytes, reading
+from orderwire.bags.blocks import BagRecord, block_bytes, check_index, index_bytes, reading
 from orderwire.bags.compression import decompress_chunk
 from orderwire.bags.layout import (
     IDENTITY_BYTES,
@@ -16,7 +16,7 @@ from orderwire.bags.layout import (
     Block,
     Definitions,
     Layout,
-    Window,
+    ReadWindow,
 )
 from orderwire.kernel import NS_PER_S
 from orderwire.schemas import Schema
@@ -47,7 +47,7 @@ class _Header(NamedTuple):
 
 def layout_of(file: BinaryIO, name: str) -> Layout:
     """Read the index, or else the header of every chunk. Raises BagError."""
-    window = Window(file)
+    window = ReadWindow(file)
     try:
         header = _header(window.read, len(MAGIC))
         if header.fields[b"op"] != _BAG_HEADER:
@@ -71,7 +71,7 @@ def layout_of(file: BinaryIO, name: str) -> Layout:
     return layout
 
 
-def _indexed(window: Window, bag: _Header) -> Layout:
+def _indexed(window: ReadWindow, bag: _Header) -> Layout:
     if not bag.end <= (index_at := bag.number(b"index_pos")) <= window.size:
         raise ValueError
     layout, offset, times = Layout(), index_at, {}
@@ -100,7 +100,7 @@ def _indexed(window: Window, bag: _Header) -> Layout:
     return layout
 
 
-def _scanned(window: Window, offset: int, name: str) -> Layout:
+def _scanned(window: ReadWindow, offset: int, name: str) -> Layout:
     layout = Layout()
     blocks = layout.blocks
     try:
@@ -131,7 +131,7 @@ def _scanned(window: Window, offset: int, name: str) -> Layout:
     return layout
 
 
-def _is_torn(window: Window, offset: int) -> bool:
+def _is_torn(window: ReadWindow, offset: int) -> bool:
     """Return whether the file ends inside the record's header, or has only zeros from there."""
     length = int.from_bytes(window.read(offset, _LENGTH.size), "little")
     end = offset + length + 2 * _LENGTH.size
@@ -140,7 +140,7 @@ def _is_torn(window: Window, offset: int) -> bool:
 
 def read_block(
     file: BinaryIO, name: str, block: Block, definitions: Definitions
-) -> tuple[bytes, list[Record]]:
+) -> tuple[bytes, list[BagRecord]]:
     """Return a chunk as it is stored and its messages, and collect definitions. Raises BagError."""
     stored, index = block_bytes(file, name, block), index_bytes(file, block)
     messages = []
@@ -150,7 +150,7 @@ def read_block(
         for header, payload in _records(decompress_chunk(compression, data, chunk.number(b"size"))):
             if header.fields[b"op"] == _MESSAGE:
                 time_ns = header.time_ns(b"time")
-                messages.append(Record(header.number(b"conn"), time_ns, payload, time_ns))
+                messages.append(BagRecord(header.number(b"conn"), time_ns, payload, time_ns))
             elif header.fields[b"op"] == _CONNECTION:
                 definitions.channels.setdefault(header.number(b"conn"), _channel(header, payload))
             else:

@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from orderwire.bags.blocks import Record, reading
+from orderwire.bags.blocks import BagRecord, reading
 from orderwire.bags.compression import decompress_message
 from orderwire.bags.layout import (
     LOOSE_BYTES,
@@ -116,7 +116,7 @@ def _blocks(rows: list[Any]) -> Iterator[Block]:
             size = 0
 
 
-def read_block(path: Path, name: str, block: Block, definitions: Definitions) -> list[Record]:
+def read_block(path: Path, name: str, block: Block, definitions: Definitions) -> list[BagRecord]:
     """Return the messages, with their ids as `sequence`, and collect definitions.
 
     Raises BagError.
@@ -129,7 +129,7 @@ def read_block(path: Path, name: str, block: Block, definitions: Definitions) ->
         if len(rows) != block.length:
             raise ValueError(f"found {len(rows)}")
         return [
-            Record(topic, time_ns, decompress_message(data), time_ns, number)
+            BagRecord(topic, time_ns, decompress_message(data), time_ns, number)
             for number, topic, time_ns, data in rows
         ]
 

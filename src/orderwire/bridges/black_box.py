@@ -18,18 +18,18 @@ from typing import NamedTuple
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.bridges.report import Report
-from orderwire.bridges.triggers.limits import Shares, Storms
+from orderwire.bridges.triggers.limits import Storms, TriggerShares
 from orderwire.bridges.triggers.rules import (
-    Check,
     ConditionRule,
     FilterRule,
     Firing,
     TopicRule,
     Trigger,
+    TriggerCheck,
     Undefined,
 )
 from orderwire.bridges.triggers.syntax import Condition
-from orderwire.bridges.triggers.waiting import Waiting
+from orderwire.bridges.triggers.waiting import WaitingMessages
 from orderwire.kernel import NS_PER_S, BufferFullError, LocalProtocolError, MessageTooLargeError
 from orderwire.kernel.intervals import Interval, difference, union
 from orderwire.kernel.patterns import Patterns
@@ -68,7 +68,7 @@ class Triggers(NamedTuple):
     """The values of `--upload-on` that are conditions."""
 
 
-class Accepted(NamedTuple):
+class AcceptedTrigger(NamedTuple):
     """A trigger that has got its window."""
 
     trigger: Trigger
@@ -87,11 +87,11 @@ class TriggerState:
         ]
         self.held = [each for each in states if each.hold_ns]
         """The rules with a hold time, which can fire without a message."""
-        self.waiting = Waiting(report)
+        self.waiting = WaitingMessages(report)
         self.now_ns = GroupClock().monotonic_ns
         self.storms = Storms(triggers.before_ns + triggers.after_ns, STORM_NS)
         has_one_topic = len(triggers.patterns) == 1 and "*" not in triggers.patterns[0]
-        self.shares = Shares(is_single=has_one_topic and len(self.rules) == 1)
+        self.shares = TriggerShares(is_single=has_one_topic and len(self.rules) == 1)
 
 
 class BlackBox:
@@ -121,7 +121,7 @@ class BlackBox:
         self._loop = asyncio.get_running_loop()
         self._window: Window | None = None
         """That of the last accepted trigger; `None` before the first, and after a clock step."""
-        self._last_accepted: Accepted | None = None
+        self._last_accepted: AcceptedTrigger | None = None
         """The accepted trigger whose window ends last; `None` once `open_trigger` finds it
         ended."""
         self._open_until_ns = 0
@@ -185,14 +185,14 @@ class BlackBox:
             self._report.events["in", "kept"] += 1
         return True
 
-    def checks(self, name: str, schema: Schema | None) -> tuple[Check, ...]:
+    def checks(self, name: str, schema: Schema | None) -> tuple[TriggerCheck, ...]:
         """Return a topic's trigger checks for `watch`. There are none unless it can trigger."""
         rules = self._state.rules
         return tuple(each.check_for(name, schema) for each in rules if each.pattern.matches(name))
 
     def watch(
-        self, checks: Sequence[Check], data: bytes, headers: Mapping[str, bytes]
-    ) -> list[Accepted]:
+        self, checks: Sequence[TriggerCheck], data: bytes, headers: Mapping[str, bytes]
+    ) -> list[AcceptedTrigger]:
         """Open a window if this message fires a trigger. Return the triggers that were accepted."""
         publisher = publisher_of(headers)
         state = self._state
@@ -236,7 +236,7 @@ class BlackBox:
         self._fire([each for rule in state.held for each in rule.advance(now_ns)], now_ns)
         self._set_timer()
 
-    def _fire(self, firings: Sequence[Firing], now_ns: int) -> list[Accepted]:
+    def _fire(self, firings: Sequence[Firing], now_ns: int) -> list[AcceptedTrigger]:
         """Request or refuse the windows of firings, which may lie in the past."""
         now = self._now()
         accepted = []
@@ -249,20 +249,20 @@ class BlackBox:
                 self._refuse(firing.trigger, refusal, arrival.stamp - self._before_ns, end)
                 continue
             self._report.events["in", "trigger"] += count
-            accepted.append(Accepted(firing.trigger, arrival))
+            accepted.append(AcceptedTrigger(firing.trigger, arrival))
             self._request(accepted[-1], now, end, is_trigger=True)
             if (until_ns := now.running_ns + end - now.stamp) >= self._open_until_ns:
                 self._last_accepted = accepted[-1]
                 self._open_until_ns = until_ns
         return accepted
 
-    def open_trigger(self) -> Accepted | None:
+    def open_trigger(self) -> AcceptedTrigger | None:
         """Return the trigger that requests a kept message which arrives now, if there is one."""
         if self._last_accepted is not None and self._now().running_ns > self._open_until_ns:
             self._last_accepted = None
         return self._last_accepted
 
-    def extend_window(self, accepted: Accepted, *, is_trigger: bool) -> None:
+    def extend_window(self, accepted: AcceptedTrigger, *, is_trigger: bool) -> None:
         """Extend a trigger's window to include a message that leaves the backlog now.
 
         If that message is the trigger itself, the window also includes `--after`.
@@ -271,7 +271,9 @@ class BlackBox:
         end = now.stamp + self._after_ns if is_trigger else now.stamp
         self._request(accepted, now, end, is_trigger=is_trigger)
 
-    def _request(self, accepted: Accepted, now: Moment, end: int, *, is_trigger: bool) -> None:
+    def _request(
+        self, accepted: AcceptedTrigger, now: Moment, end: int, *, is_trigger: bool
+    ) -> None:
         trigger, arrival = accepted
         timeline, stamp, _ = now
         start = arrival.stamp - self._before_ns

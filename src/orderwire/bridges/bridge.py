@@ -20,7 +20,7 @@ from orderwire.bridges.adapter import Adapter
 from orderwire.bridges.black_box import BlackBox, Triggers, TriggerState
 from orderwire.bridges.host import is_shutting_down
 from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.membership import Membership, attempts
+from orderwire.bridges.membership import BridgeMembership, attempts
 from orderwire.bridges.output import Output
 from orderwire.bridges.stranded import watch_connections
 from orderwire.kernel import (
@@ -156,7 +156,7 @@ class Bridge:
 
     async def _run_recorder(self) -> None:
         recorder = Recorder(self._create_participant(), self._settings.order)
-        membership = Membership(recorder, self._create_participant, self.report)
+        membership = BridgeMembership(recorder, self._create_participant, self.report)
         try:
             async with contextlib.AsyncExitStack() as stack:
                 stack.push_async_callback(recorder.close)

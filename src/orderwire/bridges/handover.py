@@ -11,7 +11,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from orderwire.aio.net.clock import GroupClock
-from orderwire.bridges.state_files import Checked, read_state, write_state
+from orderwire.bridges.state_files import CheckedFile, read_state, write_state
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.status.records import Continuity
@@ -23,7 +23,7 @@ FILE = "last-run.json"
 FORMER_NAMES_MAX = 8
 
 
-class LastRun(Checked, frozen=True):
+class LastRun(CheckedFile, frozen=True):
     """The content of the file."""
 
     version: Literal[1]

@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.bridges.black_box import Accepted, BlackBox
-from orderwire.bridges.refusals import Refusal, Write
+from orderwire.bridges.black_box import AcceptedTrigger, BlackBox
+from orderwire.bridges.refusals import TopicRefusal, Write
 from orderwire.bridges.report import WATCH_S, Report
-from orderwire.bridges.triggers.rules import Check
+from orderwire.bridges.triggers.rules import TriggerCheck
 from orderwire.kernel import (
     BufferFullError,
     ClosedError,
@@ -105,11 +105,11 @@ class InboundChannel:
         """If not 0, a larger message waits until the writer knows its Kafka topic's size limit."""
         self.appends: _Appends | None = None
         """Set while it has a persistent writer."""
-        self.refusal: Refusal | None = None
+        self.refusal: TopicRefusal | None = None
         """Set from a failed append until the next successful one."""
         self.kept: KeptTopic | None = None
         """If set, its messages go to the ring instead of a writer."""
-        self.checks: tuple[Check, ...] = ()
+        self.checks: tuple[TriggerCheck, ...] = ()
         """Decide whether a message opens a window of the black box."""
 
 
@@ -126,7 +126,7 @@ class Shortcut(msgspec.Struct, frozen=True):
 class _Extension(NamedTuple):
     """A window that has to grow, because one of its messages waits in the backlog."""
 
-    accepted: Accepted
+    accepted: AcceptedTrigger
     is_trigger: bool
     position: int
     """The value of `Inbound._dequeued` at which that wait ends."""
@@ -207,7 +207,7 @@ class Inbound:
         """The channels that have a writer, in the order in which they were opened."""
         self._unflushed: dict[_Appends, None] = {}
         """An ordered set of the writers with messages whose append is not confirmed yet."""
-        self._holding: dict[InboundChannel, Refusal] = {}
+        self._holding: dict[InboundChannel, TopicRefusal] = {}
         """The refused channels that hold messages for a retry."""
         self._closing: set[InboundChannel] = set()
         """Closed channels whose waiting messages may open a writer again."""
@@ -403,7 +403,7 @@ class Inbound:
             if self.backlog:
                 self._extend_later(accepted, is_trigger=True)
 
-    def _extend_later(self, accepted: Accepted, *, is_trigger: bool) -> None:
+    def _extend_later(self, accepted: AcceptedTrigger, *, is_trigger: bool) -> None:
         position = self._dequeued + len(self.backlog)
         self._extensions.append(_Extension(accepted, is_trigger, position))
 
@@ -519,7 +519,7 @@ class Inbound:
         self._lose(channel, write[1], "too_large", text)
         return True
 
-    def _write_refused(self, channel: InboundChannel, refusal: Refusal, write: Write) -> bool:
+    def _write_refused(self, channel: InboundChannel, refusal: TopicRefusal, write: Write) -> bool:
         if channel in self._holding and refusal.hold(write):
             self._events["in", "forwarded"] += 1
             return True
@@ -703,7 +703,7 @@ class Inbound:
         text = _not_logged(channel)
         since_s = self._report.recording.stored_s
         self._report.lose(channel.name, "not_logged", text, max(0, missing), since_s)
-        self._holding[channel] = channel.refusal = channel.refusal or Refusal()
+        self._holding[channel] = channel.refusal = channel.refusal or TopicRefusal()
         channel.refusal.fail(error, appends.unflushed[max(0, -missing) :])
         appends.unflushed.clear()
 

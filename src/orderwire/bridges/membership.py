@@ -39,7 +39,7 @@ def log_failure(what: str, error: Exception) -> None:
     _LOG.error("%s; recording continues, and %s", error, what, exc_info=not is_expected)
 
 
-class Membership:
+class BridgeMembership:
     """Attaches one participant after another to a recorder.
 
     It alternates between *joining* and being a *member*, for which `joined` is set. A failure or an

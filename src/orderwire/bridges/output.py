@@ -6,7 +6,7 @@ from collections.abc import Awaitable
 
 from orderwire.aio.waiting import all_of, first_of
 from orderwire.bridges.adapter import Adapter
-from orderwire.bridges.membership import Membership, attempts, log_failure
+from orderwire.bridges.membership import BridgeMembership, attempts, log_failure
 from orderwire.bridges.outbound import Outbound, send_log
 from orderwire.kernel import ClosedError, MembershipLostError
 from orderwire.kernel.caches import remember
@@ -47,7 +47,7 @@ class Output:
         """Samples that the other system has not acknowledged."""
         return self._outbound.pending + self._adapter.unacknowledged
 
-    async def keep_serving(self, membership: Membership) -> None:
+    async def keep_serving(self, membership: BridgeMembership) -> None:
         """Call `serve` again after any failure, until the stop."""
         async for _ in attempts(self._stop):
             await first_of(membership.joined.wait(), self._stop.wait())

@@ -22,7 +22,7 @@ START_S = 10.0
 _DELAY_S = 0.1
 
 
-class Recording:
+class BridgeRecording:
     """Reports a bridge's drops and interruptions to the status of its present run.
 
     It lasts as long as the process. With a total order, each participant is a run.

@@ -26,7 +26,7 @@ HELD_BYTES_MAX = 64 << 20
 _OVERHEAD_BYTES = 1_024
 
 
-class Refusal:
+class TopicRefusal:
     """The state of a topic from a failed append until its next successful one.
 
     Its messages are held and retried once. After that they are held only while this delays no

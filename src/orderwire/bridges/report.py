@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from orderwire.aio.monitoring.families import Family, by, counter, gauge
 from orderwire.aio.net.clock import GroupClock
-from orderwire.bridges.recording import Recording
+from orderwire.bridges.recording import BridgeRecording
 from orderwire.kernel import NS_PER_S
 
 _LOG = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ class Report:
         """Messages by direction and event, such as `forwarded`, `looped` or `late`."""
         self.dropped: Counter[tuple[Direction, str]] = Counter()
         """Messages that the bridge had received and could not pass on, by direction and reason."""
-        self.recording = Recording()
+        self.recording = BridgeRecording()
         self.stores_first = False
         """Whether the bridge receives even while it is not connected to `orderwire`."""
         self._incompatible = 0
@@ -104,7 +104,7 @@ class Report:
     ) -> None:
         """Like `drop` for incoming messages, with their count in the status records.
 
-        No later run may get the messages again. See `Recording.add`.
+        No later run may get the messages again. See `BridgeRecording.add`.
         """
         self.drop("in", reason, text, count, is_in_status=True)
         self.recording.add(topic, reason, count, since_s, is_lower_bound=is_lower_bound)

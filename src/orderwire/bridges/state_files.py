@@ -12,14 +12,14 @@ from orderwire.kernel.files import write_atomically
 from orderwire.kernel.parsing import UNREADABLE
 
 
-class Checked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class CheckedFile(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The content of such a file."""
 
     crc32: int | None = None
     """Of the compact JSON without this key. Release 0.4.0 wrote none."""
 
 
-_T = TypeVar("_T", bound=Checked)
+_T = TypeVar("_T", bound=CheckedFile)
 
 
 def read_state(path: Path, kind: type[_T]) -> _T:
@@ -30,7 +30,7 @@ def read_state(path: Path, kind: type[_T]) -> _T:
     return content
 
 
-def write_state(path: Path, content: Checked, *, sync: bool) -> None:
+def write_state(path: Path, content: CheckedFile, *, sync: bool) -> None:
     """Replace the file. Raises OSError."""
     checked = msgspec.structs.replace(content, crc32=_checksum(content))
     write_atomically(path, msgspec.json.encode(checked), sync=sync)
@@ -85,5 +85,5 @@ class StateFile(Generic[_T]):
         self._disk.shutdown()
 
 
-def _checksum(content: Checked) -> int:
+def _checksum(content: CheckedFile) -> int:
     return zlib.crc32(msgspec.json.encode(msgspec.structs.replace(content, crc32=None)))

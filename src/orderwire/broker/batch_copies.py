@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from orderwire.broker.log.empty import is_placeholder
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 
 _FIRST = (("orderwire-copy", b"1"),)
 _SECOND = (("orderwire-copy", b"2"),)
 
 
-def build_copies(records: list[Record]) -> bytearray:
+def build_copies(records: list[KafkaRecord]) -> bytearray:
     """Build two consecutive batches with these records."""
     data = bytearray()
     for headers in (_FIRST, _SECOND):
@@ -23,7 +23,7 @@ def build_copies(records: list[Record]) -> bytearray:
     return data
 
 
-def records_and_losses(chunks: Iterable[bytes]) -> Iterator[Record | range]:
+def records_and_losses(chunks: Iterable[bytes]) -> Iterator[KafkaRecord | range]:
     """Yield a log's records once each and, in their place, the lost offsets without a copy."""
     lost = range(0)
     covered_until = 0  # the end of the second copy of the last first one

@@ -24,7 +24,7 @@ def _sync(jobs: list[tuple[Partition, SyncJob | SyncWork]]) -> None:
                 raise
 
 
-class Commit:
+class GroupCommit:
     """The sync jobs of one group commit."""
 
     def __init__(self, logs: list[tuple[Partition, int, SyncJob | SyncWork | None]]) -> None:

@@ -9,8 +9,8 @@ import msgspec
 
 from orderwire.broker.consumer_groups.coordinator import GroupCoordinator
 from orderwire.broker.consumer_groups.group_model import (
-    Answer,
     DurableRecord,
+    GroupAnswer,
     GroupEffects,
     GroupSettings,
     JoinResult,
@@ -19,7 +19,7 @@ from orderwire.broker.consumer_groups.group_model import (
     ProducerRecord,
     SyncResult,
 )
-from orderwire.broker.consumer_groups.journal import Journal
+from orderwire.broker.consumer_groups.journal import GroupJournal
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_records
 from orderwire.broker.consumer_groups.patterns import PatternMatcher
 from orderwire.broker.consumer_groups.responses import group_response
@@ -38,10 +38,10 @@ from orderwire.broker.log import Storage
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.metadata.topics import INTERNAL_CONFIGS as GROUPS_CONFIGS
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Outcome, Request
-from orderwire.broker.wire.records import Record
+from orderwire.broker.wire.records import KafkaRecord
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
@@ -79,7 +79,7 @@ class Shard(StateShard):
         self._groups = GroupCoordinator(settings, chance, broker.topics, broker.retention_clock)
         self._respond = respond
         self._expected: dict[int, Request] = {}
-        self._deleted_while_loading: list[Topic] = []
+        self._deleted_while_loading: list[KafkaTopic] = []
 
     @property
     def groups(self) -> GroupCoordinator:
@@ -96,14 +96,14 @@ class Shard(StateShard):
         self.write(self._encode(each.record for each in effects if isinstance(each, Persist)), now)
         parked = self._broker.parked
         for effect in effects:
-            if isinstance(effect, Answer):
+            if isinstance(effect, GroupAnswer):
                 request = self._expected.pop(effect.token, None)
                 if request is not None and effect.token in parked:
                     done = self.kept(request, *self._respond(request, effect.result), now)
                     if not isinstance(done, Outcome):
                         parked.answer(effect.token, done)
 
-    def _encode(self, records: Iterable[DurableRecord]) -> list[Record]:
+    def _encode(self, records: Iterable[DurableRecord]) -> list[KafkaRecord]:
         return [one for it in records for one in encode_records(it)]
 
     def end_transaction(
@@ -127,7 +127,7 @@ class Shard(StateShard):
             HeldReply(self._broker.parked, request, *self._respond(request, None)).lost()
         self._expected.clear()
 
-    def replay(self, record: Record, now: Instant) -> None:
+    def replay(self, record: KafkaRecord, now: Instant) -> None:
         """Apply one record of the log."""
         self._groups.replay(decode_record(record), now)
 
@@ -150,7 +150,7 @@ class Shard(StateShard):
                 now = yield
             self._groups.restart_sessions(group_ids, now)
 
-    def topic_deleted(self, topic: Topic, now: Instant) -> None:
+    def topic_deleted(self, topic: KafkaTopic, now: Instant) -> None:
         """Delete a topic's offsets, now or after the replay."""
         if self.loaded:
             self.apply(self._groups.topic_deleted(topic, now), now)
@@ -177,7 +177,7 @@ class Shard(StateShard):
         """Return the group ids."""
         return self._groups.ids()
 
-    def records_of(self, key: str) -> Iterable[Record]:
+    def records_of(self, key: str) -> Iterable[KafkaRecord]:
         """Return the records that rebuild a group."""
         return self._encode(self._groups.records_of(key))
 
@@ -214,7 +214,7 @@ class Alone(Shard):
         partition = broker.partition(GROUPS_TOPIC, 0)
         assert partition is not None
         super().__init__(broker, partition, broker.settings.groups, broker.chance, group_response)
-        self._journal = Journal(broker.files)
+        self._journal = GroupJournal(broker.files)
         first = partition.log.end_offset == partition.log.recovered_end  # no commit since the start
         self._ends: dict[tuple[str, int], int] = {}
         """The end offset of every partition, before producers append to it during the replay."""
@@ -243,7 +243,7 @@ class Alone(Shard):
             if log.recovery.clean:
                 self._intact.add(key)
 
-    def topic_deleted(self, topic: Topic, now: Instant) -> None:
+    def topic_deleted(self, topic: KafkaTopic, now: Instant) -> None:
         """Also stop waiting for its logs."""
         self._unopened -= {(topic.name, index) for index in range(topic.partitions)}
         super().topic_deleted(topic, now)
@@ -341,7 +341,7 @@ class Shards(StateShards[Shard]):
         if isinstance(shard := self._shards.get(0), Alone):
             shard.note_end(key, partition, first=True)
 
-    def topic_gone(self, topic: Topic, now: Instant) -> None:
+    def topic_gone(self, topic: KafkaTopic, now: Instant) -> None:
         """Delete the offsets of a deleted topic."""
         super().topic_gone(topic, now)
         for shard in list(self._shards.values()):

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from orderwire.broker.log import Refused
 from orderwire.broker.log.space import DiskSpace, Headroom
-from orderwire.broker.metadata.topics import Topic, TopicStore
+from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.partitions import Partition
 from orderwire.kafka.error_codes import ErrorCode
@@ -33,7 +33,7 @@ _RECOVERED_NS = 5 * NS_PER_S
 _TOPICS_NAMED = 3
 
 
-class Level(IntEnum):
+class DiskLevel(IntEnum):
     """How scarce disk space is."""
 
     OK = 0
@@ -59,12 +59,12 @@ class DiskUsage:
     """Tracks the disk space that one broker's topics use, and warns when it is scarce."""
 
     def __init__(self, broker: _Broker) -> None:
-        self.level = Level.OK
+        self.level = DiskLevel.OK
         self.warning: str | None = None
         """The problem and its remedy, unless the level is OK."""
         self._broker = broker
         self._listener: Callable[[str], None] | None = None
-        self._reported = Level.OK
+        self._reported = DiskLevel.OK
         self._knows_topics = False
         self._repeat_at = self._survey_at = self._recovered_at = Instant(0)
         self._measured: Headroom | None = None
@@ -75,14 +75,14 @@ class DiskUsage:
     def refuses_records(self) -> bool:
         """Whether the disk is full for any topic."""
         space = self._broker.space
-        return self.level >= Level.RATIONED or (space is not None and space.full is not None)
+        return self.level >= DiskLevel.RATIONED or (space is not None and space.full is not None)
 
     def report_to(self, listener: Callable[[str], None]) -> None:
         """Also pass each warning, from the current one on, to a function."""
         self._listener = listener
         self._repeat_at = Instant(0)
 
-    def refusal(self, size: int, topic: Topic) -> Refused | None:
+    def refusal(self, size: int, topic: KafkaTopic) -> Refused | None:
         """Account for `size` bytes of new records of a topic, or return why they are refused."""
         space = self._broker.space
         if space is not None and space.full is None and _is_rationed(space.headroom_before(size)):
@@ -91,7 +91,7 @@ class DiskUsage:
                 return refusal
         return self._broker.space_refusal(size)
 
-    def _exceeds_share(self, topic: Topic, headroom: Headroom) -> Refused | None:
+    def _exceeds_share(self, topic: KafkaTopic, headroom: Headroom) -> Refused | None:
         if topic.is_internal:
             return None
         if headroom is not self._measured:
@@ -114,10 +114,10 @@ class DiskUsage:
         assert space is not None
         headroom = space.headroom
         if space.full is None and headroom.left >= headroom.total // _LOW_PARTS:
-            self.level = Level.OK
+            self.level = DiskLevel.OK
             self.warning = None
             self._survey_at = now
-        elif now >= self._survey_at or self.level > Level.LOW or _is_rationed(headroom):
+        elif now >= self._survey_at or self.level > DiskLevel.LOW or _is_rationed(headroom):
             self._survey_at = Instant(now + _SIZES_NS)
             self._survey(space)
         self._report(space, now)
@@ -133,17 +133,17 @@ class DiskUsage:
             self._repeat_at = Instant(0)
         self._knows_topics = bool(largest)
         if space.full is not None:
-            self.level = Level.FULL
+            self.level = DiskLevel.FULL
             state = "is full, so new records are refused"
         elif largest and _is_rationed(headroom) and _is_refused(sizes[largest[0]], headroom):
-            self.level = Level.RATIONED
+            self.level = DiskLevel.RATIONED
             limit = size_text(_SHARE * max(headroom.left, 0))
             state = f"is almost full, so new records of topics above {limit} are refused"
         elif headroom.left < max(_LOW_BYTES, sum(sizes.values())):
-            self.level = Level.LOW
+            self.level = DiskLevel.LOW
             state = "will soon be full"
         else:
-            self.level = Level.OK
+            self.level = DiskLevel.OK
             self.warning = None
             return
         free = f"{size_text(headroom.free)} of {size_text(headroom.total)} free"
@@ -160,7 +160,7 @@ class DiskUsage:
         if self.level >= self._reported:
             self._recovered_at = Instant(now + _RECOVERED_NS)
         if self.level == self._reported:
-            is_due = self.level > Level.OK and now >= self._repeat_at
+            is_due = self.level > DiskLevel.OK and now >= self._repeat_at
         else:
             is_due = self.level > self._reported or now >= self._recovered_at
         if not is_due:

@@ -16,12 +16,12 @@ from typing import Generic, Protocol, TypeAlias, TypeVar
 import msgspec
 
 from orderwire.broker.batch_copies import build_copies, records_and_losses
-from orderwire.broker.log import Appended, LogDamaged, Refused, StorageError, StorageFull
+from orderwire.broker.log import LogAppended, LogDamaged, Refused, StorageError, StorageFull
 from orderwire.broker.log.holes import clipped
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
-from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic, TopicStore
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, KafkaTopic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.parked import ParkedRequests
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
@@ -31,7 +31,7 @@ from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, re
 from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.standalone_logs import StandaloneLogs
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError
 from orderwire.kernel.parsing import UNREADABLE
@@ -168,7 +168,7 @@ class StateShard(ABC):
         self.again_at: Instant | None = None
         """When a failed shard is replayed, if this broker still leads it."""
         self._broker = broker
-        self._records: list[Record] = []
+        self._records: list[KafkaRecord] = []
         self._waiters: list[_Waiter] = []
         """Wait for `_records`."""
         self._writing: list[_Waiter] | None = None
@@ -194,7 +194,7 @@ class StateShard(ABC):
     # -- the state machine ------------------------------------------------------------------
 
     @abstractmethod
-    def replay(self, record: Record, now: Instant) -> None:
+    def replay(self, record: KafkaRecord, now: Instant) -> None:
         """Apply one record of the log."""
 
     def replay_loss(self, offsets: range, now: Instant) -> None:  # noqa: B027
@@ -216,7 +216,7 @@ class StateShard(ABC):
         """Return the ids that a snapshot covers."""
 
     @abstractmethod
-    def records_of(self, key: str) -> Iterable[Record]:
+    def records_of(self, key: str) -> Iterable[KafkaRecord]:
         """Return the records that rebuild the current state of an id, if it still exists."""
 
     @abstractmethod
@@ -254,7 +254,7 @@ class StateShard(ABC):
         log = self.partition.log
         start, harmless = log.start_offset, log.damaged_ranges
         for count, found in enumerate(records_and_losses(self._chunks()), 1):
-            if isinstance(found, Record):
+            if isinstance(found, KafkaRecord):
                 if found.offset >= start:
                     self.replay(found, now)
             elif found.stop > start:
@@ -295,7 +295,7 @@ class StateShard(ABC):
         log = self.partition.log
         return bool(log.holes.all) and log.holes.blocking(log.start_offset) is not None
 
-    def write(self, records: Iterable[Record], now: Instant) -> None:
+    def write(self, records: Iterable[KafkaRecord], now: Instant) -> None:
         """Append records in order, with the timestamp `now`. A failure may keep only a prefix."""
         self._records += records
         self._write(now)
@@ -372,7 +372,7 @@ class StateShard(ABC):
         self._written_bytes = len(data)
         if not data:  # the rest of the snapshot was deleted meanwhile
             end = self.partition.log.end_offset
-            self._written(Appended(end, end - 1), now)
+            self._written(LogAppended(end, end - 1), now)
         elif self._broker.replicas is None:
             self._written(self._append(data, now), now)
         else:
@@ -384,14 +384,14 @@ class StateShard(ABC):
         space = self._broker.space
         return self.partition.replica is None and space is not None and space.full is not None
 
-    def _part(self, left: deque[str]) -> Iterator[Record]:
+    def _part(self, left: deque[str]) -> Iterator[KafkaRecord]:
         size = 0
         while left and size < SNAPSHOT_PART_BYTES:
             for record in self.records_of(left.popleft()):
                 size += _size(record)
                 yield record
 
-    def _append(self, data: bytearray, now: Instant) -> Appended | Refused:
+    def _append(self, data: bytearray, now: Instant) -> LogAppended | Refused:
         partition = self.partition
         try:
             if self._snapshot_after is not None:  # so that trimming frees all earlier bytes
@@ -406,7 +406,7 @@ class StateShard(ABC):
             self._broker.appended(partition)
         return result
 
-    def answered(self, position: int, result: Appended | Refused) -> None:
+    def answered(self, position: int, result: LogAppended | Refused) -> None:
         """Take the replica's result of the write in flight."""
         assert self._broker.replicas is not None
         if isinstance(result, Refused):
@@ -417,7 +417,7 @@ class StateShard(ABC):
         if self.failed and self.again_at is None:
             self.again_at = Instant(now + RELOAD_NS)
 
-    def _written(self, result: Appended | Refused, now: Instant) -> None:
+    def _written(self, result: LogAppended | Refused, now: Instant) -> None:
         if self.failed or isinstance(result, Refused):
             self.fail()
             self._reload_if_failed(now)
@@ -458,16 +458,18 @@ class StateShard(ABC):
             self._broker.delete_records(self.partition, start, now)
 
 
-def _size(record: Record) -> int:
+def _size(record: KafkaRecord) -> int:
     return len(record.key or b"") + len(record.value or b"")
 
 
 def build_batches(
-    records: Iterable[Record], now_ms: int, build: Callable[[list[Record]], bytearray] = build_batch
+    records: Iterable[KafkaRecord],
+    now_ms: int,
+    build: Callable[[list[KafkaRecord]], bytearray] = build_batch,
 ) -> bytearray:
     """Timestamp records and pack them in order."""
     data = bytearray()
-    some: list[Record] = []
+    some: list[KafkaRecord] = []
     size = 0
     for record in records:
         if some and (
@@ -475,17 +477,17 @@ def build_batches(
         ):
             data += build(some)
             some, size = [], 0
-        some.append(Record(record.value, record.key, now_ms))
+        some.append(KafkaRecord(record.value, record.key, now_ms))
         size += _size(record)
     if some:
         data += build(some)
     return data
 
 
-def standalone_topic(name: str, cluster_id: str) -> Topic:
+def standalone_topic(name: str, cluster_id: str) -> KafkaTopic:
     """Return a standalone broker's internal topic. Its id distinguishes it from a client's."""
     seed = cluster_id if name == GROUPS_TOPIC else cluster_id + name
-    return Topic(name, hashlib.sha256(seed.encode()).digest()[:16], 1, INTERNAL_CONFIGS)
+    return KafkaTopic(name, hashlib.sha256(seed.encode()).digest()[:16], 1, INTERNAL_CONFIGS)
 
 
 def free_reserved_names(topics: TopicStore, cluster_id: str) -> Iterator[str]:
@@ -634,7 +636,7 @@ class StateShards(Generic[S]):
         if partition.topic == self.topic:
             self._drop(partition.index)
 
-    def topic_gone(self, topic: Topic, now: Instant) -> None:
+    def topic_gone(self, topic: KafkaTopic, now: Instant) -> None:
         """Report a deleted topic."""
         if topic.name == self.topic:
             for index in list(self._shards):

@@ -1,7 +1,7 @@
 """One broker, without I/O: it decodes requests, acts on logs and groups, and encodes replies.
 
 The runtime feeds it frames and the time, sends what it returns, asks for `parked.ready` replies
-after every call, runs `Commit`s in a worker thread, and wakes it at `next_deadline`.
+after every call, runs `GroupCommit`s in a worker thread, and wakes it at `next_deadline`.
 
 All clients share one event loop, so work that grows with the stored data must not run in one call.
 Loading a coordinator, expiring offsets, retention and ListGroups proceed in bounded steps.
@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from struct import Struct
 
-from orderwire.broker.commit import Commit
+from orderwire.broker.commit import GroupCommit
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import (
     StorageFull,
@@ -45,7 +45,7 @@ from orderwire.kafka.codec import skip_tags
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 
-__all__ = ["Broker", "Commit", "OpenLog", "RemoveLogs", "log_config"]
+__all__ = ["Broker", "GroupCommit", "OpenLog", "RemoveLogs", "log_config"]
 
 _HEAD = Struct(">hhih")
 """API key, version, correlation id, length of the client id (-1: none)."""
@@ -254,7 +254,7 @@ class Broker(BrokerState):
         """Whether `take_commit` would return something."""
         return bool(self._dirty)
 
-    def take_commit(self, now: Instant) -> Commit | None:
+    def take_commit(self, now: Instant) -> GroupCommit | None:
         """Return the next group commit, or None if none is needed. `committed` must follow it."""
         if not self.has_unsynced:
             return None
@@ -270,9 +270,9 @@ class Broker(BrokerState):
                 logs.append((each, 0, each.replica.begin_sync(now)))
         self._dirty = {}
         self.gate.begun += 1
-        return Commit(logs)
+        return GroupCommit(logs)
 
-    def committed(self, commit: Commit, now: Instant) -> None:
+    def committed(self, commit: GroupCommit, now: Instant) -> None:
         """Finish a group commit that is on disk, which can make its records visible."""
         self.gate.finished += 1
         for partition, end, job in commit.logs:

@@ -3,8 +3,8 @@
 from typing import Protocol
 
 from orderwire.broker.log import PartitionLog
-from orderwire.broker.metadata.topics import Topic
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.metadata.topics import KafkaTopic
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import Reply
 from orderwire.kafka.error_codes import ErrorCode
@@ -60,10 +60,10 @@ class Partition:
 
     def __init__(
         self,
-        topic: Topic,
+        topic: KafkaTopic,
         index: int,
         log: PartitionLog,
-        replica: Replica | None = None,
+        replica: BrokerReplica | None = None,
         mode: Mode | None = None,
     ) -> None:
         self.of = topic

@@ -12,7 +12,7 @@ from orderwire.broker.log import (
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.cluster import Cluster, Done
 from orderwire.broker.metadata.dynamic_config import DynamicConfig
-from orderwire.broker.metadata.topics import Topic, TopicStore
+from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.parked import ParkedRequests
 from orderwire.broker.partitions import Partition
@@ -45,14 +45,14 @@ class Loggers(Protocol):
         """Set a level; None inherits the parent's."""
 
 
-class ClusterMember(Protocol):
+class ClusterAccess(Protocol):
     """This broker's identity and its access to the cluster."""
 
     me: BrokerId
     cluster: Cluster
 
 
-class LocalReplicas(ClusterMember, Protocol):
+class LocalReplicas(ClusterAccess, Protocol):
     """The replicas on this broker."""
 
     def will_open(self, topic_id: bytes, index: int) -> bool:
@@ -70,7 +70,7 @@ class LocalReplicas(ClusterMember, Protocol):
     def reaches(self, broker: BrokerId) -> bool:
         """Whether `broker` is this broker or is connected to it."""
 
-    def when(self, topic: Topic, index: int, fits: Fits, done: Done) -> None:
+    def when(self, topic: KafkaTopic, index: int, fits: Fits, done: Done) -> None:
         """Call `done` when a new view of the partition satisfies `fits`."""
 
     def announce_offline(self, partition: Partition, reason: str) -> None:
@@ -122,7 +122,7 @@ class PartitionOwner(PartitionLookup, Protocol):
     def let_go(self, partition: Partition) -> None:
         """Take a partition offline."""
 
-    def open_partitions(self, topic: Topic, now: Instant) -> None:
+    def open_partitions(self, topic: KafkaTopic, now: Instant) -> None:
         """Open the topic's partitions that are not open yet."""
 
 
@@ -133,7 +133,7 @@ class ReplicaHost(PartitionOwner, Protocol):
     parked: ParkedRequests
     refused: RefusedProducers
     dynamic: DynamicConfig
-    remove_replica: Callable[[Topic, int], None]
+    remove_replica: Callable[[KafkaTopic, int], None]
     space: DiskSpace | None
     disk_usage: DiskUsage
     warnings: OperatorWarnings
@@ -141,13 +141,13 @@ class ReplicaHost(PartitionOwner, Protocol):
     def add(self, partition: Partition) -> None:
         """Register a partition whose replica has opened."""
 
-    def log_config(self, topic: Topic) -> LogConfig:
+    def log_config(self, topic: KafkaTopic) -> LogConfig:
         """Return the configuration of the topic's logs."""
 
-    def reconfigure(self, topic: Topic, now: Instant) -> None:
+    def reconfigure(self, topic: KafkaTopic, now: Instant) -> None:
         """Apply a changed topic configuration."""
 
-    def remove_logs(self, topic: Topic) -> None:
+    def remove_logs(self, topic: KafkaTopic) -> None:
         """Delete the files of a deleted topic."""
 
     def advance(self, partition: Partition, end: int) -> None:

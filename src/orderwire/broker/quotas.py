@@ -68,7 +68,7 @@ class _Bucket:
         return math.ceil(min(max(-self.balance(now) / self.rate * 1_000, 0), INT32_MAX))
 
 
-class Meter(msgspec.Struct, frozen=True, gc=False):
+class QuotaMeter(msgspec.Struct, frozen=True, gc=False):
     """Charges one request to its client's quotas."""
 
     api: Api
@@ -133,7 +133,7 @@ class Quotas:
         if not self.active:
             self._buckets.clear()
 
-    def meter(self, client: Client, frame: memoryview, now: Instant) -> Meter | None:
+    def meter(self, client: Client, frame: memoryview, now: Instant) -> QuotaMeter | None:
         """Return the meter of a request, or None if no quota applies."""
         if len(frame) < _HEAD.size or client.is_stranger:
             return None
@@ -146,7 +146,7 @@ class Quotas:
         traffic = None
         if key in _BYTE_RATES:
             traffic = self._bucket(_BYTE_RATES[key], client, client_id, now)
-        return None if traffic is None and time is None else Meter(api, version, traffic, time)
+        return None if traffic is None and time is None else QuotaMeter(api, version, traffic, time)
 
     def fetch_bytes_max(self, client: Client, client_id: str, now: Instant) -> int:
         """Limit a fetch to the balance or one second's worth; 0 while the client is in debt."""

@@ -21,7 +21,7 @@ _PLAIN = Struct(">ii")
 _FLEXIBLE = Struct(">iiB")
 
 
-class Endpoint(msgspec.Struct, frozen=True):
+class ClientEndpoint(msgspec.Struct, frozen=True):
     """A listener for clients."""
 
     name: str

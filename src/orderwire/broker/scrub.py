@@ -10,7 +10,7 @@ from weakref import ref
 import msgspec
 
 from orderwire.broker.log import LogDamaged
-from orderwire.broker.log.checking import Checked, checked
+from orderwire.broker.log.checking import CheckedRange, checked
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.storage import LogFile, StorageError
 from orderwire.broker.partitions import Partition
@@ -25,7 +25,7 @@ PIECE_BYTES = 256 << 10
 _PAUSE_LEAST_NS = 10 * NS_PER_MS
 
 
-class Piece(msgspec.Struct, frozen=True):
+class ScrubPiece(msgspec.Struct, frozen=True):
     """A byte range to check. `run` changes no object, and runs in a worker thread."""
 
     partition: Partition
@@ -35,7 +35,7 @@ class Piece(msgspec.Struct, frozen=True):
     offset: int
     epochs: EpochHistory
 
-    def run(self) -> Checked:
+    def run(self) -> CheckedRange:
         """Read and check.  Raises StorageError."""
         return checked(self.file, self.position, self.end, self.offset, self.epochs)
 
@@ -61,7 +61,7 @@ class Scrub:
         self._file: ref[LogFile] | None = None
         """The file of that segment, which compaction may replace."""
         self._size = PIECE_BYTES
-        self._piece: Piece | None = None
+        self._piece: ScrubPiece | None = None
         self._running = False
         self.passes = 0
         """The number of completed passes."""
@@ -94,7 +94,7 @@ class Scrub:
         self.ended_ms = now // NS_PER_MS
         self._due = Instant(now + self._pause_ns)
 
-    def _next(self) -> Piece | None:
+    def _next(self) -> ScrubPiece | None:
         """Return the current partition's next piece, or None at its end."""
         partition = self._left[0]
         if not self._broker.has(partition) or partition.log.is_closed:
@@ -109,15 +109,15 @@ class Scrub:
             return None
         until = min(self._position + self._size, end)
         epochs = EpochHistory(partition.log.epochs.entries)
-        return Piece(partition, file, self._position, until, self._at, epochs)
+        return ScrubPiece(partition, file, self._position, until, self._at, epochs)
 
-    def take(self) -> Piece | None:
+    def take(self) -> ScrubPiece | None:
         """Return the piece for a worker thread to check; `done` or `failed` must follow."""
         piece, self._piece = self._piece, None
         self._running = piece is not None
         return piece
 
-    def done(self, piece: Piece, found: Checked, now: Instant) -> None:
+    def done(self, piece: ScrubPiece, found: CheckedRange, now: Instant) -> None:
         """Handle the result of a check, and schedule the next one."""
         self._running = False
         size = piece.end - piece.position

@@ -11,13 +11,13 @@ from functools import partial
 from typing import Protocol, TypeAlias
 
 from orderwire.broker.log import LogConfig, LogDamaged, PartitionLog, StorageError, StorageFull
-from orderwire.broker.metadata.topics import Topic, TopicStore
+from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import DoAside
 from orderwire.kernel import Instant
 
-OpenLog: TypeAlias = Callable[[Topic, int, LogConfig], PartitionLog]
+OpenLog: TypeAlias = Callable[[KafkaTopic, int, LogConfig], PartitionLog]
 """Opens or creates the log of one partition."""
 _Key: TypeAlias = tuple[bytes, int]
 _THREADS = 3
@@ -31,13 +31,15 @@ class LogOwner(Protocol):
     topics: TopicStore
     warnings: OperatorWarnings
 
-    def log_config(self, topic: Topic) -> LogConfig:
+    def log_config(self, topic: KafkaTopic) -> LogConfig:
         """Return the configuration of the topic's logs."""
 
-    def log_opened(self, topic: Topic, index: int, found: Partition | None, now: Instant) -> None:
+    def log_opened(
+        self, topic: KafkaTopic, index: int, found: Partition | None, now: Instant
+    ) -> None:
         """Take a partition, or None if it is corrupt or the disk is too full to open it."""
 
-    def remove_logs(self, topic: Topic) -> None:
+    def remove_logs(self, topic: KafkaTopic) -> None:
         """Delete the files of a deleted topic."""
 
 
@@ -47,7 +49,7 @@ class StandaloneLogs:
     def __init__(self, broker: LogOwner, open_log: OpenLog) -> None:
         self._broker = broker
         self._open_log = open_log
-        self._queued: dict[_Key, Topic] = {}
+        self._queued: dict[_Key, KafkaTopic] = {}
         self._running: set[_Key] = set()
         self._wanted: dict[_Key, None] = {}
         """Queued logs that go first."""
@@ -59,38 +61,38 @@ class StandaloneLogs:
     def __len__(self) -> int:
         return len(self._queued) + len(self._running)
 
-    def is_opening(self, topic: Topic | None, index: int = 0) -> bool:
+    def is_opening(self, topic: KafkaTopic | None, index: int = 0) -> bool:
         """Whether a log is queued or being opened."""
         if topic is None:
             return False
         return (topic.topic_id, index) in self._queued or (topic.topic_id, index) in self._running
 
-    def uses_files_of(self, topic: Topic) -> bool:
+    def uses_files_of(self, topic: KafkaTopic) -> bool:
         """Whether a thread is opening one of the topic's logs."""
         return any(topic_id == topic.topic_id for topic_id, _ in self._running)
 
-    def open_now(self, topic: Topic, index: int, now: Instant) -> Partition | None:
+    def open_now(self, topic: KafkaTopic, index: int, now: Instant) -> Partition | None:
         """Open a log in this thread; None if it is corrupt or the disk is full."""
         found = self._open(topic, index, self._broker.log_config(topic))
         return self._partition(topic, index, found, now)
 
-    def add(self, topic: Topic, index: int) -> None:
+    def add(self, topic: KafkaTopic, index: int) -> None:
         """Queue a log until `start`."""
         self._queued[topic.topic_id, index] = topic
         if topic.is_internal:
             self.prefer(topic, index)
 
-    def prefer(self, topic: Topic, index: int) -> None:
+    def prefer(self, topic: KafkaTopic, index: int) -> None:
         """Move a log that a client needs to the front of the queue."""
         if (topic.topic_id, index) in self._queued:
             self._wanted[topic.topic_id, index] = None
 
-    def when_open(self, topic: Topic, done: Callable[[], None]) -> None:
+    def when_open(self, topic: KafkaTopic, done: Callable[[], None]) -> None:
         """Call `done` once none of the topic's logs is waiting."""
         self._waiters.setdefault(topic.topic_id, []).append(done)
         self._notify(topic.topic_id)
 
-    def forget(self, topic: Topic) -> None:
+    def forget(self, topic: KafkaTopic) -> None:
         """Drop the queued logs of a deleted topic."""
         for index in range(topic.partitions):
             self._queued.pop((topic.topic_id, index), None)
@@ -113,14 +115,16 @@ class StandaloneLogs:
         finally:
             self._starting = False
 
-    def _open(self, topic: Topic, index: int, config: LogConfig) -> PartitionLog | StorageError:
+    def _open(
+        self, topic: KafkaTopic, index: int, config: LogConfig
+    ) -> PartitionLog | StorageError:
         try:
             return self._open_log(topic, index, config)
         except (StorageFull, LogDamaged) as error:
             return error
 
     def _partition(
-        self, topic: Topic, index: int, found: PartitionLog | StorageError, now: Instant
+        self, topic: KafkaTopic, index: int, found: PartitionLog | StorageError, now: Instant
     ) -> Partition | None:
         if isinstance(found, PartitionLog):
             return Partition(topic, index, found)
@@ -132,7 +136,7 @@ class StandaloneLogs:
         return None
 
     def _opened(
-        self, topic: Topic, index: int, found: PartitionLog | StorageError, now: Instant
+        self, topic: KafkaTopic, index: int, found: PartitionLog | StorageError, now: Instant
     ) -> None:
         broker = self._broker
         self._running.remove((topic.topic_id, index))

@@ -11,7 +11,7 @@ import msgspec
 from orderwire.broker.compaction.cleaner import Cleaner
 from orderwire.broker.compaction.trimming import is_trimmable
 from orderwire.broker.consumer_groups.group_model import GroupEffects
-from orderwire.broker.consumer_groups.journal import Journal
+from orderwire.broker.consumer_groups.journal import GroupJournal
 from orderwire.broker.consumer_groups.responses import group_response
 from orderwire.broker.coordinators import Coordinator, Shards
 from orderwire.broker.disk_usage import DiskUsage
@@ -32,7 +32,7 @@ from orderwire.broker.log.storage import LogOutdated
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Cluster
 from orderwire.broker.metadata.dynamic_config import DynamicConfig
 from orderwire.broker.metadata.producer_ids import ProducerIds
-from orderwire.broker.metadata.topics import Topic, TopicStore
+from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.parked import ParkedRequests
 from orderwire.broker.partitions import Partition
@@ -43,9 +43,9 @@ from orderwire.broker.replica_manager.flush_gate import FlushGate
 from orderwire.broker.replica_manager.refused_producers import RefusedProducers
 from orderwire.broker.replica_manager.replicas import DoAside, OpenReplica, Replicas
 from orderwire.broker.replication.effects import Effects
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.replies import Endpoint
+from orderwire.broker.replies import ClientEndpoint
 from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.scrub import Scrub
 from orderwire.broker.security.guard import Guard
@@ -53,7 +53,7 @@ from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.standalone_logs import OpenLog as OpenLog
 from orderwire.broker.standalone_logs import StandaloneLogs
 from orderwire.broker.stream_fences import StreamFences
-from orderwire.broker.transactions.service import Transactions
+from orderwire.broker.transactions.service import TransactionService
 from orderwire.broker.wire.batch import HEADER_BYTES
 from orderwire.broker.wire.compression import Compression
 from orderwire.kafka.error_codes import ErrorCode
@@ -66,7 +66,7 @@ _HURRY_NS = 500 * NS_PER_MS
 """Space is freed this soon after a deletion or a change of retention."""
 
 
-RemoveLogs = Callable[[Topic], None]
+RemoveLogs = Callable[[KafkaTopic], None]
 """Deletes the closed logs of a deleted topic."""
 
 
@@ -87,7 +87,7 @@ class BrokerState:
         guard: Guard | None = None,
         aside: DoAside | None = None,
         space: DiskSpace | None = None,
-        remove_replica: Callable[[Topic, int], None] = lambda topic, index: None,
+        remove_replica: Callable[[KafkaTopic, int], None] = lambda topic, index: None,
     ) -> None:
         """Create a broker's components. With a `cluster`, partitions are replicated.
 
@@ -99,7 +99,7 @@ class BrokerState:
         """By API key, without the produce requests of the fast paths."""
         self.space = space
         self.disk_usage = DiskUsage(self)
-        self.endpoints: list[Endpoint] = []
+        self.endpoints: list[ClientEndpoint] = []
         """The runtime's listeners for clients."""
         self._clock_offset_ms = 0
         self.retention_clock = RetentionClock()
@@ -115,7 +115,7 @@ class BrokerState:
         self.chance = chance
         self.shards = Shards(self, settings.groups, chance, group_response)
         """The group coordinators on this broker."""
-        self.transactions = Transactions(self)
+        self.transactions = TransactionService(self)
         """The transaction coordinators on this broker."""
         self.internal: dict[str, StateShards[Any]] = {
             each.topic: each for each in (self.shards, self.transactions)
@@ -167,7 +167,7 @@ class BrokerState:
         for topic in self.topics:
             self.add_partitions(topic, now, queued=aside is not None)
         for name, shards in self.internal.items():
-            shards.open_standalone(now, create=name == GROUPS_TOPIC and Journal(files).exists)
+            shards.open_standalone(now, create=name == GROUPS_TOPIC and GroupJournal(files).exists)
         self.transactions.abort_orphans(now)
 
     @property
@@ -244,11 +244,11 @@ class BrokerState:
                 if partition is not None:
                     yield partition
 
-    def open_partitions(self, topic: Topic, now: Instant) -> None:
+    def open_partitions(self, topic: KafkaTopic, now: Instant) -> None:
         """Open the logs of a topic that are not open yet."""
         self.add_partitions(topic, now, queued=False)
 
-    def add_partitions(self, topic: Topic, now: Instant, *, queued: bool) -> None:
+    def add_partitions(self, topic: KafkaTopic, now: Instant, *, queued: bool) -> None:
         """Like `open_partitions`, but a standalone broker may leave them `queued` in `opening`."""
         partitions = self._partitions.setdefault(topic.name, [])
         if self.replicas is not None:
@@ -265,14 +265,16 @@ class BrokerState:
             else:
                 self._take_log(topic, index, self.opening.open_now(topic, index, now))
 
-    def _take_log(self, topic: Topic, index: int, found: Partition | None) -> None:
+    def _take_log(self, topic: KafkaTopic, index: int, found: Partition | None) -> None:
         self._partitions[topic.name][index] = found
         if found is None:
             self._unopened.add((topic.name, index))
         else:
             self.repairs.opened(found)
 
-    def log_opened(self, topic: Topic, index: int, found: Partition | None, now: Instant) -> None:
+    def log_opened(
+        self, topic: KafkaTopic, index: int, found: Partition | None, now: Instant
+    ) -> None:
         """Serve a standalone broker's partition that a thread has opened."""
         self._take_log(topic, index, found)
         self.shards.log_opened((topic.name, index), found)
@@ -287,7 +289,7 @@ class BrokerState:
         self._partitions[partition.topic][partition.index] = partition
         self.repairs.opened(partition)
 
-    def topic_changed(self, topic: Topic, now: Instant) -> None:
+    def topic_changed(self, topic: KafkaTopic, now: Instant) -> None:
         """Apply a new or changed topic from the cluster's metadata."""
         before = self.topics.get(topic.name)
         if before is not None and before.topic_id != topic.topic_id:
@@ -309,7 +311,7 @@ class BrokerState:
             self.topics.delete(topic)
             self.close_partitions(topic, now)
 
-    def close_partitions(self, topic: Topic, now: Instant) -> None:
+    def close_partitions(self, topic: KafkaTopic, now: Instant) -> None:
         """Close and delete the logs of a deleted topic; fetches that wait for it are answered."""
         for partition in self._partitions.pop(topic.name, []):
             self._partition_count -= 1
@@ -327,7 +329,7 @@ class BrokerState:
         for shards in self.internal.values():
             shards.topic_gone(topic, now)
 
-    def remove_logs(self, topic: Topic) -> None:
+    def remove_logs(self, topic: KafkaTopic) -> None:
         """Delete a deleted topic's files, unless they are still being opened."""
         if self.opening.uses_files_of(topic):
             return
@@ -368,7 +370,7 @@ class BrokerState:
         self._damages = []
         return taken
 
-    def log_config(self, topic: Topic) -> LogConfig:
+    def log_config(self, topic: KafkaTopic) -> LogConfig:
         """Return the configuration of a topic's logs, with the clock offset and flush policy."""
         config = log_config(self.topics, topic)
         if self.space is not None:
@@ -433,7 +435,7 @@ class BrokerState:
         log.deferred_start = 0
 
         def apply(later: Instant) -> None:
-            def delete(replica: Replica) -> Effects:
+            def delete(replica: BrokerReplica) -> Effects:
                 if log.cuts == cuts:  # after a truncation the leader sends its start again
                     log.delete_records(start, later // NS_PER_MS, replica.high_watermark)
                     self._start_moved(partition, later)
@@ -484,7 +486,7 @@ class BrokerState:
             for topic in self.topics:
                 self.reconfigure(topic, now)
 
-    def reconfigure(self, topic: Topic, now: Instant) -> None:
+    def reconfigure(self, topic: KafkaTopic, now: Instant) -> None:
         """Apply a changed topic configuration to its logs and replicas."""
         config = self.log_config(topic)
         for partition in self._partitions[topic.name]:
@@ -541,7 +543,7 @@ def _storage_error(work: Callable[[], None]) -> StorageError | None:
     return None
 
 
-def log_config(topics: TopicStore, topic: Topic) -> LogConfig:
+def log_config(topics: TopicStore, topic: KafkaTopic) -> LogConfig:
     """Derive the log configuration from a topic's settings."""
 
     def number(name: str) -> int:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from orderwire.broker.wire.batch import HEADER_BYTES, BatchHeader, walk
 from orderwire.broker.wire.compression import decompress
-from orderwire.broker.wire.records import Record, records_of_batch
+from orderwire.broker.wire.records import KafkaRecord, records_of_batch
 from orderwire.kernel import NS_PER_S, Instant, RemoteProtocolError
 from orderwire.kernel.caches import remember
 
@@ -29,7 +29,7 @@ _NAMED_STREAM = re.compile(_HEADER.encode() + rb"[\x80-\xff]*." + _STREAM.patter
 
 def matching_records(
     data: memoryview, at: int, header: BatchHeader, streams: AbstractSet[bytes]
-) -> Iterator[tuple[bytes, Record]]:
+) -> Iterator[tuple[bytes, KafkaRecord]]:
     """Yield each stream's last record in a batch. Most batches need no parsing."""
     body = decompress(header.attributes, data[at + HEADER_BYTES : at + header.size_bytes])
     if streams.isdisjoint(_NAMED_STREAM.findall(body)):

@@ -19,7 +19,7 @@ from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
-from orderwire.demo.history import NOT_TOLD, Moved, Sent
+from orderwire.demo.history import NOT_TOLD, Moved, ProducedMessage
 
 PADDING = 60
 """Bytes of padding after each message's name."""
@@ -54,7 +54,7 @@ class Producing(threading.Thread):
         pause_s: float,
     ) -> None:
         super().__init__(name=name, daemon=True)
-        self.sent: list[Sent] = []
+        self.sent: list[ProducedMessage] = []
         self.failures: list[str] = []
         """Errors raised by the client itself. Each one causes a new client to be created."""
         self._servers = bootstrap
@@ -135,7 +135,7 @@ class Producing(threading.Thread):
     def _send_some(self, producer: Producer) -> None:
         partition = self._draw.randrange(self._partitions)
         for _ in range(self._draw.randint(1, _BURST_MAX)):
-            one = Sent(
+            one = ProducedMessage(
                 f"{self.name}-{len(self.sent)}",
                 partition,
                 self._session(partition),
@@ -145,7 +145,9 @@ class Producing(threading.Thread):
             self.sent.append(one)
             value = f"<{one.name}>".encode() + b"." * PADDING
 
-            def on_delivery(error: KafkaError | None, message: Any, one: Sent = one) -> None:
+            def on_delivery(
+                error: KafkaError | None, message: Any, one: ProducedMessage = one
+            ) -> None:
                 one.answered_s = time.monotonic()
                 if error is None:
                     offset = message.offset()

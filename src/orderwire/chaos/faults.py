@@ -11,7 +11,7 @@ from typing import TypeAlias, get_args
 import msgspec
 
 from orderwire.aio.zookeeper.server import ManagedZookeeper
-from orderwire.chaos.disks.deployment import Cluster
+from orderwire.chaos.disks.deployment import DiskCluster
 from orderwire.chaos.disks.files import Kind, Scope, flip_bit
 from orderwire.chaos.disks.rounds import TRACED, DiskRounds
 from orderwire.chaos.disks.syscalls import (
@@ -34,7 +34,7 @@ _HEADROOM_BYTES = 1_500
 class Target(msgspec.Struct, frozen=True):
     """The cluster and its state at the start of a fault."""
 
-    cluster: Cluster
+    cluster: DiskCluster
     zookeeper: ManagedZookeeper
     wires: Wires
     topic_id: str

@@ -9,7 +9,7 @@ from orderwire.aio.cluster.recovery_files import StoppedDirectory
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE
 from orderwire.aio.zookeeper.server import ManagedZookeeper
-from orderwire.chaos.disks.deployment import Deployment
+from orderwire.chaos.disks.deployment import DiskDeployment
 from orderwire.chaos.waiting import ChaosFailed, block_until
 
 STOP_SECONDS_MAX = 60.0
@@ -49,7 +49,7 @@ async def _advance(address: str, target: int) -> int:
         return zxid
 
 
-def recover_once_stopped(cluster: Deployment, zookeeper: str) -> None:
+def recover_once_stopped(cluster: DiskDeployment, zookeeper: str) -> None:
     """Wait for a broker to stop by itself, stop the rest, and rebuild the metadata."""
     if not block_until(lambda: not all(b.is_running for b in cluster.brokers), STOP_SECONDS_MAX):
         raise ChaosFailed(f"no broker stopped within {STOP_SECONDS_MAX:g} s of the data loss")

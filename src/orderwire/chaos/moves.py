@@ -14,7 +14,7 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.net.addresses import split_address
 from orderwire.chaos.status import HEAL_SECONDS_MAX, ClusterStatus, Place
 from orderwire.chaos.waiting import ChaosFailed
-from orderwire.demo.history import Sent
+from orderwire.demo.history import ProducedMessage
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.alter_partition_reassignments import (
@@ -67,7 +67,7 @@ class Moves:
         yield
         self._disturbed.append((plan, began, time.monotonic()))
 
-    def may_have_dropped(self, topic: str, sent: Sent) -> bool:
+    def may_have_dropped(self, topic: str, sent: ProducedMessage) -> bool:
         """Whether only such a replica may have held this record, which I4 does not cover."""
         return sent.acks == 1 and any(
             (topic, sent.partition) in plan and began <= sent.answered_s <= ended

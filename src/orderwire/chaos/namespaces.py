@@ -108,7 +108,7 @@ class Namespace:
             yield self
 
 
-class Switch(Namespace):
+class NetworkSwitch(Namespace):
     """A namespace with the bridge `br0`, whose ports are `port0`, `port1` and so on."""
 
     def __init__(self, stack: ExitStack, error: type[Exception], interface: str) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from orderwire.chaos.pubsub.checker import Violation
+from orderwire.chaos.pubsub.checker import PubsubViolation
 from orderwire.chaos.pubsub.plan import Fault
 from orderwire.chaos.waiting import ChaosFailed
 
@@ -35,7 +35,7 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     faults: list[Fault]
     seconds: float
     counts: dict[str, int]
-    violations: list[Violation]
+    violations: list[PubsubViolation]
     group: str = ""
     """One of `GROUPS`, for the pubsub workload."""
 

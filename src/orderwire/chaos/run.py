@@ -29,8 +29,8 @@ from orderwire.aio.zookeeper.server import (
 from orderwire.broker.coordination.layout import BROKERS
 from orderwire.broker.replication.settings import Mode
 from orderwire.chaos.clients import Consuming, Producing
-from orderwire.chaos.disks.deployment import Cluster
-from orderwire.chaos.disks.rounds import DiskRounds, Violation
+from orderwire.chaos.disks.deployment import DiskCluster
+from orderwire.chaos.disks.rounds import DiskRounds, DiskViolation
 from orderwire.chaos.evidence import stored_records
 from orderwire.chaos.faults import (
     DISKS,
@@ -54,12 +54,12 @@ from orderwire.chaos.workloads import (
     Workloads,
 )
 from orderwire.demo.evidence import folder_name, partition_folder, segments
-from orderwire.demo.history import Life, Sent, histories
+from orderwire.demo.history import BrokerLife, ProducedMessage, histories
 from orderwire.kernel import OrderwireError, stream
 from orderwire.pipeline.analysis.audit.replication_source import read_histories
 from orderwire.trace.errors import TraceError
-from orderwire.trace.replication_events import Committed, Event, Stored
-from orderwire.verify.replicated.history import Parts, by_partition, parts_from
+from orderwire.trace.replication_events import CommitEvent, Event, StoredEvent
+from orderwire.verify.replicated.history import PartitionEvents, by_partition, parts_from
 from orderwire.verify.replicated.visibility import ALL_PARTITIONS, Visibility
 
 TOPIC = "chaos"
@@ -99,7 +99,7 @@ class ChaosSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The number of the first round, which selects the damage of a disk fault."""
 
 
-class Round(msgspec.Struct, frozen=True):
+class FaultRound(msgspec.Struct, frozen=True):
     """One fault and its outcome."""
 
     number: int
@@ -119,12 +119,12 @@ class Round(msgspec.Struct, frozen=True):
 class ChaosResult(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a run."""
 
-    rounds: list[Round]
+    rounds: list[FaultRound]
     histories: Mapping[int, list[Event]]
     """By partition, from the brokers' logs and files; I11–I14 under `ALL_PARTITIONS`."""
     written: Mapping[int, list[Event]] | None
     """The same histories, with the brokers' events taken from their history topic instead."""
-    messages: list[Sent]
+    messages: list[ProducedMessage]
     sent: int
     acknowledged: int
     consumed: int
@@ -132,7 +132,7 @@ class ChaosResult(msgspec.Struct, frozen=True, kw_only=True):
     """Anomalies outside the histories: brokers that did not start, tracebacks, consumer errors."""
     exercised: Mapping[str, Mapping[str, int]] = {}
     """Counts by feature: `compaction`, `transactions`, `reassignment` and `disks`."""
-    violations: Sequence[Violation] = ()
+    violations: Sequence[DiskViolation] = ()
     """Violations of the disk faults' rules. The histories do not show these."""
 
 
@@ -145,7 +145,7 @@ class ChaosRun:
         self.settings = settings
         self.folder = folder
         self.odd: list[str] = []
-        self.rounds: list[Round] = []
+        self.rounds: list[FaultRound] = []
         self._report_progress = tell
         self._draw = stream(settings.seed, "chaos/faults")
         self._gone_at: dict[int, list[float]] = {}
@@ -206,7 +206,7 @@ class ChaosRun:
         if settings.transactions and settings.mode is Mode.ACTIVE_STANDBY:
             topics.append(TRANSACTIONAL)
         status = ClusterStatus(cluster, wires, TOPIC, self.odd.append)
-        deployment = Cluster(self.folder, cluster, status)
+        deployment = DiskCluster(self.folder, cluster, status)
         self._create_topics(deployment, topics)
         moves = Moves(cluster, status, self._draw)
         disks = DiskRounds(deployment, settings.seed)
@@ -275,7 +275,7 @@ class ChaosRun:
         deployment.halt(range(self._brokers), "stopped")
         self.odd += deployment.tracebacks()
         lives = [
-            Life(broker, deployment.data(broker), process.log, high[broker])
+            BrokerLife(broker, deployment.data(broker), process.log, high[broker])
             for broker, process in enumerate(cluster.brokers)
         ]
         sent = [one for producer in producers for one in producer.sent]
@@ -331,7 +331,7 @@ class ChaosRun:
             violations=disks.violations,
         )
 
-    def _create_topics(self, cluster: Cluster, more: Sequence[str]) -> None:
+    def _create_topics(self, cluster: DiskCluster, more: Sequence[str]) -> None:
         admin = cluster.admin()
         block_until(lambda: len(admin.list_topics(timeout=10).brokers) == self._brokers, 30)
         topics = [NewTopic(TOPIC, self.settings.partitions, REPLICAS)]
@@ -340,7 +340,7 @@ class ChaosRun:
             cluster.create(topic)
             self._topic_ids[topic.topic] = folder_name(cluster.describe(topic.topic).topic_id)
 
-    def _stored(self, status: ClusterStatus, topics: Sequence[str]) -> Iterator[Stored]:
+    def _stored(self, status: ClusterStatus, topics: Sequence[str]) -> Iterator[StoredEvent]:
         """Read these topics from the files of every replica. The brokers must be stopped."""
         for (topic, partition), replicas in status.partitions.items():
             for broker, one in replicas.items() if topic in topics else ():
@@ -348,13 +348,13 @@ class ChaosRun:
                 files = segments(partition_folder(data, self._topic_ids[topic], partition))
                 end = one["high_watermark"]
                 records = stored_records(map(Path.read_bytes, files), end)
-                yield Stored(broker, f"{topic}-{partition}", end, records)
+                yield StoredEvent(broker, f"{topic}-{partition}", end, records)
 
     def _written(
         self, cluster: ClusterProcess, high: Mapping[int, Mapping[int, int]]
-    ) -> dict[int, Parts]:
+    ) -> dict[int, PartitionEvents]:
         """Read the history topic, waiting until it includes the final high watermarks."""
-        parts: dict[int, Parts] = {}
+        parts: dict[int, PartitionEvents] = {}
         end = time.monotonic() + WRITTEN_SECONDS_MAX
         while time.monotonic() < end:
             with contextlib.suppress(TraceError):
@@ -369,7 +369,7 @@ class ChaosRun:
                 for partition, each in parts.items()
                 for noted in each.written.values()
                 for event in (one.event for one in noted)
-                if isinstance(event, Committed)
+                if isinstance(event, CommitEvent)
             }
             if all(
                 mark == 0 or (broker, partition, mark) in told
@@ -384,7 +384,7 @@ class ChaosRun:
     def _round(
         self,
         number: int,
-        cluster: Cluster,
+        cluster: DiskCluster,
         zookeeper: ManagedZookeeper,
         wires: Wires,
         producers: list[Producing],
@@ -426,7 +426,7 @@ class ChaosRun:
         status.wait()
         healed = time.monotonic()
         gaps, waits = self._gaps(began, gone, originals, producers)
-        told = Round(
+        told = FaultRound(
             number,
             name,
             tuple(gone),
@@ -453,7 +453,7 @@ class ChaosRun:
         originals: Mapping[int, int],
         producers: list[Producing],
     ) -> tuple[list[float], list[float]]:
-        """Return `Round.gaps_s` and `Round.waits_s` for the partitions that lost their leader."""
+        """Return a round's `gaps_s` and `waits_s` for the partitions that lost their leader."""
         gaps: list[float] = []
         waits: list[float] = []
         now = time.monotonic()

@@ -12,7 +12,7 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.chaos.waiting import ChaosFailed
 from orderwire.chaos.wires import Wires
 from orderwire.chaos.workloads import COMPACTED
-from orderwire.demo.history import Sample
+from orderwire.demo.history import WatermarkSample
 
 HEAL_SECONDS_MAX = 60.0
 """Every replica must be in the ISR this long after a fault; longer is a violation of I8."""
@@ -49,7 +49,7 @@ class ClusterStatus:
     ) -> None:
         """`report` receives anomalies."""
         self.partitions: dict[Place, Replicas] = {}
-        self.samples: list[Sample] = []
+        self.samples: list[WatermarkSample] = []
         self.exit_expected = False
         """Whether the last fault may make a broker stop itself, however late."""
         self._cluster = cluster
@@ -59,7 +59,7 @@ class ClusterStatus:
         self._ignored: set[str] = set()
         self._reopening: int | None = None
         self._unresponsive: dict[int, str] = {}
-        self._latest: dict[tuple[int, int], Sample] = {}
+        self._latest: dict[tuple[int, int], WatermarkSample] = {}
         self._removals: Counter[tuple[int, int]] = Counter()
         """By broker and partition. A replica that is assigned again starts from offset 0."""
 
@@ -106,7 +106,7 @@ class ClusterStatus:
             self._removals[key] += self._latest.pop(key, None) is not None
             return
         life = self._cluster.brokers[broker].pid * _REOPENINGS_MAX + self._removals[key]
-        sample = Sample(partition, broker, life, status["high_watermark"])
+        sample = WatermarkSample(partition, broker, life, status["high_watermark"])
         if sample != self._latest.get(key):
             self._latest[key] = sample
             self.samples.append(sample)

@@ -7,7 +7,7 @@ import click
 
 from orderwire.aio.discovery.bootstrap_service import BootstrapService
 from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.monitoring.families import Source
+from orderwire.aio.monitoring.families import MetricSource
 from orderwire.aio.net.addresses import looked_up
 from orderwire.cli.options.joining import DEFAULT_DOMAIN
 from orderwire.cli.options.protection import check_listen, credentials, protected
@@ -136,7 +136,7 @@ def command(
                 f"{why} ({state.path}): recovering leases for {lease_s:g} s before issuing ids"
                 + hint
             )
-        http = monitor(Source(service.metrics, service.unready), stop)
+        http = monitor(MetricSource(service.metrics, service.unready), stop)
         if as_json:
             started = {"listen": host.address, "domain": domain, "epoch": service.epoch}
             emit_json(started | {"recovering": service.recovering} | http)

@@ -11,7 +11,7 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.monitoring.families import Source
+from orderwire.aio.monitoring.families import MetricSource
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.aio.server.cluster_member import ClusterJoining
 from orderwire.aio.server.metrics import BrokerMetrics
@@ -350,7 +350,7 @@ def command(
         if is_monitored():
             metrics = BrokerMetrics(server, data)
             listening |= monitor(
-                Source(metrics.metrics, metrics.unready, blocked=metrics.blocked), stop
+                MetricSource(metrics.metrics, metrics.unready, blocked=metrics.blocked), stop
             )
         if as_json:
             if server.host is not None:

@@ -8,7 +8,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from orderwire.aio.monitoring.families import Family, Source, by, counter, gauge
+from orderwire.aio.monitoring.families import Family, MetricSource, by, counter, gauge
 from orderwire.aio.net.addresses import is_wildcard, join_address, looked_up, split_address
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
@@ -169,7 +169,7 @@ def command(
             if zookeeper is not None:
                 # Only these need the `zookeeper` extra.
                 from orderwire.aio.total.views import RelayPlace
-                from orderwire.aio.zookeeper.client import ClientSettings, Session
+                from orderwire.aio.zookeeper.client import ClientSettings, ZkSession
 
                 relay.reuses_ids = True
                 client = ClientSettings(session_ns=session_ms * NS_PER_MS)
@@ -180,10 +180,10 @@ def command(
                 await place.enter()
 
             def unready() -> list[str]:
-                connected = place is None or place.client.session is Session.CONNECTED
+                connected = place is None or place.client.session is ZkSession.CONNECTED
                 return [] if connected else ["no ZooKeeper session"]
 
-            http = monitor(Source(lambda: _metrics(relay), unready), stop)
+            http = monitor(MetricSource(lambda: _metrics(relay), unready), stop)
             told = {"listen": where, "multicast": multicast, "incarnation": relay.incarnation}
             if as_json:
                 emit_json(told | http)

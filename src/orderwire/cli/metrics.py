@@ -15,7 +15,7 @@ from orderwire.cli.shell.output import emit_json, plain_console, progress
 from orderwire.cli.shell.running import become_permanent
 
 if TYPE_CHECKING:
-    from orderwire.pipeline.analysis.metrics_model import Counts, RunMetrics, Spread
+    from orderwire.pipeline.analysis.metrics_model import DurationSpread, MessageCounts, RunMetrics
     from orderwire.pipeline.storage.lake import Lake
 
 _NS_PER_MS = 1_000_000
@@ -162,7 +162,7 @@ def _print(run: "RunMetrics") -> None:
         console.print(f"{len(run.members) - _MEMBERS_SHOWN_MAX} more members; see --json")
 
 
-def _cells(counts: "Counts") -> tuple[str, ...]:
+def _cells(counts: "MessageCounts") -> tuple[str, ...]:
     return (
         f"{counts.messages:,}",
         f"{counts.written:,}",
@@ -177,7 +177,7 @@ def _cells(counts: "Counts") -> tuple[str, ...]:
     )
 
 
-def _ms(spread: "Spread | None", part: str) -> str:
+def _ms(spread: "DurationSpread | None", part: str) -> str:
     return "–" if spread is None else f"{getattr(spread, part):.3f} ms"
 
 

@@ -37,7 +37,7 @@ SOURCE_WRITERS_MAX = 1_024
 """Further sources of `TransientLocal` topics share a writer, and therefore their last values."""
 
 
-class Row(NamedTuple):
+class ReplayRow(NamedTuple):
     """The fields of a sample that are replayed."""
 
     topic: str
@@ -51,14 +51,14 @@ class Row(NamedTuple):
     """A key of `Recording.orders`."""
 
 
-def rows_of(recording: Recording, sources: tuple[str, ...]) -> Iterator[Row]:
+def rows_of(recording: Recording, sources: tuple[str, ...]) -> Iterator[ReplayRow]:
     """Yield the rows to replay in recorded order, from these sources or, if empty, from all."""
     for batch in recording.table.to_batches():
         for row in batch.to_pylist():
             if row["replayed"]:  # history is paced as it was received, however old it is
                 row["stamp_ns"] = row["delivered_ns"]
             if not sources or row["source"] in sources:
-                yield Row(*(row[name] for name in Row._fields))
+                yield ReplayRow(*(row[name] for name in ReplayRow._fields))
 
 
 def _longest_own_lifetime_ns(order: Order) -> int:
@@ -101,7 +101,7 @@ async def write_again(
     await wait_for_readers(writers.values(), wait_readers, _HINT)
     longest_ns = {text: _longest_own_lifetime_ns(each) for text, each in orders.items()}
 
-    def rows() -> Iterator[Row]:
+    def rows() -> Iterator[ReplayRow]:
         return (row for row in rows_of(recording, sources) if (row.topic, row.order) in writers)
 
     left_out = sum((row.lifetime_ns or 0) > longest_ns[row.order] for row in rows())
@@ -138,7 +138,7 @@ async def write_bag(
     refused = Counter[str]()
     reasons = dict[str, str]()
 
-    def refuse(row: Row, error: Exception) -> None:
+    def refuse(row: ReplayRow, error: Exception) -> None:
         refused[row.topic] += 1
         reasons[row.topic] = str(error)
 
@@ -175,7 +175,7 @@ def _bag_rows(
     bag: McapBag,
     writers: Mapping[BagChannel, Writer],
     sources: tuple[str, ...],
-) -> Iterator[tuple[Writer, Row]]:
+) -> Iterator[tuple[Writer, ReplayRow]]:
     """Yield each message of a bag that is to be replayed, with its writer.
 
     Each recorded source of a `TransientLocal` topic gets a writer, to keep its last values.
@@ -196,7 +196,7 @@ def _bag_rows(
                 added += 1
             writer = known.get(more.source, writer)
         headers = more.headers or type_headers[channel]
-        yield writer, Row(channel.topic, log_ns, data, more.lifetime_ns, key, headers)
+        yield writer, ReplayRow(channel.topic, log_ns, data, more.lifetime_ns, key, headers)
 
 
 def _type_header(channel: BagChannel) -> dict[str, bytes] | None:
@@ -211,9 +211,9 @@ def _type_header(channel: BagChannel) -> dict[str, bytes] | None:
 
 async def _play(
     participant: Participant,
-    rows: Iterable[tuple[Writer, Row]],
+    rows: Iterable[tuple[Writer, ReplayRow]],
     speed: float,
-    refuse: Callable[[Row, Exception], None] | None = None,
+    refuse: Callable[[ReplayRow, Exception], None] | None = None,
 ) -> None:
     loop = asyncio.get_running_loop()
     started = loop.time()

@@ -14,9 +14,9 @@ from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.kernel import Input, InputsHeader, ProcessId, write_input
 from orderwire.kernel.text import decode_text
 from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.research.sim.causal.artifacts import Outcome, diagram, outcome, write_run
+from orderwire.research.sim.causal.artifacts import CausalOutcome, diagram, outcome, write_run
 from orderwire.research.sim.causal.replay import FAMILY, replay_inputs
-from orderwire.research.sim.causal.run import Run, simulate
+from orderwire.research.sim.causal.run import CausalRun, simulate
 from orderwire.research.sim.causal.scenario import Scenario
 from orderwire.research.sim.causal.scenarios import SCENARIOS, find_scenario
 from orderwire.research.sim.causal.swarm import drawn
@@ -177,7 +177,7 @@ class _Recorder:
     def __call__(self, me: ProcessId, record: Input) -> None:
         self.lines.setdefault(me, []).append(write_input(record))
 
-    def write(self, run: Run, folder: Path) -> None:
+    def write(self, run: CausalRun, folder: Path) -> None:
         """Write one file per process."""
         if run.scenario.faults.crashes:
             raise click.UsageError(
@@ -199,7 +199,7 @@ def _simulate(
     recorder: _Recorder | None = None,
     *,
     announce: bool = False,
-) -> Run:
+) -> CausalRun:
     """Simulate. `announce` first prints the seeded settings, in case the run aborts."""
     if announce:
         emit(_settings_text(drawn(scenario, seed)))
@@ -209,7 +209,7 @@ def _simulate(
         raise click.UsageError(f"scenario {scenario.name!r}: {error}") from None
 
 
-def _report_one(run: Run, out: Path | None, as_json: bool, *, with_diagram: bool) -> None:
+def _report_one(run: CausalRun, out: Path | None, as_json: bool, *, with_diagram: bool) -> None:
     short = outcome(run)
     if out is not None:
         progress(f"saved to {write_run(run, out)}")
@@ -249,7 +249,7 @@ def _plain(value: Any) -> str:
     return str(value)
 
 
-def _verdict_lines(run: Run, short: Outcome) -> list[str]:
+def _verdict_lines(run: CausalRun, short: CausalOutcome) -> list[str]:
     lines = [
         f"{short.verdict.value}: {short.messages} messages, {short.copies} copies, "
         f"{short.lost + short.cut} lost, {short.events} trace events, "
@@ -270,7 +270,7 @@ def _report_many(
 ) -> None:
     verdicts: Counter[str] = Counter()
     probes: Counter[str] = Counter()
-    failed: list[Outcome] = []
+    failed: list[CausalOutcome] = []
     events = 0
     for seed in range(1, seeds + 1):
         run = _simulate(scenario, called, seed)

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from orderwire.aio.launch.console import CONSOLE_LISTEN
-from orderwire.aio.monitoring.families import Source
+from orderwire.aio.monitoring.families import MetricSource
 from orderwire.aio.net.addresses import is_loopback, split_address
 from orderwire.aio.net.deployment import DEFAULT_DOMAIN, address_from_environment
 from orderwire.cli.options.broker_security import read_users
@@ -214,7 +214,9 @@ def command(
                 probes = [console.watch_fleet(user)]
                 if gauges:
                     probes.append(console.watch_gauges(user, selection, gauges_max, gauge_file))
-                printed |= monitor(Source(lambda: [f for each in probes for f in each()]), stop)
+                printed |= monitor(
+                    MetricSource(lambda: [f for each in probes for f in each()]), stop
+                )
             if as_json:
                 emit_json(printed)
             elif not metrics_only:

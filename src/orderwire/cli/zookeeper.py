@@ -8,7 +8,7 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.monitoring.families import Family, Source, counter, gauge
+from orderwire.aio.monitoring.families import Family, MetricSource, counter, gauge
 from orderwire.aio.net.addresses import PORT_MAX, is_loopback
 from orderwire.aio.zookeeper.ensemble import EnsembleMember
 from orderwire.aio.zookeeper.server import (
@@ -118,7 +118,7 @@ def command(
     run_until_stopped(work)
 
 
-def _source(server: ManagedZookeeper) -> Source:
+def _source(server: ManagedZookeeper) -> MetricSource:
     def metrics() -> list[Family]:
         import psutil
 
@@ -139,4 +139,4 @@ def _source(server: ManagedZookeeper) -> Source:
         is_ready = server.settings.ensemble is None or await asyncio.to_thread(server.has_leader)
         return [] if is_ready else ["ZooKeeper has no leader"]
 
-    return Source(metrics, unready, unhealthy=unhealthy)
+    return MetricSource(metrics, unready, unhealthy=unhealthy)

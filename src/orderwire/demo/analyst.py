@@ -17,10 +17,10 @@ import msgspec
 
 from orderwire.demo.cell.incident import investigate
 from orderwire.demo.cell.messages import Shift
-from orderwire.demo.chat_log import Contents, chat_summary
+from orderwire.demo.chat_log import ChatContents, chat_summary
 from orderwire.demo.chat_order import chat_order
-from orderwire.demo.children import Leader
-from orderwire.demo.findings import Findings, Told, count_file, order_violations, summary
+from orderwire.demo.children import Parent
+from orderwire.demo.findings import DemoFindings, Told, count_file, order_violations, summary
 from orderwire.demo.floor import floor_told
 from orderwire.demo.page import write_page
 from orderwire.demo.replicas import replicas_told
@@ -83,10 +83,10 @@ def main() -> None:
         sys.exit("{}: {}".format(*cause_of(error)))
     _stage("writing the report")
     page = write_page(Path(settings.folder), settings, found)
-    Leader.say("found", found=summary(found, page))
+    Parent.say("found", found=summary(found, page))
 
 
-def analyse(settings: AnalystSettings, orders: queue.SimpleQueue[bytes]) -> Findings:
+def analyse(settings: AnalystSettings, orders: queue.SimpleQueue[bytes]) -> DemoFindings:
     """Audit live until every member has left, then read everything back and check it.
 
     `orders` receives JSON from the parent: the cell's `Shift` if there is a cell, and a `Told`
@@ -110,16 +110,16 @@ def analyse(settings: AnalystSettings, orders: queue.SimpleQueue[bytes]) -> Find
         live = LiveAudit(folder / "live", runs_expected=len(RUNS))
         records = source.stream(spark, TRACE_TOPIC)
         running = start_audited_ingest(records, live, lake, every=LIVE_INTERVAL, probe=probe)
-        Leader.say("listening")
+        Parent.say("listening")
 
         def ingest_text() -> TextResult:
             ingest(spark, source, lake, topics=[TEXT_TOPIC])
             return count_topic(landed_messages(spark, lake, TEXT_TOPIC))
 
-        def ingest_chat() -> Contents:
+        def ingest_chat() -> ChatContents:
             ingest(spark, source, lake, topics=[CHAT_TOPIC])
             chat = landed_messages(spark, lake, CHAT_TOPIC)
-            return Contents(*chat.selectExpr("count(*)", "sum(crc32(value))").collect()[0])
+            return ChatContents(*chat.selectExpr("count(*)", "sum(crc32(value))").collect()[0])
 
         text_job = background.submit(ingest_text)
         seen_live = running.finish(LIVE_SECONDS_MAX)
@@ -136,7 +136,7 @@ def analyse(settings: AnalystSettings, orders: queue.SimpleQueue[bytes]) -> Find
         metrics_job = background.submit(run_metrics, events.where(events.run_id != discovery))
         log_audit = audit_log(lake, settings.brokers, spark=spark)
         text, chat = text_job.result(), chat_job.result()
-        Leader.say("ingested")
+        Parent.say("ingested")
         incident_job = order_job = None
         if settings.has_cell:
             shift = msgspec.json.decode(orders.get(timeout=SHIFT_SECONDS_MAX), type=Shift)
@@ -162,7 +162,7 @@ def analyse(settings: AnalystSettings, orders: queue.SimpleQueue[bytes]) -> Find
         metrics = {_group(run.run_id): run for run in runs}
     shutil.rmtree(scratch, ignore_errors=True)
     original = read_text(None if settings.text_path is None else Path(settings.text_path))
-    return Findings(
+    return DemoFindings(
         audit=report,
         metrics=metrics,
         delays={group: delays.get(group, []) for group in GROUPS},
@@ -221,7 +221,7 @@ def _group(run_id: str) -> str:
 
 
 def _stage(text: str) -> None:
-    Leader.say("stage", text=text)
+    Parent.say("stage", text=text)
 
 
 def _follow_leader(told: io.BufferedReader, orders: queue.SimpleQueue[bytes]) -> None:

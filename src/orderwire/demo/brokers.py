@@ -15,7 +15,7 @@ from orderwire.aio.launch.service import ChildError
 from orderwire.aio.net.kafka_reader import NO_END, KafkaReader
 from orderwire.broker.replication.settings import Mode
 from orderwire.demo.evidence import folder_name
-from orderwire.demo.history import Life, Moved, Sample, Sent, histories
+from orderwire.demo.history import BrokerLife, Moved, ProducedMessage, WatermarkSample, histories
 from orderwire.demo.replicas import FoundReplicas, Places, found_partitions
 from orderwire.kernel import OrderwireError
 from orderwire.verify.replicated.history import write_history
@@ -31,7 +31,7 @@ _QUERY_SECONDS_MAX = 30.0
 _CONSUMED_MAX = 500
 
 
-class Brokers:
+class DemoBrokers:
     """Starts, kills, queries and stops the brokers."""
 
     def __init__(self, cluster: LocalCluster, folder: Path) -> None:
@@ -43,11 +43,11 @@ class Brokers:
         self._gaps_s: dict[tuple[str, int], float] = {}
         self._before: dict[tuple[str, int], dict[int, tuple[int, int]]] = {}
         """The killed broker's counters of bytes produced and consumed, just before the kill."""
-        self._samples: dict[str, list[Sample]] = {}
+        self._samples: dict[str, list[WatermarkSample]] = {}
         """High watermarks by topic."""
 
     @classmethod
-    async def start(cls, folder: Path, stack: contextlib.AsyncExitStack) -> "Brokers":
+    async def start(cls, folder: Path, stack: contextlib.AsyncExitStack) -> "DemoBrokers":
         """Start three active-active brokers and a ZooKeeper. Closing `stack` stops them."""
         options = [f"--topic-config=orderwire.mode={Mode.ACTIVE_ACTIVE.value}"]
         return cls(await start_cluster(folder, REPLICAS, options, stack), folder)
@@ -91,7 +91,9 @@ class Brokers:
             self._check(began, "the restarted broker to rejoin the ISR")
         self._in_sync_s = time.monotonic() - began
 
-    async def found(self, topic: str, sent: Sequence[Sent], prefix: str) -> FoundReplicas:
+    async def found(
+        self, topic: str, sent: Sequence[ProducedMessage], prefix: str
+    ) -> FoundReplicas:
         """Wait until all replicas have equal high watermarks, and return the outcome.
 
         The history of this topic's only partition is written to a file. It has the producer's
@@ -124,7 +126,7 @@ class Brokers:
         await asyncio.gather(*(broker.stop() for broker in self.cluster.brokers))
 
     def _write_history(
-        self, path: Path, topic: str, places: Places, sent: Sequence[Sent], prefix: str
+        self, path: Path, topic: str, places: Places, sent: Sequence[ProducedMessage], prefix: str
     ) -> None:
         said = places[topic, 0]
         admin = AdminClient({"bootstrap.servers": self.cluster.bootstrap, "log_level": 0})
@@ -133,7 +135,7 @@ class Brokers:
         high = max(one["high_watermark"] for one in said.values())
         moved = _read_back(self.cluster.bootstrap, topic, high)
         lives = [
-            Life(
+            BrokerLife(
                 broker,
                 self._folder / f"broker-{broker}",
                 self.cluster.brokers[broker].log,
@@ -169,7 +171,7 @@ class Brokers:
                     places.setdefault((one["topic"], one["partition"]), {})[me] = one
                     if one["partition"] == 0:
                         self._samples.setdefault(one["topic"], []).append(
-                            Sample(0, me, broker.pid, one["high_watermark"])
+                            WatermarkSample(0, me, broker.pid, one["high_watermark"])
                         )
         return places
 

@@ -23,14 +23,14 @@ from orderwire.verify.logs.report import LogReport
 READ_SECONDS_MAX = 60
 
 
-class Contents(msgspec.Struct, frozen=True):
+class ChatContents(msgspec.Struct, frozen=True):
     """Identifies a set of messages, in any order."""
 
     messages: int
     checksum: int
 
     @classmethod
-    def of(cls, messages: Iterable[bytes]) -> "Contents":
+    def of(cls, messages: Iterable[bytes]) -> "ChatContents":
         """Count the messages and sum their CRC-32s."""
         checksums = list(map(crc32, messages))
         return cls(len(checksums), sum(checksums))
@@ -39,10 +39,10 @@ class Contents(msgspec.Struct, frozen=True):
 class ChatLog(msgspec.Struct, frozen=True):
     """What was written to the chat, and what its readers received."""
 
-    written: Contents
+    written: ChatContents
     read_live: int
     """Messages that reached the room's next speaker within their lifetime."""
-    readers: dict[str, Contents]
+    readers: dict[str, ChatContents]
     early_replies: int
     """Replies that the late joiner read before the message that they answer."""
 
@@ -62,10 +62,10 @@ async def read_chat(brokers: str, written: Iterable[bytes], read_live: int) -> C
         seen.add((sample.topic, index))
     client, read = ("kcat", _kcat) if shutil.which("kcat") else ("confluent-kafka", _consume)
     readers = {
-        "late joiner": Contents.of(sample.data for sample in samples),
-        client: await asyncio.to_thread(Contents.of, read(brokers)),
+        "late joiner": ChatContents.of(sample.data for sample in samples),
+        client: await asyncio.to_thread(ChatContents.of, read(brokers)),
     }
-    return ChatLog(Contents.of(written), read_live, readers, early)
+    return ChatLog(ChatContents.of(written), read_live, readers, early)
 
 
 def _kcat(brokers: str) -> Iterable[bytes]:
@@ -87,7 +87,7 @@ def _consume(brokers: str) -> Iterable[bytes]:
                 yield from (record.value() or b"" for record in records)
 
 
-def chat_summary(chat: ChatLog, by_spark: Contents, audit: LogReport) -> dict[str, Any]:
+def chat_summary(chat: ChatLog, by_spark: ChatContents, audit: LogReport) -> dict[str, Any]:
     """Return the `log` object of the demo's JSON."""
     return {
         "topic": CHAT_TOPIC,

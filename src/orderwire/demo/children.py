@@ -50,7 +50,7 @@ class Child(ChildProcess):
         return answer
 
 
-class Leader:
+class Parent:
     """A child's connection to the parent process: reads settings and commands, writes responses."""
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ from orderwire.demo.settings import (
     MemberSettings,
     settle_s,
 )
-from orderwire.demo.sightings import VIEW, Found, Sightings
+from orderwire.demo.sightings import VIEW, DiscoverySightings, DiscoveryTimes
 from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.settings import BootstrapSettings
 
@@ -57,7 +57,7 @@ class Conference:
         self.read_live = 0
         """After `leave`: persistent chat messages that their room's next speaker read."""
         self._progress: dict[str, tuple[int, int]] = {}
-        self._sightings = Sightings([child.name for child in members], GUEST)
+        self._sightings = DiscoverySightings([child.name for child in members], GUEST)
 
     @classmethod
     async def gather(
@@ -112,7 +112,7 @@ class Conference:
         await self._domain.close()
 
     @property
-    def discovery(self) -> Found:
+    def discovery(self) -> DiscoveryTimes:
         """How long the members took to discover each other and the restarted guest."""
         return self._sightings.found()
 

@@ -15,7 +15,7 @@ _EVENT_LINE = re.compile(r"^(\S+ \S+) \w+ (\S+)-(\d+): (\w+)\((.*)\)$")
 _FIELD = re.compile(r"(\w+)=(-?\w+|'[^']*')")
 
 
-class Note(msgspec.Struct, frozen=True):
+class LoggedEvent(msgspec.Struct, frozen=True):
     """A replica event, parsed from one line of a broker's log."""
 
     at: str
@@ -26,7 +26,7 @@ class Note(msgspec.Struct, frozen=True):
     fields: dict[str, str]
 
 
-class Found(msgspec.Struct, frozen=True):
+class ReplicaContents(msgspec.Struct, frozen=True):
     """The contents of one replica's files."""
 
     batches: tuple[Batch, ...]
@@ -49,7 +49,7 @@ def segments(folder: Path) -> list[Path]:
     return sorted(path for path in folder.glob("*.log") if _SEGMENT.fullmatch(path.name))
 
 
-def find(folder: Path, prefix: str = "") -> Found:
+def find(folder: Path, prefix: str = "") -> ReplicaContents:
     """Read a partition's folder. Its broker must be stopped, or not be writing."""
     batches: list[Batch] = []
     damaged: int | None = None
@@ -66,17 +66,17 @@ def find(folder: Path, prefix: str = "") -> Found:
     names = {name for batch in batches for name in batch.messages}
     for path in folder.glob("*"):
         names.update(names_in(path.read_bytes(), prefix))
-    return Found(tuple(batches), damaged, frozenset(names), numbered)
+    return ReplicaContents(tuple(batches), damaged, frozenset(names), numbered)
 
 
-def notes_of(log: Path, broker: int) -> Iterator[Note]:
+def notes_of(log: Path, broker: int) -> Iterator[LoggedEvent]:
     """Yield the replica events in a broker's log, in order."""
     for line in log.read_text(errors="replace").splitlines():
         match = _EVENT_LINE.match(line)
         if match is not None:
             at, topic, partition, kind, rest = match.groups()
             fields = {name: value.strip("'") for name, value in _FIELD.findall(rest)}
-            yield Note(at, broker, topic, int(partition), kind, fields)
+            yield LoggedEvent(at, broker, topic, int(partition), kind, fields)
 
 
 def folder_name(topic_id: Any) -> str:

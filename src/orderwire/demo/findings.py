@@ -17,10 +17,10 @@ from orderwire.pipeline.analysis.metrics_model import RunMetrics
 from orderwire.pipeline.analysis.text import TextResult
 from orderwire.pipeline.analysis.text_count import TextCounts
 from orderwire.report.discovery_cost import hops_of
-from orderwire.report.discovery_figure import Known
+from orderwire.report.discovery_figure import KnownPeers
 from orderwire.report.space_time import Inversion
 from orderwire.trace.events import Event
-from orderwire.verify.report import Report, RunReport
+from orderwire.verify.report import AuditReport, RunReport
 from orderwire.verify.verdict import Verdict
 
 CONTINUATION_MASK, CONTINUATION_BITS = 0xC0, 0x80
@@ -36,10 +36,10 @@ class Told(msgspec.Struct, frozen=True, kw_only=True):
     chat: ChatLog | None = None
 
 
-class Findings(msgspec.Struct, frozen=True, kw_only=True):
+class DemoFindings(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that the report shows."""
 
-    audit: Report
+    audit: AuditReport
     metrics: dict[str, RunMetrics]
     """By group: ordered, control."""
     delays: dict[str, list[DelayBucket]]
@@ -48,7 +48,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     """The counts of the text file, computed without Spark."""
     live_violations: dict[str, int]
     """Order or discovery violations that the streaming audit found, by run."""
-    known: Known | None
+    known: KnownPeers | None
     """When each participant knew of each other one."""
     records: int
     """Records of the chat and text topics, in the lake."""
@@ -84,7 +84,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
         return next(run for run in self.audit.runs if run.run_id.endswith(f"/{group}"))
 
 
-def discovery_of(found: Findings) -> dict[str, Any]:
+def discovery_of(found: DemoFindings) -> dict[str, Any]:
     """Return the audit's summary of the discovery run."""
     run = found.run(DISCOVERY)
     seen = run.discovery
@@ -118,7 +118,7 @@ def order_violations(run: RunReport) -> int:
     return next(check.violations for check in run.checks if check.id == "O1")
 
 
-def control_bytes(found: Findings) -> dict[str, float]:
+def control_bytes(found: DemoFindings) -> dict[str, float]:
     """Return the mean control bytes per message and destination, and those of fixed-size clocks.
 
     Orderwire's figures are measured. They count everything on the wire except the payload,
@@ -135,7 +135,7 @@ def control_bytes(found: Findings) -> dict[str, float]:
     }
 
 
-def summary(found: Findings, report: Path) -> dict[str, Any]:
+def summary(found: DemoFindings, report: Path) -> dict[str, Any]:
     """Return the JSON object of `orderwire demo --json`, without the seconds."""
     groups: dict[str, Any] = {}
     failures = [

@@ -15,8 +15,8 @@ from orderwire.demo.settings import (
     INSTRUMENTS,
     RELAY_SESSION_MS,
     TRADERS,
+    PriceUpdate,
     TraderSettings,
-    Update,
 )
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.patterns import Pattern
@@ -54,7 +54,7 @@ class FoundFloor(msgspec.Struct, frozen=True, kw_only=True):
     traders: list[FoundTrader]
     trace: str
     """Folder of their traces."""
-    logs: dict[str, list[Update]]
+    logs: dict[str, list[PriceUpdate]]
     """By trader, the updates in delivery order."""
     killed_ns: int
     """When the relay was killed, since the Unix epoch."""
@@ -128,7 +128,7 @@ async def trade(
         ],
         trace=str(trace),
         logs={
-            name: msgspec.convert(after["updates"], list[Update])
+            name: msgspec.convert(after["updates"], list[PriceUpdate])
             for name, after in zip(TRADERS, left, strict=True)
         },
         killed_ns=killed_ns,

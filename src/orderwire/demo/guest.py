@@ -6,7 +6,7 @@ from functools import partial
 
 import msgspec
 
-from orderwire.demo.children import Leader
+from orderwire.demo.children import Parent
 from orderwire.demo.settings import (
     CONTROL,
     DOMAIN,
@@ -21,7 +21,7 @@ from orderwire.trace.publish import TopicSink
 _POLL_S = 0.05
 
 
-async def _run(leader: Leader) -> None:
+async def _run(leader: Parent) -> None:
     settings = msgspec.json.decode(await leader.settings(), type=GuestSettings)
     trace = trace_of(settings.run, settings.brokers)
     trace.load()
@@ -61,4 +61,4 @@ async def _run(leader: Leader) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_run(Leader()))
+    asyncio.run(_run(Parent()))

@@ -16,21 +16,21 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire.demo.evidence import Found, Note, find, notes_of, partition_folder
+from orderwire.demo.evidence import LoggedEvent, ReplicaContents, find, notes_of, partition_folder
 from orderwire.trace.replication_events import (
     Acknowledged,
     Batch,
-    Committed,
-    Delivered,
-    Elected,
+    CommitEvent,
+    DeliveryEvent,
+    ElectionEvent,
     Event,
     Held,
     OnDisk,
-    Republished,
+    RepublishEvent,
     Requested,
     Settled,
 )
-from orderwire.verify.replicated.history import Parts
+from orderwire.verify.replicated.history import PartitionEvents
 from orderwire.verify.replicated.merge import Noted, merged
 
 NOT_TOLD = -2
@@ -41,7 +41,7 @@ UNKNOWN_BROKER = -1
 """The broker of a delivery, because the client does not report which one responded."""
 
 
-class Sent(msgspec.Struct):
+class ProducedMessage(msgspec.Struct):
     """A message passed to a producer, and its delivery report."""
 
     name: str
@@ -66,7 +66,7 @@ class Moved(msgspec.Struct, frozen=True):
     records: tuple[tuple[int, str], ...]
 
 
-class Sample(msgspec.Struct, frozen=True):
+class WatermarkSample(msgspec.Struct, frozen=True):
     """A high watermark that a broker reported."""
 
     partition: int
@@ -75,7 +75,7 @@ class Sample(msgspec.Struct, frozen=True):
     high_watermark: int
 
 
-class Life(msgspec.Struct, frozen=True):
+class BrokerLife(msgspec.Struct, frozen=True):
     """A broker's data directory, log file and final high watermarks."""
 
     broker: int
@@ -89,15 +89,15 @@ def histories(
     topic: str,
     topic_id: str,
     partitions: int,
-    lives: Sequence[Life],
+    lives: Sequence[BrokerLife],
     isr: Mapping[int, tuple[int, ...]],
-    sent: Sequence[Sent],
+    sent: Sequence[ProducedMessage],
     moved: Sequence[Moved],
-    samples: Sequence[Sample],
+    samples: Sequence[WatermarkSample],
     *,
     acks_one_lost: bool,
     prefix: str = "",
-    written: Mapping[int, Parts] | None = None,
+    written: Mapping[int, PartitionEvents] | None = None,
     replicas: Mapping[int, Sequence[int]] | None = None,
 ) -> dict[int, list[Event]]:
     """Return each partition's history; messages are the names that begin with `prefix`.
@@ -126,22 +126,24 @@ def histories(
             [one for one in moved if one.partition == partition],
             [one for one in samples if one.partition == partition],
             acks_one_lost=acks_one_lost,
-            written=None if written is None else written.get(partition, Parts([], {}, [])),
+            written=None
+            if written is None
+            else written.get(partition, PartitionEvents([], {}, [])),
         )
     return found
 
 
 def _history(
-    disks: Mapping[int, Found],
+    disks: Mapping[int, ReplicaContents],
     high_watermarks: Mapping[int, int],
     isr: tuple[int, ...],
-    notes: Sequence[Note],
-    sent: Sequence[Sent],
+    notes: Sequence[LoggedEvent],
+    sent: Sequence[ProducedMessage],
     moved: Sequence[Moved],
-    samples: Sequence[Sample],
+    samples: Sequence[WatermarkSample],
     *,
     acks_one_lost: bool,
-    written: Parts | None,
+    written: PartitionEvents | None,
 ) -> list[Event]:
     events: list[Event] = []
     copies = _copies(disks)
@@ -152,16 +154,16 @@ def _history(
             events.append(Requested(f"{one.session}{COPY}{number}", (copy,), one.acks))
     for note in notes if written is None else ():
         if note.kind == "Elected":
-            events.append(Elected(int(note.fields["epoch"]), note.broker))
+            events.append(ElectionEvent(int(note.fields["epoch"]), note.broker))
         elif note.kind == "Republished" and note.fields.get("duplicate") == "False":
-            events.append(Republished(int(note.fields["new_offset"])))
+            events.append(RepublishEvent(int(note.fields["new_offset"])))
     for sample in samples:
         high = sample.high_watermark
-        events.append(Committed(sample.broker, sample.life, high, high, ()))
+        events.append(CommitEvent(sample.broker, sample.life, high, high, ()))
     for broker, disk in sorted(disks.items()) if written is None else ():
         high = high_watermarks[broker]
         committed = tuple(each for each in disk.batches if each.last < high)
-        events.append(Committed(broker, -1, 0, high, committed))
+        events.append(CommitEvent(broker, -1, 0, high, committed))
     places = _first_offsets(disks, high_watermarks)
     at = {offset: name for name, offset in places.items()}
     for one in sent:
@@ -174,7 +176,7 @@ def _history(
             name = _named(at.get(offset, ""), one.name)
             events.append(Acknowledged((name,), one.acks, offset))
     events += (
-        Delivered(
+        DeliveryEvent(
             one.consumer,
             UNKNOWN_BROKER,
             one.position,
@@ -195,7 +197,7 @@ def _history(
 
 
 def _with_names_from_disks(
-    disks: Mapping[int, Found], written: Mapping[str, Sequence[Noted]]
+    disks: Mapping[int, ReplicaContents], written: Mapping[str, Sequence[Noted]]
 ) -> dict[str, list[Noted]]:
     """Give the messages in the history topic their names on disk, which mark duplicates."""
     names = {
@@ -206,7 +208,7 @@ def _with_names_from_disks(
 
     def named(noted: Noted) -> Noted:
         event = noted.event
-        if not isinstance(event, Committed):
+        if not isinstance(event, CommitEvent):
             return noted
         batches = tuple(
             msgspec.structs.replace(
@@ -219,17 +221,17 @@ def _with_names_from_disks(
     return {writer: [named(each) for each in noted] for writer, noted in written.items()}
 
 
-def _producer_incarnation(one: Sent) -> tuple[str, ...]:
+def _producer_incarnation(one: ProducedMessage) -> tuple[str, ...]:
     """Return the producer that sent a message and, if it has several, its incarnation."""
     return tuple(one.session.split(".")[:2])
 
 
 def _with_copies(
-    disks: Mapping[int, Found], gave_up: Set[str], again: Set[str]
-) -> dict[int, Found]:
+    disks: Mapping[int, ReplicaContents], gave_up: Set[str], again: Set[str]
+) -> dict[int, ReplicaContents]:
     """Rename the duplicates that clients made after a failure or by a resend."""
 
-    def number(disk: Found, batch: Batch, name: str) -> int:
+    def number(disk: ReplicaContents, batch: Batch, name: str) -> int:
         return batch.first if name in again else disk.numbered.get(batch.first, 0)
 
     first: dict[str, int] = {}
@@ -240,7 +242,7 @@ def _with_copies(
                 first[name] = min(first.get(name, this), this)
     copied = gave_up | again
 
-    def renamed(disk: Found, batch: Batch) -> Batch:
+    def renamed(disk: ReplicaContents, batch: Batch) -> Batch:
         names = tuple(
             f"{name}{COPY}{this}"
             if (this := number(disk, batch, name)) > first[name] and name in copied
@@ -257,7 +259,7 @@ def _with_copies(
     }
 
 
-def _copies(disks: Mapping[int, Found]) -> dict[str, list[str]]:
+def _copies(disks: Mapping[int, ReplicaContents]) -> dict[str, list[str]]:
     """Return each message's duplicates, in the order of their numbers."""
     found = {name for disk in disks.values() for batch in disk.batches for name in batch.messages}
     copies: dict[str, list[str]] = {}
@@ -276,7 +278,7 @@ def _named(stands: str, name: str) -> str:
 
 
 def _first_offsets(
-    disks: Mapping[int, Found], high_watermarks: Mapping[int, int]
+    disks: Mapping[int, ReplicaContents], high_watermarks: Mapping[int, int]
 ) -> dict[str, int]:
     """Return each message's first committed offset."""
     places: dict[str, int] = {}
@@ -288,6 +290,6 @@ def _first_offsets(
     return places
 
 
-def _intact_batches(disk: Found) -> tuple[Batch, ...]:
+def _intact_batches(disk: ReplicaContents) -> tuple[Batch, ...]:
     """Return the batches without the corrupt one, whose contents cannot be trusted."""
     return tuple(each for each in disk.batches if each.first != disk.damaged)

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 from confluent_kafka import Producer
 
-from orderwire.demo.children import Leader
+from orderwire.demo.children import Parent
 from orderwire.demo.conversation import Conversation, Turn
 from orderwire.demo.script import Room, listeners, read_text, write_script
 from orderwire.demo.settings import (
@@ -49,7 +49,7 @@ def turn_of(sample: Sample) -> tuple[int, bool]:
     return int(sample.headers["index"]), sample.headers["reply"] == b"1"
 
 
-class Delivery(msgspec.Struct, frozen=True, kw_only=True):
+class DeliveryRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A record of the deliveries topic: one sample that an application received."""
 
     group: str
@@ -62,7 +62,7 @@ class Delivery(msgspec.Struct, frozen=True, kw_only=True):
     text: str
 
 
-class Group:
+class ChatGroup:
     """One member's chat and voice writers and readers in one ordering group."""
 
     def __init__(
@@ -128,7 +128,7 @@ class Group:
 
     def _publish(self, deliveries: Producer, sample: Sample) -> None:
         """Publish a delivery record. Failures are counted in `unpublished`."""
-        record = Delivery(
+        record = DeliveryRecord(
             group=self.name,
             member=self._participant.name,
             topic=sample.topic,
@@ -167,7 +167,7 @@ class Group:
         self.say(self.conversation.read(room, index, _now()))
 
 
-async def _report_peers(participant: Participant, since: float, leader: Leader) -> None:
+async def _report_peers(participant: Participant, since: float, leader: Parent) -> None:
     """Report the discovered peers to the parent whenever they change, until cancelled."""
     told: dict[str, int] | None = None
     while True:
@@ -180,7 +180,7 @@ async def _report_peers(participant: Participant, since: float, leader: Leader) 
 
 @contextlib.asynccontextmanager
 async def _reporting_peers(
-    participant: Participant, since: float, leader: Leader
+    participant: Participant, since: float, leader: Parent
 ) -> AsyncIterator[None]:
     looking = asyncio.create_task(_report_peers(participant, since, leader))
     try:
@@ -189,11 +189,11 @@ async def _reporting_peers(
         looking.cancel()
 
 
-def _early_replies(groups: list[Group]) -> dict[str, int]:
+def _early_replies(groups: list[ChatGroup]) -> dict[str, int]:
     return {group.name: group.early_replies for group in groups}
 
 
-async def _send_traffic(name: str, groups: list[Group], leader: Leader) -> None:
+async def _send_traffic(name: str, groups: list[ChatGroup], leader: Parent) -> None:
     """Send chat and voice until cancelled. Report progress, and when all utterances are sent."""
     frame = bytes(FRAME_BYTES)
     interval_s = FRAME_INTERVAL_MS / 1_000
@@ -227,7 +227,7 @@ def _now() -> Instant:
     return Instant(time.monotonic_ns())
 
 
-async def _run(leader: Leader) -> None:
+async def _run(leader: Parent) -> None:
     settings = msgspec.json.decode(await leader.settings(), type=MemberSettings)
     text = read_text(None if settings.text_path is None else Path(settings.text_path))
     rooms = write_script(text, len(settings.members))
@@ -249,8 +249,8 @@ async def _run(leader: Leader) -> None:
         control = Unordered(lifetime_ms=LIFETIME_MS, domain=CONTROL)
         logged = Persistent(kafka_topic=CHAT_TOPIC)
         groups = [
-            Group(ORDERED, ordered, participant, settings.members, rooms, durability=logged),
-            Group(CONTROL, control, participant, settings.members, rooms),
+            ChatGroup(ORDERED, ordered, participant, settings.members, rooms, durability=logged),
+            ChatGroup(CONTROL, control, participant, settings.members, rooms),
         ]
         for group in groups:
             await group.matched()
@@ -281,4 +281,4 @@ async def _run(leader: Leader) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_run(Leader()))
+    asyncio.run(_run(Parent()))

@@ -9,7 +9,7 @@ from orderwire.demo.audits import checks_table
 from orderwire.demo.cell.page import incident_sections, incident_verdicts
 from orderwire.demo.chat_log import chat_failures
 from orderwire.demo.chat_order import order_section
-from orderwire.demo.findings import Findings, control_bytes, summary
+from orderwire.demo.findings import DemoFindings, control_bytes, summary
 from orderwire.demo.floor import floor_holds, floor_sections
 from orderwire.demo.replicas import replica_sections, replicas_hold
 from orderwire.demo.settings import CONTROL, DISCOVERY, LIFETIME_MS, ORDERED, AnalystSettings
@@ -17,17 +17,17 @@ from orderwire.kernel import NS_PER_S
 from orderwire.report.discovery_cost import pairs_figure, traffic_figure
 from orderwire.report.discovery_figure import discovery_figure
 from orderwire.report.figures import (
-    Histogram,
+    LatencyHistogram,
     control_bytes_figure,
     delay_figure,
     member_share_figure,
 )
-from orderwire.report.html import Section, Table, Verdict, write_report
+from orderwire.report.html import Headline, Section, Table, write_report
 from orderwire.report.space_time import space_time_figure
 from orderwire.report.style import save
 
 
-def write_page(folder: Path, settings: AnalystSettings, found: Findings) -> Path:
+def write_page(folder: Path, settings: AnalystSettings, found: DemoFindings) -> Path:
     """Write figures (SVG, PNG) and `report.html` into the folder; return the page's path."""
     path = folder / "report.html"
     told = summary(found, path)
@@ -58,7 +58,7 @@ def write_page(folder: Path, settings: AnalystSettings, found: Findings) -> Path
             )
         )
     delays = {
-        group: Histogram(
+        group: LatencyHistogram(
             np.array([bucket.upper_ms for bucket in buckets]),
             np.array([bucket.count for bucket in buckets], dtype=np.int64),
         )
@@ -126,7 +126,7 @@ def write_page(folder: Path, settings: AnalystSettings, found: Findings) -> Path
     )
 
 
-def _verdicts(told: dict[str, object], content: str) -> list[Verdict]:
+def _verdicts(told: dict[str, object], content: str) -> list[Headline]:
     groups = {name: told[name] for name in (ORDERED, CONTROL)}
     cards = []
     for name, group in groups.items():
@@ -134,7 +134,7 @@ def _verdicts(told: dict[str, object], content: str) -> list[Verdict]:
         count = group["violations"]
         good = count == 0 if name == ORDERED else None
         cards.append(
-            Verdict(label=f"order violations, {name} group", value=f"{count:,}", good=good)
+            Headline(label=f"order violations, {name} group", value=f"{count:,}", good=good)
         )
     ordered, text = groups[ORDERED], told["text"]
     assert isinstance(ordered, dict)
@@ -142,7 +142,7 @@ def _verdicts(told: dict[str, object], content: str) -> list[Verdict]:
     seen = told["discovery"]
     assert isinstance(seen, dict)
     cards.append(
-        Verdict(
+        Headline(
             label="discovery",
             value=str(seen["verdict"]),
             good=seen["verdict"] == "VALID",
@@ -151,7 +151,7 @@ def _verdicts(told: dict[str, object], content: str) -> list[Verdict]:
     kept = told["replicas"]
     assert isinstance(kept, dict)
     cards.append(
-        Verdict(
+        Headline(
             label=f"replicas, one of {kept['replicas']} killed",
             value=str(kept["audit"]["verdict"]) if kept["equal"] else "differ",
             good=replicas_hold(kept),
@@ -160,7 +160,7 @@ def _verdicts(told: dict[str, object], content: str) -> list[Verdict]:
     book = told["book"]
     assert isinstance(book, dict)
     cards.append(
-        Verdict(
+        Headline(
             label="order book, relay killed",
             value=str(book["audit"]["verdict"]) if book["equal"] else "differs",
             good=floor_holds(book),
@@ -168,22 +168,22 @@ def _verdicts(told: dict[str, object], content: str) -> list[Verdict]:
     )
     if isinstance(log := told["log"], dict):
         cards.append(
-            Verdict(
+            Headline(
                 label=f"{content} log audit",
                 value=log["audit"]["verdict"],
                 good=not chat_failures(log),
             )
         )
     share = ordered["in_time"] / max(1, ordered["written"])
-    cards.append(Verdict(label="of ordered messages read in time", value=f"{share:.2%}"))
-    cards.append(Verdict(label="ordered messages overdue", value=f"{ordered['overdue']:,}"))
+    cards.append(Headline(label="of ordered messages read in time", value=f"{share:.2%}"))
+    cards.append(Headline(label="ordered messages overdue", value=f"{ordered['overdue']:,}"))
     costs = told["control_bytes"]
     assert isinstance(costs, dict)
     cards.append(
-        Verdict(label="control bytes per message and destination", value=f"{costs['ours']:.1f}")
+        Headline(label="control bytes per message and destination", value=f"{costs['ours']:.1f}")
     )
     cards.append(
-        Verdict(
+        Headline(
             label="text read back by Spark",
             value="equal" if text["matches_file"] else "differs",
             good=bool(text["matches_file"]),
@@ -210,7 +210,7 @@ def _log_sections(log: dict[str, Any], content: str) -> list[Section]:
     ]
 
 
-def _delay_table(found: Findings) -> Table:
+def _delay_table(found: DemoFindings) -> Table:
     rows: list[list[object]] = []
     for group in (ORDERED, CONTROL):
         total = found.metrics[group].total
@@ -233,7 +233,7 @@ def _delay_table(found: Findings) -> Table:
     )
 
 
-def _control_section(found: Findings, figures: Path) -> Section:
+def _control_section(found: DemoFindings, figures: Path) -> Section:
     metrics = found.metrics[ORDERED]
     windows = [window for window in metrics.windows if window.copies]
     seconds = np.array(
@@ -255,7 +255,7 @@ def _control_section(found: Findings, figures: Path) -> Section:
     )
 
 
-def _discovery_sections(found: Findings, figures: Path) -> list[Section]:
+def _discovery_sections(found: DemoFindings, figures: Path) -> list[Section]:
     """Return the sections on when participants discovered each other, and the traffic it cost."""
     seen = found.run(DISCOVERY).discovery
     if seen is None or found.known is None:
@@ -289,7 +289,7 @@ def _discovery_sections(found: Findings, figures: Path) -> list[Section]:
     ]
 
 
-def _audit_section(found: Findings) -> Section:
+def _audit_section(found: DemoFindings) -> Section:
     rows: list[list[object]] = [
         [
             group,
@@ -308,7 +308,7 @@ def _audit_section(found: Findings) -> Section:
     )
 
 
-def _text_section(found: Findings) -> Section:
+def _text_section(found: DemoFindings) -> Section:
     rows: list[list[object]] = [
         [chapter.heading or "(no heading)", *_counts(chapter.counts)]
         for chapter in found.text.chapters

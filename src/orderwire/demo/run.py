@@ -15,12 +15,12 @@ from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-def
 
 from orderwire.aio.child_process import reap_async, spawn_async
 from orderwire.aio.launch.service import ChildError
-from orderwire.demo.brokers import REPLICAS, Brokers
+from orderwire.demo.brokers import REPLICAS, DemoBrokers
 from orderwire.demo.chat_log import read_chat
 from orderwire.demo.children import Child
 from orderwire.demo.conference import READY_SECONDS_MAX, Conference
 from orderwire.demo.floor import trade
-from orderwire.demo.history import NOT_TOLD, Sent
+from orderwire.demo.history import NOT_TOLD, ProducedMessage
 from orderwire.demo.script import MEMBER_NAMES, STATION_NAMES, utterances_of
 from orderwire.demo.settings import (
     ANALYSIS_SECONDS_MAX,
@@ -43,7 +43,7 @@ _FIRST_RESULT_MESSAGES = 1_000
 _SHARED_MODULES = "orderwire.cli.broker, orderwire.demo.member, orderwire.trace.publish"
 
 
-class Progress(Protocol):
+class DemoProgress(Protocol):
     """Where the demo reports what it is doing. `detail` holds the current step's counters."""
 
     detail: str
@@ -65,7 +65,7 @@ class Demo:
         text: bytes,
         members: int,
         seed: int,
-        display: Progress,
+        display: DemoProgress,
         has_cell: bool = False,
     ) -> None:
         """With `has_cell`, the members are the stations of a plant, which also has a robot cell."""
@@ -107,7 +107,7 @@ class Demo:
         if task is not None and not task.cancelling():
             task.cancel()
 
-    async def _start_brokers(self, stack: contextlib.AsyncExitStack) -> Brokers:
+    async def _start_brokers(self, stack: contextlib.AsyncExitStack) -> DemoBrokers:
         self._display.step("starting ZooKeeper and three active-active brokers")
 
         async def fill_bytecode_cache() -> None:
@@ -116,13 +116,13 @@ class Demo:
             warm_up = await spawn_async(command, self._logs / "imports.log")
             await reap_async(warm_up, READY_SECONDS_MAX)
 
-        brokers: Brokers
+        brokers: DemoBrokers
         brokers, _ = await _together(
-            Brokers.start(self._folder / "brokers", stack), fill_bytecode_cache()
+            DemoBrokers.start(self._folder / "brokers", stack), fill_bytecode_cache()
         )
         return brokers
 
-    async def _scenes(self, brokers: Brokers) -> dict[str, Any]:
+    async def _scenes(self, brokers: DemoBrokers) -> dict[str, Any]:
         display, bootstrap = self._display, brokers.cluster.bootstrap
         display.line(f"brokers listen on {bootstrap}")
         display.step("creating topics")
@@ -177,7 +177,7 @@ class Demo:
             found[group]["early_replies"] = conference.early_replies(group)
         return found
 
-    async def _run_traffic(self, conference: Conference, brokers: Brokers) -> None:
+    async def _run_traffic(self, conference: Conference, brokers: DemoBrokers) -> None:
         display = self._display
         display.step("sending over a lossy network; killing and restarting the guest and a broker")
         compared = False
@@ -247,20 +247,22 @@ def _prepare_topics(brokers: str, members: int) -> None:
         future.result(KAFKA_SECONDS_MAX)
 
 
-def _write_text(brokers: str, text: bytes, prefix: str) -> list[Sent]:
+def _write_text(brokers: str, text: bytes, prefix: str) -> list[ProducedMessage]:
     """Write the text to its durable topic in messages of 100 bytes; return each outcome.
 
     Keys identify the messages, for the audit of the replicas. [S004:sec.4]
     """
-    sent: list[Sent] = []
+    sent: list[ProducedMessage] = []
     producer = Producer(
         {"bootstrap.servers": brokers, "acks": "all", "enable.idempotence": True, "log_level": 2}
     )
     for number, at in enumerate(range(0, len(text), MESSAGE_BYTES)):
-        one = Sent(f"{prefix}{number}", 0, "text", -1, time.monotonic())
+        one = ProducedMessage(f"{prefix}{number}", 0, "text", -1, time.monotonic())
         sent.append(one)
 
-        def acknowledged(error: KafkaError | None, message: Message, one: Sent = one) -> None:
+        def acknowledged(
+            error: KafkaError | None, message: Message, one: ProducedMessage = one
+        ) -> None:
             one.answered_s = time.monotonic()
             if error is None:
                 offset = message.offset()

@@ -108,7 +108,7 @@ class TraderSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     zookeeper: str
 
 
-class Update(msgspec.Struct, frozen=True, array_like=True):
+class PriceUpdate(msgspec.Struct, frozen=True, array_like=True):
     """A price update delivered to a trader."""
 
     time_ns: int

@@ -17,7 +17,7 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True):
     """The incarnation of every other participant, by name."""
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class DiscoveryTimes(msgspec.Struct, frozen=True, kw_only=True):
     """The discovery times in seconds. None if discovery did not complete."""
 
     participants: int
@@ -27,7 +27,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     """From the restart of the guest that was killed until every member knew it."""
 
 
-class Sightings:
+class DiscoverySightings:
     """All discovery views that the members have reported."""
 
     def __init__(self, members: list[str], guest: str) -> None:
@@ -44,9 +44,9 @@ class Sightings:
         """Record when the guest was restarted."""
         self._restarted_at = at
 
-    def found(self) -> Found:
+    def found(self) -> DiscoveryTimes:
         """Return the discovery times."""
-        return Found(
+        return DiscoveryTimes(
             participants=len(self._members) + 1,
             known_s=self._known_s(),
             restart_known_s=self._restart_known_s(),

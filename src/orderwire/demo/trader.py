@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from orderwire.demo.children import Leader
+from orderwire.demo.children import Parent
 from orderwire.demo.settings import (
     BOOK,
     BOOK_INTERVAL_MS,
@@ -15,8 +15,8 @@ from orderwire.demo.settings import (
     FLOOR,
     INSTRUMENTS,
     TRADER_SESSION_MS,
+    PriceUpdate,
     TraderSettings,
-    Update,
 )
 from orderwire.kernel import NS_PER_MS
 from orderwire.participant import Participant, Sample, SelectiveTotal, Topic, Trace, Writer
@@ -29,7 +29,7 @@ class _Book:
     """
 
     def __init__(self) -> None:
-        self.updates: list[Update] = []
+        self.updates: list[PriceUpdate] = []
         self.longest_pause_ns = 0
         self._digests: dict[str, bytes] = {}
         self._stands: dict[str, str] = {}
@@ -38,7 +38,9 @@ class _Book:
         if self.updates:
             pause_ns = sample.delivered - self.updates[-1].time_ns
             self.longest_pause_ns = max(self.longest_pause_ns, pause_ns)
-        self.updates.append(Update(sample.delivered, sample.topic, sample.source, sample.number))
+        self.updates.append(
+            PriceUpdate(sample.delivered, sample.topic, sample.source, sample.number)
+        )
         said = f"{sample.source} {sample.data.decode()}"
         self._stands[sample.topic] = said
         before = self._digests.get(sample.topic, b"")
@@ -65,7 +67,7 @@ async def _trade(writers: list[Writer], chance: Random) -> int:
     return written
 
 
-async def _run(leader: Leader) -> None:
+async def _run(leader: Parent) -> None:
     settings = msgspec.json.decode(await leader.settings(), type=TraderSettings)
     order = SelectiveTotal(group=BOOK, least=settings.traders, session_ms=TRADER_SESSION_MS)
     book = _Book()
@@ -92,4 +94,4 @@ async def _run(leader: Leader) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_run(Leader()))
+    asyncio.run(_run(Parent()))

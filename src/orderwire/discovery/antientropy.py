@@ -10,11 +10,11 @@ from random import Random
 
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
 from orderwire.discovery.entrance import IdSource
-from orderwire.discovery.exchange import Exchange
+from orderwire.discovery.exchange import MapExchange
 from orderwire.discovery.messages import Pull, Row, Status, Sync, SyncReply, fitting
 from orderwire.discovery.own import Own
 from orderwire.discovery.ring import nearest
-from orderwire.discovery.roster import Entry, Roster
+from orderwire.discovery.roster import Roster, RosterEntry
 from orderwire.discovery.settings import LISTED_BYTES_MAX, DiscoverySettings
 from orderwire.discovery.timers import Timers
 from orderwire.kernel import Instant, probe
@@ -42,7 +42,7 @@ class AntiEntropy:
         settings: DiscoverySettings,
         roster: Roster,
         own: Own,
-        exchange: Exchange,
+        exchange: MapExchange,
         entrance: IdSource,
         timers: Timers,
         chance: Random,
@@ -203,7 +203,7 @@ class AntiEntropy:
             self._met_seed = True
 
 
-def _newer(known: Row | Entry, remote: Row | None) -> bool:
+def _newer(known: Row | RosterEntry, remote: Row | None) -> bool:
     """Whether our header has information that the partner's lacks."""
     if remote is None:
         return True

@@ -1,6 +1,6 @@
 """ASK requests with retries, shared by interest-only delivery and gateways.
 
-Each peer that announces a summary is a `Source`. The caller decides which details it needs.
+Each peer that announces a summary is a `SummarySource`. The caller decides which details it needs.
 """
 
 from collections.abc import Iterator
@@ -31,7 +31,7 @@ class Response(msgspec.Struct, frozen=True):
     """Arrival time, to which the entries' ages are relative."""
 
 
-class Source:
+class SummarySource:
     """A peer's latest summary, and the state of our requests to it."""
 
     def __init__(self, identity: int, inc: int, addr: Address, summary: Summary) -> None:
@@ -64,22 +64,24 @@ class Asking:
 
     def __init__(self, ask_ns: int) -> None:
         self._retry_ns = ask_ns
-        self.sources: dict[int, Source] = {}
+        self.sources: dict[int, SummarySource] = {}
         """By participant id."""
         self._timers = Timers()
         self._number = 0
 
-    def learn(self, learnt: Learnt) -> Source:
+    def learn(self, learnt: Learnt) -> SummarySource:
         """Record a peer's summary. Raises RemoteProtocolError if it is malformed."""
         summary = decode_summary(learnt.map)
         source = self.sources.get(learnt.id)
         if source is None or source.inc != learnt.inc:
-            source = self.sources[learnt.id] = Source(learnt.id, learnt.inc, learnt.addr, summary)
+            source = self.sources[learnt.id] = SummarySource(
+                learnt.id, learnt.inc, learnt.addr, summary
+            )
             self._timers.cancel(learnt.id)
         source.addr, source.summary = learnt.addr, summary
         return source
 
-    def forget(self, ended: Ended) -> Source | None:
+    def forget(self, ended: Ended) -> SummarySource | None:
         """Remove and return the source of an ended incarnation, if it is the known one."""
         source = self.sources.get(ended.id)
         if source is None or source.inc != ended.inc:
@@ -87,14 +89,14 @@ class Asking:
         self._timers.cancel(ended.id)
         return self.sources.pop(ended.id)
 
-    def want(self, source: Source, frm: int, wanted: Wanted, now: Instant) -> list[Post]:
+    def want(self, source: SummarySource, frm: int, wanted: Wanted, now: Instant) -> list[Post]:
         """Set what is wanted from a source, and request it if necessary."""
         source.wanted = wanted
         if not wanted:
             source.held = None
         return self._request_if_needed(source, frm, now)
 
-    def answered(self, addr: Address, message: Details, now: Instant) -> Source | None:
+    def answered(self, addr: Address, message: Details, now: Instant) -> SummarySource | None:
         """Store a response and return its source; None unless it matches the request in flight."""
         source = self.sources.get(message.frm)
         if source is None or (source.addr, source.inc) != (addr, message.inc):
@@ -110,7 +112,7 @@ class Asking:
             probe("asking: answered with an older version")
         return source
 
-    def _request_if_needed(self, source: Source, frm: int, now: Instant) -> list[Post]:
+    def _request_if_needed(self, source: SummarySource, frm: int, now: Instant) -> list[Post]:
         if source.satisfied:
             source.asked = None
             self._timers.cancel(source.id)

@@ -57,7 +57,7 @@ Queueing a second list for each would double the startup time. [decision 0022]
 """
 
 
-class Holder(msgspec.Struct):
+class LeaseHolder(msgspec.Struct):
     """The lease on one id."""
 
     guid: str
@@ -91,7 +91,7 @@ class BootstrapServer:
         self.settings = settings
         self._epoch = epoch
         self._counter = counter
-        self._holders: dict[int, Holder] = {}
+        self._holders: dict[int, LeaseHolder] = {}
         """Leases by id, in order of issue."""
         self._by_guid: dict[str, int] = {}
         self._by_addr: dict[Address, int] = {}
@@ -111,10 +111,10 @@ class BootstrapServer:
             self._recovery_end = now + wait_ns
         self.requests = 0
         self.renewals = 0
-        self.changed: dict[int, Holder | None] | None = None
+        self.changed: dict[int, LeaseHolder | None] | None = None
         """Lease changes by id, None for a freed id. A host that persists them sets it to a dict."""
 
-    def restore(self, holders: dict[int, Holder], now: Instant) -> None:
+    def restore(self, holders: dict[int, LeaseHolder], now: Instant) -> None:
         """Load a previous server's leases, given in order of issue, and restart their terms."""
         for identity, holder in holders.items():
             if holder.guid in self._by_guid:
@@ -132,7 +132,7 @@ class BootstrapServer:
         """Whether the server is still rebuilding its table from renewals."""
         return now < self._recovery_end
 
-    def holders(self) -> dict[int, Holder]:
+    def holders(self) -> dict[int, LeaseHolder]:
         """Return the leases by id."""
         return dict(self._holders)
 
@@ -203,7 +203,7 @@ class BootstrapServer:
                 return Full(message.guid, retry_ms, limit=self._limit)
             self._counter += 1
             inc = (self._epoch << EPOCH_SHIFT) + self._counter
-            self._hold(held, Holder(message.guid, inc, message.addr, 0), now)
+            self._hold(held, LeaseHolder(message.guid, inc, message.addr, 0), now)
         holder = self._holders[held]
         id_space = self.settings.id_space % ID_SPACE_MAX
         response = IdReply(message.guid, held, holder.inc, id_space, self._members(held))
@@ -251,20 +251,20 @@ class BootstrapServer:
     def _bit_reversed(self, index: int) -> int:
         return int(format(index, f"0{self._bits}b")[::-1], 2) if self._bits else 0
 
-    def _extend(self, identity: int, holder: Holder, now: Instant) -> None:
+    def _extend(self, identity: int, holder: LeaseHolder, now: Instant) -> None:
         """Restart a lease. All have the same duration, so this one now expires last."""
         holder.until_ns = now + self.settings.lease_ns
         self._leases.pop(identity, None)
         self._leases[identity] = None
 
-    def _hold(self, identity: int, holder: Holder, now: Instant) -> None:
+    def _hold(self, identity: int, holder: LeaseHolder, now: Instant) -> None:
         self._extend(identity, holder, now)
         self._holders[identity] = holder
         self._by_guid[holder.guid] = identity
         self._by_addr[holder.addr] = identity
         self._record_change(identity, holder)
 
-    def _record_change(self, identity: int, holder: Holder | None) -> None:
+    def _record_change(self, identity: int, holder: LeaseHolder | None) -> None:
         if self.changed is not None:
             self.changed[identity] = holder
 
@@ -328,7 +328,7 @@ class BootstrapServer:
                 return RenewNo(message.id, message.inc)
             if len(self._holders) >= self._limit:
                 return RenewNo(message.id, message.inc)
-            self._hold(message.id, Holder(message.guid, message.inc, message.addr, 0), now)
+            self._hold(message.id, LeaseHolder(message.guid, message.inc, message.addr, 0), now)
         else:
             holder.inc = message.inc
             self._move(message.id, message.addr, now)

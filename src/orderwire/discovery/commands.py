@@ -64,7 +64,7 @@ class Joined(msgspec.Struct, frozen=True):
     inc: int
 
 
-class Refused(msgspec.Struct, frozen=True):
+class JoinRefused(msgspec.Struct, frozen=True):
     """The domain is full or its server is recovering. The core retries automatically."""
 
     retry_ms: int

@@ -1,7 +1,7 @@
 """Id assignment: by a bootstrap server, by seeds, or by an external registry.
 
-An `IdSource` is part of a `Node`. Besides messages and indications, it returns `Granted` ids,
-contacts to synchronise with, and `LostId` after a conflict.
+An `IdSource` is part of a `DiscoveryNode`. Besides messages and indications, it returns `Granted`
+ids, contacts to synchronise with, and `LostId` after a conflict.
 """
 
 from hashlib import sha256
@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeAlias
 
 import msgspec
 
-from orderwire.discovery.commands import Granted, IdWanted, Refused
+from orderwire.discovery.commands import Granted, IdWanted, JoinRefused
 from orderwire.discovery.effects import Address, Post
 from orderwire.discovery.messages import (
     Contact,
@@ -202,7 +202,7 @@ class ServerIdSource:
                 return []
             wait_ns = max(message.retry_ms * NS_PER_MS, self._settings.request_ns // 10)
             self._due = Instant(now + min(wait_ns, self._settings.lease_ns))
-            return [Indicate(Refused(message.retry_ms, message.recovering, message.limit))]
+            return [Indicate(JoinRefused(message.retry_ms, message.recovering, message.limit))]
         if isinstance(message, RenewOk):
             if self._held != (message.id, message.inc):
                 return []
@@ -333,7 +333,9 @@ class SeedIdSource:
                 self._attempt = 0
                 self._due = Instant(now + self._settings.lease_ns)
                 return [
-                    Indicate(Refused(self._settings.lease_ns // NS_PER_MS, False, self._id_space))
+                    Indicate(
+                        JoinRefused(self._settings.lease_ns // NS_PER_MS, False, self._id_space)
+                    )
                 ]
             self._round = 0
             return self._hello(now)

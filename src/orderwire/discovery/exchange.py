@@ -17,7 +17,7 @@ from orderwire.discovery.messages import (
     listed_bytes,
 )
 from orderwire.discovery.own import Own
-from orderwire.discovery.roster import Merge, Roster
+from orderwire.discovery.roster import Roster, RosterMerge
 from orderwire.discovery.settings import CARRIED_BYTES_MAX, DEFERRED_MAX, DiscoverySettings
 from orderwire.discovery.timers import Timers
 from orderwire.kernel import Indicate, Instant, probe
@@ -40,10 +40,10 @@ class _PendingPull(msgspec.Struct):
     due_ns: int
     attempts: int = 0
     completed: int = -1
-    """`Exchange._completed` at the last attempt."""
+    """`MapExchange._completed` at the last attempt."""
 
 
-class Exchange:
+class MapExchange:
     """Keeps the roster's MAPs up to date with its headers."""
 
     def __init__(
@@ -73,7 +73,7 @@ class Exchange:
     def merge(self, row: Row, via: Address, now: Instant, wait_ns: int = 0) -> None:
         """Merge a header, and schedule a pull if it shows a newer MAP than the stored one."""
         roster = self._roster
-        if roster.merge(row, now) is Merge.NEWS:
+        if roster.merge(row, now) is RosterMerge.NEWS:
             self.news = True
         if not self._mechanisms.pull or row.id in self._pulls:
             return

@@ -13,7 +13,7 @@ from orderwire.discovery.broadcasting import Broadcasts, heartbeat
 from orderwire.discovery.commands import MapForm
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
 from orderwire.discovery.entrance import IdSource
-from orderwire.discovery.exchange import FETCH, Exchange
+from orderwire.discovery.exchange import FETCH, MapExchange
 from orderwire.discovery.messages import (
     Addressed,
     Broadcast,
@@ -34,9 +34,9 @@ from orderwire.discovery.messages import (
     listed_bytes,
     nominal_bytes,
 )
-from orderwire.discovery.node import Node
+from orderwire.discovery.node import DiscoveryNode
 from orderwire.discovery.ring import UP, between, within
-from orderwire.discovery.roster import Entry, Merge
+from orderwire.discovery.roster import RosterEntry, RosterMerge
 from orderwire.discovery.settings import CARRIED_BYTES_MAX, DiscoverySettings
 from orderwire.kernel import Instant, RemoteProtocolError, probe
 
@@ -46,7 +46,7 @@ REVIVED_MAX = 2
 """Connections to expired members that one member list may cause. [FDP/1 R19]"""
 
 
-class FdpNode(Node):
+class FdpNode(DiscoveryNode):
     """A participant that disseminates by DHT broadcast and repairs by pulls and anti-entropy."""
 
     def __init__(
@@ -60,13 +60,13 @@ class FdpNode(Node):
         super().__init__(address, entrance, settings, chance, form)
         roster, own, timers = self.roster, self.own, self._timers
         self.broadcasts = Broadcasts(settings, roster, timers)
-        self._exchange = exchange = Exchange(settings, roster, own, timers)
+        self._exchange = exchange = MapExchange(settings, roster, own, timers)
         self._anti_entropy = AntiEntropy(settings, roster, own, exchange, entrance, timers, chance)
         self._joined_at = Instant(0)
         self._revivable: list[Contact] = []
         """The expired members that the current input lists as alive."""
 
-    def live(self) -> dict[int, Entry]:
+    def live(self) -> dict[int, RosterEntry]:
         """Return the live peers whose MAPs are known, by id."""
         return {each.id: each for each in self.roster.live()}
 
@@ -108,7 +108,9 @@ class FdpNode(Node):
         roster = self.roster
         if roster.me is None:
             return []
-        if roster.learn_contact(contact, now) is Merge.NOTHING and not roster.has_expired(contact):
+        if roster.learn_contact(contact, now) is RosterMerge.NOTHING and not roster.has_expired(
+            contact
+        ):
             return []
         if self.settings.reuse_connections and contact.id in roster.contacts:
             self._exchange.want_contacts(Instant(now + self.settings.ask_ns))  # A JOIN may come.

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeAlias
 
 import msgspec
 
-from orderwire.discovery.asking import Asking, Source
+from orderwire.discovery.asking import Asking, SummarySource
 from orderwire.discovery.commands import (
     Change,
     Command,
@@ -21,8 +21,8 @@ from orderwire.discovery.commands import (
     Ended,
     Gone,
     Joined,
+    JoinRefused,
     Learnt,
-    Refused,
     Start,
 )
 from orderwire.discovery.domains import (
@@ -40,9 +40,9 @@ from orderwire.discovery.map_codec import decode, decode_map, encode_map
 from orderwire.discovery.maps import EndpointData, ForeignData, Map, ParticipantData
 from orderwire.discovery.messages import Ask, Detail, Details, MapRecord, Message
 from orderwire.discovery.summaries import (
+    EndpointIndex,
     Interests,
     Matches,
-    Offer,
     Summary,
     Wanted,
     encode_summary,
@@ -99,7 +99,7 @@ class OnBackbone(msgspec.Struct, frozen=True):
     """The gateway obtained an id on a backbone, or was refused one and will retry."""
 
     backbone: str
-    told: Joined | Refused
+    told: Joined | JoinRefused
 
 
 class ForeignChanged(msgspec.Struct, frozen=True):
@@ -129,11 +129,11 @@ class _Member:
         self.endpoints = whole.endpoints
         self.willing = is_willing(whole)
         self._matches = matches
-        self._offer: Offer | None = None
+        self._offer: EndpointIndex | None = None
 
     def matching(self, wanted: Wanted) -> list[EndpointData]:
         if self._offer is None:
-            self._offer = Offer(self.endpoints, self._matches)
+            self._offer = EndpointIndex(self.endpoints, self._matches)
         return self._offer.matching(wanted)
 
 
@@ -423,7 +423,7 @@ class Gateway:
                 ring.inc = effect.indication.inc
                 passed += [Indicate(OnBackbone(ring.name, effect.indication))]
                 passed += self._request_all_details(ring, now)
-            elif isinstance(effect.indication, Refused):
+            elif isinstance(effect.indication, JoinRefused):
                 passed += [Indicate(OnBackbone(ring.name, effect.indication))]
             elif isinstance(effect.indication, Learnt):
                 passed += self._on_remote_summary(ring, effect.indication, now)
@@ -467,7 +467,9 @@ class Gateway:
             effects += self._request_details(ring, remote, now)
         return effects
 
-    def _request_details(self, ring: _Backbone, remote: Source, now: Instant) -> GatewayEffects:
+    def _request_details(
+        self, ring: _Backbone, remote: SummarySource, now: Instant
+    ) -> GatewayEffects:
         """Request what may match at home from a remote gateway, and update its cached response."""
         me = ring.node.id
         if me is None or not ring.can_request or remote.summary.domain == self.domain:

@@ -10,7 +10,7 @@ from random import Random
 
 import msgspec
 
-from orderwire.discovery.asking import Asking, Source
+from orderwire.discovery.asking import Asking, SummarySource
 from orderwire.discovery.commands import Change, Command, Ended, Joined, Learnt, MapForm, Start
 from orderwire.discovery.effects import Address, DiscoveryEffects, Post
 from orderwire.discovery.entrance import IdSource
@@ -21,9 +21,9 @@ from orderwire.discovery.messages import Ask, Detail, Details, MapRecord, Messag
 from orderwire.discovery.settings import DiscoverySettings
 from orderwire.discovery.summaries import (
     CompactSummaries,
+    EndpointIndex,
     Interests,
     Matches,
-    Offer,
     Summary,
     Wanted,
     encode_summary,
@@ -74,7 +74,7 @@ class InterestNode:
         self._participant = ParticipantData("")
         self._inc = 0
         self._interests = Interests(())
-        self._offer = Offer(())
+        self._offer = EndpointIndex(())
         self.malformed = 0
         """Count of invalid summaries and details received."""
 
@@ -122,7 +122,7 @@ class InterestNode:
             self._summary.ver + 1, decoded.endpoints, participant=decoded.participant
         )
         self._interests = Interests(decoded.endpoints, self._matches)
-        self._offer = Offer(decoded.endpoints, self._matches)
+        self._offer = EndpointIndex(decoded.endpoints, self._matches)
 
     def _on_ask(self, source: Address, message: Ask) -> DiscoveryEffects:
         me = self.fdp.id
@@ -163,7 +163,7 @@ class InterestNode:
         sources = self._requests.sources.values()
         return [effect for source in sources for effect in self._refresh(source, now)]
 
-    def _refresh(self, source: Source, now: Instant) -> DiscoveryEffects:
+    def _refresh(self, source: SummarySource, now: Instant) -> DiscoveryEffects:
         """Request a peer's missing details, and indicate those already received."""
         me = self.fdp.id
         if me is None:
@@ -180,7 +180,7 @@ class InterestNode:
         source = self._requests.answered(addr, message, now)
         return [] if source is None else self._refresh(source, now)
 
-    def _indicate_matches(self, source: Source, wanted: Wanted) -> DiscoveryEffects:
+    def _indicate_matches(self, source: SummarySource, wanted: Wanted) -> DiscoveryEffects:
         """Indicate a peer's matching endpoints if they changed, also when none is left."""
         held = source.held
         data = self._matching(source) if held is not None and wanted else None
@@ -193,7 +193,7 @@ class InterestNode:
         record = MapRecord(source.told_ver, data)
         return [Indicate(Learnt(source.id, source.inc, source.told_ver, source.addr, record, 0))]
 
-    def _matching(self, source: Source) -> bytes | None:
+    def _matching(self, source: SummarySource) -> bytes | None:
         """Return a MAP of only the matching endpoints, or None if there are none.
 
         The participant data comes from the summary, which may be newer than the details.

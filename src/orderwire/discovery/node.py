@@ -56,7 +56,7 @@ CHECK = "check"
 LEAVE = "leave"
 
 
-class Node(ABC):
+class DiscoveryNode(ABC):
     """One participant: its own MAP and its membership view.
 
     States and transitions:

@@ -21,7 +21,7 @@ AGE_MS_MAX = 1 << 40
 """Cap on reported ages (34 years), so that adding to a peer's value cannot overflow the field."""
 
 
-class Merge(Enum):
+class RosterMerge(Enum):
     """The effect of merging a header or contact."""
 
     NOTHING = "nothing"
@@ -31,7 +31,7 @@ class Merge(Enum):
     """The membership or a MAP version changed."""
 
 
-class Entry:
+class RosterEntry:
     """A peer's latest known incarnation. Unless LIVE, it is a tombstone that rejects old gossip."""
 
     __slots__ = ("addr", "fresh", "hb", "id", "inc", "map", "status", "turned_away", "ver")
@@ -81,7 +81,7 @@ class Roster:
         self.id_space = 1
         self.lost = False
         """The local id has been lost; the node must request another. [FDP/1 R11.1]"""
-        self.entries: dict[int, Entry] = {}
+        self.entries: dict[int, RosterEntry] = {}
         self.contacts: dict[int, Contact] = {}
         """Members with no header yet. Each is newer than any entry with the same id."""
         self._contact_since: dict[int, int] = {}
@@ -128,35 +128,35 @@ class Roster:
 
     # -- merging ---------------------------------------------------------------------------
 
-    def merge(self, row: Row, now: Instant) -> Merge:
+    def merge(self, row: Row, now: Instant) -> RosterMerge:
         """Merge a header. Only a higher heartbeat counter refreshes a LIVE entry. [FDP/1 R11]"""
         if row.id == self.me:
             self.lost |= row.inc > self.inc and self._mechanisms.versions
-            return Merge.NOTHING
+            return RosterMerge.NOTHING
         age_ns = row.age_ms * NS_PER_MS if self._mechanisms.ages else 0
         entry = self.entries.get(row.id)
         if entry is None or row.inc > entry.inc or not self._mechanisms.versions:
             return self._replace(entry, row, now, age_ns)
         if row.inc < entry.inc or entry.status is Status.LEFT:
-            return Merge.NOTHING
+            return RosterMerge.NOTHING
         if row.status is Status.LEFT:
             entry.hb, entry.ver = max(entry.hb, row.hb), max(entry.ver, row.ver)
             entry.fresh = max(entry.fresh, now - age_ns)
             self._end(entry, Status.LEFT)
-            return Merge.NEWS
-        change = Merge.NOTHING
+            return RosterMerge.NEWS
+        change = RosterMerge.NOTHING
         if row.ver > entry.ver:
             entry.ver = row.ver
-            change = Merge.NEWS
+            change = RosterMerge.NEWS
         if row.hb > entry.hb:
             entry.hb = row.hb
             entry.fresh = now - age_ns
-            if change is Merge.NOTHING:
-                change = Merge.EVIDENCE
+            if change is RosterMerge.NOTHING:
+                change = RosterMerge.EVIDENCE
             revived = entry.status is Status.EXPIRED and not self._is_timed_out(age_ns)
             if revived and self._claim_address(entry.addr, entry.id, entry.inc):
                 entry.status = Status.LIVE
-                change = Merge.NEWS
+                change = RosterMerge.NEWS
             elif entry.id not in self._suspects:
                 return change
             self._suspects.pop(entry.id, None)
@@ -181,17 +181,17 @@ class Roster:
                         continue
             yield row
 
-    def _replace(self, old: Entry | None, row: Row, now: Instant, age_ns: int) -> Merge:
+    def _replace(self, old: RosterEntry | None, row: Row, now: Instant, age_ns: int) -> RosterMerge:
         """Create the entry of a new incarnation. It starts as a tombstone if already dead."""
         contact = self.contacts.get(row.id)
         if contact is not None and contact.inc > row.inc and self._mechanisms.versions:
-            return Merge.NOTHING
+            return RosterMerge.NOTHING
         if old is None:
             if self._is_past_retention(age_ns):
-                return Merge.NOTHING
+                return RosterMerge.NOTHING
             if len(self.entries) >= MEMBERS_MAX:
                 self.refused += 1
-                return Merge.NOTHING
+                return RosterMerge.NOTHING
         elif old.status is Status.LIVE and self._mechanisms.versions:
             self._end(old, Status.EXPIRED)
         held = None if old is None or self._mechanisms.versions else old.map
@@ -204,7 +204,7 @@ class Roster:
             status = Status.LEFT
         elif self._is_timed_out(age_ns) or not free:
             status = Status.EXPIRED
-        entry = Entry(row, now - age_ns, status)
+        entry = RosterEntry(row, now - age_ns, status)
         self.entries[row.id] = entry
         if status is Status.LIVE:
             entry.map = held
@@ -213,7 +213,7 @@ class Roster:
             self._release(held)
         if contact is None or suspected is not None or status is not Status.LIVE:
             self._update_ring(row.id)  # Otherwise the contact is already on the ring.
-        return Merge.NEWS
+        return RosterMerge.NEWS
 
     def _claim_address(self, addr: Address, identity: int, inc: int) -> bool:
         """Assign an address to an incarnation, unless a newer one holds it. [FDP/1 R11.2]
@@ -245,24 +245,24 @@ class Roster:
                 self.drop_contact(holder)
         return True
 
-    def learn_contact(self, contact: Contact, now: Instant) -> Merge:
+    def learn_contact(self, contact: Contact, now: Instant) -> RosterMerge:
         """Add a contact, unless this incarnation or a newer one is already known."""
         if contact.id == self.me:
             self.lost |= contact.inc > self.inc and self._mechanisms.versions
-            return Merge.NOTHING
+            return RosterMerge.NOTHING
         if contact.id >= self.id_space:
-            return Merge.NOTHING
+            return RosterMerge.NOTHING
         entry = self.entries.get(contact.id)
         if entry is not None and (entry.inc >= contact.inc or not self._mechanisms.versions):
-            return Merge.NOTHING
+            return RosterMerge.NOTHING
         known = self.contacts.get(contact.id)
         if known is not None and known.inc >= contact.inc:
-            return Merge.NOTHING
+            return RosterMerge.NOTHING
         if len(self.contacts) >= MEMBERS_MAX:
             self.refused += 1
-            return Merge.NOTHING
+            return RosterMerge.NOTHING
         if not self._claim_address(contact.addr, contact.id, contact.inc):
-            return Merge.NOTHING
+            return RosterMerge.NOTHING
         if entry is not None and entry.status is Status.LIVE:
             self._end(entry, Status.EXPIRED)
         self.contacts[contact.id] = contact
@@ -270,7 +270,7 @@ class Roster:
         self._suspects.pop(contact.id, None)
         self._by_addr[contact.addr] = contact.id
         self._update_ring(contact.id)
-        return Merge.NEWS
+        return RosterMerge.NEWS
 
     def put_map(self, row: Row, record: MapRecord) -> bool:
         """Store a MAP if it is newer and fits. Merge its header first. [FDP/1 R11.5]"""
@@ -384,7 +384,7 @@ class Roster:
         if self._by_addr.get(contact.addr) == contact.id:
             del self._by_addr[contact.addr]
 
-    def _end(self, entry: Entry, status: Status) -> None:
+    def _end(self, entry: RosterEntry, status: Status) -> None:
         if entry.status is Status.LIVE:
             self.ended.append((entry.id, entry.inc, status))
         entry.status = status
@@ -433,13 +433,13 @@ class Roster:
             if entry.status is Status.LIVE:
                 yield Contact(entry.id, entry.addr, entry.inc)
 
-    def live(self) -> Iterator[Entry]:
+    def live(self) -> Iterator[RosterEntry]:
         """Yield the LIVE entries that have a MAP: the peers visible to the application."""
         for entry in self.entries.values():
             if entry.is_live and entry.map is not None:
                 yield entry
 
-    def expired(self) -> list[Entry]:
+    def expired(self) -> list[RosterEntry]:
         """Return the tombstones of expired peers."""
         return [each for each in self.entries.values() if each.status is Status.EXPIRED]
 
@@ -452,11 +452,11 @@ class Roster:
             and (entry.inc, entry.addr) == (contact.inc, contact.addr)
         )
 
-    def row_of(self, entry: Entry, now: Instant) -> Row:
+    def row_of(self, entry: RosterEntry, now: Instant) -> Row:
         """Return an entry's header, with its age at `now`."""
         return self.rows((entry,), now)[0]
 
-    def rows(self, entries: Iterable[Entry], now: Instant) -> list[Row]:
+    def rows(self, entries: Iterable[RosterEntry], now: Instant) -> list[Row]:
         """Return the entries' headers, with their ages at `now`."""
         ages = self._mechanisms.ages
         rows = []

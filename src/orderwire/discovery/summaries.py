@@ -225,7 +225,7 @@ class Wanted(msgspec.Struct, frozen=True):
         return self.hashes >= other.hashes and set(self.patterns) >= set(other.patterns)
 
 
-class Offer:
+class EndpointIndex:
     """An index of local endpoints by hash, for serving ASKs."""
 
     def __init__(self, endpoints: Iterable[EndpointData], matches: Matches = same_topic) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException
 
-from orderwire.aio.net.kafka_connection import Connection
-from orderwire.aio.net.kafka_groups import Groups
+from orderwire.aio.net.kafka_connection import KafkaConnection
+from orderwire.aio.net.kafka_groups import GroupClient
 from orderwire.doctor.findings import Finding
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
@@ -27,7 +27,7 @@ from orderwire.persistence.schemas import SCHEMAS_TOPIC, schemas_topic
 from orderwire.persistence.status.retired import RETIRED_TOPIC
 from orderwire.persistence.status.topics import COMMON_TOPIC, is_status_topic, status_topic
 from orderwire.pipeline.log.kafka_client import KafkaClient
-from orderwire.pipeline.log.names import Catalog
+from orderwire.pipeline.log.names import TopicCatalog
 from orderwire.recorder.upload.brokers import Brokers, kafka
 
 _ANY = "any-name"
@@ -93,7 +93,7 @@ class _Rights:
         asked = [MetadataRequestTopic(name=name) for name in sorted(needs)]
         request = MetadataRequest(asked, False, include_topic_authorized_operations=True)
         address = self._broker.host, self._broker.port
-        with closing(Connection(self.settings, *address, self._timeout_s)) as connection:
+        with closing(KafkaConnection(self.settings, *address, self._timeout_s)) as connection:
             topics = connection.request(ApiKey.METADATA, 8, request).topics
         found = []
         for topic in topics:
@@ -118,12 +118,14 @@ class _Rights:
     def may_report_lag(self) -> bool:
         """Return whether it has Read on the groups of ingests."""
 
-        def describe(connection: Connection, names: Sequence[str]) -> list[tuple[str, int, int]]:
+        def describe(
+            connection: KafkaConnection, names: Sequence[str]
+        ) -> list[tuple[str, int, int]]:
             request = DescribeGroupsRequest(names, include_authorized_operations=True)
             groups = connection.request(ApiKey.DESCRIBE_GROUPS, 4, request).groups
             return [(each.group_id, each.error_code, each.authorized_operations) for each in groups]
 
-        with closing(Groups(self.settings, self._timeout_s)) as groups:
+        with closing(GroupClient(self.settings, self._timeout_s)) as groups:
             outcome = groups.ask([group := GROUP_PREFIX + _ANY], describe)
         if any(each.code == ErrorCode.GROUP_AUTHORIZATION_FAILED for each in outcome.errors):
             return False
@@ -172,7 +174,7 @@ def _ingest_needs(rights: _Rights, prefix: str | None, topics: Sequence[str]) ->
         internal += filter(is_status_topic, rights.listed)
         if ALIASES_TOPIC in rights.listed:
             with closing(KafkaClient(rights.settings.items())) as client:
-                topics += Catalog(client).shared
+                topics += TopicCatalog(client).shared
     sources = {owner_of(topic) or prefix or _ANY for topic in topics} or {prefix or _ANY}
     internal += [*map(status_topic, sources), *map(schemas_topic, topics)]
     needs: _Needs = dict.fromkeys(internal, (Operation.READ,))

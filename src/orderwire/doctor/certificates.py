@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from orderwire.aio.net.renewal import WARNING_S, TlsFiles
 from orderwire.doctor.findings import Finding
-from orderwire.doctor.target import Target
+from orderwire.doctor.target import DoctorTarget
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.extras import advice
 
@@ -23,7 +23,7 @@ def _problem(message: str, remedy: str) -> Finding:
     return Finding("certificate", "problem", message, remedy)
 
 
-def check_certificates(joining: Target, hosts: Sequence[str]) -> Iterator[Finding]:
+def check_certificates(joining: DoctorTarget, hosts: Sequence[str]) -> Iterator[Finding]:
     """Check the files of the --tls options, if there are any."""
     cert, key, ca = joining.tls_cert, joining.tls_key, joining.tls_ca
     if cert is None or key is None or ca is None:

@@ -21,13 +21,13 @@ from orderwire.aio.net.deployment import (
 from orderwire.aio.net.tls import Credentials, require_valid
 from orderwire.doctor.clocks import check_group_time
 from orderwire.doctor.findings import Finding
-from orderwire.doctor.target import Target
+from orderwire.doctor.target import DoctorTarget
 from orderwire.kernel import LocalProtocolError, OrderwireError, ProcessId
 from orderwire.kernel.extras import release
 from orderwire.participant import Participant
 from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.domain_settings import DomainSettings
-from orderwire.web.observer import Member
+from orderwire.web.observer import ObservedMember
 from orderwire.web.participants import Participants
 from orderwire.web.polling import Row
 
@@ -133,7 +133,7 @@ async def check_addresses(brokers: str, add: Add, timeout_s: float) -> bool:
 
 
 async def check_network(
-    joining: Target, add: Add, *, join: bool, usable: bool, timeout_s: float
+    joining: DoctorTarget, add: Add, *, join: bool, usable: bool, timeout_s: float
 ) -> None:
     """Contact the domain of the options. `usable` is false if the certificates have a problem."""
     servers = joining.address, joining.bootstrap, joining.seeds, joining.zookeeper
@@ -159,7 +159,7 @@ async def check_network(
     if not usable:
         add(Finding("discovery", "note", "not joined, because of the certificate"))
     elif joining.members and not joining.me:
-        members = [Member(*text.partition("=")[::2]) for text in joining.members]
+        members = [ObservedMember(*text.partition("=")[::2]) for text in joining.members]
         await _reports(joining, members, add)
         remedy = "Add --me with the name of a member that is stopped, to join in its place"
         add(Finding("udp", "note", "UDP and the MTU were not checked", remedy))
@@ -167,14 +167,14 @@ async def check_network(
         await _domain(joining, add, timeout_s)
 
 
-def _credentials(joining: Target) -> Credentials | None:
+def _credentials(joining: DoctorTarget) -> Credentials | None:
     cert, key, ca = joining.tls_cert, joining.tls_key, joining.tls_ca
     loaded = Credentials.load(cert=cert, key=key, ca=ca) if cert and key and ca else None
     require_valid(loaded)
     return loaded
 
 
-async def _domain(joining: Target, add: Add, timeout_s: float) -> None:
+async def _domain(joining: DoctorTarget, add: Add, timeout_s: float) -> None:
     secured = _credentials(joining)
     name = joining.me or (secured.identity.qualify("doctor") if secured else "doctor")
     async with contextlib.AsyncExitStack() as stack:
@@ -217,7 +217,7 @@ async def _domain(joining: Target, add: Add, timeout_s: float) -> None:
         await _reports(joining, reached, add)
 
 
-def _peers(participant: Participant) -> dict[ProcessId, Member]:
+def _peers(participant: Participant) -> dict[ProcessId, ObservedMember]:
     members = participant._members
     addresses = (
         {at: peer.address for at, peer in members.peers.items() if peer.address}
@@ -225,13 +225,15 @@ def _peers(participant: Participant) -> dict[ProcessId, Member]:
         else members.addresses
     )
     return {
-        at: Member(members.names[at], join_address(*address))
+        at: ObservedMember(members.names[at], join_address(*address))
         for at, address in sorted(addresses.items())
         if at != participant.id
     }
 
 
-async def _path(participant: Participant, at: ProcessId, peer: Member, timeout_s: float) -> Finding:
+async def _path(
+    participant: Participant, at: ProcessId, peer: ObservedMember, timeout_s: float
+) -> Finding:
     endpoint, where = participant._opened(), f"{peer.name} at {peer.address}"
     if not endpoint.is_connected(at):
         if (reached := await _tcp(peer.name, peer.address, timeout_s)).status != "ok":
@@ -266,7 +268,7 @@ async def _path(participant: Participant, at: ProcessId, peer: Member, timeout_s
     return Finding("udp", "ok", f"TCP, and UDP packets of {mtu} bytes, reach {where}")
 
 
-async def _reports(joining: Target, members: list[Member], add: Add) -> None:
+async def _reports(joining: DoctorTarget, members: list[ObservedMember], add: Add) -> None:
     secured = _credentials(joining)
     source = Participants(DomainSettings(domain=DEFAULT_DOMAIN, credentials=secured), {})
     tables = (await source.describe(members)).tables

@@ -8,7 +8,7 @@ from orderwire.participant import Participant
 
 
 @dataclass(frozen=True, match_args=False)  # makes the attributes read-only for the type checker
-class Target(Protocol):
+class DoctorTarget(Protocol):
     """The connection options of `orderwire sub`, in a `msgspec.Struct` that checks may copy."""
 
     me: str

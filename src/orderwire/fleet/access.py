@@ -42,14 +42,14 @@ class FleetError(OrderwireError):
     """The state of the deployment or of a robot does not allow an operation."""
 
 
-class Servers(Protocol):
+class OperatorServers(Protocol):
     """The brokers, with an operator's login."""
 
     def client(self, kind: Callable[[dict[str, Any]], _Client], **settings: Any) -> _Client:
         """Create a librdkafka client."""
 
 
-def append_record(servers: Servers, topic: str, key: str, value: bytes) -> None:
+def append_record(servers: OperatorServers, topic: str, key: str, value: bytes) -> None:
     """Wait until an internal topic has this record. Raises KafkaException."""
     errors: list[Any] = []
     producer = servers.client(Producer, **{"message.timeout.ms": int(REQUEST_SECONDS * 1_000)})
@@ -95,13 +95,13 @@ def _matching(user: str | None, permission: str, topic: str | None = None) -> An
     return _admin.AclBindingFilter(*resource, user and f"User:{user}", None, "ANY", permission)
 
 
-class Access:
+class RobotAccess:
     """Manages one user's login, ACLs and topics.
 
     Its methods raise KafkaException and FleetError.
     """
 
-    def __init__(self, servers: Servers, name: str) -> None:
+    def __init__(self, servers: OperatorServers, name: str) -> None:
         self._servers = servers
         self._name = name
         self._client = servers.client(_admin.AdminClient)

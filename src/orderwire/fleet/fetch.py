@@ -13,15 +13,21 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from orderwire.aio.net.status_follower import StatusFollower
-from orderwire.fleet.access import REQUEST_SECONDS, Access, FleetError, Servers, append_record
+from orderwire.fleet.access import (
+    REQUEST_SECONDS,
+    FleetError,
+    OperatorServers,
+    RobotAccess,
+    append_record,
+)
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
 from orderwire.persistence.names import spellings
-from orderwire.persistence.requests import Request, requests_topic
+from orderwire.persistence.requests import UploadRequest, requests_topic
 from orderwire.persistence.rights import read_remedy
 from orderwire.persistence.status.clock import BrokerClock
 from orderwire.persistence.status.gaps import Gap, window_losses
-from orderwire.persistence.status.runs import Run, Source
+from orderwire.persistence.status.runs import Run, StatusSource
 from orderwire.persistence.status.topics import source_of, status_topic
 
 NAMES_SHOWN = 10
@@ -29,7 +35,7 @@ NAMES_SHOWN = 10
 _POLL_S = 0.5
 
 
-class Progress(NamedTuple):
+class FetchProgress(NamedTuple):
     """How far a robot has served a request."""
 
     state: Literal["offline", "requested", "uploading", "finished"]
@@ -39,7 +45,7 @@ class Progress(NamedTuple):
     has_match: bool = True
 
 
-class Robot:
+class RobotStatus:
     """The latest status of one source. Its methods raise KafkaException and FleetError."""
 
     def __init__(self, name: str, follower: StatusFollower) -> None:
@@ -50,7 +56,7 @@ class Robot:
         if not self._bridges():
             raise FleetError(f"{name!r} keeps no topics; give its bridge --keep PATTERN")
 
-    def _read(self) -> Source:
+    def _read(self) -> StatusSource:
         follower = self._follower
         topic = status_topic(self.name)
         self._clock.before_read(time.time_ns() // NS_PER_MS)
@@ -99,21 +105,25 @@ class Robot:
         return _matching((*forms, *prefixed), self.kept_topics())
 
     def request(
-        self, servers: Servers, start_ns: int, end_ns: int, patterns: tuple[str, ...]
-    ) -> Request:
+        self, servers: OperatorServers, start_ns: int, end_ns: int, patterns: tuple[str, ...]
+    ) -> UploadRequest:
         """Store a request in the log. Without patterns, it is for all kept topics."""
-        request = Request(
+        request = UploadRequest(
             version=1, id=secrets.randbits(63), start_ns=start_ns, end_ns=end_ns, topics=patterns
         )
-        with closing(Access(servers, self.name)) as access:
+        with closing(RobotAccess(servers, self.name)) as access:
             access.prepare_requests()
         value = msgspec.json.encode(request)
         append_record(servers, requests_topic(self.name), str(request.id), value)
         return request
 
     def follow(
-        self, request: Request, on_change: Callable[[Progress], None], *, waits_offline: bool
-    ) -> Progress:
+        self,
+        request: UploadRequest,
+        on_change: Callable[[FetchProgress], None],
+        *,
+        waits_offline: bool,
+    ) -> FetchProgress:
         """Wait until the upload has finished, or unless `waits_offline`, the robot is offline."""
         previous = None
         while True:
@@ -125,11 +135,11 @@ class Robot:
                 previous = result
             time.sleep(_POLL_S)
 
-    def losses(self, request: Request) -> list[Gap]:
+    def losses(self, request: UploadRequest) -> list[Gap]:
         """Return the gaps that the robot reports in a finished request's window."""
         return window_losses(self.source, request)
 
-    def _poll(self, request: Request) -> Progress:
+    def _poll(self, request: UploadRequest) -> FetchProgress:
         """Read the status again."""
         self.source = self._read()
         now_ms = time.time_ns() // NS_PER_MS + self._clock.offset_ms
@@ -140,7 +150,7 @@ class Robot:
             windows += own
             if not own or own[0].is_open or own[0].waiting or not run.is_whole:
                 unfinished.append(run)
-        result = Progress(
+        result = FetchProgress(
             "uploading" if windows else "requested",
             samples=sum(each.samples for each in windows),
             waiting=sum(each.waiting for each in windows),

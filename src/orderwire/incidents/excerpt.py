@@ -12,19 +12,19 @@ from msgspec.structs import replace
 from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.incidents.coverage import beyond_account, beyond_sources
 from orderwire.incidents.latched import LatchedSearch
-from orderwire.incidents.scan import Scan
-from orderwire.incidents.span import Span
+from orderwire.incidents.scan import IncidentScan
+from orderwire.incidents.span import TimeSpan
 from orderwire.incidents.stage import Stage
-from orderwire.incidents.topics import Selection
+from orderwire.incidents.topics import IncidentTopics
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.participant.samples import Sample
 from orderwire.persistence.schemas import SCHEMAS_TOPIC, LogSchemas
 from orderwire.persistence.status.gaps import Gap
-from orderwire.persistence.status.runs import Run, Source
+from orderwire.persistence.status.runs import Run, StatusSource
 from orderwire.pipeline.account.report import unknown
 from orderwire.pipeline.errors import BrokerUnavailableError, PipelineError, UnknownTopicError
 from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
-from orderwire.pipeline.log.names import Catalog
+from orderwire.pipeline.log.names import TopicCatalog
 from orderwire.pipeline.log.offsets import refuse_unanswered
 
 END_WAIT_S = 60
@@ -35,7 +35,7 @@ _POLL_S = 0.2
 _NO_SOURCE = ""
 
 
-class Request(NamedTuple):
+class ExcerptRequest(NamedTuple):
     """The topics and the time window to read from the log.
 
     The window reaches from the beginning until now by default.
@@ -64,23 +64,23 @@ class Excerpt(NamedTuple):
 
 @contextmanager
 def read_window(
-    config: Mapping[str, str], request: Request, on_wait: Callable[[str], None]
+    config: Mapping[str, str], request: ExcerptRequest, on_wait: Callable[[str], None]
 ) -> Iterator[Excerpt]:
     """Read a window with these librdkafka properties. Raises OrderwireError."""
-    span = Span(request.start_ns or 0, _await_end(request.end_ns, on_wait))
+    span = TimeSpan(request.start_ns or 0, _await_end(request.end_ns, on_wait))
     reading = {"isolation.level": "read_committed", "check.crcs": "true", **config}
     try:
         with (
             closing(KafkaClient(reading.items())) as client,
             closing(StatusFollower(config)) as statuses,
         ):
-            catalog = Catalog(client)
-            selection = Selection(request.patterns, catalog, request.excluded)
+            catalog = TopicCatalog(client)
+            selection = IncidentTopics(request.patterns, catalog, request.excluded)
             _await_status(statuses, selection, span.end_ns, on_wait)
             # The log is examined after the status, so that it has all acknowledged samples.
             catalog.expected = statuses.announced_topics()
             catalog.refresh()
-            selection = Selection(request.patterns, catalog, request.excluded)
+            selection = IncidentTopics(request.patterns, catalog, request.excluded)
             catalog.check_aliases([*request.patterns, *request.excluded], selection.kafka_topics())
             sources = statuses.fold.sources()
             _require_topics(selection, sources, config["bootstrap.servers"])
@@ -90,7 +90,7 @@ def read_window(
             with closing(Stage(partitions)) as stage:
                 schemas = LogSchemas({"log_level": 0, **config})
                 latched = LatchedSearch(client, selection.matches, span.start_ns, sources)
-                scan = Scan(client, schemas, selection, span, stage, latched)
+                scan = IncidentScan(client, schemas, selection, span, stage, latched)
                 streams = [each for source in sources for each in source.streams().values()]
                 scan.run(bounds, streams, everything=request.scan_all)
                 gaps = _gaps(request, span, selection, scan, sources)
@@ -125,7 +125,7 @@ def _await_end(end_ns: int | None, on_wait: Callable[[str], None]) -> int:
 
 
 def _await_status(
-    statuses: StatusFollower, selection: Selection, end_ns: int, on_wait: Callable[[str], None]
+    statuses: StatusFollower, selection: IncidentTopics, end_ns: int, on_wait: Callable[[str], None]
 ) -> None:
     has_waited = False
     while True:
@@ -150,7 +150,9 @@ def _topics_of(run: Run) -> list[str]:
     return [*run.identity.patterns, *(stream.topic for stream in run.streams())]
 
 
-def _require_topics(selection: Selection, sources: Sequence[Source], servers: str) -> None:
+def _require_topics(
+    selection: IncidentTopics, sources: Sequence[StatusSource], servers: str
+) -> None:
     announced = [stream.topic for source in sources for stream in source.streams().values()]
     if unmatched := selection.unmatched(announced):
         raise UnknownTopicError(
@@ -160,7 +162,11 @@ def _require_topics(selection: Selection, sources: Sequence[Source], servers: st
 
 
 def _gaps(
-    request: Request, span: Span, selection: Selection, scan: Scan, sources: Sequence[Source]
+    request: ExcerptRequest,
+    span: TimeSpan,
+    selection: IncidentTopics,
+    scan: IncidentScan,
+    sources: Sequence[StatusSource],
 ) -> list[Gap]:
     start_ns = request.start_ns
     end_ns = span.end_ns
@@ -191,7 +197,9 @@ def _gaps(
     return gaps
 
 
-def _warnings(scan: Scan, latched: LatchedSearch, unreadable: Mapping[str, str]) -> list[str]:
+def _warnings(
+    scan: IncidentScan, latched: LatchedSearch, unreadable: Mapping[str, str]
+) -> list[str]:
     warnings = [f"cannot read {topic}: {reason}" for topic, reason in unreadable.items()]
     if scan.without_schema:
         warnings.append(

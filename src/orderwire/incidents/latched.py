@@ -22,7 +22,7 @@ from itertools import chain
 
 import msgspec
 
-from orderwire.incidents.presence import UNCERTAIN, Holder, Presence
+from orderwire.incidents.presence import UNCERTAIN, LatchedPresence, LatchHolder
 from orderwire.incidents.reading import header_of, offsets_at
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.intervals import Interval, union
@@ -31,7 +31,7 @@ from orderwire.persistence.names import parse_shared, split_key
 from orderwire.persistence.records import PARTITION, RecordHeader
 from orderwire.persistence.status.gaps import Gap
 from orderwire.persistence.status.records import StreamStatus
-from orderwire.persistence.status.runs import Run, Source
+from orderwire.persistence.status.runs import Run, StatusSource
 from orderwire.pipeline.log.kafka_client import KafkaClient, Polled
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, TopicPartition
 
@@ -157,7 +157,7 @@ class LatchedSearch:
         client: KafkaClient,
         matches: Callable[[str], bool],
         start_ns: int,
-        sources: Sequence[Source],
+        sources: Sequence[StatusSource],
     ) -> None:
         self._client = client
         self._matches = matches
@@ -165,7 +165,7 @@ class LatchedSearch:
         self._streams: dict[int, _Stream] = {}
         """By id, the bridges' selected streams that began before the window."""
         self._uploads: dict[int, _Upload] = {}
-        self._presence: dict[int, Presence] = {}
+        self._presence: dict[int, LatchedPresence] = {}
         """By stream, that of its source."""
         self.uncertain: set[str] = set()
         """Topics with a latched sample whose writer may have left before the window."""
@@ -181,12 +181,12 @@ class LatchedSearch:
         self._budget = _Budget(LOCATED_RECORDS, LOCATED_BYTES)
         for source in sources:
             runs = [each for each in source.runs if not self._is_outdated(source, each)]
-            presence = Presence(chain.from_iterable(map(Run.writers, runs)), start_ns)
+            presence = LatchedPresence(chain.from_iterable(map(Run.writers, runs)), start_ns)
             self._presence |= dict.fromkeys(source.streams(), presence)
             self._add_streams(source)
             self._add_uploads(source)
 
-    def _add_streams(self, source: Source) -> None:
+    def _add_streams(self, source: StatusSource) -> None:
         statuses = source.streams()
         for run in source.runs:
             if not run.identity.kind:
@@ -201,7 +201,7 @@ class LatchedSearch:
                     last = status.acknowledged if status.last_ns < self._start_ns else 0
                     self._streams[status.id] = _Stream(status, has_retained, last)
 
-    def _add_uploads(self, source: Source) -> None:
+    def _add_uploads(self, source: StatusSource) -> None:
         """Record a source's uploads of latched samples that apply to the window.
 
         The run that has received a sample decides whether it applies, not its uploader.
@@ -243,12 +243,12 @@ class LatchedSearch:
             self._uploads[status.id] = _Upload(source, topic, status, wanted, last)
             wanted -= last
 
-    def holder(self, stream: int, writer: str, stamp: int) -> Holder | None:
-        """As `Presence.holder`, for a sample of this stream at the start of the window."""
+    def holder(self, stream: int, writer: str, stamp: int) -> LatchHolder | None:
+        """As `LatchedPresence.holder`, for a sample of this stream at the start of the window."""
         presence = self._presence.get(stream)
-        return Holder(writer) if presence is None else presence.holder(writer, stamp)
+        return LatchHolder(writer) if presence is None else presence.holder(writer, stamp)
 
-    def _is_outdated(self, source: Source, run: Run) -> bool:
+    def _is_outdated(self, source: StatusSource, run: Run) -> bool:
         """Return whether a run's latched samples no longer apply at the start of the window.
 
         A restarted bridge logs the present latched samples again, except retained ones.

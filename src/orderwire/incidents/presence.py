@@ -11,18 +11,18 @@ from orderwire.persistence.bridged import LATCHED_DEPTH_MAX, RETAINED
 from orderwire.persistence.status.records import FORGOTTEN_WRITERS, WriterPresence
 
 
-class Holder(NamedTuple):
+class LatchHolder(NamedTuple):
     """Who holds a latched sample. Its later samples on the topic displace that one."""
 
     writer: str
     depth: int = 1
 
 
-UNCERTAIN = Holder("?")
+UNCERTAIN = LatchHolder("?")
 """Stands for all writers of a topic that may have been present, and whose periods are forgotten."""
 
 
-class Presence:
+class LatchedPresence:
     """The latched writers of one source at one time."""
 
     def __init__(self, periods: Iterable[WriterPresence], time_ns: int) -> None:
@@ -36,17 +36,17 @@ class Presence:
             elif period.since_ns <= time_ns or period.writer not in self._periods:
                 self._periods[period.writer] = period
 
-    def holder(self, writer: str, stamp: int) -> Holder | None:
+    def holder(self, writer: str, stamp: int) -> LatchHolder | None:
         """Return who holds a writer's sample with this record time, or `None` if it has left."""
         if writer == RETAINED:
-            return Holder(writer)
+            return LatchHolder(writer)
         if (period := self._periods.get(writer)) is not None:
             depth = min(max(1, period.depth), LATCHED_DEPTH_MAX)
-            return None if self._has_ended(period) else Holder(writer, depth)
+            return None if self._has_ended(period) else LatchHolder(writer, depth)
         for period in self._forgotten:
             if period.since_ns <= stamp <= (period.until_ns or stamp):
                 return None if self._has_ended(period) else UNCERTAIN
-        return Holder(writer)
+        return LatchHolder(writer)
 
     def _has_ended(self, period: WriterPresence) -> bool:
         return period.until_ns is not None and period.until_ns <= self._time_ns

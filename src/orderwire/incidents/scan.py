@@ -14,9 +14,9 @@ from msgspec.structs import force_setattr
 
 from orderwire.incidents.latched import LatchedSearch
 from orderwire.incidents.reading import header_of, offsets_at
-from orderwire.incidents.span import Edges, Span
+from orderwire.incidents.span import SpanEdges, TimeSpan
 from orderwire.incidents.stage import Stage
-from orderwire.incidents.topics import Selection
+from orderwire.incidents.topics import IncidentTopics
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.participant.persistent.decoding import entries_of
 from orderwire.participant.samples import Sample
@@ -25,7 +25,7 @@ from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge, MergeLimits
 from orderwire.persistence.records import SCHEMA_HEADER, RecordHeader
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.status.records import StreamStatus
-from orderwire.pipeline.account.window import Window
+from orderwire.pipeline.account.window import AccountWindow
 from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log.kafka_client import KafkaClient, Polled
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, TopicPartition
@@ -57,7 +57,7 @@ class _Range(msgspec.Struct):
 
 
 class _Schemas:
-    def __init__(self, log: LogSchemas, span: Span) -> None:
+    def __init__(self, log: LogSchemas, span: TimeSpan) -> None:
         self._log = log
         self._span = span
         self.lacking: set[str] = set()
@@ -74,19 +74,19 @@ class _Schemas:
         return sample.stamp < self._span.start_ns and is_latched(sample.key, sample.headers)
 
 
-class Scan:
+class IncidentScan:
     """Passes the window's records to a stage, and all sequence numbers to an account."""
 
     def __init__(
         self,
         client: KafkaClient,
         schemas: LogSchemas,
-        selection: Selection,
-        span: Span,
+        selection: IncidentTopics,
+        span: TimeSpan,
         stage: Stage,
         latched: LatchedSearch,
     ) -> None:
-        self.account = Window()
+        self.account = AccountWindow()
         self.samples = 0
         self.without_status: set[str] = set()
         """Kafka topics with records that no status announces."""
@@ -100,7 +100,7 @@ class Scan:
         self._latched = latched
         self._from_rings: set[int] = set()
         """The streams that upload windows of kept topics."""
-        self._edges: dict[str, dict[int, Edges]] = {log: {} for log in self._names}
+        self._edges: dict[str, dict[int, SpanEdges]] = {log: {} for log in self._names}
         """By Kafka topic and stream id."""
         self._ranges: dict[TopicPartition, _Range] = {}
         self._fresh_merge = Merge(lambda cause: True, MergeLimits())
@@ -109,7 +109,7 @@ class Scan:
         """Read what is needed, or `everything`. The status must be older than the watermarks."""
         for status in announced:
             if status.kafka_topic in self._edges and self._matches(status.topic):
-                self._edges[status.kafka_topic][status.id] = Edges(self._span, status)
+                self._edges[status.kafka_topic][status.id] = SpanEdges(self._span, status)
                 if status.is_window:
                     self._from_rings.add(status.id)
         if everything:
@@ -285,7 +285,7 @@ class Scan:
         if self._matches(header.topic):
             streams = self._edges[where.topic]
             if header.stream not in streams:
-                streams[header.stream] = Edges(self._span)
+                streams[header.stream] = SpanEdges(self._span)
                 self.without_status.add(where.topic)
             streams[header.stream].add(header)
             self.account.add(header)

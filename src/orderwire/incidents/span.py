@@ -8,7 +8,7 @@ from orderwire.persistence.records import RecordHeader, SpreadHeader
 from orderwire.persistence.status.records import StreamStatus
 
 
-class Span(NamedTuple):
+class TimeSpan(NamedTuple):
     """The record times from `start_ns` up to, but not including, `end_ns`."""
 
     start_ns: int
@@ -18,19 +18,19 @@ class Span(NamedTuple):
         """Return whether a time lies in the span."""
         return self.start_ns <= time_ns < self.end_ns
 
-    def widened(self, by_ns: int) -> "Span":
+    def widened(self, by_ns: int) -> "TimeSpan":
         """Return the span with a margin on both sides."""
-        return Span(self.start_ns - by_ns, self.end_ns + by_ns)
+        return TimeSpan(self.start_ns - by_ns, self.end_ns + by_ns)
 
 
-class Edges(msgspec.Struct):
+class SpanEdges(msgspec.Struct):
     """The sequence numbers of one stream that a scan has found around a span.
 
     Only a record on each side of the span, or an end of the stream, shows that no other record
     belongs in it.
     """
 
-    span: Span
+    span: TimeSpan
     status: StreamStatus | None = None
     before: int = 0
     """The highest number before the span, or 0."""

@@ -8,11 +8,11 @@ from itertools import count
 import msgspec
 
 from orderwire.bags.transforms import child_frames
-from orderwire.incidents.presence import Holder
+from orderwire.incidents.presence import LatchHolder
 from orderwire.kernel import Instant
 from orderwire.participant.samples import Sample
 from orderwire.persistence.bridged import number_of
-from orderwire.persistence.merge import Entry, Merge, MergeLimits, Partition
+from orderwire.persistence.merge import Entry, Merge, MergeLimits, ReadState
 from orderwire.persistence.records import PARTITION, Cause
 from orderwire.pipeline.log.offsets import TopicPartition
 from orderwire.schemas import Schema
@@ -107,7 +107,7 @@ class Stage:
             row = sample.stamp, entry.stream, entry.sequence, self._pack(entry, sample)
             self._database.execute("INSERT OR IGNORE INTO timed VALUES (?, ?, ?, ?)", row)
 
-    def add_latched(self, entry: Entry, holder: Holder) -> None:
+    def add_latched(self, entry: Entry, holder: LatchHolder) -> None:
         """Store a sample from before the window, unless later ones of its holder displace it.
 
         Transforms displace those with the same child frames, whatever the holder's depth is.
@@ -210,7 +210,7 @@ class Stage:
         merge = Merge(lambda cause: True, limits)
         query = "SELECT part, max(position) + 1 FROM entries GROUP BY part"
         ends = dict(self._database.execute(query))
-        homes: dict[str, Partition] = {}
+        homes: dict[str, ReadState] = {}
         for where, number in self._numbers.items():
             home = homes.get(where.topic)
             partition = merge.add_partition(offset=0, end=ends.get(number, 0), home=home)
@@ -221,7 +221,7 @@ class Stage:
         merge.attached = True
         return merge
 
-    def _fill(self, number: int, partition: Partition) -> None:
+    def _fill(self, number: int, partition: ReadState) -> None:
         rows = self._database.execute(
             "SELECT data FROM entries WHERE part = ? AND position >= ? ORDER BY position LIMIT ?",
             (number, partition.fetched, max(_BATCH_MIN, QUEUED_ENTRIES // len(self._numbers))),

@@ -7,17 +7,17 @@ from itertools import chain
 from orderwire.kernel.names import instances, overlap
 from orderwire.kernel.patterns import Patterns
 from orderwire.persistence.names import kafka_name, parse_shared
-from orderwire.pipeline.log.names import Catalog
+from orderwire.pipeline.log.names import TopicCatalog
 
 _CACHED_NAMES = 4_096
 _MQTT = {"+": "*", "#": "**"}
 
 
-class Selection:
+class IncidentTopics:
     """Takes a reader's or MQTT's patterns. A Kafka topic's name selects the topics in it."""
 
     def __init__(
-        self, patterns: Sequence[str], catalog: Catalog, excluded: Sequence[str] = ()
+        self, patterns: Sequence[str], catalog: TopicCatalog, excluded: Sequence[str] = ()
     ) -> None:
         """Raises LocalProtocolError for an invalid pattern."""
         self._catalog = catalog

@@ -57,7 +57,7 @@ class Field(msgspec.Struct, frozen=True):
         return self.type[0].isupper()
 
 
-class Message(msgspec.Struct, frozen=True):
+class MessageDefinition(msgspec.Struct, frozen=True):
     """One message: a request, a response, a header, or data."""
 
     name: str
@@ -77,14 +77,14 @@ def _sources() -> dict[str, str]:
             return {name: jar.read(name).decode() for name in names}
 
 
-def load_message(name: str) -> Message:
+def load_message(name: str) -> MessageDefinition:
     """Read one definition by its name, such as ProduceRequest."""
     text = _sources()[f"common/message/{name}.json"]
     if name == "AlterClientQuotasResponse":  # its request has a different struct of this name
         text = text.replace("[]EntryData", "[]EntryResult")
     raw: dict[str, Any] = json.loads(_COMMENT.sub("", text))
     shared = {struct["name"]: struct["fields"] for struct in raw.get("commonStructs", ())}
-    return Message(
+    return MessageDefinition(
         name=raw["name"],
         api_key=raw.get("apiKey", -1),
         versions=_versions(raw["validVersions"]),

@@ -3,12 +3,12 @@
 import re
 from collections.abc import Callable
 
-from orderwire.kafka.layout import FIXED, SIZES, Layout, Slot
+from orderwire.kafka.layout import FIXED, SIZES, Slot, WireLayout
 from orderwire.kafka.versions import ELEMENT_BYTES, ELEMENT_SLACK_BYTES
 
 _RESERVED = frozenset({"data", "at", "size", "n", "end", "stop", "tag", "tags"})
 
-FunctionName = Callable[[Layout], str]
+FunctionName = Callable[[WireLayout], str]
 """`produce_request_v3` for a layout."""
 
 PythonType = Callable[[Slot], str]
@@ -27,7 +27,7 @@ def run_name(formats: list[str]) -> str:
 
 
 def decode_function(
-    layout: Layout, names: FunctionName, types: PythonType, defaults: Callable[[Slot], str]
+    layout: WireLayout, names: FunctionName, types: PythonType, defaults: Callable[[Slot], str]
 ) -> list[str]:
     """The source of `_decode_<name>(data, at) -> (struct, at)`."""
     writer = _Decoder(names, types, layout.tagged)

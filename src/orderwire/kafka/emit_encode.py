@@ -3,11 +3,11 @@
 from collections.abc import Callable
 
 from orderwire.kafka.emit_decode import FunctionName, run_name
-from orderwire.kafka.layout import FIXED, SIZES, Layout, Slot
+from orderwire.kafka.layout import FIXED, SIZES, Slot, WireLayout
 
 
 def encode_function(
-    layout: Layout, names: FunctionName, part: str, defaults: Callable[[Slot], str]
+    layout: WireLayout, names: FunctionName, part: str, defaults: Callable[[Slot], str]
 ) -> list[str]:
     """The source of `_encode_<name>(message, out)`; `part` is what `out` holds."""
     writer = _Encoder(names, part)

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from orderwire.kafka.definitions import Message, Versions, load_message, snake_case
+from orderwire.kafka.definitions import MessageDefinition, Versions, load_message, snake_case
 from orderwire.kafka.emit import HEADER, ModuleWriter
 from orderwire.kafka.versions import DATA_MESSAGES, SERVED, ServedApi
 
@@ -35,7 +35,7 @@ def modules() -> dict[str, str]:
     return {name: _formatted(name, source) for name, source in sources.items()}
 
 
-def _served(api: ServedApi, direction: str) -> tuple[Message, Versions]:
+def _served(api: ServedApi, direction: str) -> tuple[MessageDefinition, Versions]:
     message = load_message(api.name + direction)
     assert api.oldest in message.versions, f"{message.name} has no version {api.oldest}"
     assert api.newest in message.versions, f"{message.name} has no version {api.newest}"

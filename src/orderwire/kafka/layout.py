@@ -2,7 +2,7 @@
 
 import msgspec
 
-from orderwire.kafka.definitions import Field, Message, Versions
+from orderwire.kafka.definitions import Field, MessageDefinition, Versions
 
 FIXED = {
     "bool": "?",
@@ -25,7 +25,7 @@ class Slot(msgspec.Struct, frozen=True):
     field: Field
     flexible: bool
     nullable: bool
-    nested: "Layout | None"
+    nested: "WireLayout | None"
 
     def fixed(self) -> bool:
         """Whether its size never changes."""
@@ -58,7 +58,7 @@ class Slot(msgspec.Struct, frozen=True):
         return 1 if self.flexible else 2
 
 
-class Layout(msgspec.Struct, frozen=True):
+class WireLayout(msgspec.Struct, frozen=True):
     """The encoding of a struct in one or more versions."""
 
     name: str
@@ -71,12 +71,12 @@ class Layout(msgspec.Struct, frozen=True):
         return sum(slot.size_min() for slot in self.plain) + self.flexible
 
 
-def layout_of(message: Message, version: int) -> Layout:
+def layout_of(message: MessageDefinition, version: int) -> WireLayout:
     """Resolve every field of a message for one version."""
     return _layout(message.name, message.fields, message.flexible, version)
 
 
-def _layout(name: str, fields: tuple[Field, ...], flexible: Versions, version: int) -> Layout:
+def _layout(name: str, fields: tuple[Field, ...], flexible: Versions, version: int) -> WireLayout:
     plain: list[Slot] = []
     tagged: list[Slot] = []
     for field in fields:
@@ -91,7 +91,7 @@ def _layout(name: str, fields: tuple[Field, ...], flexible: Versions, version: i
             ),
         )
         (tagged if version in field.tagged else plain).append(slot)
-    return Layout(
+    return WireLayout(
         name=name,
         flexible=version in flexible,
         plain=tuple(plain),

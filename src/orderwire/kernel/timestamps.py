@@ -75,7 +75,7 @@ class DateOrderError(ValueError):
     """In the stated order, the date has no such month."""
 
 
-class Moment(NamedTuple):
+class ParsedTime(NamedTuple):
     """A time that was read from text."""
 
     value: datetime
@@ -98,7 +98,7 @@ class Moment(NamedTuple):
         return unix_us(self.value) * 1_000 + int(self.fraction[6:9].ljust(3, "0"))
 
 
-def parse_moment(text: str, default_zone: str = "", date_order: str = "") -> Moment:
+def parse_moment(text: str, default_zone: str = "", date_order: str = "") -> ParsedTime:
     """Read a date with an optional time of day.
 
     Args:
@@ -110,7 +110,7 @@ def parse_moment(text: str, default_zone: str = "", date_order: str = "") -> Mom
     return _moment(_parts(text, date_order), default_zone)
 
 
-def parse_iso(text: str) -> Moment:
+def parse_iso(text: str) -> ParsedTime:
     """Like `parse_moment`, but only for ISO 8601."""
     if (found := _ISO.fullmatch(text)) is None:
         raise ValueError(text)
@@ -159,7 +159,7 @@ def zone_named(name: str) -> tzinfo:
         raise ValueError(name) from None
 
 
-def _moment(parts: tuple[str, ...], default_zone: str) -> Moment:
+def _moment(parts: tuple[str, ...], default_zone: str) -> ParsedTime:
     day, clock, fraction, offset, zone = parts
     iso = f"{day}T{clock or '00'}{offset}".upper()
     is_leap = is_ambiguous = False
@@ -177,7 +177,7 @@ def _moment(parts: tuple[str, ...], default_zone: str) -> Moment:
             raise ValueError(iso) from None
         if is_leap and value.time() != time.max:
             raise ValueError(iso)
-    return Moment(value, fraction, is_leap, is_ambiguous)
+    return ParsedTime(value, fraction, is_leap, is_ambiguous)
 
 
 def _parts(text: str, date_order: str) -> tuple[str, ...]:

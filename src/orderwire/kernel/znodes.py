@@ -39,14 +39,14 @@ class Delete(msgspec.Struct, frozen=True):
     version: int = ANY_VERSION
 
 
-class Check(msgspec.Struct, frozen=True):
+class CheckVersion(msgspec.Struct, frozen=True):
     """Fail unless the znode exists with this version. Valid only in a transaction."""
 
     path: str
     version: int = ANY_VERSION
 
 
-Operation: TypeAlias = Create | Set | Delete | Check
+Operation: TypeAlias = Create | Set | Delete | CheckVersion
 
 
 class Multi(msgspec.Struct, frozen=True):
@@ -69,17 +69,17 @@ class Exists(msgspec.Struct, frozen=True):
     watch: bool = False
 
 
-class Children(msgspec.Struct, frozen=True):
+class ListChildren(msgspec.Struct, frozen=True):
     """List a znode's children. A `watch` fires once when a child is created or deleted."""
 
     path: str
     watch: bool = False
 
 
-Command: TypeAlias = Create | Set | Delete | Multi | Get | Exists | Children
+Command: TypeAlias = Create | Set | Delete | Multi | Get | Exists | ListChildren
 
 
-class Failure(Enum):
+class ZkFailure(Enum):
     """Why a command failed."""
 
     NO_ZNODE = "the znode does not exist"
@@ -93,7 +93,7 @@ class MultiFailure(msgspec.Struct, frozen=True):
     """A transaction had no effect, because the operation at `index`, counted from 0, failed."""
 
     index: int
-    failure: Failure
+    failure: ZkFailure
 
 
 class Znode(msgspec.Struct, frozen=True):

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from orderwire.kernel import ProcessId
-from orderwire.ordering.pdu import Codec, Ordering
+from orderwire.ordering.pdu import Ordering, PduCodec
 from orderwire.ordering.settings import OrderingSettings
 
 
@@ -21,7 +21,7 @@ class Algorithm:
     name: str
     summary: str
     create: Callable[[ProcessId, OrderingSettings], Ordering[Any]]
-    codec: Callable[[ProcessId, OrderingSettings], Codec[Any]]
+    codec: Callable[[ProcessId, OrderingSettings], PduCodec[Any]]
     printed_bytes: Callable[[Any, OrderingSettings], int] = _nothing_printed
     """Size of a PDU's control information in the papers' layout of 4-byte integers, in bytes.
 

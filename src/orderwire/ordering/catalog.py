@@ -12,12 +12,12 @@ from orderwire.ordering.algorithm import Algorithm
 from orderwire.ordering.bounded_jang import BoundedJang
 from orderwire.ordering.bounded_jang_codec import BoundedJangCodec
 from orderwire.ordering.bounded_jang_codec import printed_bytes as bounded_printed_bytes
-from orderwire.ordering.fifo import Fifo, FifoCodec
+from orderwire.ordering.fifo import FifoCodec, FifoCore
 from orderwire.ordering.jang_delta import JangDelta
 from orderwire.ordering.jang_delta_codec import JangDeltaCodec
 from orderwire.ordering.jang_delta_codec import printed_bytes as jang_printed_bytes
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.ordering.unordered import Unordered, UnorderedCodec
+from orderwire.ordering.unordered import UnorderedCodec, UnorderedCore
 
 __all__ = ["ALGORITHMS", "Algorithm", "OrderingSettings", "algorithm"]
 
@@ -28,14 +28,14 @@ _BUILT_IN: Mapping[str, Algorithm] = {
         Algorithm(
             name="unordered",
             summary="Deliver on arrival, in any order: the baseline.",
-            create=Unordered,
+            create=UnorderedCore,
             codec=UnorderedCodec,
             bursts=True,
         ),
         Algorithm(
             name="fifo",
             summary="Deliver each sender's messages in the order it sent them.",
-            create=Fifo,
+            create=FifoCore,
             codec=FifoCodec,
             bursts=True,
         ),

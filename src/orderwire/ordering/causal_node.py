@@ -50,7 +50,7 @@ FOR_EVER_TICKS = 1 << 62
 """Δ without a lifetime: no deadline ever passes."""
 FOR_EVER_NS = 1 << 100
 READY = -1
-"""`Held.due` of a message that is in the ready queue."""
+"""`HeldBack.due` of a message that is in the ready queue."""
 
 
 class CausalPdu(msgspec.Struct, frozen=True, gc=False):
@@ -69,7 +69,7 @@ class CausalPdu(msgspec.Struct, frozen=True, gc=False):
 PduT = TypeVar("PduT", bound=CausalPdu)
 
 
-class Held(Generic[PduT]):
+class HeldBack(Generic[PduT]):
     """A message that has arrived and waits."""
 
     __slots__ = ("arrived", "due", "hold", "opened", "pdu", "source")
@@ -119,13 +119,15 @@ class CausalNode(Generic[PduT]):
         self._delivered = [-1] * members
         """DLV, per sender. All own messages count as delivered."""
         self._delivered[me] = 1 << 64
-        self._held: dict[tuple[int, int], Held[PduT]] = {}
+        self._held: dict[tuple[int, int], HeldBack[PduT]] = {}
         """Waiting messages by (sender, stamp)."""
-        self._blocked: list[list[tuple[int, int, int, Held[PduT]]]] = [[] for _ in range(members)]
+        self._blocked: list[list[tuple[int, int, int, HeldBack[PduT]]]] = [
+            [] for _ in range(members)
+        ]
         """Per sender k, a heap of the messages that depend on k, by the awaited timestamp."""
-        self._expiries: list[tuple[int, int, int, Held[PduT]]] = []
+        self._expiries: list[tuple[int, int, int, HeldBack[PduT]]] = []
         """Heap of (due, stamp, sender, message); some out of date."""
-        self._ready: list[tuple[int, int, Held[PduT]]] = []
+        self._ready: list[tuple[int, int, HeldBack[PduT]]] = []
         """Heap of the held messages that wait no longer, by (stamp, sender)."""
 
     # What an algorithm adds
@@ -261,11 +263,11 @@ class CausalNode(Generic[PduT]):
                 effects = self._discard(source, pdu, DiscardReason.FULL)
             else:
                 probe("causal: held")
-                self._hold(Held(source, pdu, now, opened or {}, hold))
+                self._hold(HeldBack(source, pdu, now, opened or {}, hold))
         elif self._ready:
             # Several are due at once, because a timer came late: stamp order, not arrival order.
             probe("causal: due at once")
-            held = self._held[source, stamp] = Held(source, pdu, now, {}, 0)
+            held = self._held[source, stamp] = HeldBack(source, pdu, now, {}, 0)
             heapq.heappush(self._ready, (stamp, source, held))
         else:
             self._deliver(source, pdu, now, effects)
@@ -308,7 +310,7 @@ class CausalNode(Generic[PduT]):
         self._delivered = [max(each, stamp) for each in self._delivered]
         return effects
 
-    def _due(self, held: Held[PduT]) -> int:
+    def _due(self, held: HeldBack[PduT]) -> int:
         """Return when a message is released even if no dependency arrives."""
         if not held.opened:
             return held.hold
@@ -318,7 +320,7 @@ class CausalNode(Generic[PduT]):
         expiry = (max(held.opened.values()) + self._lifetime) * self._tick_ns + 1
         return expiry if expiry > held.hold else held.hold
 
-    def _hold(self, held: Held[PduT]) -> None:
+    def _hold(self, held: HeldBack[PduT]) -> None:
         """Let a message wait for its open dependencies and for the end of its hold."""
         source = held.source
         stamp = held.pdu.stamp
@@ -329,7 +331,7 @@ class CausalNode(Generic[PduT]):
         if due < FOR_EVER_NS:
             heapq.heappush(self._expiries, (due, stamp, source, held))
 
-    def _release(self, held: Held[PduT]) -> None:
+    def _release(self, held: HeldBack[PduT]) -> None:
         """Move a message to the ready queue."""
         if held.opened:
             probe("causal: gave up on an expired dependency")
@@ -381,7 +383,7 @@ class CausalNode(Generic[PduT]):
         while blocked and blocked[0][0] <= stamp:
             self._settle(source, heapq.heappop(blocked)[3])
 
-    def _settle(self, sender: int, held: Held[PduT]) -> None:
+    def _settle(self, sender: int, held: HeldBack[PduT]) -> None:
         """Close a dependency on this sender."""
         if held.opened.pop(sender, None) is None:
             return  # Already released by expiry.

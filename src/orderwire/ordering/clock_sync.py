@@ -34,7 +34,7 @@ ROUNDS = 4
 _Time: TypeAlias = Annotated[int, msgspec.Meta(ge=-TIME_MAX_NS, le=TIME_MAX_NS)]
 
 
-class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ClockReading(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The sender's three clocks at one instant."""
 
     local_ns: _Time
@@ -65,7 +65,7 @@ class PeerClock(msgspec.Struct, frozen=True, gc=False):
 class _Estimate:
     """Bounds on a peer's local clock minus this member's."""
 
-    def __init__(self, reading: Reading, now: int) -> None:
+    def __init__(self, reading: ClockReading, now: int) -> None:
         self.reading = reading
         self.measured_at = self.probed_at = now
         self.low = reading.local_ns - now
@@ -78,7 +78,7 @@ class _Estimate:
     def drifted_ns(self, now: int) -> int:
         return round(abs(now - self.measured_at) * self.drift)
 
-    def update(self, reading: Reading, now: int) -> None:
+    def update(self, reading: ClockReading, now: int) -> None:
         drifted = self.drifted_ns(now)
         low, high = reading.local_ns - now, None
         if reading.echo_ns is not None and reading.echo_ns <= now:
@@ -108,7 +108,7 @@ class _Estimate:
         self._baseline = now, low, high
 
 
-Outgoing: TypeAlias = list[tuple[ProcessId, Reading]]
+Outgoing: TypeAlias = list[tuple[ProcessId, ClockReading]]
 
 
 class ClockSync:
@@ -142,7 +142,7 @@ class ClockSync:
         """Forget a peer, which may return with another clock."""
         self._peers.pop(peer, None)
 
-    def refused_lead_ns(self, reading: Reading, now: int, wall: int) -> int:
+    def refused_lead_ns(self, reading: ClockReading, now: int, wall: int) -> int:
         """Return the peer's lead in group time if the two must not match, else 0.
 
         It is negative if this member is the one that is too far ahead of a trusted clock.
@@ -155,7 +155,7 @@ class ClockSync:
             return lead_ns if -lead_ns > LEAD_REFUSED_NS else 0
         return 0
 
-    def receive(self, peer: ProcessId, reading: Reading, now: int, wall: int) -> Outgoing:
+    def receive(self, peer: ProcessId, reading: ClockReading, now: int, wall: int) -> Outgoing:
         """Update the peer's estimate and the adjustment."""
         estimate = self._peers.get(peer)
         if estimate is None:
@@ -261,7 +261,7 @@ class ClockSync:
         offset_ns = middle + (reading.wall_ns - reading.local_ns) - (wall - now)
         return PeerClock(offset_ns, error_ns, abs(middle + self._lead_ns(reading)) + error_ns)
 
-    def _lead_ns(self, reading: Reading) -> int:
+    def _lead_ns(self, reading: ClockReading) -> int:
         return reading.group_ns - reading.local_ns - self.adjustment_ns
 
     def _announce(self, now: int, wall: int) -> Outgoing:
@@ -280,8 +280,10 @@ class ClockSync:
         reading = self._reading(now, wall, 2)
         return [(peer, reading) for peer in self._peers]
 
-    def _reading(self, now: int, wall: int, replies: int, echo_ns: int | None = None) -> Reading:
+    def _reading(
+        self, now: int, wall: int, replies: int, echo_ns: int | None = None
+    ) -> ClockReading:
         group_ns = now + self.adjustment_ns
-        return Reading(
+        return ClockReading(
             now, group_ns, wall, self.anchored, self._clock_id, echo_ns, replies, self._trusted
         )

@@ -161,7 +161,7 @@ class _Incoming:
         return any(first <= sequence <= last for first, last in self.skipped)
 
 
-class Fifo:
+class FifoCore:
     """Deliver the messages of each sender in the order it sent them, skipping what is lost."""
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 
 from orderwire.kernel import Destinations, Effects, ProcessId, Send, members_of
 from orderwire.ordering.causal_node import CausalNode, Wait
-from orderwire.ordering.jang_delta_codec import Entries, JangDeltaPdu, Layout, join_waits
+from orderwire.ordering.jang_delta_codec import ControlLayout, Entries, JangDeltaPdu, join_waits
 from orderwire.ordering.jang_delta_entries import KnownUndelivered
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.ordering.wire import encode_head
@@ -33,7 +33,7 @@ class JangDelta(CausalNode[JangDeltaPdu]):
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
-        self._layout = Layout(settings)
+        self._layout = ControlLayout(settings)
         self._known = KnownUndelivered(me, send_empty=settings.send_empty_entries)
         """CI."""
 

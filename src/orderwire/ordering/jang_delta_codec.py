@@ -60,7 +60,7 @@ class JangDeltaPdu(CausalPdu, frozen=True, gc=False):
     """DC_m[j] of this copy's destination."""
 
 
-class Layout:
+class ControlLayout:
     """How one group writes its control information."""
 
     def __init__(self, settings: OrderingSettings) -> None:
@@ -154,7 +154,7 @@ class JangDeltaCodec(HeadedCodec[JangDeltaPdu]):
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
         self._everyone = (1 << settings.members) - 1
-        layout = Layout(settings)
+        layout = ControlLayout(settings)
         self._packed_entry = layout.entry
         self._packed_wait = layout.wait
         is_small = settings.members <= PACKED_MEMBERS_MAX

@@ -126,7 +126,7 @@ PduT = TypeVar("PduT")
 PduT_contra = TypeVar("PduT_contra", contravariant=True)
 
 
-class Codec(Protocol[PduT]):
+class PduCodec(Protocol[PduT]):
     """The wire format of an algorithm's PDU. Use one instance per member: it may keep caches."""
 
     def encode(self, pdu: PduT) -> bytes:

@@ -60,7 +60,7 @@ class UnorderedCodec(HeadedCodec[UnorderedPdu]):
         return UnorderedPdu(number, stamp, destinations, front[:at], payload)
 
 
-class Unordered:
+class UnorderedCore:
     """Deliver every message at once, in whatever order the network brings them."""
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:

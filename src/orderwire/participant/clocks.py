@@ -23,10 +23,10 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, ProcessId, parsed
 from orderwire.ordering.clock_sync import (
     LEAD_REFUSED_NS,
     POLL_NS,
+    ClockReading,
     ClockSync,
     Outgoing,
     PeerClock,
-    Reading,
 )
 from orderwire.participant.samples import Sample
 from orderwire.recorder.wall_time import PeerWall, WallTime
@@ -40,7 +40,7 @@ REPORTED_OFFSET_NS = 100 * NS_PER_MS
 STRIKES_MAX = 18
 """Score at which a peer is reported: 3 per reading with too large a skew, -1 per good one."""
 
-_decode = msgspec.msgpack.Decoder(Reading).decode
+_decode = msgspec.msgpack.Decoder(ClockReading).decode
 
 
 class ClockUser(Protocol):

@@ -1,9 +1,9 @@
 """The control messages that match topics with readers, sent over the members' streams.
 
-On each connection both sides send their whole `State`, and later changes follow in order. A
+On each connection both sides send their whole `Declarations`, and later changes follow in order. A
 writer's participant declares its topics under small numbers, and a reader's participant responds
-with its count of matching readers. Readers are also advertised, before the `State` and as they are
-created, so that a new writer need not wait for that response.
+with its count of matching readers. Readers are also advertised, before the `Declarations` and as
+they are created, so that a new writer need not wait for that response.
 """
 
 from typing import Annotated, TypeAlias
@@ -21,7 +21,7 @@ TOPICS_MAX = 16_384
 READERS_MAX = 32_768
 """Readers that one participant may have open."""
 STATE_TOPICS_MAX = 1_024
-"""Topics in one part of a `State`, which must fit into a control message."""
+"""Topics in one part of a `Declarations`, which must fit into a control message."""
 
 NUMBER_MAX = 1 << 31
 """The largest topic number. A participant never reuses a number."""
@@ -60,7 +60,7 @@ class Want(msgspec.Struct, frozen=True, array_like=True, tag=3):
     readers: int
 
 
-class State(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class Declarations(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """All the sender's topics, which replace its earlier declarations."""
 
     version: int
@@ -68,7 +68,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The member names by id, or the discovery domain's name. It must be equal at all members."""
     topics: tuple[Declare, ...]
     continues: bool = False
-    """Whether another `State` follows with further topics."""
+    """Whether another `Declarations` follows with further topics."""
     is_complete: bool = False
     """True, unless the sender's version is `INCOMPLETE`."""
 
@@ -81,7 +81,7 @@ class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=5):
     domain: Annotated[str, msgspec.Meta(max_length=DOMAIN_KEY_BYTES_MAX)]
     durability: _Rank = VOLATILE
     asks_start: bool = False
-    """Whether the reader waits for a `Start`."""
+    """Whether the reader waits for a `SequenceStart`."""
 
 
 class Unsubscribe(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -103,7 +103,7 @@ class HistoryAck(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """The oldest unacknowledged `HistoryChunk` has arrived."""
 
 
-class Batch(msgspec.Struct, frozen=True, array_like=True, tag=32):
+class ControlBatch(msgspec.Struct, frozen=True, array_like=True, tag=32):
     """Several encoded messages, none of which is a batch."""
 
     messages: list[bytes]
@@ -129,7 +129,7 @@ class HistoryRequest(msgspec.Struct, frozen=True, array_like=True, tag=17):
     ranges: Annotated[list[tuple[_Sequence, _Sequence]], _BOUNDED]
 
 
-class Start(msgspec.Struct, frozen=True, array_like=True, tag=9):
+class SequenceStart(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """Where the sequence of the reader with this token begins."""
 
     token: int
@@ -139,7 +139,15 @@ class Start(msgspec.Struct, frozen=True, array_like=True, tag=9):
 
 HistoryMessage: TypeAlias = HistoryChunk | HistoryAck | HistoryEnds | HistoryRequest
 Message: TypeAlias = (
-    Declare | Withdraw | Want | State | Subscribe | Unsubscribe | Start | HistoryMessage | Batch
+    Declare
+    | Withdraw
+    | Want
+    | Declarations
+    | Subscribe
+    | Unsubscribe
+    | SequenceStart
+    | HistoryMessage
+    | ControlBatch
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -154,7 +162,7 @@ def encode(message: Message) -> bytes:
 def decode(data: bytes | memoryview) -> Message:
     """Parse what `encode` wrote.  Raises RemoteProtocolError on anything else."""
     message: Message = parsed(_decoder.decode, data, f"control message of {len(data)} bytes")
-    if isinstance(message, State):
+    if isinstance(message, Declarations):
         if message.version != PROTOCOL_VERSION:
             raise RemoteProtocolError(
                 f"unsupported control protocol version {message.version}, expected "

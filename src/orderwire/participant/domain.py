@@ -12,7 +12,7 @@ import msgspec
 from orderwire.aio.pubsub.channel import Channel
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.aio.pubsub.host import Host
+from orderwire.aio.pubsub.host import ChannelHost
 from orderwire.aio.pubsub.packet import LARGE_BYTES, Gathered
 from orderwire.kernel import (
     NS_PER_S,
@@ -42,16 +42,22 @@ from orderwire.ordering.pdu import (
 from orderwire.ordering.prediction.base import Predictor
 from orderwire.ordering.prediction.cores import predictor_for
 from orderwire.ordering.recovery import Recovering, create_core
-from orderwire.ordering.unordered import Unordered
+from orderwire.ordering.unordered import UnorderedCore
 from orderwire.participant.bursts.holes import NUMBER_MASK, HoleCheck
 from orderwire.participant.bursts.lone import LoneReceiver, LoneSender
-from orderwire.participant.bursts.receiving import ByName, ByNumber, Delivery, route_of, samples_of
+from orderwire.participant.bursts.receiving import (
+    BurstDelivery,
+    ByName,
+    ByNumber,
+    route_of,
+    samples_of,
+)
 from orderwire.participant.bursts.sending import Coalescer
 from orderwire.participant.clocks import Clocks
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.flow.backpressure import Backpressure
-from orderwire.participant.flow.flushing import Losses
-from orderwire.participant.flow.gaps import SkipTotals, Source
+from orderwire.participant.flow.flushing import MemberLosses
+from orderwire.participant.flow.gaps import SkipTotals, WritingMember
 from orderwire.participant.flow.holding import Holding
 from orderwire.participant.flow.pace import TIMED_BYTES
 from orderwire.participant.inputs import InputRecorder
@@ -102,7 +108,7 @@ def channel_number(key: str) -> int:
     return zlib.crc32(key.encode()) % CHANNELS
 
 
-class Domain(TopicDomain):
+class ChannelDomain(TopicDomain):
     """An ordering domain that runs its core on a channel of the data transport."""
 
     def __init__(
@@ -155,7 +161,7 @@ class Domain(TopicDomain):
             me=me,
         )
         self._bursts.mixes = True
-        self._former_host: Host[OrderingCommand, Any, OrderingIndication] | None = None
+        self._former_host: ChannelHost[OrderingCommand, Any, OrderingIndication] | None = None
         matching.on_reset.append(self._end_sender)
         self._start_core()
 
@@ -170,7 +176,7 @@ class Domain(TopicDomain):
         if order.delivery_ns is None and order.algorithm != "unordered":
             self.channel.limit_lead(settings.waiting_messages_max // 8)
         self._core = core = create_core(entry, me, settings)
-        self._unordered = core if isinstance(core, Unordered) else None
+        self._unordered = core if isinstance(core, UnorderedCore) else None
         self._recovers = isinstance(core, Recovering)
         if isinstance(core, Recovering):
             core.on_skip = self._skipped
@@ -178,7 +184,7 @@ class Domain(TopicDomain):
         self._coalesces = entry.bursts and settings.tag_bytes_max is None
         self._gathers = entry.bursts and inputs is None
         self._bursts.use_core(cast(Bursting, core).upcoming if self._coalesces else None, me)
-        self._host: Host[OrderingCommand, Any, OrderingIndication] = Host(
+        self._host: ChannelHost[OrderingCommand, Any, OrderingIndication] = ChannelHost(
             core,
             entry.codec(me, settings),
             self.channel,
@@ -541,7 +547,7 @@ class Domain(TopicDomain):
         names = ", ".join(self.members[peer] for peer in self.channel.busy_peers)
         return f"{super().unacknowledged} by {names}" if names else super().unacknowledged
 
-    def take_losses(self) -> Losses:
+    def take_losses(self) -> MemberLosses:
         """Return the samples that have missed a destination since the last call."""
         if self.key not in self.matching.logged_domains:
             return self._backpressure.take_losses()
@@ -626,7 +632,7 @@ class Domain(TopicDomain):
             incarnation = former.incarnation
             by_number = former.route
             by_name = partial(self._former_route_by_name, former)
-        delivery = Delivery(
+        delivery = BurstDelivery(
             burst,
             name,
             incarnation,
@@ -764,11 +770,11 @@ class Domain(TopicDomain):
         if former is None:
             routes = self._routes.get(source, {})
             return self._mark_gap(source, self._source(source), routes, samples, stamp=0)
-        sender = Source(former.name, former.incarnation)
+        sender = WritingMember(former.name, former.incarnation)
         return self._mark_gap(source, sender, former.routes, samples, stamp=0)
 
-    def _source(self, member: ProcessId) -> Source:
-        return Source(self.members[member], self.incarnation_of(member))
+    def _source(self, member: ProcessId) -> WritingMember:
+        return WritingMember(self.members[member], self.incarnation_of(member))
 
     def _skipped_by(self, source: ProcessId, topic: int, total: int, stamp: int) -> None:
         route = self._routes.get(source, {}).get(topic)
@@ -783,7 +789,7 @@ class Domain(TopicDomain):
     def _mark_gap(
         self,
         source: ProcessId,
-        sender: Source,
+        sender: WritingMember,
         routes: Mapping[int, Route],
         samples: int,
         stamp: int,

@@ -13,10 +13,10 @@ from orderwire.kernel import LocalProtocolError, ProcessId
 from orderwire.participant.clocks import Clocks
 from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.trace import DISCOVERY_RUN
-from orderwire.participant.domain import Domain, channel_number
+from orderwire.participant.domain import ChannelDomain, channel_number
 from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.matching import Matching
-from orderwire.participant.members import Members
+from orderwire.participant.members import GroupMembers
 from orderwire.participant.qos import Order, SelectiveTotal
 from orderwire.participant.quiet import Quiet
 from orderwire.participant.topic_domain import TopicDomain
@@ -40,7 +40,7 @@ class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
 
     me: ProcessId
     name: str
-    members: Members | Discovering
+    members: GroupMembers | Discovering
     endpoint: Endpoint
     matching: Matching
     quiet: Quiet
@@ -83,14 +83,14 @@ class Domains:
     def seal(self) -> None:
         """Submit the open bursts, and report the samples that local readers have missed."""
         for domain in self.current():
-            if isinstance(domain, Domain):
+            if isinstance(domain, ChannelDomain):
                 domain.seal()
 
     def renumber(self, me: ProcessId) -> None:
         """Continue under another member id, before there is any peer and after `seal`."""
         self._around = msgspec.structs.replace(self._around, me=me)
         for domain in self.current():
-            if isinstance(domain, Domain):
+            if isinstance(domain, ChannelDomain):
                 domain.renumber(me)
                 self._trace(domain)
             elif isinstance(domain, GroupDomain):
@@ -134,7 +134,7 @@ class Domains:
                 )
         if order.quiet_ns:
             around.quiet.begin(order.key, order.quiet_ns)
-        return Domain(
+        return ChannelDomain(
             order,
             around.me,
             around.members.names,
@@ -168,7 +168,7 @@ class Domains:
             access=around.access,
             insecure=around.insecure,
             credentials=around.endpoint.connections.credentials,
-            listed=isinstance(around.members, Members),
+            listed=isinstance(around.members, GroupMembers),
             voting=around.voting,
             links=around.links,
         )

@@ -14,7 +14,7 @@ from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.process.stalls import (
     CALL,
     LoopBlockedError,
-    Patience,
+    StallTimeouts,
     StallWatch,
     cpu_clock,
     watch_collector,
@@ -31,7 +31,7 @@ LOG_WAIT_S = 0.2
 class LoopThread:
     """The running event loop and its thread."""
 
-    def __init__(self, patience: Patience | None = None) -> None:
+    def __init__(self, patience: StallTimeouts | None = None) -> None:
         """With `patience`, `run` raises `LoopBlockedError` once the loop is blocked that long."""
         self._stall_timeouts, self._clock = patience, cpu_clock()
         watch_collector()
@@ -74,7 +74,7 @@ class LoopThread:
                 "another thread, or use the asyncio API's writer.write()"
             )
 
-    def run(self, function: Callable[[], Awaitable[T]], patience: Patience | None = None) -> T:
+    def run(self, function: Callable[[], Awaitable[T]], patience: StallTimeouts | None = None) -> T:
         """Await `function()` on the loop and block until it ends. Ctrl-C cancels it."""
         self.require_guest()
         # A `concurrent.futures.Future` has a lock, which an interrupted caller could keep.
@@ -119,7 +119,9 @@ class LoopThread:
             raise ClosedError("the participant or reader is closed; create a new one")
         return results.pop()
 
-    def wait(self, done: Lock, ended: Callable[[], bool], patience: Patience | None = None) -> None:
+    def wait(
+        self, done: Lock, ended: Callable[[], bool], patience: StallTimeouts | None = None
+    ) -> None:
         """Block until the loop releases `done`, or `ended()` is true. Raises `LoopBlockedError`."""
         patience = patience or self._stall_timeouts
         if patience is not None and isinstance(asyncio._get_running_loop(), SharedLoop):

@@ -19,7 +19,8 @@ from orderwire.participant.control import (
     PROTOCOL_VERSION,
     TOPICS_MAX,
     VOLATILE,
-    Batch,
+    ControlBatch,
+    Declarations,
     Declare,
     HistoryAck,
     HistoryChunk,
@@ -27,8 +28,7 @@ from orderwire.participant.control import (
     HistoryMessage,
     HistoryRequest,
     Message,
-    Start,
-    State,
+    SequenceStart,
     Subscribe,
     Unsubscribe,
     Want,
@@ -113,9 +113,9 @@ class Matching:
     Each other member is in one of these states:
 
     - *Unknown*, at first and after `forget`.
-    - *Connected*, after each handshake, until the last part of its `State` arrives.
+    - *Connected*, after each handshake, until the last part of its `Declarations` arrives.
     - *Known* (`is_known`), after that: all its topics and readers are known.
-    - *Refused* instead, if its `State` has another member list. Its `Declare` and `Want` are
+    - *Refused* instead, if its `Declarations` has another member list. Its `Declare` and `Want` are
       ignored.
     - *Disconnected*: its topics stay, but its readers count only in total-order domains, and where
       `Absences.awaits` it.
@@ -147,7 +147,7 @@ class Matching:
         """Total-order domain → the participants in its group. Only their readers count."""
         self._outlets_by_name: NameIndex[Outlet] = NameIndex()
         self._partial_states: dict[ProcessId, list[Declare]] = {}
-        """By member, the topics of a `State` whose last part has not arrived."""
+        """By member, the topics of a `Declarations` whose last part has not arrived."""
         self._subscriptions = {me: Subscriptions(me)}
         self.table = RouteTable(
             me, members, self._connected, self._view_members, self._subscriptions[me], self._want
@@ -518,7 +518,7 @@ class Matching:
         parts = list(state_parts(self.table.declared[self._me].values()))
         for count, part in enumerate(parts, 1):
             continues = count < len(parts)
-            state = State(PROTOCOL_VERSION, self._group, part, continues, is_complete=True)
+            state = Declarations(PROTOCOL_VERSION, self._group, part, continues, is_complete=True)
             self._send(member, encode(state))
         # Wants follow the member's own State, since they are about the topics in it.
 
@@ -587,7 +587,7 @@ class Matching:
     def control(self, member: ProcessId, data: bytes | memoryview) -> None:
         """Take a control message.  Raises RemoteProtocolError."""
         message = decode(data)
-        if isinstance(message, Batch):
+        if isinstance(message, ControlBatch):
             for each in message.messages:
                 self._apply(member, decode(each))
         else:
@@ -595,9 +595,9 @@ class Matching:
 
     def _apply(self, member: ProcessId, message: Message) -> None:
         match message:
-            case Batch():
+            case ControlBatch():
                 raise RemoteProtocolError("a batch of control messages contains another batch")
-            case State():
+            case Declarations():
                 self._replace(member, message)
             case Declare() | Want() if member in self._refused:
                 pass
@@ -614,7 +614,7 @@ class Matching:
                     outlet.set_readers(member, message.readers if allowed else 0)
             case Subscribe() | Unsubscribe():
                 self._reader_changed(member, message)
-            case Start():
+            case SequenceStart():
                 self.starts.receive(member, message)
             case HistoryChunk() | HistoryAck() | HistoryEnds() | HistoryRequest():
                 if self.on_history is not None and self.is_known(member):
@@ -622,7 +622,7 @@ class Matching:
             case _:
                 assert_never(message)
 
-    def _replace(self, member: ProcessId, state: State) -> None:
+    def _replace(self, member: ProcessId, state: Declarations) -> None:
         self._refused.discard(member)
         if state.members != self._group:
             self._refused.add(member)

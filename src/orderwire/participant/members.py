@@ -10,7 +10,7 @@ from orderwire.kernel import GROUP_SIZE_MAX, LocalProtocolError, ProcessId
 NAME_BYTES_MAX = 64
 
 
-class Members:
+class GroupMembers:
     """The members of a group: names in the order of their ids, and addresses.
 
     Ids follow the sorted names, numerically if all are numbers, so every member computes the same
@@ -90,9 +90,9 @@ class Members:
 
 def listed(
     members: Mapping[str, str] | Mapping[int, str], me: str | int, *, insecure: bool
-) -> Members:
+) -> GroupMembers:
     """Validate a member list and our own address in it. Raises LocalProtocolError."""
-    found = Members(members)
+    found = GroupMembers(members)
     identity = found.id_of(me)
     name, host = found.names[identity], found.address_of(identity)[0]
     if not is_loopback(host) and not insecure:

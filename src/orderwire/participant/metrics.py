@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import asdict
 
-from orderwire.aio.monitoring.families import Family, Labels, Source, by, counter, gauge
+from orderwire.aio.monitoring.families import Family, Labels, MetricSource, by, counter, gauge
 from orderwire.aio.total.voting import VotingNode
 from orderwire.kernel import NS_PER_S, OrderwireError
 from orderwire.ordering.clock_sync import PeerClock
@@ -82,7 +82,7 @@ def start_monitor(
 
     waits = records or participant.spool is not None or bool(participant._brokers.servers)
     monitor = Monitor(address, lambda: participant._brokers.certificates, waits=waits)
-    monitor.attach(Source(metrics, unready, unhealthy=failure))
+    monitor.attach(MetricSource(metrics, unready, unhealthy=failure))
     return monitor
 
 

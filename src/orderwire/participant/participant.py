@@ -60,7 +60,7 @@ from orderwire.participant.drops import Dropped, DropWatch
 from orderwire.participant.flow.flushing import report_losses
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
-from orderwire.participant.members import Members, listed
+from orderwire.participant.members import GroupMembers, listed
 from orderwire.participant.metrics import serve_metrics
 from orderwire.participant.permissions import require_name, require_publish
 from orderwire.participant.persistent.endpoints import CLOSE_LINGERS, PersistentEndpoints
@@ -75,9 +75,9 @@ from orderwire.participant.qos import Order
 from orderwire.participant.reader import Reader
 from orderwire.participant.reporting import Reporter
 from orderwire.participant.routing.control_plane import ControlPlane
-from orderwire.participant.routing.outbox import Outbox
+from orderwire.participant.routing.outbox import MemberOutbox
 from orderwire.participant.samples import Counters, add_counters, add_rejected
-from orderwire.participant.services.exchange import REQUESTS, Exchange
+from orderwire.participant.services.exchange import REQUESTS, ServiceExchange
 from orderwire.participant.services.requesting import Requesting
 from orderwire.participant.subscriber.subscribing import Subscribing
 from orderwire.participant.topics import Topic
@@ -208,7 +208,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         settings: EndpointSettings | None = None,
         http: str | None = None,
     ) -> None:
-        self._members: Members | Discovering
+        self._members: GroupMembers | Discovering
         self._discovery: DomainSettings | None = None
         if members is not None and (domain is not None or address is not None or mdns):
             raise LocalProtocolError(
@@ -274,7 +274,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         self._settings = settings
         self._endpoint: Endpoint | None = None
         self._matching: Matching | None = None
-        self._exchange: Exchange | None = None
+        self._exchange: ServiceExchange | None = None
         self._control = ControlPlane(restarted, on_member)
         self._on_drop = on_drop
         self._drops: DropWatch | None = None
@@ -328,7 +328,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             outputs.callback(self._reporter.stop_sampling)
             outputs.callback(self._reporter.tap.stop)
             # Peers are added once callbacks are set, so that no message of theirs is missed.
-            if isinstance(self._members, Members):
+            if isinstance(self._members, GroupMembers):
                 for peer, address in sorted(self._members.addresses.items()):
                     if peer != self.id:
                         await endpoint.add_peer(peer, address)
@@ -429,7 +429,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         self, endpoint: Endpoint, origin_ns: int | None, stack: contextlib.AsyncExitStack
     ) -> Matching:
         """Create the components that exchange control messages with peers."""
-        outbox = Outbox(endpoint.send_control)
+        outbox = MemberOutbox(endpoint.send_control)
         stack.callback(outbox.flush)
         matching = Matching(self.id, self._members.names, self._members.group, outbox.send)
         matching.on_reset.append(outbox.discard)
@@ -899,10 +899,10 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         assert self._domains is not None
         return self._domains
 
-    def _opened_exchange(self) -> Exchange:
+    def _opened_exchange(self) -> ServiceExchange:
         domains = self._opened_domains()
         if self._exchange is None:
-            self._exchange = Exchange(self.id, domains.of(REQUESTS), self._is_connecting)
+            self._exchange = ServiceExchange(self.id, domains.of(REQUESTS), self._is_connecting)
         return self._exchange
 
     def _is_connecting(self) -> bool:

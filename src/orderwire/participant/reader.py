@@ -28,7 +28,7 @@ from orderwire.participant.bursts.queue import BACKLOG_SAMPLES as BACKLOG_SAMPLE
 from orderwire.participant.bursts.queue import RUN_NS as RUN_NS
 from orderwire.participant.bursts.queue import RUN_SAMPLES_MAX as RUN_SAMPLES_MAX
 from orderwire.participant.control import DURABILITIES, VOLATILE, Declare
-from orderwire.participant.flow.gaps import Source
+from orderwire.participant.flow.gaps import WritingMember
 from orderwire.participant.matching import Matching
 from orderwire.participant.qos import Order
 from orderwire.participant.routing.gate import Gate
@@ -655,7 +655,7 @@ class Reader(CallbackRunner):
         if self._shared is not None and self._has_backlog() and not self._persistent:
             self._shared.pause_with(self._wait_for_consumer)
 
-    def missed(self, source: Source, samples: int, stamp: int, delivered: int) -> None:
+    def missed(self, source: WritingMember, samples: int, stamp: int, delivered: int) -> None:
         """Internal: report a gap with the source's first sample that has at least these times."""
         self._gaps.add(source, samples, stamp, delivered)
         self._has_gaps = True

@@ -59,7 +59,7 @@ def recording_path(location: Path | str) -> Path:
     return path
 
 
-class Recorder(Closing):
+class RecordingWriter(Closing):
     """Write samples whose data are bytes. Complete batches survive a crash."""
 
     def __init__(self, path: Path | str, order: Order, *, overwrite: bool = True) -> None:

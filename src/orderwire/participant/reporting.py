@@ -69,7 +69,7 @@ class EndpointReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     latency: Latency | None = None
 
 
-class Report(msgspec.Struct, kw_only=True):
+class MemberReport(msgspec.Struct, kw_only=True):
     """One participant's cumulative statistics. Decoders ignore unknown fields."""
 
     version: Literal[1]
@@ -145,7 +145,7 @@ class Reporter:
         self._timer: asyncio.TimerHandle | None = None
 
     def respond(self, requester: Identity | None, request: bytes = b"") -> bytes:
-        """Return an encoded `Report`, or a `TapResponse` to a `TapRequest`.
+        """Return an encoded `MemberReport`, or a `TapResponse` to a `TapRequest`.
 
         Both cover the topics that `requester` may read. Raises RemoteProtocolError.
         """
@@ -199,7 +199,7 @@ class Reporter:
                     endpoint.drops = _nonzero(reader.counters, SAMPLES_DROPPED)
                     endpoint.latency = _latency(recent)
         self._keep_sampling()
-        report = Report(
+        report = MemberReport(
             version=1,
             session=self._session,
             monotonic_ns=time.monotonic_ns(),

@@ -32,7 +32,7 @@ TOMBSTONE = b"0"
 """The `Sample.meta` of a Kafka record with a null value."""
 
 
-class Cursor(msgspec.Struct, gc=False):
+class JournalCursor(msgspec.Struct, gc=False):
     """A sample's position in its reader's journal. A tuple would cause garbage collections."""
 
     page: Any
@@ -82,7 +82,7 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
     incarnation: int = 0
     """Internal: identifies the writer's member in this ordering domain; 0 if it is unknown."""
     cursor: Any = None
-    """Internal: the token, or the `Cursor` that yields it."""
+    """Internal: the token, or the `JournalCursor` that yields it."""
 
     def _compared(self) -> tuple[Any, ...]:
         """Return the fields without `incarnation` and `cursor`, which applications cannot know."""
@@ -110,7 +110,7 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
         `start=token` continues with the next sample, in any process. It is computed on each use.
         """
         cursor = self.cursor
-        if isinstance(cursor, Cursor):
+        if isinstance(cursor, JournalCursor):
             return str(cursor.page.token(cursor.run_index, cursor.sequence, self.stamp))
         return cursor if isinstance(cursor, str) else None
 

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 from orderwire.aio.net.clock import GroupClock
 from orderwire.kernel import ProcessId
 from orderwire.participant.bursts.sending import Coalescer
-from orderwire.participant.flow.flushing import Losses, report_losses
+from orderwire.participant.flow.flushing import MemberLosses, report_losses
 from orderwire.participant.matching import Matching
 from orderwire.participant.qos import DeltaCausal, Order, Published
 from orderwire.participant.reader import Reader
 from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Counters, Written
-from orderwire.participant.transient.history import History
+from orderwire.participant.transient.history import TransientHistory
 from orderwire.participant.writer import Writer
 from orderwire.persistence.past import Past
 from orderwire.persistence.samples import Envelope
@@ -53,7 +53,7 @@ class TopicDomain(ABC):
         self.matching = matching
         self.readers: dict[Reader, None] = {}
         self.writers: dict[Writer, None] = {}
-        self.histories: dict[int, History] = {}
+        self.histories: dict[int, TransientHistory] = {}
         """The open writers' histories, by id."""
         self.lost = ""
         """Why this domain has lost writers, readers or writes, until it gets a new endpoint."""
@@ -160,9 +160,9 @@ class TopicDomain(ABC):
         """Describe what `sent` waits for."""
         return f"messages written in {self.order.label} are still unacknowledged"
 
-    def take_losses(self) -> Losses:
+    def take_losses(self) -> MemberLosses:
         """Return the samples that have missed a destination since the last call."""
-        return Losses(Counter(), Counter())
+        return MemberLosses(Counter(), Counter())
 
     def incarnation_of(self, member: ProcessId) -> int:
         """Return the `Sample.incarnation` of a member's next samples, or 0 if it is unknown."""

@@ -13,14 +13,14 @@ from orderwire.participant.bursts.writing import DATA_BYTES_MAX as DATA_BYTES_MA
 from orderwire.participant.bursts.writing import WriterBase
 from orderwire.participant.control import DURABILITIES
 from orderwire.participant.envelopes import HeaderValues, Key
-from orderwire.participant.flow.flushing import Losses
+from orderwire.participant.flow.flushing import MemberLosses
 from orderwire.participant.lifetimes import delivered_within_ns
 from orderwire.participant.matching import Matching
 from orderwire.participant.process.log_records import is_mid_step
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.process.stalls import WRITE, LoopBlockedError
 from orderwire.participant.process.waits import Waits
-from orderwire.participant.process.write_queue import Batch, WriteQueue
+from orderwire.participant.process.write_queue import WriteBatch, WriteQueue
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
 from orderwire.participant.topics import Topic
@@ -62,7 +62,7 @@ class WriterDomain(Protocol):
     def unacknowledged(self) -> str:
         """Describe what `sent` waits for."""
 
-    def take_losses(self) -> Losses:
+    def take_losses(self) -> MemberLosses:
         """Return the samples that have missed a destination since the last call."""
 
     async def flush(self, timeout_s: float | None, *, strict: bool = False) -> dict[str, int]:
@@ -164,7 +164,7 @@ class Writer(WriterBase):
             raise error.with_traceback(None) from None  # its frames would keep `data` in a cycle
         except LoopBlockedError:
             envelopes = self._batch((data,), key, headers, _NO_KEYS)
-        self._queue(Batch(self, envelopes, self._own_lifetime_ns(lifetime_ms)))
+        self._queue(WriteBatch(self, envelopes, self._own_lifetime_ns(lifetime_ms)))
         return None
 
     def write_threadsafe(
@@ -235,14 +235,14 @@ class Writer(WriterBase):
         except BufferFullError as error:
             raise error.with_traceback(None) from None
         except LoopBlockedError:
-            self._queue(Batch(self, envelopes, self._own_lifetime_ns(lifetime_ms)))
+            self._queue(WriteBatch(self, envelopes, self._own_lifetime_ns(lifetime_ms)))
             return []
 
     def _send_batch(self, envelopes: list[Envelope], lifetime_ms: float | None) -> list[Written]:
         self._prepare()
-        return self._send_once(Batch(self, envelopes, self._own_lifetime_ns(lifetime_ms)))
+        return self._send_once(WriteBatch(self, envelopes, self._own_lifetime_ns(lifetime_ms)))
 
-    def _send_once(self, batch: Batch) -> list[Written]:
+    def _send_once(self, batch: WriteBatch) -> list[Written]:
         if not (envelopes := batch.envelopes) or not batch.claim.acquire(False):
             return []
         try:
@@ -267,7 +267,7 @@ class Writer(WriterBase):
 
         With a timeout, a loop that a callback blocks is waited for like a full buffer.
         """
-        batch = Batch(self, envelopes, self._own_lifetime_ns(lifetime_ms))
+        batch = WriteBatch(self, envelopes, self._own_lifetime_ns(lifetime_ms))
 
         def send() -> list[Written]:
             self._prepare()
@@ -297,7 +297,7 @@ class Writer(WriterBase):
             pacing.leave()
         return result
 
-    def _queue(self, batch: Batch) -> None:
+    def _queue(self, batch: WriteBatch) -> None:
         """Accept a write without the loop's help. Any thread may call this, at any point."""
         self._require_usable()
         self._queued.add(batch)

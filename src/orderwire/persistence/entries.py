@@ -9,7 +9,7 @@ import msgspec
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.epochs import Epochs
 from orderwire.persistence.marks import with_lost_causes
-from orderwire.persistence.records import Cause, Spread, series_of
+from orderwire.persistence.records import Cause, StreamSpread, series_of
 
 
 class MergeLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -29,7 +29,7 @@ class Entry(msgspec.Struct, gc=False):
     """A sample with its ordering metadata."""
 
     stream: int
-    """Negative for a plain Kafka record: see `Partition.plain`."""
+    """Negative for a plain Kafka record: see `ReadState.plain`."""
     sequence: int
     topic: str
     source: str
@@ -39,7 +39,7 @@ class Entry(msgspec.Struct, gc=False):
     offset: int
     """Its offset in the log. For a live sample, a lower bound in partition 0."""
     sample: Any
-    spread: Spread | None = None
+    spread: StreamSpread | None = None
     bounds: dict[int, int] | None = None
     """`Merge.bounds` from before its release, if a position needs that."""
     correction_ns: int = 0
@@ -78,7 +78,7 @@ class Entry(msgspec.Struct, gc=False):
         return entries
 
 
-class Partition:
+class ReadState:
     """The reading state of one partition."""
 
     def __init__(self, plain: int, offset: int, end: int) -> None:
@@ -148,7 +148,7 @@ class Partition:
         return self.position < min(self.scanned, self.end)
 
 
-class Checkpoint(msgspec.Struct, frozen=True):
+class ReaderCheckpoint(msgspec.Struct, frozen=True):
     """What the application had consumed at one moment."""
 
     marks: dict[int, int]
@@ -156,14 +156,14 @@ class Checkpoint(msgspec.Struct, frozen=True):
     topics: dict[int, str]
     unread: list[Entry]
     """Copies of each stream's first entry that was released but not consumed."""
-    low_water: dict[Partition, int]
-    epochs: dict[Partition, dict[int, int]] = {}
-    uneven: dict[int, dict[Partition, int]] = {}
+    low_water: dict[ReadState, int]
+    epochs: dict[ReadState, dict[int, int]] = {}
+    uneven: dict[int, dict[ReadState, int]] = {}
     """Stream with abandoned samples → its mark in each partition, above which they may appear."""
     lost_causes: dict[int, int] = {}
     """Stream → its last sample that the log lacked when an effect was consumed, newest last."""
 
-    def of(self, partition: Partition, topics: Collection[str]) -> tuple[int, int, dict[int, int]]:
+    def of(self, partition: ReadState, topics: Collection[str]) -> tuple[int, int, dict[int, int]]:
         """Return offset, plain records' mark and streams' marks of a partition of these topics."""
         is_home = partition is partition.siblings[0]
         marks = {}
@@ -185,17 +185,17 @@ class Checkpoint(msgspec.Struct, frozen=True):
         return max(offset, partition.start), self.marks.get(partition.plain, 0), marks
 
 
-class Held(msgspec.Struct):
+class HeldRecords(msgspec.Struct):
     """Records of one stream in one partition, the first of which waits for other samples."""
 
-    partition: Partition
+    partition: ReadState
     entries: deque[Entry]
     size: int = 0
     skipped: int | None = None
     """Offset of the first record that did not fit."""
 
 
-def waits_in_series(entry: Entry, partition: Partition, waiting: Iterable[Held]) -> bool:
+def waits_in_series(entry: Entry, partition: ReadState, waiting: Iterable[HeldRecords]) -> bool:
     """Return whether an earlier record of an entry's series may not have been released."""
     series = series_of(entry.stream, entry.causes)
     if series is None:

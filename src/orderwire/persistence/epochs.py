@@ -11,7 +11,7 @@ STEP_BACK = 16
 """Factor by which the search goes further back."""
 
 
-class Verdict(Enum):
+class EpochVerdict(Enum):
     """What a fetched record shows."""
 
     CONSISTENT = auto()
@@ -49,7 +49,7 @@ class Epochs:
         self.anchored = False
         return self._at
 
-    def check(self, offset: int, epoch: int, needed: int) -> Verdict:
+    def check(self, offset: int, epoch: int, needed: int) -> EpochVerdict:
         """Compare and remember the next record. `needed` is the offset passed to `resume`."""
         ends = self.ends
         if offset >= self.horizon:
@@ -59,22 +59,22 @@ class Epochs:
         else:
             matches = epoch < min(ends, default=0)
         if not matches and self._step_back():
-            return Verdict.STEP_BACK
+            return EpochVerdict.STEP_BACK
         self.anchored, self._back = True, 1
         if offset < self.horizon:
-            return Verdict.CONSISTENT if matches else Verdict.DIVERGED
+            return EpochVerdict.CONSISTENT if matches else EpochVerdict.DIVERGED
         ends[epoch] = offset + 1
         if self.horizon or offset + 1 >= needed:
             self.horizon = offset + 1
-        return Verdict.CONSISTENT
+        return EpochVerdict.CONSISTENT
 
-    def check_end(self, offset: int) -> Verdict:
+    def check_end(self, offset: int) -> EpochVerdict:
         """Accept the end of the log. An early end proves nothing: a new leader may lag."""
         if self._step_back():
-            return Verdict.STEP_BACK
+            return EpochVerdict.STEP_BACK
         self.anchored, self._back = True, 1
         self.horizon = max(self.horizon, offset)
-        return Verdict.CONSISTENT
+        return EpochVerdict.CONSISTENT
 
     def _step_back(self) -> bool:
         if self.anchored or self._at <= self.low:

@@ -18,7 +18,7 @@ IngestState: TypeAlias = Literal["running", "waiting", "finished", "stopped", "f
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
-class Heartbeat(msgspec.Struct, frozen=True, array_like=True):
+class IngestHeartbeat(msgspec.Struct, frozen=True, array_like=True):
     """The metadata of a committed offset. Readers ignore additional trailing fields."""
 
     version: Literal[1]
@@ -37,10 +37,10 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.json.encode(self).decode()
 
 
-_decode = msgspec.json.Decoder(Heartbeat).decode
+_decode = msgspec.json.Decoder(IngestHeartbeat).decode
 
 
-def decode_heartbeat(metadata: str | None) -> Heartbeat | None:
+def decode_heartbeat(metadata: str | None) -> IngestHeartbeat | None:
     """Return the heartbeat, or `None` if it is malformed or has an unknown version."""
     try:
         return _decode((metadata or "").removesuffix("\0"))  # which confluent-kafka appends

@@ -11,10 +11,10 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.persistence.entries import Partition
+from orderwire.persistence.entries import ReadState
 from orderwire.persistence.merge import Merge
 from orderwire.persistence.sightings import UNLOGGED_MAX
-from orderwire.persistence.tokens import Mark, PartitionStart, Token, encode_token
+from orderwire.persistence.tokens import Mark, PartitionStart, ReaderToken, encode_token
 
 PAGE_SAMPLES = 1_024
 """A reader that starts from a token fetches about this many consumed records again."""
@@ -41,7 +41,7 @@ class _Log(msgspec.Struct):
     lost_causes_from: dict[tuple[int, int], dict[int, int]]
     topic_ids: dict[str, str] = {}
     starts: dict[int, PartitionStart] = {}
-    """By `Partition.plain`, in the order in which the partitions were found."""
+    """By `ReadState.plain`, in the order in which the partitions were found."""
 
 
 class _Snapshot(msgspec.Struct, frozen=True):
@@ -53,13 +53,13 @@ class _Snapshot(msgspec.Struct, frozen=True):
     lost_causes: dict[int, int] = {}
 
 
-class Page(msgspec.Struct, dict=True, eq=False):
+class JournalPage(msgspec.Struct, dict=True, eq=False):
     """A snapshot of a reader's position, and the runs of samples that were released after it.
 
     It declares no fields, so that printing or serializing a sample omits its contents.
     """
 
-    def begin(self, log: _Log, snapshot: _Snapshot) -> "Page":
+    def begin(self, log: _Log, snapshot: _Snapshot) -> "JournalPage":
         """Initialize the page and return it."""
         self._log = log
         self.snapshot = snapshot
@@ -90,7 +90,7 @@ class Page(msgspec.Struct, dict=True, eq=False):
             for each in starts.values()
         ]
         return encode_token(
-            Token(
+            ReaderToken(
                 pattern=log.pattern,
                 since=log.since,
                 replays=log.replays,
@@ -109,13 +109,13 @@ class PendingRun(msgspec.Struct, dict=True, eq=False):
     Their release then changes one object instead of each sample. Like a page, it has no fields.
     """
 
-    def release(self, page: Page, index: int) -> None:
+    def release(self, page: JournalPage, index: int) -> None:
         """Take the result of `ReaderJournal.add`."""
         self._page = page
         self._index = index
 
     def token(self, _index: int, sequence: int, stamp: int) -> str:
-        """See `Page.token`."""
+        """See `JournalPage.token`."""
         return self._page.token(self._index, sequence, stamp)
 
 
@@ -127,19 +127,19 @@ class ReaderJournal:
         self._log = _Log(pattern, since, merge.replays, merge.logged, merge.lost_causes_from)
         self.topic_ids = self._log.topic_ids
         """Kafka topic → the id under which it was first read. Filled by the runtime."""
-        self.deleted: set[Partition] = set()
+        self.deleted: set[ReadState] = set()
         """Set by the runtime."""
-        self.page = Page().begin(self._log, _Snapshot())
+        self.page = JournalPage().begin(self._log, _Snapshot())
         self.space = 0
         """Samples until `turn_page` is due."""
         self._run = _Run(stream=0, first=0, last=0)
         """The last run of `page`, which the next consecutive sample of its stream extends."""
         self._inherited: dict[int, Mark] = {}
         """Stream → what an earlier reader has consumed, until the next snapshot includes it."""
-        self._ends: dict[int, dict[Partition, int]] = {}
+        self._ends: dict[int, dict[ReadState, int]] = {}
         """Stream → offsets that all its consumed records precede."""
 
-    def add_partition(self, kafka_topic: str, number: int, partition: Partition) -> None:
+    def add_partition(self, kafka_topic: str, number: int, partition: ReadState) -> None:
         """Include a partition before any of its records is released."""
         self._log.starts[partition.plain] = PartitionStart(
             kafka_topic,
@@ -202,7 +202,7 @@ class ReaderJournal:
         }
         is_partial = before.is_partial or bool(obsolete) or any(each.partial for each in offsets)
         snapshot = _Snapshot(partitions, len(offsets), marks, is_partial, merge.lost_causes())
-        self.page = Page().begin(self._log, snapshot)
+        self.page = JournalPage().begin(self._log, snapshot)
         self.space = max(PAGE_SAMPLES, len(marks), len(partitions))
         self._run = _Run(stream=0, first=0, last=0)
 
@@ -219,7 +219,7 @@ class ReaderJournal:
                 unseen = max(0, sequence - merge.logged.get(stream, 0))
                 marks[stream] = Mark(sequence, min(ahead, unseen), is_logged)
 
-    def _obsolete(self, marks: Mapping[int, Mark], offsets: Mapping[Partition, int]) -> list[int]:
+    def _obsolete(self, marks: Mapping[int, Mark], offsets: Mapping[ReadState, int]) -> list[int]:
         """Return the old streams whose samples a successor cannot fetch again."""
         passed = []
         unlogged = []

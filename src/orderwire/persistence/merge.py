@@ -18,11 +18,11 @@ from math import inf
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.caches import trim
 from orderwire.persistence.enrolled import covering_alias
-from orderwire.persistence.entries import Checkpoint as Checkpoint
 from orderwire.persistence.entries import Entry as Entry
-from orderwire.persistence.entries import Held, waits_in_series
+from orderwire.persistence.entries import HeldRecords, waits_in_series
 from orderwire.persistence.entries import MergeLimits as MergeLimits
-from orderwire.persistence.entries import Partition as Partition
+from orderwire.persistence.entries import ReaderCheckpoint as ReaderCheckpoint
+from orderwire.persistence.entries import ReadState as ReadState
 from orderwire.persistence.marks import LOST_CAUSE, LOST_CAUSES_MAX
 from orderwire.persistence.partition_scan import (
     has_scanned_history,
@@ -33,7 +33,7 @@ from orderwire.persistence.partition_scan import (
 from orderwire.persistence.probes import Probes
 from orderwire.persistence.records import Cause, in_record_time, series_of
 from orderwire.persistence.spread import SpreadStream
-from orderwire.persistence.tokens import Token
+from orderwire.persistence.tokens import ReaderToken
 
 ENTRY_BYTES = 512
 """Approximate memory of an entry without its payload."""
@@ -62,7 +62,7 @@ class Merge:
     - *Replaying:* only records of the log are released. It begins here if it `replays`, or after
       `restore_token`. It is `behind` while more than `BEHIND_RECORDS` of the replay remain.
     - *Live:* live samples are released too. This begins once it is `attached`, and has released
-      each partition's records up to `Partition.history`.
+      each partition's records up to `ReadState.history`.
     """
 
     def __init__(
@@ -83,8 +83,8 @@ class Merge:
         """Stream → last sequence number released."""
         self.topics: dict[int, str] = {}
         """Stream → its topic."""
-        self.partitions: list[Partition] = []
-        self.homes: dict[str, Partition] = {}
+        self.partitions: list[ReadState] = []
+        self.homes: dict[str, ReadState] = {}
         """Topic → partition 0 of its Kafka topic. Filled by the runtime."""
         self.attached = False
         """Set by the runtime once it has added all existing partitions."""
@@ -112,7 +112,7 @@ class Merge:
         """Stream → highest sequence number seen in the log."""
         self.lost_causes_from: dict[tuple[int, int], dict[int, int]] = {}
         """(Stream, sequence number) → `lost_causes` that every token has from that sample on."""
-        self._appended: dict[int | str, tuple[Partition, int]] = {}
+        self._appended: dict[int | str, tuple[ReadState, int]] = {}
         """Stream → its last new record while others waited; the same by topic for a backlog."""
         self._waived: dict[int, int] = {}
         """Stream → highest sequence number that effects no longer wait for."""
@@ -132,8 +132,8 @@ class Merge:
         """Streams whose timestamps may contradict their causes."""
         self._old = now - limits.cause_timeout_ns
         """The time one cause timeout before the reader's start."""
-        self._held: dict[int | tuple[int, int], Held] = {}
-        """By stream; for the streams in `_spread`, by stream and `Partition.plain`."""
+        self._held: dict[int | tuple[int, int], HeldRecords] = {}
+        """By stream; for the streams in `_spread`, by stream and `ReadState.plain`."""
         self._spread: dict[int, SpreadStream] = {}
         """Also the other streams of a topic, once they have waited together with these."""
         self._waiting: dict[str, dict[int, SpreadStream]] = {}
@@ -164,17 +164,17 @@ class Merge:
         empty = [each for each in self.partitions if not each.queue]
         return len(empty) == len(self.partitions) or any(each.fetched < each.end for each in empty)
 
-    def add_partition(self, offset: int, end: int, home: Partition | None = None) -> Partition:
+    def add_partition(self, offset: int, end: int, home: ReadState | None = None) -> ReadState:
         """Read another partition from this offset: the next one of the Kafka topic of `home`."""
-        self.partitions.append(partition := Partition(-1 - len(self.partitions), offset, end))
+        self.partitions.append(partition := ReadState(-1 - len(self.partitions), offset, end))
         if home is not None:
             partition.siblings = home.siblings
             home.siblings.append(partition)
         return partition
 
-    def restore(self, marks: Mapping[Partition, Mapping[int, int]], topic: str) -> None:
-        """Continue from the marks that `Checkpoint.of` returned for a topic's partitions."""
-        by_stream: dict[int, dict[Partition, int]] = {}
+    def restore(self, marks: Mapping[ReadState, Mapping[int, int]], topic: str) -> None:
+        """Continue from the marks that `ReaderCheckpoint.of` returned for a topic's partitions."""
+        by_stream: dict[int, dict[ReadState, int]] = {}
         for partition, some in marks.items():
             for stream, sequence in some.items():
                 if stream < LOST_CAUSE:
@@ -189,7 +189,7 @@ class Merge:
                 state.seen.update({each: found.get(each, last) for each in marks})
                 state.skip(low + 1, last, abandons=True)
 
-    def restore_token(self, token: Token) -> None:
+    def restore_token(self, token: ReaderToken) -> None:
         """Continue after a sample. Live samples wait until the log has been replayed."""
         self.replaying = True
         self._waived.update(token.lost_causes)
@@ -211,7 +211,7 @@ class Merge:
         self.delivered[stream] = max(sequence, self.delivered.get(stream, 0))
         self.topics[stream] = topic
 
-    def truncate(self, partition: Partition, low: int) -> None:
+    def truncate(self, partition: ReadState, low: int) -> None:
         """Continue at `low`, because retention has deleted the records before it."""
         self.lost += low - partition.fetched
         partition.absent += low - partition.fetched
@@ -220,7 +220,7 @@ class Merge:
         partition.fetched = low
         partition.rewound = True
 
-    def diverge(self, partition: Partition, offset: int) -> None:
+    def diverge(self, partition: ReadState, offset: int) -> None:
         """Read again from this offset, because the log has lost or replaced the later records.
 
         The partition's queue must be empty. Records that wait for a cause are kept.
@@ -244,7 +244,7 @@ class Merge:
         self._forget_scan(partition)
         partition.rewound = True
 
-    def _forget_scan(self, partition: Partition) -> None:
+    def _forget_scan(self, partition: ReadState) -> None:
         for stream in partition.streams:
             held = self._held.get(stream)
             self.logged[stream] = held.entries[-1].sequence if held else 0
@@ -261,7 +261,7 @@ class Merge:
         for each in self.partitions:
             each.overdue = 0
 
-    def checkpoint(self, unread: Iterable[Entry]) -> Checkpoint:
+    def checkpoint(self, unread: Iterable[Entry]) -> ReaderCheckpoint:
         """Return where a successor continues, if these released entries were not consumed."""
         marks = dict(sorted(self.delivered.items(), key=lambda m: self._offsets.get(m[0], -1)))
         firsts = {}
@@ -276,15 +276,15 @@ class Merge:
             if effect <= marks.get(effect_stream, 0) and sequence > marks.get(stream, 0):
                 lost[stream] = max(sequence, lost.pop(stream, 0))
         topics = dict(self.topics)
-        return Checkpoint(marks, topics, copies, self.low_waters(), epochs, uneven, lost)
+        return ReaderCheckpoint(marks, topics, copies, self.low_waters(), epochs, uneven, lost)
 
     def bounds(self) -> dict[int, int] | None:
-        """Return `low_water` by `Partition.plain`, if any topic has several partitions."""
+        """Return `low_water` by `ReadState.plain`, if any topic has several partitions."""
         if all(len(each.siblings) == 1 for each in self.partitions):
             return None
         return {partition.plain: offset for partition, offset in self.low_waters().items()}
 
-    def low_waters(self) -> dict[Partition, int]:
+    def low_waters(self) -> dict[ReadState, int]:
         """Return `low_water` of every partition."""
         offsets = {partition: partition.position for partition in self.partitions}
         for held in self._held.values():
@@ -295,7 +295,7 @@ class Merge:
         """Return the first live sample of each stream that has not been released."""
         return [waiting[0] for waiting in self._live.values() if waiting]
 
-    def low_water(self, partition: Partition) -> int:
+    def low_water(self, partition: ReadState) -> int:
         """Return an offset below which every record has been released or skipped."""
         if not self._held:
             return partition.position
@@ -359,7 +359,7 @@ class Merge:
             self._live.setdefault(stream, deque()).append(entry)
             self._live_size += entry.size
 
-    def probed(self, now: int, ends: Mapping[Partition, int] | None) -> None:
+    def probed(self, now: int, ends: Mapping[ReadState, int] | None) -> None:
         """Accept end offsets requested at `now`. `None`, for an outage, restarts the timeout."""
         self._probes.add(now, ends if self._held else None, self._spread.values())
 
@@ -442,7 +442,7 @@ class Merge:
             if partition.losses_ahead and not partition.queue:
                 self._count_losses(partition)
 
-    def _count_losses(self, partition: Partition) -> None:
+    def _count_losses(self, partition: ReadState) -> None:
         """Count the corrupt offsets that the scan has passed."""
         ahead = partition.losses_ahead
         while ahead and ahead[0][0] < partition.position:
@@ -450,11 +450,11 @@ class Merge:
             self.lost += size
             partition.corrupt += size
 
-    def _is_plain_run(self, partition: Partition, first: Entry) -> bool:
+    def _is_plain_run(self, partition: ReadState, first: Entry) -> bool:
         stream = first.stream
         return not (partition.losses_ahead or stream in self._held or stream in self._spread)
 
-    def _release_run(self, partition: Partition, first: Entry, before: float) -> None:
+    def _release_run(self, partition: ReadState, first: Entry, before: float) -> None:
         """Release the successors of a released record that have its causes, up to a timestamp."""
         queue = partition.queue
         stream = first.stream
@@ -485,7 +485,7 @@ class Merge:
             self._out += run
             self._size = size
 
-    def _release_joined(self, partition: Partition, *, is_alone: bool) -> None:
+    def _release_joined(self, partition: ReadState, *, is_alone: bool) -> None:
         """Release an entry of several samples after its predecessor, or else split it."""
         joined = partition.queue.popleft()
         stream = joined.stream
@@ -511,7 +511,7 @@ class Merge:
         else:
             partition.queue.extendleft(reversed(joined.split()))
 
-    def _examine(self, partition: Partition, entry: Entry) -> bool:
+    def _examine(self, partition: ReadState, entry: Entry) -> bool:
         """Release, hold or skip a record; return whether other records may have become ready."""
         stream = entry.stream
         sequence = entry.sequence
@@ -548,11 +548,11 @@ class Merge:
         if self._is_due(partition, entry):
             self._release(entry)
         else:
-            self._held[stream] = Held(partition, deque())
+            self._held[stream] = HeldRecords(partition, deque())
             self._hold(self._held[stream], entry)
         return True
 
-    def _is_earlier(self, partition: Partition, entry: Entry) -> bool:
+    def _is_earlier(self, partition: ReadState, entry: Entry) -> bool:
         """Whether a record with a time before the start is skipped; see `APPEND_DELAY_NS`."""
         if self.replays or entry.offset < min(partition.history, partition.first_end):
             return True
@@ -569,7 +569,7 @@ class Merge:
                 self.delivered[stream] = first.sequence - 1
                 self._waived[stream] = skipped
 
-    def _add_spread(self, partition: Partition, entry: Entry) -> SpreadStream:
+    def _add_spread(self, partition: ReadState, entry: Entry) -> SpreadStream:
         """Begin to merge a stream, whose records so far were all in one partition."""
         stream = entry.stream
         state = self._spread[stream] = SpreadStream(partition.siblings)
@@ -578,14 +578,14 @@ class Merge:
             self._add_held(state, held)
         return state
 
-    def _add_held(self, state: SpreadStream, held: Held) -> None:
+    def _add_held(self, state: SpreadStream, held: HeldRecords) -> None:
         first = held.entries[0]
         self._held[first.stream, held.partition.plain] = held
         self._waiting.setdefault(first.topic, {})[first.stream] = state
         state.add(held)
 
     def _examine_spread(
-        self, state: SpreadStream, partition: Partition, entry: Entry, last: int
+        self, state: SpreadStream, partition: ReadState, entry: Entry, last: int
     ) -> bool:
         sequence = entry.sequence
         is_new = state.see(partition, sequence, entry)
@@ -606,11 +606,11 @@ class Merge:
             self._release(entry)
             self._offsets[entry.stream] = state.partitions[0].position
         else:
-            self._hold(held := Held(partition, deque()), entry)
+            self._hold(held := HeldRecords(partition, deque()), entry)
             self._add_held(state, held)
         return True
 
-    def _begin(self, partition: Partition, entry: Entry) -> None:
+    def _begin(self, partition: ReadState, entry: Entry) -> None:
         """Place a stream after the logged records of its writer's previous incarnation."""
         stream = entry.stream
         self.topics[stream] = entry.topic
@@ -631,7 +631,7 @@ class Merge:
     def _follows_former(self, first: Entry) -> bool:
         return True
 
-    def _precede(self, partition: Partition, entry: Entry) -> None:
+    def _precede(self, partition: ReadState, entry: Entry) -> None:
         """Make the next incarnation also wait for this record, unless that refutes their order."""
         stream = entry.stream
         successor = self._successors[stream]
@@ -648,13 +648,13 @@ class Merge:
         elif entry.sequence > cause.sequence:
             self._predecessors[successor] = cause._replace(sequence=entry.sequence)
 
-    def _add_to_held(self, held: Held, entry: Entry) -> bool:
+    def _add_to_held(self, held: HeldRecords, entry: Entry) -> bool:
         """Keep a further record of a waiting stream; return whether it is now the first."""
         if held.skipped is None and entry.sequence > held.entries[-1].sequence:
             self._hold(held, entry)
         return False
 
-    def _hold(self, held: Held, entry: Entry) -> None:
+    def _hold(self, held: HeldRecords, entry: Entry) -> None:
         limits = self._limits
         if held.entries and (
             held.size >= limits.stream_bytes or self._held_size >= limits.held_bytes
@@ -665,7 +665,7 @@ class Merge:
             held.size += entry.size
             self._held_size += entry.size
 
-    def _is_due(self, partition: Partition, entry: Entry) -> bool:
+    def _is_due(self, partition: ReadState, entry: Entry) -> bool:
         # A stream is logged in order, so earlier records that are absent will not appear.
         if entry.stream > 0 and self.delivered.get(entry.stream, 0) < entry.sequence - 1:
             self._count_gap(partition, entry)
@@ -683,7 +683,7 @@ class Merge:
             return False
         return entry.sequence > 1 or not self._overtakes(entry)
 
-    def _count_gap(self, partition: Partition, entry: Entry) -> None:
+    def _count_gap(self, partition: ReadState, entry: Entry) -> None:
         """Count the absent predecessors of a record, unless deletion or the start explains them."""
         stream = entry.stream
         last = self.delivered.get(stream, 0)
@@ -766,7 +766,7 @@ class Merge:
             return False
         return self._is_trimmed(home.siblings, cause.stamp)
 
-    def _is_trimmed(self, partitions: Iterable[Partition], stamp: int) -> bool:
+    def _is_trimmed(self, partitions: Iterable[ReadState], stamp: int) -> bool:
         return any(
             stamp < self._old if each.first_stamp is None else stamp <= each.first_stamp
             for each in partitions
@@ -919,12 +919,12 @@ class Merge:
             state.skip(last + 1, entry.sequence - 1, abandons=abandons)
         return True
 
-    def _release_first(self, held: Held, state: SpreadStream | None = None) -> None:
+    def _release_first(self, held: HeldRecords, state: SpreadStream | None = None) -> None:
         self._release(entry := self._pop(held, state))
         if state is not None and entry.stream > 0:  # comparable with those of other streams
             self._offsets[entry.stream] = state.partitions[0].position
 
-    def _pop(self, held: Held, state: SpreadStream | None) -> Entry:
+    def _pop(self, held: HeldRecords, state: SpreadStream | None) -> Entry:
         entry = held.entries.popleft()
         held.size -= entry.size
         self._held_size -= entry.size
@@ -936,7 +936,7 @@ class Merge:
             state.popped()
         return entry
 
-    def _rewind(self, partition: Partition) -> None:
+    def _rewind(self, partition: ReadState) -> None:
         partition.scanned = max(partition.scanned, partition.position)
         for held in self._held.values():
             if held.partition is partition and held.skipped is not None:

@@ -35,7 +35,7 @@ class LatchedWriter(msgspec.Struct, frozen=True, array_like=True):
     """No bridge has logged a sample of it before this time."""
 
 
-class Input(msgspec.Struct, frozen=True, array_like=True):
+class NodeInput(msgspec.Struct, frozen=True, array_like=True):
     """A topic that a node reads. Writers are GUIDs in hex."""
 
     topic: str
@@ -60,11 +60,11 @@ class GraphNode(msgspec.Struct, frozen=True, array_like=True):
     """A ROS 2 node, or a whole DDS participant if `name` is empty."""
 
     name: str
-    inputs: tuple[Input, ...] = ()
+    inputs: tuple[NodeInput, ...] = ()
 
 
 class Graph(msgspec.Struct, frozen=True, array_like=True):
-    """The node that wrote the sample, followed by those that `Input.writers` refers to."""
+    """The node that wrote the sample, followed by those that `NodeInput.writers` refers to."""
 
     nodes: Annotated[tuple[GraphNode, ...], msgspec.Meta(min_length=1)]
     revision: _Count = 0

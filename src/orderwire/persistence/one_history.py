@@ -14,10 +14,10 @@ from typing import Any, Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from orderwire.persistence.entries import Checkpoint, Entry, Partition
+from orderwire.persistence.entries import Entry, ReaderCheckpoint, ReadState
 from orderwire.persistence.merge import Merge
 from orderwire.persistence.records import Cause
-from orderwire.persistence.tokens import Mark, Token
+from orderwire.persistence.tokens import Mark, ReaderToken
 from orderwire.persistence.unverified import Unverified
 
 NO_STREAM = 0
@@ -65,7 +65,7 @@ class OneHistoryMerge(Merge):
         """Set by the runtime: whether a running member has yet to append this sample."""
         self.on_absent: Callable[[int, int], None] = lambda stream, sequence: None
         """Called with a sample that counts as consumed although the log lacks it."""
-        self._prehistory_ends: dict[Partition, int] = {}
+        self._prehistory_ends: dict[ReadState, int] = {}
         """By partition, the offset from which a record without the mark is foreign."""
         self._prehistory_last = 0, 0
         """The stream and the sequence number of the last sample before the marked ones."""
@@ -82,20 +82,20 @@ class OneHistoryMerge(Merge):
         """See `Merge.blocked`."""
         return bool(self._held or self._unverified.marks)
 
-    def add_partition(self, offset: int, end: int, home: Partition | None = None) -> Partition:
+    def add_partition(self, offset: int, end: int, home: ReadState | None = None) -> ReadState:
         """See `Merge.add_partition`."""
         partition = super().add_partition(offset, end, home)
         self._prehistory_ends[partition] = 0 if self.attached else end
         return partition
 
-    def restore(self, marks: Mapping[Partition, Mapping[int, int]], topic: str) -> None:
+    def restore(self, marks: Mapping[ReadState, Mapping[int, int]], topic: str) -> None:
         """See `Merge.restore`."""
         super().restore(marks, topic)
         if (checksum := self._waived.pop(MARKED, None)) is not None:
             del self._orphans[MARKED, checksum]
             self._marked_by = checksum
 
-    def restore_token(self, token: Token) -> None:
+    def restore_token(self, token: ReaderToken) -> None:
         """See `Merge.restore_token`."""
         super().restore_token(token)
         self._marked_by = self._waived.pop(MARKED, 0)
@@ -107,7 +107,7 @@ class OneHistoryMerge(Merge):
         """See `Merge.lost_causes`."""
         return super().lost_causes() | ({MARKED: self._marked_by} if self._marked_by else {})
 
-    def checkpoint(self, unread: Iterable[Entry]) -> Checkpoint:
+    def checkpoint(self, unread: Iterable[Entry]) -> ReaderCheckpoint:
         """See `Merge.checkpoint`."""
         checkpoint = super().checkpoint(unread)
         stream, sequence = self._prehistory_last
@@ -124,13 +124,13 @@ class OneHistoryMerge(Merge):
                 self._unverified.marks[stream] = mark.sequence
                 self.replaying = True
 
-    def diverge(self, partition: Partition, offset: int) -> None:
+    def diverge(self, partition: ReadState, offset: int) -> None:
         """See `Merge.diverge`."""
         self._is_ahead |= offset < partition.start and self.replays and bool(self.delivered)
         self._prehistory_ends[partition] = min(offset, self._prehistory_ends[partition])
         super().diverge(partition, offset)
 
-    def probed(self, now: int, ends: Mapping[Partition, int] | None) -> None:
+    def probed(self, now: int, ends: Mapping[ReadState, int] | None) -> None:
         """See `Merge.probed`."""
         super().probed(now, ends)
         self._unverified.probed(now, ends, self.is_pending)
@@ -164,7 +164,7 @@ class OneHistoryMerge(Merge):
         self.logged[stream] = max(sequence, self.logged.get(stream, 0))
         self.on_absent(stream, sequence)
 
-    def _is_due(self, partition: Partition, entry: Entry) -> bool:
+    def _is_due(self, partition: ReadState, entry: Entry) -> bool:
         return not self._unverified.marks and super()._is_due(partition, entry)
 
     def _is_next(self, entry: Entry) -> bool:
@@ -185,7 +185,7 @@ class OneHistoryMerge(Merge):
             self._prehistory_last = self._latest[:2]
             self.lost_causes_from[marked.stream, marked.sequence] = {MARKED: self._marked_by}
 
-    def _is_foreign(self, partition: Partition, entry: Entry) -> bool:
+    def _is_foreign(self, partition: ReadState, entry: Entry) -> bool:
         if entry.stream > 0 and entry.group == self.group:
             return False
         is_late = entry.offset >= self._prehistory_ends[partition]
@@ -196,7 +196,7 @@ class OneHistoryMerge(Merge):
         entry.group = self.group
         super().defer(entry, previous_stamp)
 
-    def _examine(self, partition: Partition, entry: Entry) -> bool:
+    def _examine(self, partition: ReadState, entry: Entry) -> bool:
         stream = entry.stream
         if self.is_exclusive and entry.group == self.group and stream > 0:
             if entry.offset < self._prehistory_ends[partition]:
@@ -217,7 +217,7 @@ class OneHistoryMerge(Merge):
     def _holds(self, stream: int) -> bool:
         return any(each.entries[0].stream == stream for each in self._held.values())
 
-    def _examine_foreign(self, partition: Partition, entry: Entry) -> None:
+    def _examine_foreign(self, partition: ReadState, entry: Entry) -> None:
         stream = entry.stream
         is_old = entry.stamp < self._since and self._is_earlier(partition, entry)
         if is_old and stream not in self.delivered:
@@ -237,7 +237,7 @@ class OneHistoryMerge(Merge):
         self._out.append(entry)
         self._size -= entry.size
 
-    def _is_plain_run(self, partition: Partition, first: Entry) -> bool:
+    def _is_plain_run(self, partition: ReadState, first: Entry) -> bool:
         is_own = first.group == self.group or partition.fetched <= self._prehistory_ends[partition]
         is_last = bool(self._out) and self._out[-1] is first
         is_released = is_last and type(first.sample) is not Stop

@@ -1,6 +1,6 @@
 """The order and the progress of a `Merge`'s scan over several partitions."""
 
-from orderwire.persistence.entries import Entry, Partition
+from orderwire.persistence.entries import Entry, ReadState
 
 
 def scan_key(entry: Entry, partition: int) -> tuple[int, int, int]:
@@ -11,7 +11,7 @@ def scan_key(entry: Entry, partition: int) -> tuple[int, int, int]:
     return entry.stamp, entry.sequence if entry.spread else 0, partition
 
 
-def without_corrupt(missing: int, partitions: list[Partition]) -> int:
+def without_corrupt(missing: int, partitions: list[ReadState]) -> int:
     """Return how many missing samples were not already counted as corrupt offsets."""
     for each in partitions:
         counted = min(missing, each.corrupt)
@@ -20,12 +20,12 @@ def without_corrupt(missing: int, partitions: list[Partition]) -> int:
     return missing
 
 
-def has_scanned_history(partition: Partition) -> bool:
+def has_scanned_history(partition: ReadState) -> bool:
     """Whether the scan has passed the initial end of every partition of this Kafka topic."""
     return all(each.scanned >= each.history for each in partition.siblings)
 
 
-def is_ahead(entry: Entry, partition: Partition, rescanning: list[Partition]) -> bool:
+def is_ahead(entry: Entry, partition: ReadState, rescanning: list[ReadState]) -> bool:
     """Whether older records may be among those that are being fetched again."""
     for each in rescanning:
         passed = each is partition and entry.offset < each.position

@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Mapping
 from math import inf
 
-from orderwire.persistence.entries import Partition
+from orderwire.persistence.entries import ReadState
 from orderwire.persistence.spread import SpreadStream
 
 
-def _has_scanned(ends: Mapping[Partition, int]) -> bool:
+def _has_scanned(ends: Mapping[ReadState, int]) -> bool:
     return all(partition.scanned >= end for partition, end in ends.items())
 
 
@@ -31,15 +31,15 @@ class Probes:
         """The time of the last probe, even if it has failed."""
         self._claims: dict[SpreadStream, int] = {}
         """Unsettled stream → its `acknowledged` at the last probe."""
-        self._settling: tuple[dict[SpreadStream, int], Mapping[Partition, int]] | None = None
+        self._settling: tuple[dict[SpreadStream, int], Mapping[ReadState, int]] | None = None
         """The same, with the end offsets of the next probe."""
-        self._running: tuple[int, Mapping[Partition, int]] | None = None
+        self._running: tuple[int, Mapping[ReadState, int]] | None = None
         """Time and end offsets at which the cause timeout started."""
-        self._expired: tuple[Mapping[Partition, int], Mapping[Partition, int]] | None = None
+        self._expired: tuple[Mapping[ReadState, int], Mapping[ReadState, int]] | None = None
         """End offsets at its start and expiry. Scanning to the latter makes the former overdue."""
 
     def add(
-        self, now: int, ends: Mapping[Partition, int] | None, spread: Iterable[SpreadStream]
+        self, now: int, ends: Mapping[ReadState, int] | None, spread: Iterable[SpreadStream]
     ) -> None:
         """Accept end offsets requested at `now`. `None` stops a running timeout."""
         self.latest_at = now
@@ -73,7 +73,7 @@ class Probes:
         self._settling = None
 
     def mark_overdue(self) -> bool:
-        """Set `Partition.overdue` if the scan has passed an expiry; return whether it has."""
+        """Set `ReadState.overdue` if the scan has passed an expiry; return whether it has."""
         if not (self._expired and _has_scanned(self._expired[1])):
             return False
         for partition, end in self._expired[0].items():

@@ -88,7 +88,7 @@ class RecordHeader(msgspec.Struct, array_like=True, gc=False):
         return self.kafka_topic == kafka_topic and (partition == PARTITION or self.version != 1)
 
 
-class Spread(msgspec.Struct, array_like=True, gc=False):
+class StreamSpread(msgspec.Struct, array_like=True, gc=False):
     """Lets a reader tell a sample that is still to come from one that the log no longer has."""
 
     index: _Positive
@@ -105,7 +105,7 @@ class SpreadHeader(RecordHeader):
     """The header of a stream in several partitions. Sequence numbers count across them."""
 
     version: Literal[2]  # type: ignore[assignment]
-    spread: Spread | None = None
+    spread: StreamSpread | None = None
 
     def __post_init__(self) -> None:
         if self.spread is None:

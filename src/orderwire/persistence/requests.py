@@ -22,7 +22,7 @@ REQUESTS_CONFIG = {
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
-class Request(msgspec.Struct, frozen=True):
+class UploadRequest(msgspec.Struct, frozen=True):
     """Asks a source's bridges to upload their kept samples between two record times, inclusive."""
 
     version: Literal[1]
@@ -39,9 +39,9 @@ def requests_topic(source: str) -> str:
     return f"_orderwire_fetch.{kafka_name(source)}"
 
 
-def decode_request(value: bytes | None) -> Request | None:
+def decode_request(value: bytes | None) -> UploadRequest | None:
     """Return the request, or `None` if it is malformed or has an unknown version."""
     try:
-        return msgspec.json.decode(value or b"", type=Request)
+        return msgspec.json.decode(value or b"", type=UploadRequest)
     except UNREADABLE:
         return None

@@ -14,7 +14,7 @@ import msgspec
 
 from orderwire.kernel.caches import trim
 from orderwire.persistence.past import STREAMS_MAX
-from orderwire.persistence.records import Cause, Spread
+from orderwire.persistence.records import Cause, StreamSpread
 
 STICKY_BYTES = 16_384
 """Samples without a key go to one partition until they fill a batch of this size."""
@@ -26,14 +26,14 @@ class Route(msgspec.Struct, gc=False):
     partition: int
     causes: tuple[Cause, ...]
     """Those that its record lists, including any that its partition has missed."""
-    spread: Spread | None
+    spread: StreamSpread | None
     """None while the topic has one partition."""
     logged: bool = False
     """Whether the log has acknowledged its record."""
 
 
 class RouterState(msgspec.Struct, frozen=True, array_like=True):
-    """What determines the partitions and the `Spread` of a stream's further samples.
+    """What determines the partitions and the `StreamSpread` of a stream's further samples.
 
     The fields are those of `Router`.
     """
@@ -107,7 +107,9 @@ class Router:
         pause_ns, self._stamp = stamp - self._stamp if sequence > 1 else 0, stamp
         if self.partitions == 1:
             return Route(partition, causes, None)
-        return Route(partition, causes, Spread(index, acknowledged, self.partitions, pause_ns))
+        return Route(
+            partition, causes, StreamSpread(index, acknowledged, self.partitions, pause_ns)
+        )
 
     def _include(self, causes: tuple[Cause, ...]) -> None:
         past, self._included = self._past, causes

@@ -6,7 +6,7 @@ of a position therefore depends on the writers that are active at its offsets, n
 
 from collections.abc import Mapping, Sequence, Set
 
-from orderwire.persistence.entries import Entry, Partition
+from orderwire.persistence.entries import Entry, ReadState
 from orderwire.persistence.marks import LOST_CAUSE, Needed
 
 UNLOGGED_MAX = 8_192
@@ -21,19 +21,19 @@ class Sightings:
         """The streams of which a sample may have been consumed before its record was fetched."""
         self._highest: dict[int, int] = {}
         """Stream → the highest sequence number that has been fetched or waived."""
-        self._ends: dict[Partition, dict[int, int]] = {}
+        self._ends: dict[ReadState, dict[int, int]] = {}
         """Partition → stream → an offset after its last fetched record."""
-        self._counts: dict[int, dict[Partition, int]] = {}
+        self._counts: dict[int, dict[ReadState, int]] = {}
         """Stream in several partitions → how many of its records each is known to have."""
-        self._inherited: dict[Partition, set[int]] = {}
+        self._inherited: dict[ReadState, set[int]] = {}
         """Home partition → the streams that were ahead of the commit from which reading began."""
 
-    def restore(self, partition: Partition, needed: Needed) -> None:
+    def restore(self, partition: ReadState, needed: Needed) -> None:
         """Continue from what a partition's commit needed."""
         self.live.update(needed.unlogged)
         self._inherited.setdefault(partition.siblings[0], set()).update(needed.ahead)
 
-    def add(self, partition: Partition, entries: Sequence[Entry], fetched: int) -> None:
+    def add(self, partition: ReadState, entries: Sequence[Entry], fetched: int) -> None:
         """Account for fetched records. An entry may represent all offsets up to the next one."""
         ends = self._ends.setdefault(partition, {})
         seen = set()
@@ -59,7 +59,7 @@ class Sightings:
             for table in self._highest, *self._ends.values():
                 table.pop(stream, None)
 
-    def needed(self, marks: Mapping[int, int], offsets: Mapping[Partition, int]) -> Needed:
+    def needed(self, marks: Mapping[int, int], offsets: Mapping[ReadState, int]) -> Needed:
         """Return the streams of a Kafka topic whose marks a position must keep.
 
         `offsets` has all partitions of that topic.

@@ -3,7 +3,7 @@
 from enum import StrEnum
 
 ORDER_HEADER = "sparkplug-order"
-"""Name of the header that holds an `Order`. Data that arrives in order has none."""
+"""Name of the header that holds a `SparkplugOrder`. Data that arrives in order has none."""
 MODULUS = 256
 """An edge node numbers its messages and those of its devices from 0 to 255, across their topics."""
 NEAR = 32
@@ -14,7 +14,7 @@ CLOCK_STEP_MS = 10_000
 """If two messages arrive together and their times differ by more, the node's clock was set."""
 
 
-class Order(StrEnum):
+class SparkplugOrder(StrEnum):
     """How a message reached the bridge, compared with the other messages of its node."""
 
     NEXT = "next"

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 from math import inf
 
-from orderwire.persistence.entries import Entry, Held, Partition
+from orderwire.persistence.entries import Entry, HeldRecords, ReadState
 
 HOLES_MAX = 16_384
 """A writer's buffer cannot hold more separate ranges of unacknowledged samples."""
@@ -19,12 +19,12 @@ HOLES_MAX = 16_384
 class SpreadStream:
     """Merges a stream's waiting records by sequence number, and decides when a gap is final."""
 
-    def __init__(self, partitions: list[Partition]) -> None:
+    def __init__(self, partitions: list[ReadState]) -> None:
         self.partitions = partitions
         self.used = 1
         """The writer has appended to no partition from this number on."""
-        self.held: dict[Partition, Held] = {}
-        self.seen: dict[Partition, int] = {}
+        self.held: dict[ReadState, HeldRecords] = {}
+        self.seen: dict[ReadState, int] = {}
         """The highest sequence number examined in each partition."""
         self.acknowledged = 0
         """According to the records, the samples up to this one have been appended."""
@@ -34,15 +34,15 @@ class SpreadStream:
         """Whether a partition may have unexamined records of its writer's previous incarnation."""
         self.seen_live_at = -inf
         """When a live sample last showed that its writer is running."""
-        self._heads: list[tuple[int, int, Held]] = []
-        self._indexes: dict[Partition, int] = {}
+        self._heads: list[tuple[int, int, HeldRecords]] = []
+        self._indexes: dict[ReadState, int] = {}
         self._count = self._highest = self._complete = 0
         self._holes: list[tuple[int, int]] = []
         """Last and first number of each skipped range whose absence is not proven, ascending."""
         self._abandoned: tuple[int, int] | None = None
         """First and last number of the span of holes that were skipped after a timeout."""
 
-    def see(self, partition: Partition, sequence: int, entry: Entry | None = None) -> bool:
+    def see(self, partition: ReadState, sequence: int, entry: Entry | None = None) -> bool:
         """Account for a record; return whether it is examined for the first time."""
         if sequence <= self.seen.get(partition, 0):
             return False
@@ -61,7 +61,7 @@ class SpreadStream:
             self._complete = self._highest
         return True
 
-    def forget(self, partition: Partition) -> int:
+    def forget(self, partition: ReadState) -> int:
         """Forget a partition's records that are not held; return the highest number left."""
         self._count -= self._indexes.pop(partition, 0)
         self._complete = self.settled = 0
@@ -71,11 +71,11 @@ class SpreadStream:
         return max(self.seen.values(), default=0)
 
     @property
-    def first(self) -> Held:
+    def first(self) -> HeldRecords:
         """The waiting records of the partition with the lowest sequence number."""
         return self._heads[0][2]
 
-    def add(self, held: Held) -> None:
+    def add(self, held: HeldRecords) -> None:
         """Take the waiting records of another partition."""
         self.held[held.partition] = held
         heappush(self._heads, (held.entries[0].sequence, held.partition.plain, held))
@@ -120,7 +120,7 @@ class SpreadStream:
         used = entry.spread.partitions
         return len(self.held) >= used and all(each in self.held for each in self.partitions[:used])
 
-    def settle(self, acknowledged: int, ends: Mapping[Partition, int]) -> None:
+    def settle(self, acknowledged: int, ends: Mapping[ReadState, int]) -> None:
         """Accept a scan up to end offsets that were requested after `acknowledged` was known."""
         if sum(each in ends for each in self.partitions) >= self.used:
             self.settled = max(self.settled, acknowledged)
@@ -146,7 +146,7 @@ class SpreadStream:
         at = bisect_left(self._holes, (sequence, 0))
         return at < len(self._holes) and self._holes[at][1] <= sequence
 
-    def marks(self) -> dict[Partition, int]:
+    def marks(self) -> dict[ReadState, int]:
         """Return the consumed prefix of each partition in which an abandoned record may appear."""
         if not self.has_holes() or self._abandoned is None:
             return {}

@@ -44,7 +44,7 @@ class PartitionStart(msgspec.Struct, frozen=True, array_like=True):
     epochs: dict[_Signed, _Count]
 
 
-class Token(msgspec.Struct, frozen=True, array_like=True):
+class ReaderToken(msgspec.Struct, frozen=True, array_like=True):
     """What a reader had delivered up to and including one sample."""
 
     pattern: str
@@ -68,13 +68,13 @@ def is_token(start: object) -> bool:
     return isinstance(start, str) and _PREFIX.match(start) is not None
 
 
-def encode_token(token: Token) -> str:
+def encode_token(token: ReaderToken) -> str:
     """Return text that needs no escaping in JSON, a URL or a shell."""
     body = msgspec.msgpack.encode(token)
     return f"ow{VERSION}." + base64.urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
 
 
-def decode_token(text: str, pattern: str) -> Token:
+def decode_token(text: str, pattern: str) -> ReaderToken:
     """Parse a token for a reader of this pattern. Raises LocalProtocolError."""
     subject = f"the token start={reprlib.repr(text)}"
     version, _, encoded = text.strip().partition(".")
@@ -85,7 +85,7 @@ def decode_token(text: str, pattern: str) -> Token:
         body = data[:-_CHECKSUM_BYTES]
         if data[-_CHECKSUM_BYTES:] != _checksum(body):
             raise ValueError("wrong checksum")
-        token = msgspec.msgpack.decode(body, type=Token)
+        token = msgspec.msgpack.decode(body, type=ReaderToken)
     except (ValueError, *UNREADABLE):
         raise LocalProtocolError(
             f"{subject} is truncated or corrupt; store and pass the whole of sample.token"

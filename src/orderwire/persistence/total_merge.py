@@ -14,12 +14,12 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from orderwire.persistence.enrolled import covering_alias
-from orderwire.persistence.entries import Checkpoint, Entry, Held, Partition
+from orderwire.persistence.entries import Entry, HeldRecords, ReaderCheckpoint, ReadState
 from orderwire.persistence.merge import OVERTAKEN_NS
 from orderwire.persistence.one_history import OneHistoryMerge
 from orderwire.persistence.records import TOTAL_CAUSES_MAX, Cause, in_record_time
 from orderwire.persistence.spread import SpreadStream
-from orderwire.persistence.tokens import Token
+from orderwire.persistence.tokens import ReaderToken
 
 _TIME_MARK = 0
 """No stream has this id. A position that may omit streams stores its time as this lost cause."""
@@ -29,7 +29,7 @@ STREAMS_KEPT = 4_096
 """A stream is forgotten once it has been idle while this many others have begun."""
 
 
-class Hole(NamedTuple):
+class MergeHole(NamedTuple):
     """The `Entry.sample` of samples that the log lacks, from `Entry.sequence` up to `last`."""
 
     last: int
@@ -38,7 +38,7 @@ class Hole(NamedTuple):
 
 
 class TotalMerge(OneHistoryMerge):
-    """Releases a `Hole` where `Merge` would count a sample as lost."""
+    """Releases a `MergeHole` where `Merge` would count a sample as lost."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -59,7 +59,7 @@ class TotalMerge(OneHistoryMerge):
         self.on_forget: Callable[[Set[int]], None] = lambda streams: None
         """Called with the idle streams that have been forgotten."""
 
-    def restore(self, marks: Mapping[Partition, Mapping[int, int]], topic: str) -> None:
+    def restore(self, marks: Mapping[ReadState, Mapping[int, int]], topic: str) -> None:
         """See `Merge.restore`."""
         super().restore(marks, topic)
         if (stamp := self._waived.pop(_TIME_MARK, None)) is not None:
@@ -69,14 +69,14 @@ class TotalMerge(OneHistoryMerge):
             for partition in marks:
                 partition.partial = True
 
-    def restore_token(self, token: Token) -> None:
+    def restore_token(self, token: ReaderToken) -> None:
         """See `Merge.restore_token`."""
         super().restore_token(token)
         if token.is_partial:
             self._resumed_at = token.stamp
             self._resumed_marks = dict(self.delivered)
 
-    def checkpoint(self, unread: Iterable[Entry]) -> Checkpoint:
+    def checkpoint(self, unread: Iterable[Entry]) -> ReaderCheckpoint:
         """See `Merge.checkpoint`."""
         checkpoint = super().checkpoint(unread)
         latest = self._latest[2] or self._resumed_at or 0
@@ -130,13 +130,13 @@ class TotalMerge(OneHistoryMerge):
         self._has_forgotten = True
         self.on_forget(idle)
 
-    def _count_gap(self, partition: Partition, entry: Entry) -> None:
+    def _count_gap(self, partition: ReadState, entry: Entry) -> None:
         if entry.stream in self.delivered or not self._has_forgotten:
             super()._count_gap(partition, entry)
 
     # Late, reordered and repeated records.
 
-    def _examine(self, partition: Partition, entry: Entry) -> bool:
+    def _examine(self, partition: ReadState, entry: Entry) -> bool:
         stream = entry.stream
         last = self.delivered.get(stream)
         if last is None and stream > 0:
@@ -162,7 +162,7 @@ class TotalMerge(OneHistoryMerge):
             if each.stream in self.delivered
         )
 
-    def _add_to_held(self, held: Held, entry: Entry) -> bool:
+    def _add_to_held(self, held: HeldRecords, entry: Entry) -> bool:
         entries = held.entries
         if entry.sequence >= entries[-1].sequence:
             return super()._add_to_held(held, entry)
@@ -196,7 +196,7 @@ class TotalMerge(OneHistoryMerge):
 
     # What a record waits for.
 
-    def _is_due(self, partition: Partition, entry: Entry) -> bool:
+    def _is_due(self, partition: ReadState, entry: Entry) -> bool:
         return not self._follows_gap(partition, entry) and super()._is_due(partition, entry)
 
     def _passes_gap(self, state: SpreadStream, last: int) -> bool:
@@ -205,7 +205,7 @@ class TotalMerge(OneHistoryMerge):
         waits = self._follows_gap(held.partition, held.entries[0])
         return waits or super()._passes_gap(state, last)
 
-    def _follows_gap(self, partition: Partition, entry: Entry) -> bool:
+    def _follows_gap(self, partition: ReadState, entry: Entry) -> bool:
         """Whether a record's stream has earlier samples that this reader must deliver first."""
         stream = entry.stream
         last = self.delivered.get(stream, 0)
@@ -251,9 +251,9 @@ class TotalMerge(OneHistoryMerge):
 
     # Holes.
 
-    def _first_hole(self) -> tuple[Held, Cause] | None:
+    def _first_hole(self) -> tuple[HeldRecords, Cause] | None:
         """Return the oldest record that waits only for absent samples, and the first of these."""
-        heads: dict[int, Held] = {}
+        heads: dict[int, HeldRecords] = {}
         for held in sorted(self._held.values(), key=lambda each: each.entries[0].sequence):
             heads.setdefault(held.entries[0].stream, held)
         for held in sorted(heads.values(), key=lambda each: each.entries[0].stamp):
@@ -297,7 +297,7 @@ class TotalMerge(OneHistoryMerge):
         is_omitted = self._is_partial and stream not in self.delivered
         first = self.delivered.get(stream, 0) + 1
         count = 1 if is_omitted else absent.sequence - first + 1
-        hole = Hole(absent.sequence, is_trimmed or _attribute_to_skipped(count, home.siblings))
+        hole = MergeHole(absent.sequence, is_trimmed or _attribute_to_skipped(count, home.siblings))
         if not hole.is_explained:
             self.missing += count
         offset = self.low_water(home)
@@ -320,11 +320,11 @@ class TotalMerge(OneHistoryMerge):
         return True
 
 
-def _skipped(partitions: Iterable[Partition]) -> int:
+def _skipped(partitions: Iterable[ReadState]) -> int:
     return sum(each.absent + each.corrupt for each in partitions)
 
 
-def _attribute_to_skipped(count: int, partitions: Sequence[Partition]) -> bool:
+def _attribute_to_skipped(count: int, partitions: Sequence[ReadState]) -> bool:
     """Account for absent samples with offsets that have no record, if there are enough."""
     if count > _skipped(partitions):
         return False

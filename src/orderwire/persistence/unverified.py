@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
-from orderwire.persistence.entries import Partition
+from orderwire.persistence.entries import ReadState
 
 
 class Unverified:
@@ -20,11 +20,11 @@ class Unverified:
         """Stream → its last consumed sample."""
         self._timeout_ns = timeout_ns
         self._overdue_at: int | None = None
-        self._ends: Mapping[Partition, int] | None = None
+        self._ends: Mapping[ReadState, int] | None = None
         """The end offsets after no member had been about to append them for the timeout."""
 
     def probed(
-        self, now: int, ends: Mapping[Partition, int] | None, is_pending: Callable[[int, int], bool]
+        self, now: int, ends: Mapping[ReadState, int] | None, is_pending: Callable[[int, int], bool]
     ) -> None:
         """See `Merge.probed`."""
         if ends is None or not self.marks or any(is_pending(*each) for each in self.marks.items()):

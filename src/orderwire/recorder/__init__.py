@@ -13,7 +13,7 @@ The modules and subpackages:
 Terms:
 
 - The *log* is the brokers' Kafka topics, and a *record* is a sample or a status in it. The class
-  `record.Record` is a sample that waits to be appended.
+  `record.SampleRecord` is a sample that waits to be appended.
 - A *stream* is one participant's samples of one topic or pattern, numbered from 1.
 - A *cause* is an earlier sample that a record's header lists, so that readers deliver it first.
 - A *series* is the streams of one pattern of a bridge. The order of its records in the log

@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport int64_t
 
 @cython.final
-cdef class Record:
+cdef class SampleRecord:
     cdef readonly object envelope, rank
     cdef readonly int64_t sequence, number, stamp, place
     cdef object data, key, headers, causes, stream

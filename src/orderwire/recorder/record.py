@@ -9,8 +9,8 @@ from orderwire.persistence.samples import FIXED, TAG, Envelope, Kept
 _pack = FIXED.pack
 
 
-class Numbered(Protocol):
-    """What a spool needs of a sample. It is a `Kept`, or a `Record` that has an envelope."""
+class NumberedSample(Protocol):
+    """What a spool needs of a sample. It is a `Kept`, or a `SampleRecord` that has an envelope."""
 
     sequence: int
     envelope: Envelope
@@ -20,7 +20,7 @@ class Numbered(Protocol):
     rank: int
 
 
-class Record:
+class SampleRecord:
     """A written sample. Its `Kept` form and its metadata are built only on demand."""
 
     data: bytes

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-from orderwire.recorder.record cimport Record
+from orderwire.recorder.record cimport SampleRecord
 from orderwire.recorder.stream cimport Stream
 
 cdef int64_t _UNSET
@@ -36,14 +36,14 @@ cdef class Interleaver:
     cdef object _last_cause
     cdef int64_t _stretch
 
-    @cython.locals(stream=Stream, record=Record, progress=_Progress, count=int64_t, is_accepted=bint)
+    @cython.locals(stream=Stream, record=SampleRecord, progress=_Progress, count=int64_t, is_accepted=bint)
     cpdef produce(self, double now)
 
     @cython.locals(series=_Series, causes=tuple, time_ns=int64_t, may_join=bint, continues=bint)
-    cdef tuple _causes(self, _Progress own, Stream stream, Record record, double now)
+    cdef tuple _causes(self, _Progress own, Stream stream, SampleRecord record, double now)
 
     @cython.locals(last=_Progress)
-    cdef bint _continues_stretch(self, _Progress own, Record record, producer) except -1
+    cdef bint _continues_stretch(self, _Progress own, SampleRecord record, producer) except -1
 
     @cython.locals(other=_Progress, overtaken=dict)
     cdef bint _follows_its_past(self, _Progress own, tuple causes, producer) except -1

@@ -19,7 +19,7 @@ from typing import Any
 
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import Cause, series_marker
-from orderwire.recorder.record import Record
+from orderwire.recorder.record import SampleRecord
 from orderwire.recorder.stream import Stream
 from orderwire.recorder.upload.brokers import kafka
 
@@ -72,7 +72,7 @@ class Interleaver:
     """Collects the records of one step of the appender, and passes them to their producers."""
 
     def __init__(self) -> None:
-        self._outbox: list[tuple[int, int, int, int, Stream, Record]] = []
+        self._outbox: list[tuple[int, int, int, int, Stream, SampleRecord]] = []
         self._streams: dict[int, _Progress] = {}
         self._series: dict[tuple[str, str], _Series] = {}
         self._last: _Progress | None = None
@@ -127,7 +127,7 @@ class Interleaver:
         return failures
 
     def _causes(
-        self, own: _Progress, stream: Stream, record: Record, now: float
+        self, own: _Progress, stream: Stream, record: SampleRecord, now: float
     ) -> tuple[Cause, ...]:
         """Return the causes that a record has to list, and add it to its series if possible."""
         series = own.series
@@ -167,7 +167,7 @@ class Interleaver:
         own.attempted = max(own.attempted, record.sequence)
         return causes
 
-    def _continues_stretch(self, own: _Progress, record: Record, producer: Any) -> bool:
+    def _continues_stretch(self, own: _Progress, record: SampleRecord, producer: Any) -> bool:
         """Return whether a record's past is the previous record and that one's past.
 
         This is the usual case, and takes no look at each cause.

@@ -1,12 +1,12 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-from orderwire.recorder.record cimport Record
+from orderwire.recorder.record cimport SampleRecord
 
 cdef int64_t _NS_PER_MS
 
-@cython.locals(record=Record)
-cdef Record _record_of(kept, causes)
+@cython.locals(record=SampleRecord)
+cdef SampleRecord _record_of(kept, causes)
 
 @cython.final
 cdef class Buffer:
@@ -40,27 +40,27 @@ cdef class Stream:
 
     cpdef reserve(self, int64_t size)
     cpdef add(self, kept, causes)
-    cdef append(self, Record record)
+    cdef append(self, SampleRecord record)
 
-    @cython.locals(record=Record, samples=list, causes=list)
+    @cython.locals(record=SampleRecord, samples=list, causes=list)
     cpdef unreleased(self, after, count)
 
-    @cython.locals(record=Record, largest=object)
+    @cython.locals(record=SampleRecord, largest=object)
     cpdef largest_payload(self)
 
-    cdef _route(self, Py_ssize_t at, Record record)
+    cdef _route(self, Py_ssize_t at, SampleRecord record)
 
     @cython.locals(before=int64_t, last=int64_t, sequence=int64_t, stamp=int64_t, outbox=list,
                    correction_ns=int64_t, corrected_through=int64_t, timestamp=int64_t,
                    offset_ms=int64_t, earliest_ms=int64_t, latest_ms=int64_t,
-                   record=Record, rank=int64_t, now=double)
+                   record=SampleRecord, rank=int64_t, now=double)
     cpdef bint produce(self, int64_t count_max) except -1
 
     cdef bint is_gapless(self, double now) noexcept
     cdef _prepare_emitting(self)
 
     @cython.locals(headers=list)
-    cdef bint emit(self, Record record, int64_t count, causes, route, double now) except -1
+    cdef bint emit(self, SampleRecord record, int64_t count, causes, route, double now) except -1
 
     @cython.locals(stamp=int64_t)
-    cdef _encode_header(self, Record record, causes, route)
+    cdef _encode_header(self, SampleRecord record, causes, route)

@@ -31,7 +31,7 @@ from orderwire.persistence.routing import Route, Router
 from orderwire.persistence.samples import Kept
 from orderwire.persistence.schemas import reference
 from orderwire.recorder.failures import Failure
-from orderwire.recorder.record import Numbered, Record
+from orderwire.recorder.record import NumberedSample, SampleRecord
 from orderwire.recorder.timeline import Timeline, TimelineState
 from orderwire.recorder.upload.brokers import kafka
 from orderwire.recorder.upload.timestamps import UNADJUSTED, Timestamps
@@ -63,10 +63,12 @@ _NO_ON_DELIVERY = None
 """For the client's `on_delivery`, which is an alias of the preceding parameter."""
 
 
-def _record_of(kept: Numbered | Record, causes: tuple[Cause, ...]) -> Record:
-    if isinstance(kept, Record):  # a spool's upload shares it with the stream that was written
+def _record_of(kept: NumberedSample | SampleRecord, causes: tuple[Cause, ...]) -> SampleRecord:
+    if isinstance(
+        kept, SampleRecord
+    ):  # a spool's upload shares it with the stream that was written
         return kept
-    record = Record.__new__(Record)
+    record = SampleRecord.__new__(SampleRecord)
     record.hold(kept.envelope)
     record.sequence = kept.sequence
     record.number = kept.number
@@ -185,7 +187,7 @@ class Stream:
         self.timeline = Timeline(TimelineState())
         self.timestamps: Timestamps | None = None
         """Set once the settings of the Kafka topic are known."""
-        self._records: list[Record] = []
+        self._records: list[SampleRecord] = []
         """Kept until they are acknowledged, so that another producer can take over."""
         self.router = Router(kafka().murmur2, self.id) if durability.partitions else None
         self._routes: list[Route] = []
@@ -205,7 +207,7 @@ class Stream:
         """If it is traced: the sum of `record_checksum` over the samples up to `_encoded`."""
         self._traced = (0, 0, 0)
         """The counts that `progress` has last returned."""
-        self.outbox: list[tuple[int, int, int, int, Stream, Record]] | None = None
+        self.outbox: list[tuple[int, int, int, int, Stream, SampleRecord]] | None = None
         """If set, `produce` adds its records here, and an `Interleaver` emits them. An item has
         three numbers that sort it by the time of its write, and the `count` for `emit`."""
         self._on_report = self._report
@@ -246,8 +248,8 @@ class Stream:
         """Queue the next reserved sample for the log."""
         self.append(_record_of(kept, causes))
 
-    def append(self, record: Record) -> None:
-        """Like `add`, for a sample that is already a `Record`."""
+    def append(self, record: SampleRecord) -> None:
+        """Like `add`, for a sample that is already a `SampleRecord`."""
         self.ordered += 1
         self._records.append(record)
 
@@ -262,7 +264,7 @@ class Stream:
 
     def unreleased(
         self, after: int, count: int
-    ) -> tuple[list[Numbered], list[tuple[Cause, ...]], list[int]]:
+    ) -> tuple[list[NumberedSample], list[tuple[Cause, ...]], list[int]]:
         """Return the queued samples that follow a sequence number, with causes and sizes."""
         start = after - self._released
         end = min(start + count, len(self._records))
@@ -276,7 +278,7 @@ class Stream:
 
     def extend(
         self,
-        samples: Sequence[Numbered],
+        samples: Sequence[NumberedSample],
         causes: list[tuple[Cause, ...]],
         sizes: list[int],
         routes: list[Route],
@@ -399,7 +401,12 @@ class Stream:
         self._wide = None
 
     def emit(
-        self, record: Record, count: int, causes: tuple[Cause, ...], route: Route | None, now: float
+        self,
+        record: SampleRecord,
+        count: int,
+        causes: tuple[Cause, ...],
+        route: Route | None,
+        now: float,
     ) -> bool:
         """Give the producer record number `count`, which `produce` has selected.
 
@@ -431,7 +438,7 @@ class Stream:
         return True
 
     def _encode_header(
-        self, record: Record, causes: tuple[Cause, ...], route: Route | None
+        self, record: SampleRecord, causes: tuple[Cause, ...], route: Route | None
     ) -> bytes:
         stamp = record.stamp + record.correction_ns
         if route is not None and route.spread is not None:
@@ -457,7 +464,7 @@ class Stream:
         fields = {**asdict(self.header), "version": 2, "spread": route.spread}
         return SpreadHeader(**fields)
 
-    def _route(self, at: int, record: Record) -> Route:
+    def _route(self, at: int, record: SampleRecord) -> Route:
         if at == len(self._routes):
             assert self.router is not None
             size = len(record.data) + _RECORD_BYTES

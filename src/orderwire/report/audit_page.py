@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from matplotlib.figure import Figure
 
 from orderwire.kernel import GROUP_SIZE_MAX, NS_PER_S
-from orderwire.report.html import Section, Table, Verdict, write_report
+from orderwire.report.html import Headline, Section, Table, write_report
 from orderwire.report.space_time import (
     Inversion,
     MessageKey,
@@ -57,7 +57,7 @@ _OWN_KINDS = ("boot", "adopt", "update", "leave", "gone")
 _LABEL_MAX = 40
 
 
-class Findings(NamedTuple):
+class CheckFindings(NamedTuple):
     """One check with its first violations."""
 
     check: CheckReport | HistoryCheck
@@ -212,7 +212,11 @@ def svg_of(figure: Figure) -> bytes:
 
 
 def write_audit_page(
-    path: Path, source: str, verdict: str, findings: Sequence[Findings], notes: Sequence[str] = ()
+    path: Path,
+    source: str,
+    verdict: str,
+    findings: Sequence[CheckFindings],
+    notes: Sequence[str] = (),
 ) -> None:
     """Write one self-contained page."""
     summary = [
@@ -249,7 +253,7 @@ def write_audit_page(
             path,
             title="Audit report",
             subtitle=source,
-            verdicts=[Verdict(label="verdict", value=verdict, good=good)],
+            verdicts=[Headline(label="verdict", value=verdict, good=good)],
             sections=sections,
             footer="orderwire audit --violations FILE.parquet writes every violation.",
         )

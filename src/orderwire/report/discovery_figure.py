@@ -29,7 +29,7 @@ NAMES_MAX = 40
 _SHADES = "Blues"
 
 
-class Known(NamedTuple):
+class KnownPeers(NamedTuple):
     """The peers that each participant knew over time. Times are in ms since the run began."""
 
     names: list[str]
@@ -58,7 +58,7 @@ def known_of(
     run_id: str,
     names: Mapping[int, str] | None = None,
     last_ms: float | None = None,
-) -> Known | None:
+) -> KnownPeers | None:
     """Extract each participant's known peers from a trace; None if the run has no discovery.
 
     `names` labels processes; the rest are shown by number. The time axis ends at `last_ms`, by
@@ -94,7 +94,7 @@ def known_of(
         right.from_ns[order] - together[order]
     ) / NS_PER_MS
     named = names or {}
-    return Known(
+    return KnownPeers(
         names=[named.get(process, str(process)) for process in processes.tolist()],
         times_ms=(times_ns - facts.first_ns) / NS_PER_MS,
         share=share,
@@ -118,7 +118,7 @@ def _levels(
     return np.cumsum(steps, axis=1)[:, :-1]
 
 
-def discovery_figure(known: Known, title: str = TITLE) -> Figure:
+def discovery_figure(known: KnownPeers, title: str = TITLE) -> Figure:
     """Draw participants × time, coloured by the fraction of its peers that each listed.
 
     A second panel has a cell per pair: the time from when both were up until one discovered the
@@ -136,7 +136,7 @@ def discovery_figure(known: Known, title: str = TITLE) -> Figure:
     return figure
 
 
-def _draw_shares(figure: Figure, axes: Axes, known: Known) -> None:
+def _draw_shares(figure: Figure, axes: Axes, known: KnownPeers) -> None:
     count = len(known.names)
     extent = (float(known.times_ms[0]), float(known.times_ms[-1]), count - 0.5, -0.5)
     image = axes.imshow(
@@ -160,7 +160,7 @@ def _draw_shares(figure: Figure, axes: Axes, known: Known) -> None:
     bar.outline.set_visible(False)
 
 
-def _draw_latencies(figure: Figure, axes: Axes, known: Known) -> None:
+def _draw_latencies(figure: Figure, axes: Axes, known: KnownPeers) -> None:
     shown = np.ma.masked_invalid(known.latencies_ms)
     image = axes.imshow(shown, cmap=_SHADES, interpolation="nearest", aspect="equal")
     for row, column in np.argwhere(np.isnan(known.latencies_ms)):
@@ -176,7 +176,7 @@ def _draw_latencies(figure: Figure, axes: Axes, known: Known) -> None:
     bar.outline.set_visible(False)
 
 
-def _label_rows(axes: Axes, known: Known) -> None:
+def _label_rows(axes: Axes, known: KnownPeers) -> None:
     if len(known.names) <= NAMES_MAX:
         axes.set_yticks(np.arange(len(known.names)), known.names, fontsize=8, color=INK)
     else:

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from orderwire.report.style import ALARM, CONTROL, GREY, INK, ORDERED, SERIES, styled
 
 
-class Histogram(NamedTuple):
+class LatencyHistogram(NamedTuple):
     """Deliveries per latency bucket. Both arrays have shape (buckets,), in ascending latency."""
 
     upper_ms: NDArray[np.float64]
@@ -21,7 +21,7 @@ _OUTCOMES = (("delivered", ORDERED), ("overdue", SERIES[3]), ("late", CONTROL), 
 
 
 def delay_figure(
-    groups: Mapping[str, Histogram],
+    groups: Mapping[str, LatencyHistogram],
     lifetime_ms: float | None,
     quantiles_ms: Mapping[str, Mapping[float, float]] | None = None,
 ) -> Figure:

@@ -15,7 +15,7 @@ class Table(msgspec.Struct, frozen=True):
     rows: Sequence[Sequence[object]]
 
 
-class Verdict(msgspec.Struct, frozen=True, kw_only=True):
+class Headline(msgspec.Struct, frozen=True, kw_only=True):
     """A headline value, shown as a card in large type."""
 
     label: str
@@ -31,7 +31,7 @@ class Section(msgspec.Struct, frozen=True, kw_only=True):
     text: str = ""
     svg: Path | None = None
     table: Table | None = None
-    verdicts: Sequence[Verdict] = ()
+    verdicts: Sequence[Headline] = ()
     page: Path | None = None
     """A self-contained HTML file to embed."""
 
@@ -106,7 +106,7 @@ def _svg(path: Path, number: int) -> str:
     return f'<div class="wide">{text}</div>'
 
 
-def _cards(verdicts: Sequence[Verdict]) -> str:
+def _cards(verdicts: Sequence[Headline]) -> str:
     colours = {True: " good", False: " bad", None: ""}
     cards = "".join(
         f'<div class="verdict{colours[verdict.good]}"><b>{escape(verdict.value)}</b>'
@@ -126,7 +126,7 @@ def write_report(
     *,
     title: str,
     subtitle: str,
-    verdicts: Sequence[Verdict],
+    verdicts: Sequence[Headline],
     sections: Sequence[Section],
     footer: str,
 ) -> Path:

@@ -31,7 +31,7 @@ _MISFIT = (SerdeError, struct.error, ValueError)
 class Strings(NamedTuple):
     """How a type store reads strings."""
 
-    wide: wide_strings.Layout = wide_strings.ROS
+    wide: wide_strings.SequenceLayout = wide_strings.ROS
     to_text: Callable[[Any], str] | None = None
     """Converts the bytes of a `string`. By default, they must be terminated UTF-8."""
 

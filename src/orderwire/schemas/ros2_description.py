@@ -25,7 +25,7 @@ def encode_request(name: str, type_hash: str) -> bytes:
     return _REQUEST.encode({"type_name": name, "type_hash": type_hash})
 
 
-class Description:
+class TypeDescription:
     """A type as a node describes it. Its methods raise `SchemaError`."""
 
     def __init__(self, described: Any) -> None:

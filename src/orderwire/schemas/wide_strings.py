@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 
-class Layout(NamedTuple):
+class SequenceLayout(NamedTuple):
     """The type of the sequence's items, and their conversion, which raises ValueError."""
 
     unit: str
@@ -29,17 +29,17 @@ def _from_16_bits(units: Any) -> str:
     return str(units.astype("<u2").tobytes(), "utf-16-le")
 
 
-ROS = Layout("uint32", _from_32_bits)
+ROS = SequenceLayout("uint32", _from_32_bits)
 """rmw_fastrtps and rmw_cyclonedds."""
-REPAIRED_ROS = Layout("uint32", partial(_from_32_bits, errors="replace"))
+REPAIRED_ROS = SequenceLayout("uint32", partial(_from_32_bits, errors="replace"))
 """Also reads unpaired surrogates, which a C++ node can write."""
-_FAST_CDR_2 = Layout("uint16", _from_16_bits)
-_XTYPES_LITTLE_ENDIAN = Layout("uint8", lambda units: units.tobytes().decode("utf-16-le"))
-_XTYPES_BIG_ENDIAN = Layout("uint8", lambda units: units.tobytes().decode("utf-16-be"))
+_FAST_CDR_2 = SequenceLayout("uint16", _from_16_bits)
+_XTYPES_LITTLE_ENDIAN = SequenceLayout("uint8", lambda units: units.tobytes().decode("utf-16-le"))
+_XTYPES_BIG_ENDIAN = SequenceLayout("uint8", lambda units: units.tobytes().decode("utf-16-be"))
 """Cyclone DDS on its own follows XTypes, in which the length counts bytes."""
 
 
-def layouts(little_endian: bool) -> list[Layout]:
+def layouts(little_endian: bool) -> list[SequenceLayout]:
     """Return the layouts to try. The widest is first, because the others could ignore its end."""
     return [ROS, _FAST_CDR_2, _XTYPES_LITTLE_ENDIAN if little_endian else _XTYPES_BIG_ENDIAN]
 

@@ -13,13 +13,13 @@ from mysql_mimic.types import Commands, uint_len
 from orderwire.aio.waiting import first_of
 from orderwire.kernel import LocalProtocolError, OrderwireError
 from orderwire.sql.catalog import columns_of
-from orderwire.sql.engine import Engine
+from orderwire.sql.engine import SqlEngine
 from orderwire.sql.errors import Code, SqlError
-from orderwire.sql.handshake import CAPABILITIES, STATUS, Access
+from orderwire.sql.handshake import CAPABILITIES, STATUS, SqlAccess
 from orderwire.sql.limits import IDLE_S, LOGIN_S
 from orderwire.sql.prepared import PreparedStatements, decoded
 from orderwire.sql.session import SqlSession
-from orderwire.sql.stream import Stream
+from orderwire.sql.stream import PacketStream
 from orderwire.sql.text_rows import TextRows
 from orderwire.sql.values import binary_packets, column_packet, text_packets
 
@@ -37,7 +37,7 @@ def error_packet(error: Exception) -> bytes:
     return struct.pack("<BHc5s", 0xFF, code, b"#", get_sqlstate(code)) + text
 
 
-class Connection:
+class SqlConnection:
     """A client's connection.
 
     It is in one of these states. It ends in any of them if the client leaves, or KILL closes it.
@@ -50,12 +50,12 @@ class Connection:
 
     def __init__(
         self,
-        stream: Stream,
+        stream: PacketStream,
         host: str,
         number: int,
-        engine: Engine,
-        access: Access,
-        others: Mapping[int, "Connection"],
+        engine: SqlEngine,
+        access: SqlAccess,
+        others: Mapping[int, "SqlConnection"],
     ) -> None:
         self._stream = stream
         self._host = host

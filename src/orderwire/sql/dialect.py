@@ -45,7 +45,7 @@ class Token:
         return self.text.lower()
 
 
-class Statement(NamedTuple):
+class SqlStatement(NamedTuple):
     """A query, with what it may use of its connection."""
 
     tokens: Sequence[Token]

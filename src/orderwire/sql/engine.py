@@ -7,7 +7,7 @@ Each worker is a thread. A query has these states:
 - *Ending*: it has timed out or been cancelled while running. The caller has its error, but
   the worker stays occupied until the job has stopped.
 
-While `Engine.failure` is awaited, it probes the lake and DuckDB. The engine is then:
+While `SqlEngine.failure` is awaited, it probes the lake and DuckDB. The engine is then:
 
 - *Ready*: `unready` is empty, as at the start and after each successful probe.
 - *Unready*: the lake cannot be listed, or a probe has failed. Queries are still attempted.
@@ -28,8 +28,8 @@ from orderwire.aio.monitoring.families import Family, by, counter, gauge
 from orderwire.kernel import OrderwireError, scratch
 from orderwire.pipeline.queries.names import table_names
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.reader.database import Reader
-from orderwire.sql.dialect import Statement, tokens
+from orderwire.pipeline.storage.reader.database import LakeReader
+from orderwire.sql.dialect import SqlStatement, tokens
 from orderwire.sql.errors import Code, OutOfMemoryError, SqlError
 from orderwire.sql.jobs import Job, Query
 from orderwire.sql.limits import (
@@ -50,7 +50,7 @@ _PROBE = "SELECT n, count(*) FROM (SELECT 1 AS n) AS t WHERE n > 0 GROUP BY 1 OR
 _T = TypeVar("_T")
 
 
-class Engine:
+class SqlEngine:
     """The queries of all clients. Use it on one event loop, and close it."""
 
     def __init__(self, lake: Lake, limits: Limits, memory_mib: int | None = None) -> None:
@@ -62,7 +62,7 @@ class Engine:
         """The number of queries that wait for a worker."""
         self.unready: list[str] = []
         """Why queries fail at present, as `failure` has found."""
-        self._reader = Reader(lake, memory_mib=memory_mib)
+        self._reader = LakeReader(lake, memory_mib=memory_mib)
         self._catalog = ThreadPoolExecutor(_CATALOG_THREADS, "sql-catalog")
         self._reads: set[Future[Any]] = set()
         """Unfinished reads of the catalog, which nothing can interrupt."""
@@ -84,7 +84,7 @@ class Engine:
 
     async def probe(self) -> None:
         """Run a small query. Raises OrderwireError."""
-        (await self._run(Query(Statement(tokens(_PROBE), str, {})))).close()
+        (await self._run(Query(SqlStatement(tokens(_PROBE), str, {})))).close()
 
     async def run(self, query: Query) -> TextRows:
         """Return a complete result. Cancelling this call cancels the job. Raises OrderwireError."""

@@ -1,8 +1,8 @@
 """Logs a client in, with the console's users and permissions.
 
 The method is `mysql_native_password`: a challenge that drivers support without any option, and in
-which the password itself is never sent. mysql-mimic's `Connection` is not used, because it goes on
-to accept commands after it has refused a login.
+which the password itself is never sent. mysql-mimic's `SqlConnection` is not used, because it goes
+on to accept commands after it has refused a login.
 """
 
 import logging
@@ -17,7 +17,7 @@ from mysql_mimic.utils import nonce
 
 from orderwire.sql.catalog import check_database
 from orderwire.sql.errors import Code, SqlError
-from orderwire.sql.stream import Stream
+from orderwire.sql.stream import PacketStream
 from orderwire.web.logins import FailedLogins, Logins
 
 _LOG = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ _TERMINATORS = bytes(512)
 """mysql-mimic loops indefinitely on an unterminated string. No field can skip this many bytes."""
 
 
-class Access:
+class SqlAccess:
     """Who may use the service. Without users, every name and password is accepted."""
 
     def __init__(
@@ -50,7 +50,7 @@ class Access:
         self._requires_tls = requires_tls
         self._failures = FailedLogins()
 
-    async def log_in(self, stream: Stream, host: str, number: int, version: str) -> str:
+    async def log_in(self, stream: PacketStream, host: str, number: int, version: str) -> str:
         """Return the user of a new connection, which still awaits its OK. Raises SqlError."""
         challenge = nonce(_CHALLENGE_BYTES)
         offered = CAPABILITIES | Capabilities.CLIENT_SSL if self._tls else CAPABILITIES
@@ -73,13 +73,13 @@ class Access:
         check_database(response.database)
         return str(response.username)
 
-    async def change_user(self, stream: Stream, host: str, command: bytes) -> str:
+    async def change_user(self, stream: PacketStream, host: str, command: bytes) -> str:
         """Like `log_in`, for COM_CHANGE_USER, with which some pools reset a connection."""
         user = command.partition(b"\0")[0].decode(errors="replace")
         await self._admit(host, user, *await _challenged(stream))
         return user
 
-    async def _response(self, stream: Stream) -> bytes:
+    async def _response(self, stream: PacketStream) -> bytes:
         packet = await stream.read_login()
         if len(packet) == _TLS_REQUEST_BYTES:
             if self._tls is None:
@@ -130,7 +130,7 @@ def _parsed(packet: bytes) -> packets.HandshakeResponse41:
     raise SqlError("expected a login in MySQL's protocol, in UTF-8", Code.MALFORMED_PACKET)
 
 
-async def _challenged(stream: Stream) -> tuple[bytes, bytes]:
+async def _challenged(stream: PacketStream) -> tuple[bytes, bytes]:
     """Return a new challenge and the client's response."""
     challenge = nonce(_CHALLENGE_BYTES)
     await stream.write(

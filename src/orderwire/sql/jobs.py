@@ -16,13 +16,13 @@ from orderwire.pipeline.errors import InterferenceError, LakeError
 from orderwire.pipeline.queries.names import VirtualTables
 from orderwire.pipeline.queries.rows import ResultTooLargeError
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.reader.database import Reader, Reading
+from orderwire.pipeline.storage.reader.database import LakeCursor, LakeReader
 from orderwire.pipeline.storage.reader.scans import Scan
 from orderwire.pipeline.storage.reader.spelling import quoted
 from orderwire.sql import catalog, dialect
 from orderwire.sql.errors import Code, OutOfMemoryError, SqlError
 from orderwire.sql.limits import UNLIMITED, Limits
-from orderwire.sql.mysql.context import Context
+from orderwire.sql.mysql.context import SqlContext
 from orderwire.sql.mysql.templates import failure_message
 from orderwire.sql.mysql.translation import translate
 from orderwire.sql.text_rows import Batch, TextRows
@@ -41,7 +41,7 @@ _MISTAKES: dict[type[Exception], str] = {
 class Query(msgspec.Struct, frozen=True):
     """A query with its circumstances."""
 
-    statement: dialect.Statement
+    statement: dialect.SqlStatement
     time_zone: str = "UTC"
     virtual: VirtualTables = {}
     limits: Limits = UNLIMITED
@@ -50,7 +50,7 @@ class Query(msgspec.Struct, frozen=True):
 
 
 class _Tables:
-    def __init__(self, lake: Lake, reading: Reading, virtual: VirtualTables) -> None:
+    def __init__(self, lake: Lake, reading: LakeCursor, virtual: VirtualTables) -> None:
         self._lake = lake
         self._reading = reading
         self._virtual = virtual
@@ -81,11 +81,11 @@ class _Tables:
 class Job:
     """One execution of a query."""
 
-    def __init__(self, lake: Lake, reader: Reader, query: Query) -> None:
+    def __init__(self, lake: Lake, reader: LakeReader, query: Query) -> None:
         self._lake = lake
         self._reader = reader
         self._query = query
-        self._reading: Reading | None = None
+        self._reading: LakeCursor | None = None
         """That of the latest attempt, which `cancel` interrupts; None before the first."""
 
     def run(self) -> TextRows:
@@ -101,13 +101,13 @@ class Job:
             message = "the query has failed with an unexpected error; the log has the cause"
             raise SqlError(message, Code.FAILED) from None
 
-    def _run(self, reading: Reading) -> TextRows:
+    def _run(self, reading: LakeCursor) -> TextRows:
         self._reading = reading
         query = self._query
         given = query.statement
         tables = _Tables(self._lake, reading, query.virtual)
         now = datetime.now(UTC)
-        context = Context(tables, query.time_zone, now, given.variable, given.functions)
+        context = SqlContext(tables, query.time_zone, now, given.variable, given.functions)
         text, columns = translate(given.tokens, context)
         batches = _first(reading.rows(text), query.first_rows)
         return TextRows.stored(columns, batches, query.limits.rows, query.limits.mib << 20)

@@ -6,26 +6,26 @@ import socket
 from contextlib import closing, suppress
 
 from orderwire.aio.monitoring.families import Family, gauge
-from orderwire.sql.connection import Connection, error_packet
-from orderwire.sql.engine import Engine
+from orderwire.sql.connection import SqlConnection, error_packet
+from orderwire.sql.engine import SqlEngine
 from orderwire.sql.errors import Code, SqlError
-from orderwire.sql.handshake import Access
+from orderwire.sql.handshake import SqlAccess
 from orderwire.sql.limits import CONNECTIONS_MAX
-from orderwire.sql.stream import Stream
+from orderwire.sql.stream import PacketStream
 
 _LOG = logging.getLogger(__name__)
 _ACCEPT_RETRY_S = 1.0
 _NUMBER_MAX = 2**31 - 1
 
 
-class Server:
+class SqlServer:
     """Serves MySQL's clients on a listening socket."""
 
-    def __init__(self, engine: Engine, access: Access, listener: socket.socket) -> None:
+    def __init__(self, engine: SqlEngine, access: SqlAccess, listener: socket.socket) -> None:
         self._engine = engine
         self._access = access
         self._listener = listener
-        self._connections: dict[int, Connection] = {}
+        self._connections: dict[int, SqlConnection] = {}
         self._number = 0
         """The id of the latest connection. It wraps after `_NUMBER_MAX`."""
 
@@ -56,7 +56,7 @@ class Server:
             _LOG.exception("closed a connection after an internal error")
 
     async def _serve_client(self, accepted: socket.socket) -> None:
-        with closing(Stream(accepted)) as stream, suppress(OSError):
+        with closing(PacketStream(accepted)) as stream, suppress(OSError):
             if len(self._connections) >= CONNECTIONS_MAX:
                 message = f"too many connections: the limit is {CONNECTIONS_MAX}; close some"
                 await stream.write(error_packet(SqlError(message, Code.TOO_MANY_CONNECTIONS)))
@@ -66,7 +66,7 @@ class Server:
             host = accepted.getpeername()[0]
             others = self._connections
             number = self._number = self._number % _NUMBER_MAX + 1
-            others[number] = Connection(stream, host, number, self._engine, self._access, others)
+            others[number] = SqlConnection(stream, host, number, self._engine, self._access, others)
             try:
                 await others[number].serve()
             finally:

@@ -18,8 +18,8 @@ from sqlglot.errors import SqlglotError
 
 from orderwire.pipeline.queries.names import DATABASE, VirtualTables
 from orderwire.sql import catalog, catalog_queries, dialect
-from orderwire.sql.dialect import Statement, Token
-from orderwire.sql.engine import Engine
+from orderwire.sql.dialect import SqlStatement, Token
+from orderwire.sql.engine import SqlEngine
 from orderwire.sql.errors import SqlError
 from orderwire.sql.jobs import Query
 from orderwire.sql.limits import PARSED_CHARACTERS_MAX, Limits
@@ -34,7 +34,7 @@ _Statement = TypeVar("_Statement", exp.Set, exp.Show)
 class SqlSession(Session):  # type: ignore[misc]
     """Executes the statements of one connection. It uses the base class only to handle SET."""
 
-    def __init__(self, engine: Engine, number: int, kill: Callable[[int, bool], None]) -> None:
+    def __init__(self, engine: SqlEngine, number: int, kill: Callable[[int, bool], None]) -> None:
         """Start with the default variables.
 
         `kill` takes a connection's number, and whether to end only its query.
@@ -123,7 +123,7 @@ class SqlSession(Session):  # type: ignore[misc]
     async def _run(self, tokens: Sequence[Token], virtual: VirtualTables) -> TextRows:
         if any("information_schema" in each.word for each in tokens):
             tokens = await asyncio.to_thread(catalog_queries.rewritten, tokens)
-        statement = Statement(tokens, self._variable, self._functions())
+        statement = SqlStatement(tokens, self._variable, self._functions())
         first_rows = self.variables["sql_select_limit"]
         if first_rows is not None and (first_rows > _LIMIT_MAX or _has_limit(tokens)):
             first_rows = None

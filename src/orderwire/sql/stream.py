@@ -31,7 +31,7 @@ class _Protocol(asyncio.StreamReaderProtocol):
         super().connection_lost(None)
 
 
-class Stream:
+class PacketStream:
     """Reads and writes the packets of one client.
 
     Its methods raise OSError or EOFError once the client is gone.

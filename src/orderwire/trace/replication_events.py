@@ -41,7 +41,7 @@ class Acknowledged(msgspec.Struct, frozen=True, tag=True, gc=False):
     base_offset: int
 
 
-class Delivered(msgspec.Struct, frozen=True, tag=True, gc=False):
+class DeliveryEvent(msgspec.Struct, frozen=True, tag="Delivered", gc=False):
     """A consumer fetches these records, and advances from `position` to `next_position`."""
 
     consumer: str
@@ -53,7 +53,7 @@ class Delivered(msgspec.Struct, frozen=True, tag=True, gc=False):
     records: tuple[tuple[int, str], ...]
 
 
-class Committed(msgspec.Struct, frozen=True, tag=True, gc=False):
+class CommitEvent(msgspec.Struct, frozen=True, tag="Committed", gc=False):
     """A replica's high watermark advances from `start`, which commits the batches in between."""
 
     broker: int
@@ -85,7 +85,7 @@ class OnDisk(msgspec.Struct, frozen=True, tag=True, gc=False):
     active-standby leader was deposed."""
 
 
-class Elected(msgspec.Struct, frozen=True, tag=True, gc=False):
+class ElectionEvent(msgspec.Struct, frozen=True, tag="Elected", gc=False):
     """A replica reports that it is the leader of an epoch."""
 
     epoch: int
@@ -108,7 +108,7 @@ class TookLower(msgspec.Struct, frozen=True, tag=True, gc=False):
     known: int
 
 
-class Republished(msgspec.Struct, frozen=True, tag=True, gc=False):
+class RepublishEvent(msgspec.Struct, frozen=True, tag="Republished", gc=False):
     """An orphan was appended again at `new_offset`, and may follow its producer's later batches.
 
     The replica that held it learns this late, possibly only after the commit.
@@ -123,7 +123,7 @@ class LogStart(msgspec.Struct, frozen=True, tag=True, gc=False):
     offset: int
 
 
-class Lost(msgspec.Struct, frozen=True, tag=True, gc=False):
+class LossEvent(msgspec.Struct, frozen=True, tag="Lost", gc=False):
     """A leader recorded that no in-sync replica has the committed records from `start` on.
 
     Only then may syncStart move back. The causes are a power failure of all replicas when commits
@@ -221,7 +221,7 @@ class Read(msgspec.Struct, frozen=True, tag=True, gc=False):
     """Whether this is the whole partition, after the last write and with no transaction open."""
 
 
-class Stored(msgspec.Struct, frozen=True, tag=True, gc=False):
+class StoredEvent(msgspec.Struct, frozen=True, tag="Stored", gc=False):
     """The records below `end` in one replica's files at one moment, including aborted ones."""
 
     broker: int
@@ -231,21 +231,21 @@ class Stored(msgspec.Struct, frozen=True, tag=True, gc=False):
 
 
 VisibilityEvent: TypeAlias = (
-    Produced | OffsetStaged | TransactionStep | OffsetFetched | Read | Stored
+    Produced | OffsetStaged | TransactionStep | OffsetFetched | Read | StoredEvent
 )
 Event: TypeAlias = (
     Requested
     | Acknowledged
-    | Delivered
-    | Committed
+    | DeliveryEvent
+    | CommitEvent
     | Held
     | OnDisk
-    | Elected
+    | ElectionEvent
     | RoundEnd
     | TookLower
-    | Republished
+    | RepublishEvent
     | LogStart
-    | Lost
+    | LossEvent
     | WentBack
     | Settled
     | Missing

@@ -8,24 +8,24 @@ import pyarrow as pa
 from orderwire.trace.replication_events import (
     Acknowledged,
     Batch,
-    Committed,
-    Delivered,
-    Elected,
+    CommitEvent,
+    DeliveryEvent,
+    ElectionEvent,
     Event,
     Held,
     LogStart,
-    Lost,
+    LossEvent,
     Missing,
     OffsetFetched,
     OffsetStaged,
     OnDisk,
     Produced,
     Read,
-    Republished,
+    RepublishEvent,
     Requested,
     RoundEnd,
     Settled,
-    Stored,
+    StoredEvent,
     TookLower,
     TransactionStep,
     WentBack,
@@ -37,17 +37,17 @@ PART_ITEMS_MAX = 4_096
 _ROWS_MAX = 1_024
 """Rows that are built at a time."""
 
-EVENT_COLUMNS: Mapping[type, Mapping[str, str]] = {
+EVENT_COLUMNS: Mapping[type[Any], Mapping[str, str]] = {
     Requested: {"session": "who", "messages": "messages", "acks": "acks"},
     Acknowledged: {"messages": "messages", "acks": "acks", "base_offset": "start"},
-    Delivered: {
+    DeliveryEvent: {
         "consumer": "who",
         "broker": "broker",
         "position": "start",
         "next_position": "end",
         "high_watermark": "high_watermark",
     },
-    Committed: {
+    CommitEvent: {
         "broker": "broker",
         "life": "life",
         "start": "start",
@@ -55,12 +55,18 @@ EVENT_COLUMNS: Mapping[type, Mapping[str, str]] = {
     },
     Held: {"broker": "broker", "in_sync": "flag", "high_watermark": "high_watermark"},
     OnDisk: {"acks_one_lost": "flag"},
-    Elected: {"epoch": "epoch", "broker": "broker"},
+    ElectionEvent: {"epoch": "epoch", "broker": "broker"},
     RoundEnd: {"epoch": "epoch", "start": "start", "end": "end"},
     TookLower: {"broker": "broker", "epoch": "epoch", "known": "known_epoch"},
-    Republished: {"new_offset": "start"},
+    RepublishEvent: {"new_offset": "start"},
     LogStart: {"offset": "start"},
-    Lost: {"epoch": "epoch", "broker": "broker", "start": "start", "end": "end", "unclean": "flag"},
+    LossEvent: {
+        "epoch": "epoch",
+        "broker": "broker",
+        "start": "start",
+        "end": "end",
+        "unclean": "flag",
+    },
     WentBack: {
         "broker": "broker",
         "life": "life",
@@ -81,7 +87,7 @@ EVENT_COLUMNS: Mapping[type, Mapping[str, str]] = {
     TransactionStep: {"transaction": "transaction", "step": "who"},
     OffsetFetched: {"group": "who", "offset": "start"},
     Read: {"reader": "who", "partition": "log", "start": "start", "end": "end", "final": "flag"},
-    Stored: {"broker": "broker", "partition": "log", "end": "end"},
+    StoredEvent: {"broker": "broker", "partition": "log", "end": "end"},
 }
 """The column of each event field. Batches, records and message sets are handled separately."""
 
@@ -89,14 +95,14 @@ EVENT_COLUMNS: Mapping[type, Mapping[str, str]] = {
 def rows_of(event: Event) -> Iterator[dict[str, Any]]:
     """Yield an event's rows, without the columns for its partition, writer, position and time."""
     kind = type(event)
-    row: dict[str, Any] = {"kind": kind.__name__}
+    row: dict[str, Any] = {"kind": kind.__struct_config__.tag}
     for field, column in EVENT_COLUMNS[kind].items():
         value = getattr(event, field)
         row[column] = list(value) if isinstance(value, tuple) else value
     match event:
-        case Committed() | Held():
+        case CommitEvent() | Held():
             yield from _with_batches(row, event.batches)
-        case Delivered() | Read() | Stored():
+        case DeliveryEvent() | Read() | StoredEvent():
             yield {
                 **row,
                 "offsets": [offset for offset, _ in event.records],

@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from orderwire.trace.events import NO_ORDER, RunSettings
 from orderwire.trace.violation_schema import VIOLATIONS
-from orderwire.verify.settle import Settled
+from orderwire.verify.settle import SettledRun
 from orderwire.verify.verdict import Verdict
 
 EXAMPLES_MAX = 5
@@ -160,7 +160,7 @@ class RunReport(msgspec.Struct, frozen=True, kw_only=True):
     discovery: DiscoveryReport | None = None
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class AuditReport(msgspec.Struct, frozen=True, kw_only=True):
     """The audit of a source: all its runs."""
 
     verdict: Verdict
@@ -224,7 +224,7 @@ def example_rows(violations: pa.Table) -> list[dict[str, Any]]:
 def conclude(
     run_id: str,
     settings: RunSettings | None,
-    settled: Settled,
+    settled: SettledRun,
     found: Mapping[str, Found],
     extra_checked: Mapping[str, int] | None = None,
     expect: str | None = None,
@@ -287,7 +287,7 @@ def conclude(
     )
 
 
-def combine(runs: Sequence[RunReport]) -> Report:
+def combine(runs: Sequence[RunReport]) -> AuditReport:
     """Combine the reports of all runs. If any run guarantees a check, only such runs count."""
     checks = []
     ids = dict.fromkeys(check.id for run in runs for check in run.checks)
@@ -307,7 +307,7 @@ def combine(runs: Sequence[RunReport]) -> Report:
                 examples=[row for check in counted for row in check.examples][:EXAMPLES_MAX],
             )
         )
-    return Report(verdict=worst([run.verdict for run in runs]), checks=checks, runs=list(runs))
+    return AuditReport(verdict=worst([run.verdict for run in runs]), checks=checks, runs=list(runs))
 
 
 def worst(verdicts: Sequence[Verdict]) -> Verdict:

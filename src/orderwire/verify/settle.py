@@ -34,7 +34,7 @@ run's timer slack: one second for participants, by default."""
 
 
 @dataclass(frozen=True, slots=True)
-class Settled:
+class SettledRun:
     """The combined result of a run's slices."""
 
     violations: pa.Table
@@ -83,7 +83,7 @@ def settle(
     *,
     whole: bool,
     spent: Mapping[tuple[int, int], int] | None = None,
-) -> Settled:
+) -> SettledRun:
     """Resolve the unmatched sends and outcomes that a run's slices left.
 
     `parts` holds the joined tables of all slices. `whole` means that one slice covered the run.
@@ -140,7 +140,7 @@ def settle(
         int(np.sum(counts.column(name).to_numpy())) for name in ("events", "deliveries", "outcomes")
     )
     sums = {name: int(tallies[name].sum()) for name in TALLIES}
-    return Settled(
+    return SettledRun(
         violations=merge(tables),
         accounting={
             "written": sums["written"],
@@ -209,7 +209,7 @@ def _classify_missing(
 ) -> tuple[list[_Copy], list[_Copy], int, int]:
     """Return the unreported losses, the undelivered copies, and two counts.
 
-    The counts are `unfinished` and `unaccounted` of `Settled.accounting`.
+    The counts are `unfinished` and `unaccounted` of `SettledRun.accounting`.
 
     A copy that arrived in time must be delivered, and any other must be reported lost. The
     transport reports losses in send order, so reports are matched with the earliest copies. A copy

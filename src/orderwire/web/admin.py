@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 
 from confluent_kafka import KafkaException, TopicPartition
 
-from orderwire.aio.net.kafka_groups import Commit, Description, Outcome
+from orderwire.aio.net.kafka_groups import GroupOffset, GroupResults, GroupRoster
 from orderwire.recorder.upload.brokers import answered
-from orderwire.web.client import REQUEST_S, Client
+from orderwire.web.client import REQUEST_S, ConsoleClient
 from orderwire.web.log import Partition
 
 GROUPS_MAX = 1_000
@@ -21,10 +21,10 @@ kafka_admin: Any = importlib.import_module("confluent_kafka.admin")
 K = TypeVar("K")
 
 
-class Requests:
+class AdminRequests:
     """Every method blocks."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: ConsoleClient) -> None:
         self._groups = client.groups
         self._admin = client.api
         self.warnings: dict[str, None] = {}
@@ -67,15 +67,15 @@ class Requests:
             self.warn(f"Only {GROUPS_MAX:,} of {len(names):,} groups are shown")
         return names[:GROUPS_MAX]
 
-    def descriptions(self, names: list[str]) -> dict[str, Description]:
+    def descriptions(self, names: list[str]) -> dict[str, GroupRoster]:
         """Return the groups' descriptions."""
         return self._found("groups", self._groups.describe(names))
 
-    def commits(self, names: list[str]) -> dict[str, dict[Partition, Commit]]:
+    def commits(self, names: list[str]) -> dict[str, dict[Partition, GroupOffset]]:
         """Return the groups' offsets."""
         return self._found("committed offsets", self._groups.commits(names))
 
-    def _found(self, what: str, outcome: Outcome[K]) -> dict[str, K]:
+    def _found(self, what: str, outcome: GroupResults[K]) -> dict[str, K]:
         if outcome.errors:
             self.warn(f"Cannot read some {what}: {outcome.errors[0]}")
         return outcome.found

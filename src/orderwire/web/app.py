@@ -23,23 +23,30 @@ from orderwire.kernel.caches import trim
 from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.schemas import Schema, SchemaError
-from orderwire.web.causality import Search, read_causality
-from orderwire.web.client import Brokers
-from orderwire.web.cluster import Cluster, read_settings
+from orderwire.web.causality import CauseSearch, read_causality
+from orderwire.web.client import ConsoleBrokers
+from orderwire.web.cluster import ClusterOverview, read_settings
 from orderwire.web.fleet.lakes import Lakes, lake_families
 from orderwire.web.fleet.metrics import fleet_families
-from orderwire.web.fleet.watch import Fleet
-from orderwire.web.following import Follower, Following
-from orderwire.web.gauges.selection import Selection as GaugeSelection
+from orderwire.web.fleet.watch import FleetWatch
+from orderwire.web.following import FollowRequest, MessagePoller
+from orderwire.web.gauges.selection import GaugeSelection
 from orderwire.web.gauges.watch import Gauges
-from orderwire.web.log import UnknownTopicError
+from orderwire.web.log import NoSuchTopicError
 from orderwire.web.logins import Logins
-from orderwire.web.messages import Selection, read_page, read_value
+from orderwire.web.messages import MessageSelection, read_page, read_value
 from orderwire.web.participants import Participants
-from orderwire.web.polling import METRICS_POLL_S, Poller, Row, Snapshot, Source, UnavailableError
+from orderwire.web.polling import (
+    METRICS_POLL_S,
+    PolledSource,
+    Poller,
+    PollResult,
+    Row,
+    UnavailableError,
+)
 from orderwire.web.rows import Headers, SchemaOf
 from orderwire.web.series import Charted, read_series
-from orderwire.web.tables.routes import Tables
+from orderwire.web.tables.routes import TableRoutes
 
 if TYPE_CHECKING:
     from orderwire.web.audits import HistoryAudit, TraceAudit
@@ -49,7 +56,10 @@ AUDITS_MAX = 4
 """Audit results that are kept in memory."""
 READERS_MAX = 4
 """Message requests that are served at a time."""
-_FROM_BROKERS: dict[str, Callable[[Brokers], Source]] = {"cluster": Cluster, "fleet": Fleet}
+_FROM_BROKERS: dict[str, Callable[[ConsoleBrokers], PolledSource]] = {
+    "cluster": ClusterOverview,
+    "fleet": FleetWatch,
+}
 
 T = TypeVar("T")
 Q = TypeVar("Q")
@@ -114,7 +124,7 @@ def _json(content: Any, status: int = 200) -> Response:
 def _failure(_: Request, error: Exception) -> Response:
     if isinstance(error, HTTPException):
         return _json({"error": error.detail}, error.status_code)
-    if isinstance(error, UnknownTopicError):
+    if isinstance(error, NoSuchTopicError):
         return _json({"error": str(error), "unknown_topic": True}, 400)
     return _json(
         {"error": str(error)}, 503 if isinstance(error, UnavailableError | OSError) else 400
@@ -175,7 +185,7 @@ class Console:
     def __init__(self, settings: ConsoleSettings) -> None:
         self._settings = settings
         self._participants = Poller(Participants(settings.discovery, settings.members))
-        self._follower = Follower(settings.discovery, settings.members)
+        self._follower = MessagePoller(settings.discovery, settings.members)
         self._schemas: dict[str | None, dict[str, Schema]] = {}
         self._pollers: dict[tuple[str, str | None], Poller] = {}
         """By source and principal."""
@@ -190,7 +200,7 @@ class Console:
         )
         self._reading = ThreadPoolExecutor(READERS_MAX)
         self._auditing = ThreadPoolExecutor(1)  # Matplotlib's settings are global
-        self._tables = Tables(settings.lakes, self._logins.may_see_tables)
+        self._tables = TableRoutes(settings.lakes, self._logins.may_see_tables)
         self._lakes = Poller(Lakes(settings.lakes))
         self._no_lakes = Poller(Lakes(()))
         plotly = _plotly()
@@ -271,7 +281,7 @@ class Console:
             self._pollers[key] = Poller(_FROM_BROKERS[source](self._logins.brokers(user)))
         return self._pollers[key]
 
-    async def _snapshot(self, request: Request) -> Snapshot:
+    async def _snapshot(self, request: Request) -> PollResult:
         return await self._poller(request.path_params["source"], request.user).latest()
 
     async def _summary(self, request: Request) -> Response:
@@ -284,8 +294,8 @@ class Console:
             raise HTTPException(404)
         return _json(await asyncio.to_thread(_select, rows, query))
 
-    async def _read(self, request: Request, read: Callable[[Row, Selection], T]) -> T:
-        selection = _parse(request.query_params, Selection)
+    async def _read(self, request: Request, read: Callable[[Row, MessageSelection], T]) -> T:
+        selection = _parse(request.query_params, MessageSelection)
         settings = await self._logins.brokers(request.user).settings()
         return await asyncio.wrap_future(self._reading.submit(read, settings, selection))
 
@@ -311,13 +321,13 @@ class Console:
         )
 
     async def _messages(self, request: Request) -> Response:
-        return await self._decoded(request, Selection, read_page)
+        return await self._decoded(request, MessageSelection, read_page)
 
     async def _series(self, request: Request) -> Response:
         return await self._decoded(request, Charted, read_series)
 
     async def _causality(self, request: Request) -> Response:
-        return await self._decoded(request, Search, read_causality)
+        return await self._decoded(request, CauseSearch, read_causality)
 
     async def _topic_settings(self, request: Request) -> Response:
         return _json(await self._read(request, read_settings))
@@ -327,7 +337,9 @@ class Console:
         granted = tuple(text for user, text in settings.follow if user in (None, request.user))
         if not settings.follow and settings.discovery.credentials is None:
             granted = ("**",)
-        return _json(await self._follower.read(_parse(request.query_params, Following), granted))
+        return _json(
+            await self._follower.read(_parse(request.query_params, FollowRequest), granted)
+        )
 
     async def _value(self, request: Request) -> Response:
         return Response(

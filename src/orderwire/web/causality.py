@@ -15,8 +15,8 @@ from orderwire.kernel import NS_PER_MS, LocalProtocolError
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.past import REPEATED
 from orderwire.persistence.records import Cause, RecordHeader, series_of
-from orderwire.web.log import Log, Partition, opened
-from orderwire.web.messages import Selection, read_record
+from orderwire.web.log import LogConsumer, Partition, opened
+from orderwire.web.messages import MessageSelection, read_record
 from orderwire.web.polling import Row
 from orderwire.web.rows import SchemaOf, listed_causes, record_row, sample_header
 
@@ -31,7 +31,7 @@ PROBES = 8
 """Evenly spaced places at which the rest of a partition is sampled."""
 
 
-class Search(Selection, frozen=True, kw_only=True):
+class CauseSearch(MessageSelection, frozen=True, kw_only=True):
     """The sample at offset `at`."""
 
     seconds: Annotated[float, msgspec.Meta(ge=0, le=30)] = 1.0
@@ -66,7 +66,7 @@ def _follows(event: _Event, other: _Event) -> bool:
 class _Neighbours:
     """Searches the log around one sample."""
 
-    def __init__(self, log: Log, focus: _Event) -> None:
+    def __init__(self, log: LogConsumer, focus: _Event) -> None:
         self._log = log
         self._focus = focus
         self._time_ms = max(0, min(focus.sample.stamp // NS_PER_MS, focus.record.timestamp()[1]))
@@ -255,7 +255,7 @@ def _row(event: _Event, focus: _Event, row_of: Callable[[Any], Row]) -> Row:
     }
 
 
-def read_causality(settings: Mapping[str, Any], search: Search, schema_of: SchemaOf) -> Row:
+def read_causality(settings: Mapping[str, Any], search: CauseSearch, schema_of: SchemaOf) -> Row:
     """Return a sample between its causes and effects. Blocks. Raises OrderwireError."""
     with opened(settings, search.topic, search.isolation) as log:
         record = read_record(log, search)

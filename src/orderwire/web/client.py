@@ -9,7 +9,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from orderwire.aio.discovery.local import local_deployment
 from orderwire.aio.net.deployment import DEFAULT_DOMAIN, resolve
-from orderwire.aio.net.kafka_groups import Groups
+from orderwire.aio.net.kafka_groups import GroupClient
 from orderwire.aio.net.kafka_reader import KafkaReader
 from orderwire.web.polling import UnavailableError
 
@@ -20,7 +20,7 @@ _CLIENT_LOG = logging.getLogger(f"{__name__}.librdkafka")
 _CLIENT_LOG.disabled = True  # it repeats every failed connection, which the page shows
 
 
-class Brokers:
+class ConsoleBrokers:
     """Where the brokers are, and how to connect to them."""
 
     def __init__(self, servers: str | None, address: str | None, config: Mapping[str, str]) -> None:
@@ -49,12 +49,12 @@ class Brokers:
         }
 
 
-class Client:
+class ConsoleClient:
     """A librdkafka client that remembers why its connections fail."""
 
     def __init__(self, kind: Callable[..., Any], settings: Mapping[str, Any]) -> None:
         self.settings, self.servers = settings, settings["bootstrap.servers"]
-        self.groups = Groups(settings)
+        self.groups = GroupClient(settings)
         self._cause = ""
         """The last error that librdkafka has reported, other than that all brokers are down."""
         try:

@@ -10,15 +10,15 @@ from typing import Any, TypeAlias
 from orderwire.kernel import OrderwireError
 from orderwire.persistence.names import ALIASES_TOPIC
 from orderwire.web.admin import GROUPS_MAX as GROUPS_MAX
+from orderwire.web.admin import AdminRequests, kafka_admin
 from orderwire.web.admin import K as K
-from orderwire.web.admin import Requests, kafka_admin
 from orderwire.web.client import REQUEST_S as REQUEST_S
-from orderwire.web.client import Brokers as Brokers
-from orderwire.web.client import Client as Client
+from orderwire.web.client import ConsoleBrokers as ConsoleBrokers
+from orderwire.web.client import ConsoleClient as ConsoleClient
 from orderwire.web.direct_requests import log_sizes
 from orderwire.web.log import opened
-from orderwire.web.messages import Selection, names_of
-from orderwire.web.polling import Row, Snapshot, UnavailableError
+from orderwire.web.messages import MessageSelection, names_of
+from orderwire.web.polling import PollResult, Row, UnavailableError
 
 WARNINGS_MAX = 5
 SIZES_S = 30.0
@@ -37,12 +37,12 @@ _STATES = {
 _Partition: TypeAlias = tuple[str, int]
 
 
-class Cluster:
+class ClusterOverview:
     """The state of the brokers."""
 
-    def __init__(self, brokers: Brokers) -> None:
+    def __init__(self, brokers: ConsoleBrokers) -> None:
         self._brokers = brokers
-        self._client: Client | None = None
+        self._client: ConsoleClient | None = None
         self._previous: tuple[float, dict[_Partition, int]] = 0.0, {}
         """The monotonic time and the end offsets of the last poll, for the rates."""
         self._names: tuple[int | None, dict[str, list[str]]] = None, {}
@@ -53,9 +53,11 @@ class Cluster:
         """When the sizes were requested, and the brokers, leaders and offsets at that time."""
         self._sizes_error = ""
 
-    async def poll(self) -> Snapshot:
+    async def poll(self) -> PollResult:
         """Describe the cluster. Raises UnavailableError."""
-        client = self._client or Client(kafka_admin.AdminClient, await self._brokers.settings())
+        client = self._client or ConsoleClient(
+            kafka_admin.AdminClient, await self._brokers.settings()
+        )
         self._client = None  # after a failure, look the brokers up again
         snapshot = await asyncio.to_thread(self._snapshot, client)
         self._client = client
@@ -65,8 +67,8 @@ class Cluster:
         """Close the admin client."""
         self._client, self._previous = None, (0.0, {})
 
-    def _snapshot(self, client: Client) -> Snapshot:
-        requests, metadata = Requests(client), client.metadata()
+    def _snapshot(self, client: ConsoleClient) -> PollResult:
+        requests, metadata = AdminRequests(client), client.metadata()
         client.api.poll(0)
         # Committed offsets are read before the log ends, so that lag is never negative.
         groups, positions = self._groups(requests)
@@ -124,9 +126,11 @@ class Cluster:
             "warnings": list(requests.warnings)[:WARNINGS_MAX],
         }
         tables = {"brokers": brokers, "topics": topics, "partitions": partitions}
-        return Snapshot(summary, tables | {"groups": groups, "positions": positions})
+        return PollResult(summary, tables | {"groups": groups, "positions": positions})
 
-    def _update_names(self, client: Client, requests: Requests, end: int | None) -> None:
+    def _update_names(
+        self, client: ConsoleClient, requests: AdminRequests, end: int | None
+    ) -> None:
         if end is None or end == self._names[0]:
             return
         by_topic: defaultdict[str, dict[str, str]] = defaultdict(dict)
@@ -139,7 +143,7 @@ class Cluster:
             return
         self._names = end, {topic: names_of(topic, own) for topic, own in by_topic.items()}
 
-    def _update_sizes(self, client: Client, metadata: Any, partitions: list[Row]) -> None:
+    def _update_sizes(self, client: ConsoleClient, metadata: Any, partitions: list[Row]) -> None:
         now = time.monotonic()
         state = [*metadata.brokers, *((r["leader"], r["start"], r["end"]) for r in partitions)]
         if now < self._sized[0] + SIZES_S and state == self._sized[1]:
@@ -157,7 +161,7 @@ class Cluster:
                 self._sizes_error = f"Broker {broker} reports no sizes: {error}"
 
     def _add_offsets(
-        self, requests: Requests, metadata: Any, partitions: list[Row]
+        self, requests: AdminRequests, metadata: Any, partitions: list[Row]
     ) -> dict[_Partition, int]:
         now, spec = time.monotonic(), kafka_admin.OffsetSpec
         starts, ends = requests.offsets(metadata, metadata.topics, spec.earliest(), spec.latest())
@@ -171,7 +175,7 @@ class Cluster:
             row["rate"] = None if unknown else max(0, ends[key] - before[key]) / (now - then)
         return ends
 
-    def _groups(self, requests: Requests) -> tuple[list[Row], list[Row]]:
+    def _groups(self, requests: AdminRequests) -> tuple[list[Row], list[Row]]:
         """Return the groups, and their partitions with committed offset and assigned member."""
         names = requests.group_names()
         described = requests.descriptions(names)
@@ -208,12 +212,12 @@ class Cluster:
         return groups, positions
 
 
-def read_settings(settings: Mapping[str, Any], selection: Selection) -> Row:
+def read_settings(settings: Mapping[str, Any], selection: MessageSelection) -> Row:
     """Return a topic's settings, its own ones first. Blocks. Raises OrderwireError."""
     with opened(settings, selection.topic) as log:
         topic = log.find(selection.topic).topic
         admin, resource = (
-            Client(kafka_admin.AdminClient, settings),
+            ConsoleClient(kafka_admin.AdminClient, settings),
             kafka_admin.ConfigResource("topic", topic),
         )
         entries = admin.api.describe_configs([resource], request_timeout=REQUEST_S)[

@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from orderwire.aio.net.kafka_connection import Connection, Settings
+from orderwire.aio.net.kafka_connection import KafkaConnection, Settings
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.describe_log_dirs import DescribeLogDirsRequest
 from orderwire.web.polling import UnavailableError
@@ -13,7 +13,7 @@ def log_sizes(settings: Settings, host: str, port: int) -> dict[tuple[str, int],
 
     Blocks. Raises OrderwireError, OSError, ValueError.
     """
-    with closing(Connection(settings, host, port)) as connection:
+    with closing(KafkaConnection(settings, host, port)) as connection:
         response = connection.request(ApiKey.DESCRIBE_LOG_DIRS, 1, DescribeLogDirsRequest(None))
     if not response.results:
         raise UnavailableError("the user lacks the Describe permission on the cluster")

@@ -29,7 +29,7 @@ from orderwire.participant.flow.tap import PATTERNS_MAX, TapRequest, TapResponse
 from orderwire.participant.permissions import allows
 from orderwire.schemas import Schema, SchemaError
 from orderwire.web.messages import FilterText, TopicName
-from orderwire.web.observer import Member, Observer
+from orderwire.web.observer import ObservedMember, Observer
 from orderwire.web.polling import Row, UnavailableError
 from orderwire.web.rows import Content
 
@@ -45,7 +45,7 @@ _MESSAGE_BYTES = 512
 _decode = msgspec.msgpack.Decoder(TapResponse).decode
 
 
-class Following(msgspec.Struct, frozen=True, kw_only=True):
+class FollowRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A browser's request for new messages."""
 
     topic: TopicName
@@ -89,7 +89,7 @@ class _Feed:
             self._bytes -= self.messages.popleft().size
 
 
-class Follower:
+class MessagePoller:
     """Polls once for all browsers, and only while one is following."""
 
     def __init__(self, settings: DomainSettings, members: Mapping[str, str]) -> None:
@@ -104,7 +104,7 @@ class Follower:
         self._error = ""
         self._task: asyncio.Task[None] | None = None
 
-    async def read(self, wanted: Following, granted: tuple[str, ...]) -> Row:
+    async def read(self, wanted: FollowRequest, granted: tuple[str, ...]) -> Row:
         """Return the latest messages that match `granted` too. Raises OrderwireError."""
         Pattern(pattern := wanted.topic)
         if not any(overlap(pattern, each) for each in granted):
@@ -180,7 +180,7 @@ class Follower:
             self._polling[address] = asyncio.create_task(self._poll(members[address], patterns))
         await asyncio.sleep(POLL_S)
 
-    async def _poll(self, member: Member, patterns: tuple[str, ...]) -> None:
+    async def _poll(self, member: ObservedMember, patterns: tuple[str, ...]) -> None:
         before = self._previous.get(member.address)
         session, after = (before.session, before.end) if before else (0, 0)
         request = TapRequest(patterns, session, after, frozenset(self._schemas))
@@ -220,7 +220,7 @@ class Follower:
         trim(self._schemas, SCHEMAS_MAX)
 
 
-def _rows(messages: list[_Message], wanted: Following, granted: tuple[str, ...]) -> list[Row]:
+def _rows(messages: list[_Message], wanted: FollowRequest, granted: tuple[str, ...]) -> list[Row]:
     key, text, rows = wanted.key.encode(), wanted.q.casefold(), list[Row]()
     for each in sorted(messages, key=lambda each: (each.stamp, each.number), reverse=True):
         if len(rows) == PAGE_MESSAGES:

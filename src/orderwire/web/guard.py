@@ -35,7 +35,7 @@ _HEADERS = {
 }
 
 
-class Guard:
+class ConsoleGuard:
     """ASGI middleware. It sets `scope["user"]` to the name that logged in, or to None."""
 
     def __init__(

@@ -11,7 +11,7 @@ from orderwire.aio.net.kafka_reader import KafkaReader, key_of, raise_error
 from orderwire.kernel import LocalProtocolError
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
 from orderwire.persistence.shared_topics import SharedName
-from orderwire.web.client import REQUEST_S, Client
+from orderwire.web.client import REQUEST_S, ConsoleClient
 from orderwire.web.polling import UnavailableError
 
 READ_S = 20.0
@@ -22,14 +22,14 @@ _QUICK_S = 0.1
 Partition: TypeAlias = tuple[str, int]
 
 
-class UnknownTopicError(LocalProtocolError):
+class NoSuchTopicError(LocalProtocolError):
     """The brokers store no topic under either form of a name."""
 
 
-class Log:
+class LogConsumer:
     """One reader."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: ConsoleClient) -> None:
         self._client = client
         self._reader: KafkaReader = client.api
         self._aliases: dict[str, str] | None = None
@@ -81,7 +81,7 @@ class Log:
             found = other if found is None or other.error is None else found
         if (error := found.error) is not None:
             unknown = error.code() in (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.TOPIC_EXCEPTION)
-            kind = UnknownTopicError if unknown else LocalProtocolError
+            kind = NoSuchTopicError if unknown else LocalProtocolError
             raise kind(f"cannot read topic {name!r}: {error.str()}")
         return found
 
@@ -146,7 +146,7 @@ class Log:
 @contextmanager
 def opened(
     settings: Mapping[str, Any], topic: str, isolation: str = "read_uncommitted"
-) -> Iterator[Log]:
+) -> Iterator[LogConsumer]:
     """Connect in order to read a topic. Raises UnavailableError."""
     reading = {
         "fetch.wait.max.ms": 5,
@@ -154,9 +154,9 @@ def opened(
         "queued.max.messages.kbytes": 4_096,
         "isolation.level": isolation,
     }
-    client = Client(KafkaReader, {**settings, **reading})
+    client = ConsoleClient(KafkaReader, {**settings, **reading})
     try:
-        yield Log(client)
+        yield LogConsumer(client)
     except KafkaException as error:
         raise UnavailableError(f"cannot read {topic}: {error.args[0].str()}") from None
     finally:

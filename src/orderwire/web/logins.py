@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from orderwire.kernel import OrderwireError
 
 if TYPE_CHECKING:
-    from orderwire.web.client import Brokers
+    from orderwire.web.client import ConsoleBrokers
 
 RECHECK_S = 2.0
 FAILURES_MAX = 10
@@ -67,14 +67,14 @@ class Logins:
         )
         return user if forwards else None
 
-    def brokers(self, login: str | None) -> "Brokers":
+    def brokers(self, login: str | None) -> "ConsoleBrokers":
         """Return how to connect on behalf of a user."""
-        from orderwire.web.client import Brokers  # Kafka's codec is slow to import
+        from orderwire.web.client import ConsoleBrokers  # Kafka's codec is slow to import
 
         config = dict(self._config)
         if (user := self.principal(login)) is not None:
             config |= {"sasl.username": user, "sasl.password": self.users[user]}
-        return Brokers(self._servers, self._address, config)
+        return ConsoleBrokers(self._servers, self._address, config)
 
     def may_see_tables(self, user: str | None) -> bool:
         """Return whether a user may read the lakes' tables.
@@ -93,7 +93,7 @@ class Logins:
 class BrokerLogin:
     """One user's login. The last result holds while no broker responds, so outages can be seen."""
 
-    def __init__(self, brokers: "Brokers") -> None:
+    def __init__(self, brokers: "ConsoleBrokers") -> None:
         self._brokers = brokers
         self._checking = asyncio.Lock()
         self._check_at = 0.0
@@ -123,10 +123,14 @@ class BrokerLogin:
 
 def _refuses(settings: Mapping[str, Any], server: str) -> bool | None:
     """Return whether a broker refuses the login, or None if it does not respond."""
-    from orderwire.aio.net.kafka_connection import Connection, LoginRefusedError, bootstrap_address
+    from orderwire.aio.net.kafka_connection import (
+        KafkaConnection,
+        LoginRefusedError,
+        bootstrap_address,
+    )
 
     try:
-        Connection(settings, *bootstrap_address(server)).close()
+        KafkaConnection(settings, *bootstrap_address(server)).close()
     except LoginRefusedError:
         return True
     except (OrderwireError, OSError, ValueError):

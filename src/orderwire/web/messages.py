@@ -13,7 +13,7 @@ from orderwire.kernel import LocalProtocolError
 from orderwire.persistence.names import parse_shared, split_key, topic_name
 from orderwire.persistence.shared_topics import SharedName
 from orderwire.web.log import READ_S as READ_S
-from orderwire.web.log import Log, Partition, opened
+from orderwire.web.log import LogConsumer, Partition, opened
 from orderwire.web.numbers import numeric_fields
 from orderwire.web.polling import Row, UnavailableError
 from orderwire.web.rows import FIELD_BYTES_MAX as FIELD_BYTES_MAX
@@ -32,7 +32,7 @@ FilterText = Annotated[str, msgspec.Meta(max_length=4_096)]
 _Cursor = Annotated[str, msgspec.Meta(pattern=r"^([0-9]{1,18}(\.[0-9]{1,18})*)?\Z")]
 
 
-class Selection(msgspec.Struct, frozen=True, kw_only=True):
+class MessageSelection(msgspec.Struct, frozen=True, kw_only=True):
     """The messages to read."""
 
     topic: TopicName
@@ -63,7 +63,7 @@ class _Scan:
 
     def __init__(
         self,
-        log: Log,
+        log: LogConsumer,
         ranges: Mapping[Partition, range],
         take: Callable[[Any], Any],
         back: bool,
@@ -129,13 +129,13 @@ def _position(match: _Match) -> tuple[int, int]:
     return match.position
 
 
-def selected(log: Log, selection: Selection) -> tuple[Any, dict[Partition, range]]:
+def selected(log: LogConsumer, selection: MessageSelection) -> tuple[Any, dict[Partition, range]]:
     """Return a topic's metadata and the selected partitions' offsets. Raises OrderwireError."""
     found = log.find(selection.topic)
     return found, log.bounds(_partitions(found, selection))
 
 
-def _partitions(found: Any, selection: Selection) -> list[Partition]:
+def _partitions(found: Any, selection: MessageSelection) -> list[Partition]:
     indexes = sorted(found.partitions) if selection.partition == "all" else [selection.partition]
     for index in indexes:
         if index not in found.partitions:
@@ -148,12 +148,14 @@ def _partitions(found: Any, selection: Selection) -> list[Partition]:
     return [(found.topic, index) for index in indexes]
 
 
-def _require_access(log: Log) -> None:
+def _require_access(log: LogConsumer) -> None:
     if log.denied:
         raise LocalProtocolError(f"cannot read topic {min(log.denied)!r}: authorization failed")
 
 
-def _positions(log: Log, selection: Selection, bounds: Mapping[Partition, range]) -> list[int]:
+def _positions(
+    log: LogConsumer, selection: MessageSelection, bounds: Mapping[Partition, range]
+) -> list[int]:
     if selection.start == "time":
         found = log.offsets(bounds, selection.at)
         wanted = [found.get(key, offsets.stop) for key, offsets in bounds.items()]
@@ -178,7 +180,7 @@ def names_of(kafka_topic: str, aliases: Mapping[str, str]) -> list[str]:
 
 
 def read_page(
-    settings: Mapping[str, Any], selection: Selection, schema_of: SchemaOf = lambda _: None
+    settings: Mapping[str, Any], selection: MessageSelection, schema_of: SchemaOf = lambda _: None
 ) -> Row:
     """Return a page of messages, each partition's in offset order. Raises OrderwireError."""
     is_following = selection.start == "follow"
@@ -203,7 +205,11 @@ def _has_key(record: Any, key: bytes) -> bool:
 
 
 def search(
-    log: Log, selection: Selection, schema_of: SchemaOf, size: int, convert: Callable[[Any], T]
+    log: LogConsumer,
+    selection: MessageSelection,
+    schema_of: SchemaOf,
+    size: int,
+    convert: Callable[[Any], T],
 ) -> tuple[list[T], Row]:
     """Return up to `size` converted records, and where they are. Raises OrderwireError."""
     key, text = selection.key.encode(), selection.q.casefold()
@@ -251,7 +257,7 @@ def search(
     }
 
 
-def read_record(log: Log, selection: Selection) -> Any:
+def read_record(log: LogConsumer, selection: MessageSelection) -> Any:
     """Return the record at offset `selection.at`. Raises OrderwireError."""
     if selection.partition == "all":
         raise LocalProtocolError("give the message's partition instead of 'all'")
@@ -264,7 +270,7 @@ def read_record(log: Log, selection: Selection) -> Any:
     return records[0]
 
 
-def read_value(settings: Mapping[str, Any], selection: Selection) -> bytes:
+def read_value(settings: Mapping[str, Any], selection: MessageSelection) -> bytes:
     """Return the whole value at offset `selection.at`. Raises OrderwireError."""
     with opened(settings, selection.topic, selection.isolation) as log:
         return read_record(log, selection).value() or b""

@@ -22,7 +22,7 @@ from orderwire.participant.discovery.peers import Peer
 RESPONSE_S = 2.0
 
 
-class Member(msgspec.Struct):
+class ObservedMember(msgspec.Struct):
     """A participant and its data address."""
 
     name: str
@@ -40,15 +40,15 @@ class Observer:
         self._local = False
         self._excluded = False
 
-    async def members(self, follows: tuple[str, ...] = ()) -> list[Member]:
+    async def members(self, follows: tuple[str, ...] = ()) -> list[ObservedMember]:
         """Join if necessary, and announce the followed patterns. Raises OrderwireError, OSError."""
-        return [Member(*each) for each in self._members.items()] or [
-            Member(peer.name, join_address(*peer.address), peer)
+        return [ObservedMember(*each) for each in self._members.items()] or [
+            ObservedMember(peer.name, join_address(*peer.address), peer)
             for peer in await self._peers(follows)
             if peer.address is not None
         ]
 
-    async def request(self, member: Member, request: bytes = b"") -> bytes:
+    async def request(self, member: ObservedMember, request: bytes = b"") -> bytes:
         """Return a member's response. Raises OrderwireError, OSError."""
         try:
             async with asyncio.timeout(RESPONSE_S):

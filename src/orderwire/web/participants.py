@@ -13,21 +13,21 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, OrderwireError, parsed
 from orderwire.participant.control import DURABILITIES
 from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.participant.discovery.peers import Peer
-from orderwire.participant.reporting import EndpointReport, Latency, Report
+from orderwire.participant.reporting import EndpointReport, Latency, MemberReport
 from orderwire.participant.routing.order_keys import order_name
 from orderwire.web.observer import RESPONSE_S as RESPONSE_S
-from orderwire.web.observer import Member, Observer
-from orderwire.web.polling import Row, Snapshot
-from orderwire.web.topology import Placed, topology
+from orderwire.web.observer import ObservedMember, Observer
+from orderwire.web.polling import PollResult, Row
+from orderwire.web.topology import PlacedEndpoint, topology
 
 HISTORY_MAX = 150
 """Polls that the charts show."""
 
-_decode = msgspec.msgpack.Decoder(Report).decode
+_decode = msgspec.msgpack.Decoder(MemberReport).decode
 
 
-class _Member(Member):
-    report: Report | None = None
+class _Member(ObservedMember):
+    report: MemberReport | None = None
     error: str = ""
 
 
@@ -38,14 +38,14 @@ class Participants:
         self._settings = settings
         self._members = members
         self._observer = Observer(settings, members)
-        self._previous: dict[int, Report] = {}
+        self._previous: dict[int, MemberReport] = {}
         self._history: deque[Row] = deque(maxlen=HISTORY_MAX)
 
-    async def poll(self) -> Snapshot:
+    async def poll(self) -> PollResult:
         """Request every participant's report. Raises OrderwireError, OSError."""
         return await self.describe(await self._observer.members())
 
-    async def describe(self, found: Iterable[Member]) -> Snapshot:
+    async def describe(self, found: Iterable[ObservedMember]) -> PollResult:
         """Request the reports of these participants."""
         members = [_Member(each.name, each.address, each.peer) for each in found]
         await asyncio.gather(*map(self._request, members))
@@ -64,7 +64,7 @@ class Participants:
         except (OrderwireError, OSError) as error:
             member.error = str(error)
 
-    def _snapshot(self, members: list[_Member]) -> Snapshot:
+    def _snapshot(self, members: list[_Member]) -> PollResult:
         named = Counter(member.name for member in members)
         participants, endpoints, placed = [], [], []
         for member in sorted(members, key=lambda each: each.name):
@@ -76,7 +76,7 @@ class Participants:
             rows = _endpoint_rows(member.name, own, report, before)
             subscribe = report.subscribe if report else ("**",)
             for endpoint, row in zip(own, rows, strict=True):
-                placed.append(Placed(member.name, endpoint, subscribe, row["rate"]))
+                placed.append(PlacedEndpoint(member.name, endpoint, subscribe, row["rate"]))
             endpoints += rows
             participants.append(_participant_row(member, rows, before))
         self._previous = {each.report.session: each.report for each in members if each.report}
@@ -100,7 +100,7 @@ class Participants:
             "history": list(self._history),
         }
         tables = {"participants": participants, "endpoints": endpoints}
-        return Snapshot(summary, tables | {"topics": topics, "mismatches": mismatches})
+        return PollResult(summary, tables | {"topics": topics, "mismatches": mismatches})
 
 
 def _announced(peer: Peer | None) -> list[EndpointReport]:
@@ -125,7 +125,7 @@ def _total(rows: Iterable[Row], key: str) -> float | None:
 
 
 def _rate(
-    count: int | None, earlier: int | None, report: Report | None, before: Report | None
+    count: int | None, earlier: int | None, report: MemberReport | None, before: MemberReport | None
 ) -> float | None:
     if count is None or not (report and before) or report.monotonic_ns <= before.monotonic_ns:
         return None
@@ -142,7 +142,10 @@ def _latency(latency: Latency | None) -> Row:
 
 
 def _endpoint_rows(
-    name: str, endpoints: list[EndpointReport], report: Report | None, before: Report | None
+    name: str,
+    endpoints: list[EndpointReport],
+    report: MemberReport | None,
+    before: MemberReport | None,
 ) -> list[Row]:
     previous = {each.key: each for each in before.endpoints} if before else {}
     rows = []
@@ -171,7 +174,7 @@ def _endpoint_rows(
     return rows
 
 
-def _participant_row(member: _Member, endpoints: list[Row], before: Report | None) -> Row:
+def _participant_row(member: _Member, endpoints: list[Row], before: MemberReport | None) -> Row:
     report = member.report
     writers = [row for row in endpoints if row["kind"] == "writer" and not row["of_pattern"]]
     readers = [row for row in endpoints if row["kind"] == "reader"]

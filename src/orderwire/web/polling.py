@@ -30,17 +30,17 @@ class UnavailableError(OrderwireError):
     """The console cannot reach a service. The message is shown in the page."""
 
 
-class Snapshot(msgspec.Struct, frozen=True):
+class PollResult(msgspec.Struct, frozen=True):
     """The result of one poll."""
 
     summary: Row
     tables: Mapping[str, list[Row]]
 
 
-class Source(Protocol):
+class PolledSource(Protocol):
     """A part of the system that can be polled."""
 
-    async def poll(self) -> Snapshot:
+    async def poll(self) -> PollResult:
         """Connect if necessary and take a snapshot. Raises OrderwireError, OSError."""
 
     async def disconnect(self) -> None:
@@ -50,9 +50,9 @@ class Source(Protocol):
 class Poller:
     """Keeps the latest snapshot of a source."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: PolledSource) -> None:
         self._source = source
-        self._latest: Snapshot | str = ""
+        self._latest: PollResult | str = ""
         """The result of the last poll, or its error message."""
         self._polled = asyncio.Event()
         """Set while `_latest` is recent. It is cleared when polling stops or slows down."""
@@ -64,7 +64,7 @@ class Poller:
         """Ends that pause."""
         self._task: asyncio.Task[None] | None = None
 
-    async def latest(self) -> Snapshot:
+    async def latest(self) -> PollResult:
         """Return the latest snapshot, waiting for the first one. Raises UnavailableError."""
         self._poll_for(IDLE_S)
         await self._polled.wait()
@@ -82,7 +82,7 @@ class Poller:
         self._is_wanted.set()
 
     @property
-    def snapshot(self) -> Snapshot | None:
+    def snapshot(self) -> PollResult | None:
         """Internal: the result of the last poll, if it succeeded."""
         return None if isinstance(self._latest, str) else self._latest
 

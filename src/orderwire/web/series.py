@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import msgspec
 
 from orderwire.web.log import opened
-from orderwire.web.messages import Selection, search
+from orderwire.web.messages import MessageSelection, search
 from orderwire.web.numbers import PATH_CHARACTERS_MAX, number_at, parse_path
 from orderwire.web.polling import Row
 from orderwire.web.rows import SchemaOf, content_of, shared_topic_of
@@ -16,7 +16,7 @@ POINTS_MAX = 10_000
 SERIES_MAX = 8
 
 
-class Charted(Selection, frozen=True, kw_only=True):
+class Charted(MessageSelection, frozen=True, kw_only=True):
     """The messages to chart."""
 
     field: Annotated[str, msgspec.Meta(min_length=1, max_length=PATH_CHARACTERS_MAX)]

@@ -12,7 +12,7 @@ from orderwire.aio.net.addresses import join_address, looked_up, split_address
 from orderwire.aio.net.renewal import TlsFiles
 from orderwire.kernel import LocalProtocolError
 from orderwire.web.app import Console, ConsoleSettings
-from orderwire.web.guard import Guard
+from orderwire.web.guard import ConsoleGuard
 
 SHUTDOWN_S = 2
 
@@ -37,7 +37,7 @@ async def serving(
     """
     console = console or Console(settings)
     config = uvicorn.Config(
-        Guard(console.app, hosts, settings.users, console.is_revoked),
+        ConsoleGuard(console.app, hosts, settings.users, console.is_revoked),
         lifespan="off",
         ws="none",
         log_config=None,

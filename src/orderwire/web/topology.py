@@ -14,7 +14,7 @@ from orderwire.participant.subscriptions import ANY_DOMAIN
 from orderwire.web.polling import Row
 
 
-class Placed(NamedTuple):
+class PlacedEndpoint(NamedTuple):
     """A writer or reader with its participant."""
 
     participant: str
@@ -40,7 +40,7 @@ def _order_mismatch(offered: str, requested: str) -> str:
     return f"Both use {kind}, but {', and '.join(differences)}."
 
 
-def _reasons(writer: EndpointReport, placed: Placed) -> list[str]:
+def _reasons(writer: EndpointReport, placed: PlacedEndpoint) -> list[str]:
     reader, reasons = placed.endpoint, []
     if reader.order not in (writer.order, ANY_DOMAIN):
         reasons.append(_order_mismatch(writer.order, reader.order))
@@ -54,7 +54,9 @@ def _reasons(writer: EndpointReport, placed: Placed) -> list[str]:
     return reasons
 
 
-def _mismatches(topic: str, writers: list[Placed], readers: list[Placed]) -> tuple[list[Row], bool]:
+def _mismatches(
+    topic: str, writers: list[PlacedEndpoint], readers: list[PlacedEndpoint]
+) -> tuple[list[Row], bool]:
     """Compare one participant's readers of one pattern with the writers of a topic.
 
     Also return whether any writer matches. Of several readers, one compatible one suffices: that
@@ -78,13 +80,13 @@ def _mismatches(topic: str, writers: list[Placed], readers: list[Placed]) -> tup
     return list(rows.values()), matched
 
 
-def topology(endpoints: Iterable[Placed]) -> tuple[list[Row], list[Row]]:
+def topology(endpoints: Iterable[PlacedEndpoint]) -> tuple[list[Row], list[Row]]:
     """Return the topics with their writers and readers, mismatched ones first, and all mismatches.
 
     A pattern that matches no written topic is listed as a topic without writers.
     """
-    writers: defaultdict[str, list[Placed]] = defaultdict(list)
-    readers: defaultdict[str, dict[str, list[Placed]]] = defaultdict(dict)
+    writers: defaultdict[str, list[PlacedEndpoint]] = defaultdict(list)
+    readers: defaultdict[str, dict[str, list[PlacedEndpoint]]] = defaultdict(dict)
     for each in endpoints:
         if each.endpoint.reads:
             readers[each.endpoint.topic].setdefault(each.participant, []).append(each)

@@ -290,7 +290,7 @@ def test_a_single_sample_gets_its_definition_through_an_outage_and_a_restart(
 
     stack.enter_context(BrokerProcess.start(tmp_path / "log", listen=address, tied=True))
     running = bridge(*options)
-    until(lambda: read_state(tmp_path / "spool" / learned.FILE, learned.Saved).unlogged == [])
+    until(lambda: read_state(tmp_path / "spool" / learned.FILE, learned.SavedTypes).unlogged == [])
     assert running.stop() == 0
     assert logged(address, "motor") == [VALUES]
     with Participant("late", brokers=address) as late:

@@ -20,8 +20,8 @@ from orderwire.persistence.node_graph import (
     REPEAT_NS,
     Graph,
     GraphNode,
-    Input,
     LatchedWriter,
+    NodeInput,
     decode_graph,
     encode_graph,
 )
@@ -39,8 +39,8 @@ REVISION_1 = bytes.fromhex(
 
 
 def test_version_1_is_read_and_anything_else_is_ignored():
-    monitor = GraphNode("/monitor", (Input("r1/raw", False, 7, ("a" * 32,), {"b" * 32: 1}),))
-    assert decode_graph(VERSION_1) == Graph((monitor, GraphNode("", (Input("r1/scan"),))))
+    monitor = GraphNode("/monitor", (NodeInput("r1/raw", False, 7, ("a" * 32,), {"b" * 32: 1}),))
+    assert decode_graph(VERSION_1) == Graph((monitor, GraphNode("", (NodeInput("r1/scan"),))))
     dangling, empty = encode_graph(Graph((monitor,))), encode_graph(Graph(()))
     huge = b"\x01" + zlib.compress(bytes(1 << 22))
     for value in b"", b"\x02" + VERSION_1[1:], VERSION_1[:20], b"\x01text", dangling, empty, huge:
@@ -68,10 +68,12 @@ def test_a_participant_is_the_node_until_ros_names_one():
     domain.add(1, "/transform_listener_impl_5f", "reads", "tf")
     domain.add(2, "/a", "reads", "elsewhere")
     writer = domain.add(1, "", "writes", "cmd")
-    assert domain.nodes(writer) == (GraphNode("", (Input("scan"), Input("tf"), Input("voltage"))),)
+    assert domain.nodes(writer) == (
+        GraphNode("", (NodeInput("scan"), NodeInput("tf"), NodeInput("voltage"))),
+    )
     domain.graph.assign({writer: "/a"})
-    tf = Input("tf", is_from_listener=True)
-    assert domain.nodes(writer) == (GraphNode("/a", (Input("scan"), tf)),)
+    tf = NodeInput("tf", is_from_listener=True)
+    assert domain.nodes(writer) == (GraphNode("/a", (NodeInput("scan"), tf)),)
 
 
 def test_unmatched_writers_and_the_nodes_behind_an_unrecorded_topic_are_listed():
@@ -84,8 +86,8 @@ def test_unmatched_writers_and_the_nodes_behind_an_unrecorded_topic_are_listed()
         domain.add(3, "/c", "writes", "raw", partitions=("left",), reliable=False),
     )
     assert domain.nodes(domain.add(1, "/a", "writes", "cmd")) == (
-        GraphNode("/a", (Input("raw", False, None, unmatched, {matched: 1}),)),
-        GraphNode("/b", (Input("scan"),)),
+        GraphNode("/a", (NodeInput("raw", False, None, unmatched, {matched: 1}),)),
+        GraphNode("/b", (NodeInput("scan"),)),
     )
 
 
@@ -107,7 +109,7 @@ def test_a_graph_that_is_too_large_is_reduced_and_then_left_out():
     near, far = domain.add(1, "/a", "writes", "cmd"), domain.add(2, "/b", "writes", "raw")
     for _ in range(1_000):
         domain.add(2, "/b", "reads", uuid.uuid4().hex)
-    assert domain.nodes(near) == (GraphNode("/a", (Input("raw", False),)),)
+    assert domain.nodes(near) == (GraphNode("/a", (NodeInput("raw", False),)),)
     assert domain.graph.header(far) == b""
 
 
@@ -128,8 +130,8 @@ def test_the_header_follows_a_change_an_interval_a_clock_step_and_a_large_sample
 
 def test_revision_1_only_adds_trailing_items():
     latched = (LatchedWriter("a" * 32, "/mount", 5),)
-    tf = Input("tf_static", is_from_listener=True, latched=latched, since_ns=7)
-    expected = Graph((GraphNode("/amcl", (Input("bond", is_heartbeat=True), tf)),), 1)
+    tf = NodeInput("tf_static", is_from_listener=True, latched=latched, since_ns=7)
+    expected = Graph((GraphNode("/amcl", (NodeInput("bond", is_heartbeat=True), tf)),), 1)
     assert decode_graph(REVISION_1) == expected
     value = encode_graph(expected)
     [[name, inputs]], *_ = msgspec.msgpack.decode(zlib.decompress(value[1:]))
@@ -140,17 +142,17 @@ def test_nav2s_map_has_no_upstream_and_its_controller_keeps_tf():
     domain = Domain(unrecorded=["bond"])
     writers = domain.add_nav2()
     [map_server] = domain.nodes(writers["/map_server", "map"])
-    assert map_server.inputs == (Input("bond", False, is_heartbeat=True),)
+    assert map_server.inputs == (NodeInput("bond", False, is_heartbeat=True),)
     inputs = domain.inputs(writers["/controller_server", "cmd_vel_nav"])
     assert [name for name, it in inputs.items() if it.is_from_listener] == ["tf", "tf_static"]
-    assert domain.inputs(writers["/amcl", "tf"])["tf"] == Input("tf")
+    assert domain.inputs(writers["/amcl", "tf"])["tf"] == NodeInput("tf")
 
 
 def test_the_only_node_of_a_process_owns_its_listener():
     domain = Domain()
     domain.add(1, "/transform_listener_impl_5f", "reads", "tf")
     writer = domain.add(1, "/a", "writes", "pose", durable=True)
-    assert domain.inputs(writer) == {"tf": Input("tf")}
+    assert domain.inputs(writer) == {"tf": NodeInput("tf")}
 
 
 @pytest.mark.parametrize(
@@ -180,7 +182,7 @@ def test_a_heartbeat_is_a_real_input_of_a_watchdog():
     domain.add(1, "/a", "writes", "heartbeat")
     domain.add(1, "/watchdog", "reads", "heartbeat")
     writer = domain.add(1, "/watchdog", "writes", "e_stop")
-    assert domain.inputs(writer) == {"heartbeat": Input("heartbeat")}
+    assert domain.inputs(writer) == {"heartbeat": NodeInput("heartbeat")}
 
 
 def test_a_reader_keeps_the_latched_writers_that_it_has_met():
@@ -205,7 +207,7 @@ def test_a_header_follows_the_changes_upstream():
     domain.graph.assign({upstream: "/b"})
     assert domain.nodes(writer)[1] == GraphNode("/b")
     domain.add(2, "/b", "reads", "scan")
-    assert domain.nodes(writer)[1] == GraphNode("/b", (Input("scan"),))
+    assert domain.nodes(writer)[1] == GraphNode("/b", (NodeInput("scan"),))
     domain.unrecorded.clear()
     domain.graph.invalidate()
     assert len(domain.nodes(writer)) == 1

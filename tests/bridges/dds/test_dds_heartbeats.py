@@ -6,7 +6,7 @@ import pytest
 from polling import DEADLINE_S
 
 from orderwire.bridges.dds import heartbeats
-from orderwire.bridges.dds.endpoints import Change, Endpoint, Profile
+from orderwire.bridges.dds.endpoints import DdsEndpoint, EndpointChange, Profile
 
 BRIDGE = "0110" + "aa" * 10
 FAST_DDS = "010f" + "bb" * 10
@@ -28,7 +28,9 @@ def test_only_a_reliable_fast_dds_writer_with_an_older_reader_is_asked(stack, mo
     addresses = f"{others}udp/127.0.0.1:{node.getsockname()[1] - 1}@1"
     requests = heartbeats.Heartbeats()
     for prefix in FAST_DDS, CYCLONE:
-        requests.follow_participant(Change(0, f"{prefix}000001c1", True, addresses=addresses))
+        requests.follow_participant(
+            EndpointChange(0, f"{prefix}000001c1", True, addresses=addresses)
+        )
     requests.add_reader(1, profile("a"), f"{BRIDGE}00000104")
     requests.add_reader(2, profile("deleted"), f"{BRIDGE}00000204")
     requests.remove_reader(2, profile("deleted"))
@@ -39,8 +41,8 @@ def test_only_a_reliable_fast_dds_writer_with_an_older_reader_is_asked(stack, mo
         (f"{FAST_DDS}00000303", profile("deleted")),
         (f"{FAST_DDS}00000403", profile("a")),
     ):
-        writer = Endpoint(0, guid, its_profile, depth=1, bridge="")
-        requests.follow_writer(Change(0, guid, True, endpoint=writer))
+        writer = DdsEndpoint(0, guid, its_profile, depth=1, bridge="")
+        requests.follow_writer(EndpointChange(0, guid, True, endpoint=writer))
         requests.send_due()
 
     acknack = f"06011800 00000104 00000403 {'00' * 12} 01000000"

@@ -5,7 +5,7 @@ from polling import NEVER_S
 from view_cluster import until
 
 from orderwire.bridges.dds import known_topics, readers
-from orderwire.bridges.dds.cyclone import Node, Profile
+from orderwire.bridges.dds.cyclone import DdsNode, Profile
 from orderwire.bridges.dds.known_topics import FILE, TOPICS_MAX, KnownTopics
 from orderwire.bridges.report import Report
 
@@ -52,7 +52,7 @@ def test_a_running_writers_topic_is_not_subscribed_to_ahead(stack, dds, monkeypa
     monkeypatch.setattr(readers, "PARTICIPANTS_S", 0)
     monkeypatch.setattr(readers, "WRITERS_S", NEVER_S)
     running = dds.writer("rt/running").guid.hex
-    node = Node(0, "bridge")
+    node = DdsNode(0, "bridge")
     stack.callback(node.close)
     until(lambda: list(node.participants()) and node.peers)
     pool = readers.Readers(node, KnownTopics(Report()), Report())
@@ -75,7 +75,7 @@ def test_a_running_writers_topic_is_not_subscribed_to_ahead(stack, dds, monkeypa
 def test_idle_readers_are_kept_up_to_the_limit(stack, host, monkeypatch):
     for module in known_topics, readers:
         monkeypatch.setattr(module, "TOPICS_MAX", 3)
-    node = Node(0, "bridge")
+    node = DdsNode(0, "bridge")
     stack.callback(node.close)
     pool = readers.Readers(node, KnownTopics(Report()), Report())
     pool.acquire(profile("busy"))

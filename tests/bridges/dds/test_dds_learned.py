@@ -3,7 +3,7 @@
 import pytest
 
 from orderwire import Schema
-from orderwire.bridges.dds.definitions.learned import FILE, Learned
+from orderwire.bridges.dds.definitions.learned import FILE, LearnedTypes
 from orderwire.bridges.report import Report
 
 VERSION_1 = (
@@ -15,7 +15,7 @@ VERSION_1 = (
 
 def opened(folder, text):
     (folder / FILE).write_text(text)
-    learned = Learned(Report())
+    learned = LearnedTypes(Report())
     learned.open(folder)
     return learned
 

@@ -16,7 +16,7 @@ from view_cluster import until
 
 from orderwire import Fifo
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds.cyclone import Node, Profile
+from orderwire.bridges.dds.cyclone import DdsNode, Profile
 
 pytestmark = pytest.mark.needs("root")
 
@@ -163,7 +163,7 @@ def test_thousands_of_topics_come_and_go_and_leave_nothing_behind(host, limited,
 
 @pytest.mark.parametrize("keyed", [False, True])
 def test_deleted_readers_leave_nothing_in_cyclone(stack, host, keyed):
-    node = Node(0, "bridge")
+    node = DdsNode(0, "bridge")
     stack.callback(node.close)
     domain = node._domain
 
@@ -214,7 +214,7 @@ def test_writers_whose_readers_have_left_are_deleted(dds, limited, ana, tmp_path
 @pytest.mark.needs("ros2")
 def test_a_real_node_does_not_wait_for_a_deleted_reader(stack, host):
     ros = host.start(*jazzy.python(), "-c", WAITING_NODE)
-    node = Node(0, "bridge")
+    node = DdsNode(0, "bridge")
     stack.callback(node.close)
     readers = [node.reader(Profile(topic="rt/state", type_name=STRING), 10) for _ in "ab"]
     assert ros.stdout.readline() == "True\n"

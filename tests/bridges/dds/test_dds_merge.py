@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from orderwire import Schema
 from orderwire.bridges.dds import merge as merging
-from orderwire.bridges.dds.merge import Merge
+from orderwire.bridges.dds.merge import DelayMerge
 from orderwire.bridges.dds.naming import Naming
-from orderwire.bridges.dds.receiver import Receiver
+from orderwire.bridges.dds.receiver import DdsReceiver
 from orderwire.bridges.report import Report
 
 DELAY = 10
@@ -20,7 +20,7 @@ DELAY = 10
 @given(st.lists(st.tuples(st.integers(0, 60), st.integers(0, 30))))
 def test_delay_is_bounded_and_only_samples_overtaken_by_more_than_it_are_late(pairs):
     arrivals = sorted((at, timestamp, index) for index, (at, timestamp) in enumerate(pairs))
-    merge, released = Merge(DELAY), []
+    merge, released = DelayMerge(DELAY), []
     for now in range(61 + DELAY):
         for each in arrivals:
             if each[0] == now:
@@ -36,7 +36,7 @@ def test_delay_is_bounded_and_only_samples_overtaken_by_more_than_it_are_late(pa
 
 def test_a_full_merge_releases_early(monkeypatch):
     monkeypatch.setattr(merging, "HELD_BYTES_MAX", 100)
-    merge = Merge(DELAY)
+    merge = DelayMerge(DELAY)
     for timestamp in range(5):
         merge.add(timestamp, 40, timestamp, 0)
     assert (merge.release(0), merge.release(math.inf)) == ([0, 1, 2], [3, 4])
@@ -64,7 +64,7 @@ def test_of_an_action_only_feedback_and_status_are_topics():
 def test_a_cyclonedds_version_with_an_unknown_layout_is_refused(monkeypatch):
     monkeypatch.setattr(importlib.metadata, "version", lambda _: "11.0.2")
     with pytest.raises(OSError, match=r"11\.0\.2 is not supported.*cyclonedds==11\.1\.1"):
-        Receiver()
+        DdsReceiver()
 
 
 def test_types_come_from_the_store_or_files_or_stay_bytes(tmp_path):

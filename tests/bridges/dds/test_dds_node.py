@@ -1,4 +1,4 @@
-"""`Node` reads and writes samples, and can change its participant."""
+"""`DdsNode` reads and writes samples, and can change its participant."""
 
 import gc
 import time
@@ -10,14 +10,14 @@ from polling import NEVER_S
 from view_cluster import until
 
 from orderwire.bridges.dds import successor
-from orderwire.bridges.dds.cyclone import Node, Profile
+from orderwire.bridges.dds.cyclone import DdsNode, Profile
 from orderwire.bridges.dds.domain import WRITERS
-from orderwire.bridges.dds.interfaces import Network
+from orderwire.bridges.dds.interfaces import DdsNetwork
 
 
 @pytest.mark.needs("root")
 def test_its_endpoints_serve_as_the_packages_objects(stack, dds):
-    node = Node(0, "bridge")
+    node = DdsNode(0, "bridge")
     stack.callback(node.close)
     talker = dds.writer("rt/in", dds.policy.Durability.TransientLocal)
     talker.write(dds.types.String("one"))
@@ -37,12 +37,12 @@ def test_its_endpoints_serve_as_the_packages_objects(stack, dds):
 @pytest.mark.needs("root")
 def test_a_successor_creates_its_readers_after_it_has_found_the_writers(stack, dds, monkeypatch):
     monkeypatch.setattr(successor, "DISCOVERY_MAX_S", NEVER_S)
-    node = Node(0, "bridge")
+    node = DdsNode(0, "bridge")
     stack.callback(node.close)
     talker = dds.writer("rt/in")
     ((_, found),) = until(lambda: list(node.discovered(writers=True)))
     reader = node.reader(found.profile, 10)
-    node.begin_rejoin(Network())
+    node.begin_rejoin(DdsNetwork())
     domain = node.successor.domain
 
     def has_reader():
@@ -58,12 +58,12 @@ def test_a_successor_creates_its_readers_after_it_has_found_the_writers(stack, d
 def test_earlier_participants_do_not_wait_for_the_garbage_collector(stack, host):
     gc.disable()
     stack.callback(gc.enable)
-    node = Node(0, "bridge")
+    node = DdsNode(0, "bridge")
     stack.callback(node.close)
     node.reader(Profile(topic="rt/in", type_name=STRING), 10)
     counters = []
     for _ in range(10):
-        node.begin_rejoin(Network())
+        node.begin_rejoin(DdsNetwork())
         node.finish_rejoin()
         counters.append(weakref.ref(node.receiver.counters))
     assert not any(each() for each in counters[:-3])

@@ -9,7 +9,7 @@ from robot_harness import jazzy
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds.cyclone import Endpoint, Profile
+from orderwire.bridges.dds.cyclone import DdsEndpoint, Profile
 from orderwire.bridges.dds.node_starts import NodeStarts, is_discovery_delay
 from orderwire.chaos.processes import suspended
 
@@ -37,7 +37,7 @@ sys.stdin.readline()
 
 def writer(process, topic, created_s):
     profile = Profile(topic=topic, type_name="A")
-    return Endpoint(0, process * 32, profile, 1, "", created_ns=created_s * 10**9)
+    return DdsEndpoint(0, process * 32, profile, 1, "", created_ns=created_s * 10**9)
 
 
 def test_only_writers_that_come_with_a_node_belong_to_its_start():

@@ -23,7 +23,7 @@ Writer.write = write
 LATE_CHECK = """
 import math, pathlib, time
 from orderwire.bridges.dds.incoming import Incoming
-from orderwire.bridges.dds.outgoing import Outgoing
+from orderwire.bridges.dds.outgoing import DdsOutgoing
 
 folder = pathlib.Path(__file__).parent
 
@@ -42,7 +42,7 @@ def check(self, now_s, *more, check={side}.check):
 """Delays an endpoint's first check until it has left, before the bridge has taken that event."""
 IS_MATCHED = {
     "Incoming": "any(map(self._node.matched_writers, self._readers.by_id))",
-    "Outgoing": "any(self._node.matched_readers(s.entity.id) for s in self._senders('chat'))",
+    "DdsOutgoing": "any(self._node.matched_readers(s.entity.id) for s in self._senders('chat'))",
 }
 
 

@@ -3,14 +3,14 @@
 import asyncio
 import contextlib
 
-from orderwire.bridges.dds.progress import FILE, Progress
+from orderwire.bridges.dds.progress import FILE, WriterProgress
 from orderwire.bridges.report import Report
 
 SAVED = '{"version":1,"stopped":%s,"dropped":3,"writers":{"a":["rt/a",10],"b":["rt/b",5]}}'
 
 
 def start(folder, selected=("rt/a", "rt/b")):
-    progress = Progress(report := Report())
+    progress = WriterProgress(report := Report())
     progress.open(folder, selected.__contains__)
     return progress, report
 

@@ -3,9 +3,9 @@
 import pytest
 from view_cluster import until
 
-from orderwire.bridges.dds.cyclone import Node
-from orderwire.bridges.dds.rejoining import Rejoining
-from orderwire.bridges.dds.settings import Settings
+from orderwire.bridges.dds.cyclone import DdsNode
+from orderwire.bridges.dds.rejoining import DdsRejoining
+from orderwire.bridges.dds.settings import CycloneSettings
 from orderwire.bridges.report import Report
 
 pytestmark = pytest.mark.needs("root")
@@ -18,9 +18,9 @@ INTERFACES = (
 
 
 def join(stack):
-    settings = Settings(7)
-    node = Rejoining(settings, Report()).join(
-        lambda network: Node(7, "bridge", settings=settings, network=network)
+    settings = CycloneSettings(7)
+    node = DdsRejoining(settings, Report()).join(
+        lambda network: DdsNode(7, "bridge", settings=settings, network=network)
     )
     stack.callback(node.close)
     return node

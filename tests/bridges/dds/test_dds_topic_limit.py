@@ -1,12 +1,12 @@
 """The limit of a DDS bridge counts topics, not their writers."""
 
 from orderwire.bridges.dds import topic_limit
-from orderwire.bridges.dds.cyclone import Endpoint, Profile
+from orderwire.bridges.dds.cyclone import DdsEndpoint, Profile
 from orderwire.bridges.report import Report
 
 
 def writer(handle, topic):
-    return Endpoint(handle, f"{handle:032x}", Profile(topic=topic, type_name="A"), 1, "")
+    return DdsEndpoint(handle, f"{handle:032x}", Profile(topic=topic, type_name="A"), 1, "")
 
 
 def test_a_topic_that_is_read_gets_further_writers_and_keeps_its_place_until_the_last(monkeypatch):

@@ -19,7 +19,7 @@ from orderwire.aio.server.server import BrokerLimits, BrokerServer
 from orderwire.aio.storage.files import DataDirectoryInUse
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import StorageError
-from orderwire.broker.node import Commit
+from orderwire.broker.node import GroupCommit
 from orderwire.broker.settings import BrokerSettings
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
@@ -209,10 +209,10 @@ def test_failed_disk_stops_the_broker_before_it_acknowledges_more(
         server = await BrokerServer.start(tmp_path)
         address = "{}:{}".format(*server.address)
 
-        def fail(_: Commit) -> None:
+        def fail(_: GroupCommit) -> None:
             raise StorageError("cannot sync: input/output error")
 
-        monkeypatch.setattr(Commit, "run", fail)
+        monkeypatch.setattr(GroupCommit, "run", fail)
 
         def client() -> bool:
             with RawClient(address) as raw:

@@ -10,7 +10,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.log import LogConfig
 from orderwire.broker.log.validation import Validator
 from orderwire.broker.wire.batch import HEADER_BYTES
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 
 OTHER = "_INVALID_DIFFERENT_RECORD"
 
@@ -62,7 +62,7 @@ def test_only_the_records_from_the_future_are_invalid(client):
 
 def test_a_single_invalid_record_is_named():
     # librdkafka gives the whole batch one error code in this case, whatever the response says.
-    batch = build_batch([Record(b"", key) for key in (b"a", None, b"c")])
+    batch = build_batch([KafkaRecord(b"", key) for key in (b"a", None, b"c")])
     validator = Validator(LogConfig(cleanup_policy="compact"), 0)
     ((index, fault),) = validator.check(bytes(batch[HEADER_BYTES:]), 0, 3, 0).record_errors
     assert index == 1

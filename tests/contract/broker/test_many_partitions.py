@@ -12,7 +12,7 @@ from broker_harness.kafka_raw import RawClient, produce_errors
 from broker_harness.logs import batch
 from polling import Poller
 
-from orderwire.aio.cluster.link import Link
+from orderwire.aio.cluster.link import ReplicationLink
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.replicas import Replicas
@@ -51,7 +51,7 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Counter[str]]:
 
     # The brokers share an event loop, and would report each pause of it as a congested link.
     monkeypatch.setattr("orderwire.aio.cluster.link._PING_LATE_S", math.inf)
-    count(Link, "send")
+    count(ReplicationLink, "send")
     count(Replicas, "have")
     count(FakeDriver, "carry_out")
     return counted

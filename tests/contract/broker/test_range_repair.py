@@ -32,7 +32,7 @@ from orderwire.broker.log import DiskStorage, LogConfig, PartitionLog
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.repair import repairs
 from orderwire.broker.repair.opening import accept_losses
-from orderwire.broker.repair.salvage import Survey, salvage
+from orderwire.broker.repair.salvage import LogSurvey, salvage
 from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.settings import BrokerSettings
@@ -320,7 +320,7 @@ def test_one_brokers_repair_restores_the_markers_of_all_replicas(
             for node, storage in enumerate(storages):
                 add_transactions_and_lose_markers(storage, clean=node not in killed)
             salvage(storages[0], LogConfig(), NOW_MS, None)
-            undecided = Survey(storages[0]).transactions.undecided
+            undecided = LogSurvey(storages[0]).transactions.undecided
             assert len(undecided) == (3 if 0 in killed else 0)
             decisions = [each.ended(commit=each.start in committed) for each in undecided]
             accept_losses(storages[0], LogConfig(), NOW_MS, decisions, only_copy=False)

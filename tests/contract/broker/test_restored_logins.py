@@ -11,7 +11,12 @@ from click.testing import CliRunner
 
 from orderwire.aio.server.server import BrokerServer
 from orderwire.aio.storage.files import write_record
-from orderwire.aio.storage.restored_logins import LOGINS_FILE, REFUSED_MAX, Change, RestoredLogins
+from orderwire.aio.storage.restored_logins import (
+    LOGINS_FILE,
+    REFUSED_MAX,
+    LoginChange,
+    RestoredLogins,
+)
 from orderwire.broker.coordination.directory import DirectoryRecord
 from orderwire.broker.coordination.layout import USERS
 from orderwire.broker.security.credentials import Credential, Mechanism
@@ -140,4 +145,4 @@ def test_a_cluster_member_is_compared_with_its_own_earlier_directory(tmp_path):
 def test_version_1_of_the_file_is_read(tmp_path):
     shutil.copy(Path(__file__).parents[2] / "compat/restored-logins-1.json", tmp_path / LOGINS_FILE)
     found = RestoredLogins.read(tmp_path).changes({"stolen": entry("1")}, [{}])
-    assert found == {Change.REVOKED: ["stolen"], Change.REFUSED: ["fleet/r7"]}
+    assert found == {LoginChange.REVOKED: ["stolen"], LoginChange.REFUSED: ["fleet/r7"]}

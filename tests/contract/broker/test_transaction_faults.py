@@ -16,7 +16,7 @@ from polling import DEADLINE_S
 
 from orderwire.aio.server import server as server_module
 from orderwire.aio.server.server import BrokerServer
-from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, KafkaTopic
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions import orphans, routing
 from orderwire.broker.transactions.markers import MarkerWriter
@@ -40,9 +40,9 @@ async def cluster(data, zookeeper=None):
             servers.append(server)
         await until(lambda: all(len(each.host.links.reached) == 2 for each in servers))
         for topic in (
-            Topic("t", b"t" * 16, 1, {"orderwire.mode": "active-standby"}, ((0,),)),
-            Topic("u", b"u" * 16, 1, {"orderwire.mode": "active-standby"}, ((2,),)),
-            Topic(TRANSACTIONS_TOPIC, b"s" * 16, 1, INTERNAL_CONFIGS, ((1,),)),
+            KafkaTopic("t", b"t" * 16, 1, {"orderwire.mode": "active-standby"}, ((0,),)),
+            KafkaTopic("u", b"u" * 16, 1, {"orderwire.mode": "active-standby"}, ((2,),)),
+            KafkaTopic(TRANSACTIONS_TOPIC, b"s" * 16, 1, INTERNAL_CONFIGS, ((1,),)),
         ):
             servers[0].host.create(topic, lambda _: None)
         await until(lambda: leader_server(servers) and list(servers[1].broker.transactions))

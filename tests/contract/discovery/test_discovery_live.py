@@ -28,7 +28,7 @@ from polling import DEADLINE_S, NEVER_S
 from protocol_harness.discovery_net import in_virtual_time
 
 from orderwire import Participant, Topic, Unordered
-from orderwire.aio.discovery.frames import VERSION, FrameKind, Hello, frame
+from orderwire.aio.discovery.frames import VERSION, DiscoveryHello, FrameKind, frame
 from orderwire.aio.discovery.host import DiscoveryHost
 from orderwire.aio.discovery.settings import TransportSettings
 from orderwire.aio.discovery.transport import DiscoveryTransport
@@ -384,7 +384,7 @@ def hello(member: Member, **changes: Any) -> bytes:
         "nonce": 1,
         "turn": 1,
     }
-    return frame(FrameKind.HELLO, Hello(**values | changes).encode())
+    return frame(FrameKind.HELLO, DiscoveryHello(**values | changes).encode())
 
 
 def test_invalid_peers_are_counted_and_do_not_disrupt_discovery() -> None:

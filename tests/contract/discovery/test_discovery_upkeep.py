@@ -15,7 +15,7 @@ from virtual_members import run_virtually
 
 from orderwire import DeltaCausal, Participant, Topic
 from orderwire.aio.discovery import host as discovery_host
-from orderwire.aio.discovery.frames import VERSION, FrameKind, Hello, frame
+from orderwire.aio.discovery.frames import VERSION, DiscoveryHello, FrameKind, frame
 from orderwire.aio.discovery.host import DiscoveryHost
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net.addresses import split_address
@@ -116,7 +116,7 @@ def test_the_command_reports_invalid_peers() -> None:
 
             # Ports that come before any free one: whose address is the smaller chooses.
             def hello(port: int, domain: str = DOMAIN) -> bytes:
-                said = Hello(VERSION, domain, f"127.0.0.1:{port}", listen, port, 1)
+                said = DiscoveryHello(VERSION, domain, f"127.0.0.1:{port}", listen, port, 1)
                 return frame(FrameKind.HELLO, said.encode())
 
             chosen = frame(FrameKind.CHOSEN)

@@ -87,7 +87,7 @@ async def test_only_its_holder_takes_over_an_attached_address():
         return (await reader.read(3))[2:] or None
 
     def attach(secret: bytes, address: str = "172.17.0.2:7400") -> bytes:
-        message = rendezvous.Attach(rendezvous.VERSION, "plant", address, 1, secret)
+        message = rendezvous.RendezvousAttach(rendezvous.VERSION, "plant", address, 1, secret)
         return frame(FrameKind.ATTACH, msgspec.msgpack.encode(message))
 
     accepted, refused = bytes([FrameKind.ATTACH]), bytes([FrameKind.REFUSED])

@@ -23,7 +23,7 @@ from orderwire import (
 )
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.identity import Identity
-from orderwire.aio.pubsub.dialling import Dialler
+from orderwire.aio.pubsub.dialling import MemberDialler
 from orderwire.aio.pubsub.endpoint import EndpointSettings
 from orderwire.kernel import GROUP_SIZE_MAX
 from orderwire.participant.discovery import connector, first_writes
@@ -62,14 +62,14 @@ def _patient(monkeypatch):
 @pytest.fixture
 def dialled(monkeypatch):
     """The pairs of member ids between which a data connection was ever requested."""
-    pairs, start = set(), Dialler.start
+    pairs, start = set(), MemberDialler.start
 
     def record(self, peer, **options):
         if GROUP_SIZE_MAX not in (self._me, peer):  # the id of a relay
             pairs.add(frozenset((self._me, peer)))
         start(self, peer, **options)
 
-    monkeypatch.setattr(Dialler, "start", record)
+    monkeypatch.setattr(MemberDialler, "start", record)
     return pairs
 
 
@@ -191,7 +191,7 @@ async def test_a_sample_for_a_member_that_left_does_not_reach_the_next_holder_of
             ben.reader(topic)
             await announced(ben, ana)
             with monkeypatch.context() as patch:
-                patch.setattr(Dialler, "start", lambda *_, **__: None)
+                patch.setattr(MemberDialler, "start", lambda *_, **__: None)
                 writer = ana.writer(topic)
                 assert writer.write(b"for ben") is not None
                 await announced(ana, ben)
@@ -301,7 +301,7 @@ async def test_a_first_write_that_expires_before_its_connection_opens_is_reporte
     monkeypatch, caplog
 ):
     topic = Topic("t", DeltaCausal(lifetime_ms=20))
-    monkeypatch.setattr(Dialler, "start", lambda *_, **__: None)
+    monkeypatch.setattr(MemberDialler, "start", lambda *_, **__: None)
     async with Participant("ben") as ben:
         ben.reader(topic)
         async with Participant("ana") as ana:
@@ -313,8 +313,8 @@ async def test_a_first_write_that_expires_before_its_connection_opens_is_reporte
 @pytest.mark.parametrize("is_dead", [False, True])
 @in_a_loop
 async def test_closing_waits_longer_for_a_reader_that_may_only_be_paused(monkeypatch, is_dead):
-    starts, start = [], Dialler.start
-    monkeypatch.setattr(Dialler, "start", lambda *given, **more: starts.append((given, more)))
+    starts, start = [], MemberDialler.start
+    monkeypatch.setattr(MemberDialler, "start", lambda *given, **more: starts.append((given, more)))
     monkeypatch.setattr(first_writes, "OPENING_LINGERS", NEVER_S * 100)
     async with Participant("ben") as ben, Participant("ana") as ana:
         reader = ben.reader(topic := Topic("t", LASTING))
@@ -462,7 +462,7 @@ async def test_a_member_whose_connection_does_not_open_is_reported_and_tried_aga
         await announced(ben, ana)
         with monkeypatch.context() as patch:
             patch.setattr(first_writes, "HANDSHAKE_S", 0.01)
-            patch.setattr(Dialler, "start", lambda *_, **__: None)
+            patch.setattr(MemberDialler, "start", lambda *_, **__: None)
             writer = ana.writer(Topic("t/a", Fifo()))
             writer.write(b"lost")
             assert await ana.flush(DEADLINE_S) == {"ben": 1}
@@ -504,11 +504,13 @@ async def test_a_request_waits_for_a_responder_that_is_slow_to_connect(monkeypat
         ben.responder("slow", lambda request: b"late")
         async with Participant("ana") as ana:
             with monkeypatch.context() as patch:
-                patch.setattr(Dialler, "start", lambda *call, **how: postponed.append((call, how)))
+                patch.setattr(
+                    MemberDialler, "start", lambda *call, **how: postponed.append((call, how))
+                )
                 reply = asyncio.create_task(ana.request("slow", timeout_s=DEADLINE_S))
                 await until(lambda: len(postponed) == 2)
             for call, how in postponed:
-                Dialler.start(*call, **how)
+                MemberDialler.start(*call, **how)
             assert (await reply).data == b"late"
 
 

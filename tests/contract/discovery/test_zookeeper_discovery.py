@@ -19,9 +19,9 @@ from polling import DEADLINE_S, NEVER_S, Poller
 from orderwire.aio.discovery.host import DiscoveryHost
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.discovery.zookeeper import BootstrapTimes, ZookeeperBootstrap
-from orderwire.aio.discovery.zookeeper_entries import Entry, domain_path, spread
+from orderwire.aio.discovery.zookeeper_entries import ZnodeEntry, domain_path, spread
 from orderwire.aio.zookeeper import client as zookeeper_client
-from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
+from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
 from orderwire.aio.zookeeper.errors import NoZnode, ZookeeperUnavailable
 from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
 from orderwire.discovery.commands import Granted, IdWanted, Meet, Unreachable
@@ -262,7 +262,7 @@ def test_an_id_that_another_member_took_meanwhile_is_released(ensemble: str) -> 
         async with ZookeeperClient(ensemble) as client:
             path = domain_path("taken")
             inc = first + 100
-            thief = Entry("127.0.0.1:9", "other", 3, inc, 0)
+            thief = ZnodeEntry("127.0.0.1:9", "other", 3, inc, 0)
             (name,) = await client.children(f"{path}/participants")
             await client.delete(f"{path}/ids/3")
             await client.create(f"{path}/ids/3", b"other", ephemeral=True)
@@ -273,7 +273,9 @@ def test_an_id_that_another_member_took_meanwhile_is_released(ensemble: str) -> 
             await until(lambda: len(ana.granted) == 2, "it still has the other's id")
             assert ana.core.id != 3
             names = await client.children(f"{path}/participants")
-            mine = [entry for entry in map(Entry.parse, names) if entry and entry.nonce != "other"]
+            mine = [
+                entry for entry in map(ZnodeEntry.parse, names) if entry and entry.nonce != "other"
+            ]
             assert [each.id for each in mine] == [ana.core.id]
         await ana.leave()
 
@@ -406,7 +408,7 @@ def test_an_interrupted_registration_ends_with_one_entry_and_one_id(
                         names = await client.children(f"{path}/participants")
                         ids = await client.children(f"{path}/ids")
             await until(lambda: member.core.id is not None, "it got no id")
-            entry = Entry.parse(names[0])
+            entry = ZnodeEntry.parse(names[0])
             assert entry is not None
             assert entry.nonce == member.bootstrap._nonce
             if id_space == 16:
@@ -436,7 +438,7 @@ def test_a_missing_server_is_reported_and_closing_is_quick(is_silent: bool, monk
             member.start()
             await until(lambda: member.bootstrap.trouble is not None, "it told nothing")
             assert f"127.0.0.1:{port}" in (member.bootstrap.trouble or "")
-            assert member.bootstrap.client.session is Session.LOST
+            assert member.bootstrap.client.session is ZkSession.LOST
             monkeypatch.setattr(zookeeper_client, "_stop", stop_afterwards)
             try:
                 await member.crash()  # it does not wait for kazoo's threads

@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 import pytest
 
 from orderwire.aio.total.views import GroupViews
-from orderwire.aio.zookeeper.client import Session
+from orderwire.aio.zookeeper.client import ZkSession
 from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.chaos.wires import Wires
@@ -32,7 +32,7 @@ def test_a_member_that_keeps_sending_requests_moves_to_another_server(monkeypatc
                 for _ in range(10):  # for longer than the session timeout
                     requests.create_task(request(client))
                     await asyncio.sleep(0.5)
-            assert (client.session, client.sessions_lost) == (Session.CONNECTED, 0)
+            assert (client.session, client.sessions_lost) == (ZkSession.CONNECTED, 0)
             assert await client.exists(f"{views.path}/members/{me.process}")
         finally:
             await views.close()

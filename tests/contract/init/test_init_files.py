@@ -26,7 +26,7 @@ from orderwire.cli import bridge, broker, ingest, up
 from orderwire.cli.ingest.checks import check_options
 from orderwire.cli.init import changes, services
 from orderwire.cli.init.plant import EVERY_TOPIC
-from orderwire.cli.init.set_up import Ports
+from orderwire.cli.init.set_up import PortChooser
 from orderwire.cli.main import main
 
 ENROLMENT = ROOT / "tests/compat/enrolment-1.json"
@@ -171,7 +171,7 @@ def test_a_taken_port_is_skipped_unless_it_was_asked_for(tmp_path):
     address = free_members("port")["port"]
     port = int(address.partition(":")[2])
     with socket.create_server(("127.0.0.1", port)):
-        ports = Ports()
+        ports = PortChooser()
         assert port < ports.choose("one", port) < ports.choose("another", port)
         assert f"port {port} is in use" in ports.notes[0]
         refused = init("server", tmp_path / "site", "--host", address, status=2)

@@ -14,7 +14,7 @@ from discovered import in_a_loop
 
 from orderwire.aio.net.deployment import Ports
 from orderwire.aio.server.server import BrokerServer
-from orderwire.broker.disk_usage import Level
+from orderwire.broker.disk_usage import DiskLevel
 from orderwire.broker.log.space import DiskSpace, Headroom
 
 pytestmark = pytest.mark.network
@@ -40,11 +40,11 @@ async def test_the_check_fails_while_any_topic_is_refused(tmp_path, monkeypatch)
         await create(server, 1)
         now_ms = time.time_ns() // 1_000_000
         partition(server).log.append(batch(at_ms=now_ms), 0, now_ms)
-        assert await check(Level.OK) == (0, [])
+        assert await check(DiskLevel.OK) == (0, [])
         server.broker.space.refresh(1)  # the reserve grows while there is space
         free = MINIMUM + 1
-        assert await check(Level.RATIONED) == (1, ["full"])
+        assert await check(DiskLevel.RATIONED) == (1, ["full"])
         free = 0
-        assert await check(Level.FULL) == (1, ["full"])
+        assert await check(DiskLevel.FULL) == (1, ["full"])
     finally:
         await server.close()

@@ -9,7 +9,7 @@ from lake_harness.frames import Frame
 from lake_harness.plant import Polls
 from lake_harness.recorders import listed
 
-from orderwire.incidents.excerpt import Request, read_window
+from orderwire.incidents.excerpt import ExcerptRequest, read_window
 from orderwire.persistence.names import ALIASES_TOPIC
 from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.persistence.schemas import SCHEMAS_TOPIC, encode_schema, reference
@@ -18,8 +18,8 @@ from orderwire.pipeline import find_gaps
 from orderwire.pipeline.errors import TopicAccessError
 from orderwire.pipeline.ingestion import status_watch
 from orderwire.schemas import Schema
-from orderwire.web.client import Brokers
-from orderwire.web.fleet.watch import Fleet
+from orderwire.web.client import ConsoleBrokers
+from orderwire.web.fleet.watch import FleetWatch
 
 pytestmark = pytest.mark.network
 DENIALS = pytest.mark.parametrize("denied", ["ALL", "READ"])
@@ -168,7 +168,7 @@ def test_the_spark_source_and_a_recording_name_the_acl(site, which):
         with refusal(topic):
             frame(site, topics=selection).read()
         config = site.brokers.config(site.user)
-        with refusal(topic), read_window(config, Request([selection], end_ns=1), print):
+        with refusal(topic), read_window(config, ExcerptRequest([selection], end_ns=1), print):
             pass
 
 
@@ -185,7 +185,7 @@ def test_a_stream_does_not_skip_a_hidden_topic_as_deleted(site):
 @DENIALS
 def test_the_fleet_page_and_a_fetch_name_the_acl(site, denied):
     robot = robot_with_rights(site)
-    fleet = Fleet(Brokers(site.brokers.address, None, site.brokers.login(site.user)))
+    fleet = FleetWatch(ConsoleBrokers(site.brokers.address, None, site.brokers.login(site.user)))
 
     def page():
         snapshot = asyncio.run(fleet.poll())

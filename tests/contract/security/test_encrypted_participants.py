@@ -463,7 +463,9 @@ async def test_total_order_bypasses_a_black_hole(secured, mtu, warning, ca, monk
     monkeypatch.setattr(socket.socket, "sendto", send)
     monkeypatch.setattr("orderwire.aio.net.datagram._enable_offload", lambda _: False)
     monkeypatch.setattr("orderwire.aio.pubsub.endpoint.datagram_bytes", lambda _: 1_472)
-    monkeypatch.setattr("orderwire.aio.pubsub.stream.Stream.is_near", False)  # bursts use datagrams
+    monkeypatch.setattr(
+        "orderwire.aio.pubsub.stream.PeerStream.is_near", False
+    )  # bursts use datagrams
     own = {name: ca.credentials(name) if secured else None for name in ("relay", "ana", "ben")}
     async with relay_with(own.pop("relay")) as (_, order), group(**own) as (ana, ben):
         await exchange(ana, [ben], [SECRET * 82, SECRET, SECRET * 6_000], Topic("t", order))

@@ -23,7 +23,7 @@ from orderwire.persistence.records import HEADER, PREFIX_HEADER, RecordHeader, e
 from orderwire.persistence.status.records import Drop, encode_status, status_key
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
 from orderwire.pipeline.log.kafka_client import CLIENTS
-from orderwire.web.fleet.roster import Roster
+from orderwire.web.fleet.roster import SourceRoster
 
 pytestmark = pytest.mark.network
 
@@ -153,7 +153,7 @@ def test_a_reader_skips_false_names(operator, caplog):
 
 
 def fleet_page(operator):
-    roster, config = Roster(), {"bootstrap.servers": operator.address, **ADMIN}
+    roster, config = SourceRoster(), {"bootstrap.servers": operator.address, **ADMIN}
     with closing(StatusFollower(config, roster.fold)) as follower:
         roster.update(follower.read(DEADLINE_S))
     return {row["source"]: row for row in roster.rows(0)}, roster.losses()

@@ -25,8 +25,8 @@ from snippets import ROOT, snippets
 from orderwire.persistence.records import HEADER, PREFIX_HEADER, RecordHeader, encode_header
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet
 from orderwire.pipeline.log.kafka_client import CLIENTS
-from orderwire.web.client import Brokers
-from orderwire.web.fleet.watch import Fleet
+from orderwire.web.client import ConsoleBrokers
+from orderwire.web.fleet.watch import FleetWatch
 
 pytestmark = pytest.mark.network
 
@@ -192,7 +192,7 @@ def check_lake(site):
 
 
 async def fleet_page(site):
-    fleet = Fleet(Brokers(site.address, None, site.login("admin")))
+    fleet = FleetWatch(ConsoleBrokers(site.address, None, site.login("admin")))
     try:
         return {row["source"]: row for row in (await fleet.poll()).tables["sources"]}
     finally:

@@ -32,7 +32,7 @@ class Reading:
 def bursts_do_not_depend_on_speed(monkeypatch):
     monkeypatch.setattr("orderwire.participant.bursts.sending.SPAN_NS_MAX", 4 * 10**9)
     monkeypatch.setattr("orderwire.participant.bursts.sending.LONE_AFTER_NS", 60 * 10**9)
-    monkeypatch.setattr("orderwire.participant.domain.Domain.burst_bytes", lambda *_: 60_000)
+    monkeypatch.setattr("orderwire.participant.domain.ChannelDomain.burst_bytes", lambda *_: 60_000)
 
 
 @contextmanager

@@ -26,7 +26,7 @@ from orderwire import (
     Trace,
     Unordered,
 )
-from orderwire.aio.pubsub.frames import Kind
+from orderwire.aio.pubsub.frames import DatagramKind
 from orderwire.aio.pubsub.streaming import Reassembly
 from orderwire.ordering.pdu import Delivered
 from orderwire.research.sim.causal.replay import replay_inputs
@@ -279,7 +279,7 @@ async def test_a_path_probe_does_not_flush_the_socket_into_a_readers_queue():
         await writer.wait_matched()
         for _ in range(5):
             writer.write_many([bytes(40)] * 500)
-        ben._endpoint._over_stream(ana.id, memoryview(bytes([Kind.PROBE]).ljust(40, b"\0")))
+        ben._endpoint._over_stream(ana.id, memoryview(bytes([DatagramKind.PROBE]).ljust(40, b"\0")))
         assert reader.pending == reader.counters.dropped == 0
 
 

@@ -13,7 +13,7 @@ from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
 from orderwire import LocalProtocolError, TotalGroup, TotalGroupSettings
 from orderwire.aio.net.addresses import join_address
-from orderwire.aio.total.frames import Call, Up, encode_join, encode_pdu, encode_up
+from orderwire.aio.total.frames import RelayCall, Up, encode_join, encode_pdu, encode_up
 from orderwire.aio.total.port import Deaf
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
 from orderwire.kernel import Destinations
@@ -119,10 +119,10 @@ async def test_invalid_datagrams_change_nothing() -> None:
             for data in (
                 b"",
                 b"garbage",
-                encode_join(Call(relay, 0, 1), 1),
+                encode_join(RelayCall(relay, 0, 1), 1),
                 encode_up(Up(relay, 0, 1, 1)) + encode_pdu(0, b"\0"),
                 encode_up(Up(relay, 0, 1, 1)) + b"\0",
-                encode_join(Call(relay, 5_000, 1), 1),
+                encode_join(RelayCall(relay, 5_000, 1), 1),
             ):
                 stranger.sendto(data, channel.address)
                 for group in groups:

@@ -27,7 +27,7 @@ def traffic(host, direction):
 @pytest.mark.parametrize("lossy", [False, True])
 def test_a_backlog_uses_the_stream_of_a_near_path_without_loss(lossy, monkeypatch):
     monkeypatch.setattr(RelayEndpoint, "is_lossy", lambda _: lossy)
-    monkeypatch.setattr("orderwire.aio.pubsub.stream.Stream.is_near", True)
+    monkeypatch.setattr("orderwire.aio.pubsub.stream.PeerStream.is_near", True)
     monkeypatch.setattr("orderwire.aio.pubsub.link.Link._prefers_stream", lambda *_: False)
     payloads = [number.to_bytes(200) for number in range(1_000)]
     settings = TotalGroupSettings(datagram_bytes_max=1_400, linger_ns=0)

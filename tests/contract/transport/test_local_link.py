@@ -38,7 +38,7 @@ from orderwire import (
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net import datagram
 from orderwire.aio.pubsub import shared_memory
-from orderwire.aio.pubsub.dialling import Dialler
+from orderwire.aio.pubsub.dialling import MemberDialler
 from orderwire.aio.pubsub.local_pairing import Pairing
 from orderwire.trace import MemorySink
 from orderwire.verify.batch.audit import audit
@@ -535,7 +535,7 @@ async def test_a_killed_member_leaves_nothing_behind(killed):
 
 @in_a_loop
 async def test_members_of_a_busy_host_are_paired_although_a_tunnel_connected_first(monkeypatch):
-    monkeypatch.setattr(Dialler, "_connect", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(MemberDialler, "_connect", lambda *_: asyncio.Event().wait())
     attach = DiscoveryTransport.attach  # On loopback, a member would use no rendezvous server.
     monkeypatch.setattr(
         DiscoveryTransport,

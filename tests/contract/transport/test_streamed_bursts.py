@@ -22,7 +22,7 @@ from orderwire.aio.net.tcp_congestion import TcpController
 from orderwire.aio.pubsub import congestion
 from orderwire.aio.pubsub.outbound import WAITING_BYTES_MAX
 from orderwire.aio.pubsub.packet import LARGE_BYTES
-from orderwire.aio.pubsub.stream import Stream
+from orderwire.aio.pubsub.stream import PeerStream
 
 pytestmark = pytest.mark.network
 
@@ -32,7 +32,7 @@ OPTIONS = {"restarted": False, "settings": EndpointSettings(local=False, datagra
 @pytest.fixture(autouse=True)
 def bursts_do_not_depend_on_speed(monkeypatch):
     monkeypatch.setattr("orderwire.participant.bursts.sending.SPAN_NS_MAX", 10**9)
-    monkeypatch.setattr(Stream, "is_near", True)
+    monkeypatch.setattr(PeerStream, "is_near", True)
 
 
 def lane_of(participant):
@@ -67,7 +67,7 @@ async def test_a_flood_is_streamed_and_a_later_message_does_not_overtake_it(encr
 @in_a_loop
 async def test_only_a_fast_stream_on_a_near_path_leaves_bbr(fast, near, monkeypatch):
     asked = []
-    monkeypatch.setattr(Stream, "is_near", near)
+    monkeypatch.setattr(PeerStream, "is_near", near)
     monkeypatch.setattr(congestion, "FAST_BYTES", 1 if fast else sys.maxsize)
     monkeypatch.setattr(TcpController, "compete", lambda _, competes: asked.append(competes))
     members, topic = free_members("ana", "ben"), Topic("t", Unordered())

@@ -11,13 +11,13 @@ from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, SelectiveTotal, Topic
 from orderwire.aio.net.addresses import join_address, split_address
-from orderwire.aio.pubsub.stream import Hello
+from orderwire.aio.pubsub.stream import StreamHello
 from orderwire.aio.pubsub.version import MAGIC
 from orderwire.aio.total.relay import ChannelRelay
 from orderwire.participant import matching
-from orderwire.participant.control import State
+from orderwire.participant.control import Declarations
 from orderwire.participant.discovery import announcer
-from orderwire.participant.total.membership import Membership
+from orderwire.participant.total.membership import ViewMembership
 
 pytestmark = pytest.mark.network
 
@@ -84,8 +84,8 @@ async def test_a_probe_is_not_taken_for_a_member_of_another_version(caplog):
 
 @in_a_loop
 async def test_a_handshake_may_have_further_features_and_fields(monkeypatch):
-    encode = Hello.encode
-    monkeypatch.setattr(Hello, "encode", lambda self: encode(self) + b"new field")
+    encode = StreamHello.encode
+    monkeypatch.setattr(StreamHello, "encode", lambda self: encode(self) + b"new field")
     members = free_members("ana", "ben")
     async with Participant("ana", members=members) as ana:
         handshakes = ana._endpoint.connections.handshakes
@@ -116,7 +116,9 @@ async def test_an_announcement_of_the_incomplete_version_makes_no_peer(monkeypat
 
 @in_a_loop
 async def test_a_state_of_the_incomplete_version_matches_nothing(monkeypatch, caplog):
-    monkeypatch.setattr(matching, "State", lambda *fields, is_complete: State(*fields))
+    monkeypatch.setattr(
+        matching, "Declarations", lambda *fields, is_complete: Declarations(*fields)
+    )
     members = free_members("ana", "ben")
     async with (
         Participant("ana", members=members) as ana,
@@ -132,9 +134,9 @@ async def test_a_state_of_the_incomplete_version_matches_nothing(monkeypatch, ca
 
 @in_a_loop
 async def test_a_greeting_of_the_incomplete_version_gets_no_seat(monkeypatch, caplog):
-    features = Membership._own_features
+    features = ViewMembership._own_features
     monkeypatch.setattr(
-        Membership, "_own_features", lambda self: features(self) if self._me else [-1]
+        ViewMembership, "_own_features", lambda self: features(self) if self._me else [-1]
     )
     members, relay = free_members("ana", "ben"), await ChannelRelay.open(("127.0.0.1", 0))
     topic = Topic("t", SelectiveTotal(relay=join_address(*relay.address)))

@@ -40,7 +40,7 @@ def test_a_replication_history_lists_its_violations(tmp_path):
 
 def test_discovery_and_trace_format_violations_are_drawn(tmp_path):
     faults = discovery.DomainFaults(**dict.fromkeys(discovery.DomainFaults.__struct_fields__, 0.3))
-    table = discovery.synthetic_domain(discovery.DomainSettings(participants=20, faults=faults))
+    table = discovery.synthetic_domain(discovery.SyntheticDomain(participants=20, faults=faults))
     pq.write_table(table, tmp_path / "domain.parquet")
     table = synthetic_group(GroupTraceSettings(messages=10, members=4))
     pq.write_table(

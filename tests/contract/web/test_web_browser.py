@@ -17,7 +17,11 @@ from web_harness.lakes import ingest_with_a_gap, times, write_tags
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, Trace, Unordered
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.needs("chromium")
@@ -37,7 +41,7 @@ def browser():
 @pytest.fixture(scope="module")
 def system(tmp_path_factory):
     folder = tmp_path_factory.mktemp("console")
-    faults = Faults(delayed=0.05, vanished=0.01)
+    faults = SyntheticFaults(delayed=0.05, vanished=0.01)
     settings = SyntheticSettings(events=1_000, members=5, run_id=MARKUP, faults=faults)
     pq.write_table(synthetic_table(settings), folder / "trace.parquet")
     with ExitStack() as stack:

@@ -19,7 +19,7 @@ from web_harness.console import chromium, console, serving
 
 from orderwire.chaos.wires import Wires
 from orderwire.cli.main import main
-from orderwire.persistence.ingest_groups import GROUP_PREFIX, Heartbeat
+from orderwire.persistence.ingest_groups import GROUP_PREFIX, IngestHeartbeat
 from orderwire.pipeline import Lake, find_gaps
 
 pytestmark = pytest.mark.needs("mosquitto")
@@ -82,7 +82,7 @@ def test_the_server_exports_each_documented_metric_until_its_subject_is_retired(
     site.mqtt.publish("r1/heat", lines=range(30))
     site.lose("r1/camera")
     until(lambda: Scrape(site.up["http"])("partition_high_watermark", topic="fleet") == 30)
-    heartbeat = Heartbeat(1, 1, 1, int(began - 1_000) * 1_000, 0, "running").encode()
+    heartbeat = IngestHeartbeat(1, 1, 1, int(began - 1_000) * 1_000, 0, "running").encode()
     settings = {"bootstrap.servers": site.up["address"], "group.id": f"{GROUP_PREFIX}/lake/t"}
     with Consumer(settings) as ingest:
         ingest.commit(offsets=[TopicPartition("fleet", 0, 12, heartbeat)], asynchronous=False)

@@ -23,7 +23,7 @@ from orderwire.aio.net.identity import Identity
 from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.participant.flow import tap
 from orderwire.web import following
-from orderwire.web.following import Follower, Following
+from orderwire.web.following import FollowRequest, MessagePoller
 
 pytestmark = pytest.mark.network
 
@@ -42,7 +42,7 @@ class Browser:
     async def read(self, holds=lambda _: True):
         async with asyncio.timeout(DEADLINE_S):
             while True:
-                found = await self.follower.read(Following(**self.query), self.granted)
+                found = await self.follower.read(FollowRequest(**self.query), self.granted)
                 self.query["cursor"] = found["cursor"]
                 self.rows += found["rows"]
                 if holds(found):
@@ -56,7 +56,9 @@ class Browser:
 
 @asynccontextmanager
 async def follower(members=(), **settings):
-    opened = Follower(DomainSettings(domain="default", observer=True, **settings), dict(members))
+    opened = MessagePoller(
+        DomainSettings(domain="default", observer=True, **settings), dict(members)
+    )
     try:
         yield opened
     finally:

@@ -26,9 +26,9 @@ from orderwire.cli.main import main
 from orderwire.kernel.names import topic_name
 from orderwire.persistence.names import kafka_name
 from orderwire.sync import Participant
-from orderwire.web.client import Brokers
+from orderwire.web.client import ConsoleBrokers
 from orderwire.web.gauges import watch
-from orderwire.web.gauges.selection import Selection
+from orderwire.web.gauges.selection import GaugeSelection
 
 pytestmark = pytest.mark.network
 HOUR_S = 3_600
@@ -71,8 +71,8 @@ class Exporter:
 
 @contextmanager
 def exporting(broker, *gauges, file=None, limit=100, lists=()):
-    selection = Selection(gauges, lists)
-    exporter = Exporter(watch.Gauges(Brokers(broker, None, {}), selection, limit, file))
+    selection = GaugeSelection(gauges, lists)
+    exporter = Exporter(watch.Gauges(ConsoleBrokers(broker, None, {}), selection, limit, file))
     try:
         yield exporter
     finally:

@@ -19,8 +19,8 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
 from orderwire.sync import Participant
 from orderwire.web import messages
-from orderwire.web.causality import Search, read_causality
-from orderwire.web.messages import Selection, read_page
+from orderwire.web.causality import CauseSearch, read_causality
+from orderwire.web.messages import MessageSelection, read_page
 
 pytestmark = pytest.mark.network
 CAUSAL = DeltaCausal(lifetime_ms=60_000)
@@ -104,7 +104,7 @@ def test_pages_of_all_partitions_hold_each_match_once(
     ):
         pages, position = [], {"start": first}
         while not pages or pages[-1][edge] != pages[-1][limit]:
-            selection = Selection(topic="wide", partition="all", **filters, **position)
+            selection = MessageSelection(topic="wide", partition="all", **filters, **position)
             pages.append(read_page(system.settings, selection))
             position = {"start": further, "cursor": pages[-1][cursor]}
         found = [n for page in pages[:: 1 if first == "earliest" else -1] for n in numbers(page)]
@@ -176,7 +176,7 @@ def test_a_bridges_series_has_the_diagram_of_its_full_causes(tmp_path):
         with BrokerProcess.start(folder, tied=True) as broker:
             produce(broker.address, "log", records)
             settings = {"bootstrap.servers": broker.address}
-            found = read_causality(settings, Search(topic="log", at=200), lambda *_: None)
+            found = read_causality(settings, CauseSearch(topic="log", at=200), lambda *_: None)
         events = [(each["stream"], each["sequence"]) for each in found["events"]]
         return events, found["focus"], found["edges"]
 

@@ -220,7 +220,7 @@ async def test_browsers_share_one_poller_that_recovers_and_stops_when_idle(monke
             calls.append("poll")
             if len(calls) == 1:
                 raise OSError("down")
-            return polling.Snapshot({}, {})
+            return polling.PollResult({}, {})
 
         async def disconnect(self):
             calls.append("disconnect")
@@ -231,5 +231,5 @@ async def test_browsers_share_one_poller_that_recovers_and_stops_when_idle(monke
     errors = await asyncio.gather(*(poller.latest() for _ in range(9)), return_exceptions=True)
     assert set(map(str, errors)) == {"down"}
     await until(lambda: calls == ["poll", "disconnect"])
-    assert await poller.latest() == polling.Snapshot({}, {})
+    assert await poller.latest() == polling.PollResult({}, {})
     await poller.close()

@@ -278,7 +278,7 @@ def test_a_download_that_fails_later_does_not_look_complete(monkeypatch):
             with pytest.raises(IncompleteRead):
                 await asyncio.to_thread(request, "api/tables/csv", lake="a", table="b")
 
-    monkeypatch.setattr(routes.Tables, "_csv", failing)
+    monkeypatch.setattr(routes.TableRoutes, "_csv", failing)
     asyncio.run(fetch())
 
 
@@ -314,7 +314,7 @@ def test_queries_are_limited_and_abandoned_ones_do_not_run(monkeypatch):
         def request(is_gone):
             return SimpleNamespace(user=None, is_disconnected=lambda: asyncio.sleep(0, is_gone))
 
-        tables = routes.Tables(["lake"], lambda _: True)
+        tables = routes.TableRoutes(["lake"], lambda _: True)
         gone = [False] * routes.QUERIES_MAX + [True] * routes.WAITING_MAX
         admitted = asyncio.gather(*(tables.listing(request(each)) for each in gone))
         await asyncio.sleep(0)
@@ -326,7 +326,7 @@ def test_queries_are_limited_and_abandoned_ones_do_not_run(monkeypatch):
         tables.close()
 
     running, release = [], Event()
-    monkeypatch.setattr(routes.Tables, "_listing", blocked)
+    monkeypatch.setattr(routes.TableRoutes, "_listing", blocked)
     asyncio.run(crowd())
     assert len(running) == routes.QUERIES_MAX + 1
 

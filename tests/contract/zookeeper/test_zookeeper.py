@@ -17,7 +17,7 @@ from polling import DEADLINE_S, Poller
 from process_state import is_running
 
 from orderwire.aio.zookeeper.access import ZookeeperAccess
-from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
+from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
 from orderwire.aio.zookeeper.errors import (
     NoZnode,
     ZnodeExists,
@@ -120,7 +120,7 @@ def test_command_reports_an_unexpected_server_exit() -> None:
 
 def test_client_operations_against_one_server_process(tmp_path: Path) -> None:
     settings = ZookeeperServerSettings(tick_ms=100, session_ms_min=200)
-    told: list[Session] = []
+    told: list[ZkSession] = []
     times = ClientSettings(session_ns=8_000 * NS_PER_MS, reply_ns=4_000 * NS_PER_MS)
 
     async def work() -> None:
@@ -150,7 +150,7 @@ def test_client_operations_against_one_server_process(tmp_path: Path) -> None:
                 await asyncio.to_thread(server.kill)
                 with pytest.raises(ZookeeperUnavailable):
                     await client.get("/a/b")
-                assert client.session is Session.SUSPENDED
+                assert client.session is ZkSession.SUSPENDED
         with pytest.raises(ZookeeperUnavailable, match="no ZooKeeper at"):
             async with ZookeeperClient(
                 server.address, ClientSettings(reply_ns=200 * NS_PER_MS)
@@ -158,7 +158,7 @@ def test_client_operations_against_one_server_process(tmp_path: Path) -> None:
                 await client.get("/a/b")
 
     asyncio.run(work())
-    assert told == [Session.CONNECTED, Session.CONNECTED, Session.SUSPENDED]
+    assert told == [ZkSession.CONNECTED, ZkSession.CONNECTED, ZkSession.SUSPENDED]
 
 
 # kazoo leaves the socket of a handshake that failed to the collector.

@@ -9,7 +9,7 @@ import pytest
 
 from orderwire.aio.cluster.zookeeper_protection import replace_user
 from orderwire.aio.zookeeper.access import ZookeeperAccess
-from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
+from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
 from orderwire.aio.zookeeper.errors import ZookeeperRefused
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.kernel import NS_PER_S
@@ -28,7 +28,7 @@ def zookeeper() -> Iterator[str]:
 
 def test_oversized_requests_are_refused_without_losing_the_connection(zookeeper: str) -> None:
     largest = 1_048_575 - 20 - len("/big")  # Header, two lengths and a version.
-    states: list[Session] = []
+    states: list[ZkSession] = []
 
     async def run() -> None:
         async with ZookeeperClient(zookeeper, PATIENT, on_session=states.append) as client:
@@ -45,7 +45,7 @@ def test_oversized_requests_are_refused_without_losing_the_connection(zookeeper:
             assert len((await client.get("/big")).data) == largest
 
     asyncio.run(run())
-    assert states == [Session.CONNECTED]
+    assert states == [ZkSession.CONNECTED]
 
 
 def test_chroot_needs_no_permission_on_its_ancestors(zookeeper: str) -> None:
@@ -93,13 +93,13 @@ def test_session_survives_servers_that_drop_connection_attempts(
 
     async def run(unresponsive: str) -> None:
         servers = ",".join([zookeeper, unresponsive, unresponsive, *[zookeeper] * 7])
-        states: asyncio.Queue[Session] = asyncio.Queue()
+        states: asyncio.Queue[ZkSession] = asyncio.Queue()
         async with ZookeeperClient(servers, on_session=states.put_nowait) as client:
-            assert await states.get() is Session.CONNECTED
+            assert await states.get() is ZkSession.CONNECTED
             await client.create("/alive", ephemeral=True)
             client.hang_up()
-            assert await states.get() is Session.SUSPENDED
-            assert await states.get() is Session.CONNECTED
+            assert await states.get() is ZkSession.SUSPENDED
+            assert await states.get() is ZkSession.CONNECTED
             assert await client.exists("/alive")
 
     with contextlib.ExitStack() as stack:  # A listener with a full backlog ignores SYNs.

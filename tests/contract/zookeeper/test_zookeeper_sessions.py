@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
+from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.kernel import NS_PER_MS
 
@@ -25,13 +25,13 @@ def test_a_session_is_abandoned_only_when_the_server_refuses_it(tmp_path):
                 await client.create(f"/{number}")
             await asyncio.to_thread(server.kill)
             await asyncio.to_thread(server.start)
-            expected = [Session.CONNECTED, Session.SUSPENDED, Session.CONNECTED]
+            expected = [ZkSession.CONNECTED, ZkSession.SUSPENDED, ZkSession.CONNECTED]
             assert [await states.get() for _ in expected] == expected
             await asyncio.to_thread(server.kill)
             for folder in list(tmp_path.rglob("version-2")):
                 shutil.rmtree(folder)
             await asyncio.to_thread(server.start)
-            expected = [Session.SUSPENDED, Session.LOST, Session.CONNECTED]
+            expected = [ZkSession.SUSPENDED, ZkSession.LOST, ZkSession.CONNECTED]
             assert [await states.get() for _ in expected] == expected
 
     asyncio.run(work())
@@ -68,7 +68,7 @@ def test_a_session_survives_a_connection_that_a_starting_server_ignores(tmp_path
             await asyncio.to_thread(server.kill)
             with await asyncio.to_thread(ignore_a_reconnection, port):
                 await asyncio.to_thread(server.start)
-                expected = [Session.CONNECTED, Session.SUSPENDED, Session.CONNECTED]
+                expected = [ZkSession.CONNECTED, ZkSession.SUSPENDED, ZkSession.CONNECTED]
                 assert [await states.get() for _ in expected] == expected
 
     asyncio.run(work())

@@ -13,24 +13,24 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from polling import DEADLINE_S
 
-from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
+from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
 from orderwire.aio.zookeeper.errors import MultiRefused, ZnodeFailure
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.znodes import (
-    Check,
-    Children,
+    CheckVersion,
     Command,
     Create,
     Delete,
     Exists,
     Get,
+    ListChildren,
     Multi,
     MultiFailure,
     Set,
     Znode,
 )
-from orderwire.research.sim.replication.zookeeper_tree import Hint, ZookeeperTree
+from orderwire.research.sim.replication.zookeeper_tree import WatchHint, ZookeeperTree
 
 pytestmark = pytest.mark.network
 
@@ -43,11 +43,11 @@ small = st.sampled_from([b"", b"x", b"yy"])
 creates = st.builds(Create, paths, small, st.booleans(), st.booleans())
 changes = creates | st.builds(Set, paths, small, versions)
 changes |= st.builds(Delete, paths, versions)
-multis = st.lists(changes | st.builds(Check, paths, versions), min_size=1, max_size=4)
+multis = st.lists(changes | st.builds(CheckVersion, paths, versions), min_size=1, max_size=4)
 reads = (
     st.builds(Get, paths, st.booleans())
     | st.builds(Exists, paths, st.booleans())
-    | st.builds(Children, paths, st.booleans())
+    | st.builds(ListChildren, paths, st.booleans())
 )
 commands = changes | reads | st.builds(Multi, multis.map(tuple))
 END = "end of the session"
@@ -73,8 +73,8 @@ class Real:
         self.runner = asyncio.Runner()
         patient = ClientSettings(session_ns=60 * NS_PER_S, reply_ns=30 * NS_PER_S)
         self.clients = [ZookeeperClient(address, patient) for _ in range(SESSIONS)]
-        self.hints: list[list[Hint]] = [[] for _ in range(SESSIONS)]
-        self.watches: dict[tuple[int, Hint], Any] = {}
+        self.hints: list[list[WatchHint]] = [[] for _ in range(SESSIONS)]
+        self.watches: dict[tuple[int, WatchHint], Any] = {}
         for client in self.clients:
             self.runner.run(client.open())
             self.runner.run(client.exists("/"))
@@ -85,7 +85,7 @@ class Real:
         self.hints = [[] for _ in range(SESSIONS)]
         self.runner.run(self.clients[0].ensure(root))
 
-    def watch(self, index: int, hint: Hint) -> Any:
+    def watch(self, index: int, hint: WatchHint) -> Any:
         """The same callback for the same: what a client does not count twice."""
         return self.watches.setdefault((index, hint), partial(self.hints[index].append, hint))
 
@@ -108,7 +108,7 @@ class Real:
                     return await client.get(path, self._watch(index, path, False, watch))
                 case Exists(path, watch):
                     return await client.exists(path, self._watch(index, path, False, watch))
-                case Children(path, watch):
+                case ListChildren(path, watch):
                     told = self._watch(index, path, True, watch)
                     return tuple(sorted(await client.children(path, told)))
         except ZnodeFailure as failed:
@@ -118,7 +118,7 @@ class Real:
         raise AssertionError(command)
 
     def _watch(self, index: int, path: str, children: bool, watch: bool) -> Any:
-        return self.watch(index, Hint(path, children)) if watch else None
+        return self.watch(index, WatchHint(path, children)) if watch else None
 
     def numbers(self) -> dict[int, int]:
         keys = [client.session_key for client in self.clients]
@@ -131,16 +131,16 @@ class Real:
         client = self.clients[index]
         mark = await client.create("/mark-", ephemeral=True, sequence=True)
         client._abandon_session("the test ends it")
-        while await client.exists(mark) or client.session is not Session.CONNECTED:
+        while await client.exists(mark) or client.session is not ZkSession.CONNECTED:
             await asyncio.sleep(0.002)
         await asyncio.sleep(0.01)  # What kazoo tells of the old one's watches.
         self.hints[index].clear()
 
-    def wait_for_hints(self, expected: list[list[Hint]]) -> list[list[Hint]]:
+    def wait_for_hints(self, expected: list[list[WatchHint]]) -> list[list[WatchHint]]:
         """Wait for so many hints, and return those that are there."""
         return self.runner.run(self._wait_for_hints([len(hints) for hints in expected]))
 
-    async def _wait_for_hints(self, counts: list[int]) -> list[list[Hint]]:
+    async def _wait_for_hints(self, counts: list[int]) -> list[list[WatchHint]]:
         for client in self.clients:
             await client.exists("/")  # A session hears of a change before a later answer.
         end = time.monotonic() + DEADLINE_S

@@ -15,7 +15,7 @@ from polling import DEADLINE_S, Poller
 
 from orderwire.broker.wire.batch import COMPRESSION_MASK, LOG_APPEND_TIME, TRANSACTIONAL, walk
 from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated import alter_client_quotas as quotas
 from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
@@ -100,7 +100,7 @@ def test_pipelined_batches_are_converted_in_order(broker, admin, acks):
     topic = create(admin, compression_type="zstd", message_timestamp_type="LogAppendTime")
     values = [b"%d" % number * 200 for number in range(30)]
     batches = [
-        build_batch([Record(value)], compression=Compression(number % 5))
+        build_batch([KafkaRecord(value)], compression=Compression(number % 5))
         for number, value in enumerate(values)
     ]
     with leader(broker, topic) as raw:
@@ -170,7 +170,7 @@ def set_quota(raw, client_id, key, value):
 @pytest.mark.parametrize("key", ["producer_byte_rate", "consumer_byte_rate"])
 def test_exceeding_a_quota_mutes_the_connection(broker, admin, key):
     topic = create(admin)
-    write = produce_request(topic, build_batch([Record(bytes(104_000))]))
+    write = produce_request(topic, build_batch([KafkaRecord(bytes(104_000))]))
 
     def timed_request():
         """Return a response, and the time until the next request on the connection is answered."""

@@ -19,12 +19,12 @@ from orderwire.persistence.names import ALIASES_TOPIC, kafka_name, shared_name
 from orderwire.persistence.records import HEADER, RecordHeader, encode_header
 from orderwire.persistence.status.records import (
     Continuity,
-    Heartbeat,
-    Identity,
     KeptInterval,
     LatchedUpload,
     Page,
     RingStatus,
+    RunHeartbeat,
+    RunIdentity,
     StreamStatus,
     WriterPresence,
     encode_status,
@@ -73,10 +73,10 @@ class Robot:
 
     def end_run(self, start, end, *, rejoined=False, **page):
         run, streams, self.streams = secrets.randbits(62), tuple(self.streams), []
-        identity = Identity(self.name, self.kind, (f"{self.name}/**",))
+        identity = RunIdentity(self.name, self.kind, (f"{self.name}/**",))
         status = (
             Page(run, 1, 0, streams, (), identity, **page),
-            Heartbeat(
+            RunHeartbeat(
                 run, 1, "stopped", ns(start), ns(end), 1, continuity=Continuity(rejoined=rejoined)
             ),
         )

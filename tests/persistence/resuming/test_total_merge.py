@@ -11,9 +11,9 @@ from orderwire.persistence.journal import RECENT_STREAMS, ReaderJournal
 from orderwire.persistence.marks import LOST_CAUSE, Needed, decode_marks, encode_marks
 from orderwire.persistence.merge import Entry, MergeLimits
 from orderwire.persistence.past import Past
-from orderwire.persistence.records import Spread
+from orderwire.persistence.records import StreamSpread
 from orderwire.persistence.tokens import decode_token
-from orderwire.persistence.total_merge import Hole, TotalMerge
+from orderwire.persistence.total_merge import MergeHole, TotalMerge
 
 SEEDS = [*range(30), 297]
 
@@ -35,7 +35,7 @@ def disordered(rng, entries, partitions, without=None):
     for entry in entries:
         number = rng.randrange(partitions)
         index = counts[entry.stream, number] = counts.get((entry.stream, number), 0) + 1
-        entry.spread = Spread(index, 0, partitions, 1) if partitions > 1 else None
+        entry.spread = StreamSpread(index, 0, partitions, 1) if partitions > 1 else None
         for _ in range(0 if entry.sample == without else rng.choice([1, 1, 2])):
             timed.append((entry.sample + rng.choice([0, 0, 30]) * rng.random(), number, entry))
     timed.sort(key=lambda each: each[0])
@@ -92,7 +92,7 @@ class Replay:
             ends = dict(zip(self.merge.partitions, map(len, self.log), strict=True))
             self.merge.probed(self.now, ends if reachable else None)
         assert (self.merge.lost, self.merge.out_of_order) == (0, 0)
-        return ["hole" if type(each.sample) is Hole else each.sample for each in self.entries]
+        return ["hole" if type(each.sample) is MergeHole else each.sample for each in self.entries]
 
     def after(self, count):
         """Return the two ways to continue after this many entries."""
@@ -176,7 +176,7 @@ def test_clients_that_come_and_go_are_forgotten(monkeypatch, partitions):
     entries = agreed([*range(1, 400), 5, 5, 400, 401, 402])
     for entry in entries:
         entry.causes, entry.source = recent(entry.causes), f"client {entry.stream}"
-        entry.spread = Spread(entry.sequence, 0, 2, 1) if partitions > 1 else None
+        entry.spread = StreamSpread(entry.sequence, 0, 2, 1) if partitions > 1 else None
     assert len(entries[-1].causes) == 64
     log = [*entries[:-3], entries[9], entries[-3], entries[-1]]
     reader = Replay(

@@ -33,7 +33,7 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
 from orderwire.ordering.total.voting.messages import Founding
 from orderwire.participant.total.hub.register import decode_register
-from orderwire.participant.total.hub.transactions import Transactions
+from orderwire.participant.total.hub.transactions import HubTransactions
 from orderwire.persistence.records import decode_header
 from orderwire.pipeline.analysis.audit.logs import audit_log
 from orderwire.recorder.failures import AppendDeniedError
@@ -62,7 +62,7 @@ async def fill(writer, payload):
 
 def interrupt(monkeypatch, *, after_commit):
     """Let the next transaction with samples hang. Returns the event that it has."""
-    commit, interrupted = Transactions.commit, asyncio.Event()
+    commit, interrupted = HubTransactions.commit, asyncio.Event()
 
     async def hang_once(self, records, register):
         hangs = records and not interrupted.is_set()
@@ -72,7 +72,7 @@ def interrupt(monkeypatch, *, after_commit):
             interrupted.set()
             await asyncio.Event().wait()
 
-    monkeypatch.setattr(Transactions, "commit", hang_once)
+    monkeypatch.setattr(HubTransactions, "commit", hang_once)
     return interrupted
 
 

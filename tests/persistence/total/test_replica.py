@@ -35,7 +35,7 @@ from orderwire import (
 from orderwire.aio.total.relay import ChannelRelay
 from orderwire.participant.replica import repeats
 from orderwire.participant.replica.snapshots import SnapshotFile, encode_snapshot
-from orderwire.participant.total.hub.transactions import Transactions
+from orderwire.participant.total.hub.transactions import HubTransactions
 
 pytestmark = pytest.mark.network
 
@@ -172,7 +172,7 @@ async def test_a_lost_command_is_repeated_and_a_late_original_ignored(orderwire_
 @pytest.mark.parametrize("is_logged_late", [False, True])
 @asynchronous
 async def test_a_command_in_doubt_is_logged_once(brokers, name, is_logged_late, monkeypatch):
-    commit, committing, may_commit = Transactions.commit, asyncio.Event(), asyncio.Event()
+    commit, committing, may_commit = HubTransactions.commit, asyncio.Event(), asyncio.Event()
 
     async def commit_late(*arguments):
         committing.set()
@@ -180,7 +180,7 @@ async def test_a_command_in_doubt_is_logged_once(brokers, name, is_logged_late, 
         await commit(*arguments)
 
     async with replicas(brokers, topic_of(name)) as (one, two, b):
-        monkeypatch.setattr(Transactions, "commit", commit_late)
+        monkeypatch.setattr(HubTransactions, "commit", commit_late)
         (task,) = await started(two, "x")
         await committing.wait()
         await exclude(b)

@@ -17,7 +17,7 @@ from lake_harness.foreign_tables import Cities
 from orderwire import Trace
 from orderwire.cli.main import main
 from orderwire.pipeline.errors import InterferenceError, LakeError, WriterConflictError
-from orderwire.pipeline.journal.log import IngestCommit, IngestLog, Position
+from orderwire.pipeline.journal.log import CommitPosition, IngestCommit, IngestLog
 from orderwire.pipeline.maintenance.operations import optimize, vacuum
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
@@ -46,7 +46,7 @@ def append(lake, batch, offset, before_commit=lambda: None):
     log = IngestLog(lake, "orders", trace=False)
 
     def describe(_):
-        versions, positions = {RAW: lake.version(RAW)}, {0: Position(0, offset, offset + 1)}
+        versions, positions = {RAW: lake.version(RAW)}, {0: CommitPosition(0, offset, offset + 1)}
         before_commit()
         commit = IngestCommit(topic="orders", partitions=positions, read_versions=versions)
         return log.prepare(batch, commit)

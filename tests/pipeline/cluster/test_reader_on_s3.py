@@ -16,7 +16,7 @@ from web_harness.lakes import tag_rows
 from orderwire.pipeline import Lake
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.parts import ROW_GROUP_ROWS
-from orderwire.pipeline.storage.reader.database import Reader
+from orderwire.pipeline.storage.reader.database import LakeReader
 from orderwire.pipeline.storage.reader.scans import Scan
 from orderwire.pipeline.storage.reader.store import object_url
 from orderwire.tabular.locations import locate
@@ -42,7 +42,7 @@ def test_only_the_needed_ranges_are_downloaded(lake, proxy):
     a, b = np.random.default_rng(1).random((2, len(ids)))
     append(lake, "t", pa.table({"id": ids, "a": a, "b": b}), 0)
     (file,) = lake.statistics("t").values()
-    reader = Reader(Lake(lake.root))
+    reader = LakeReader(Lake(lake.root))
     proxy.clear()
     assert read(reader, "t", "SELECT a FROM {} WHERE id = 500000") == [{"a": a[500_000]}]
     assert proxy.sent_bytes() < file["size_bytes"] / 10
@@ -56,7 +56,7 @@ def test_only_the_needed_ranges_are_downloaded(lake, proxy):
 
 def test_a_removed_object_starts_the_statement_again(lake):
     append(lake, "t", pa.table({"n": [1]}), 0)
-    reader = Reader(Lake(lake.root))
+    reader = LakeReader(Lake(lake.root))
     attempts = []
 
     def work(reading):
@@ -78,7 +78,7 @@ def test_objects_outside_the_lake_are_refused(lake):
     append(other := Lake(f"{lake.root}2"), "t", pa.table({"n": [1]}), 0)
     ((path, file),) = other.statistics("t").items()
     url = object_url(path, file["size_bytes"], 0)
-    with Reader(lake).reading() as reading, pytest.raises(LakeError, match="outside the lake"):
+    with LakeReader(lake).reading() as reading, pytest.raises(LakeError, match="outside the lake"):
         reading.execute(f"FROM read_parquet('{url}')").read_all()
 
 

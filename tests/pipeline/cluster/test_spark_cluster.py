@@ -39,7 +39,11 @@ from orderwire.pipeline import TopicSource, ingest_fleet
 from orderwire.pipeline.journal.fleet_layout import POSITION, home_of
 from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.schemas import Schema
 from orderwire.tabular.locations import files_under, put
 from orderwire.trace.publish import TopicSink
@@ -64,7 +68,9 @@ FEW_ROWS = {
 
 @pytest.fixture(scope="module")
 def trace():
-    return synthetic_table(SyntheticSettings(events=600, members=5, faults=Faults(doubled=0.02)))
+    return synthetic_table(
+        SyntheticSettings(events=600, members=5, faults=SyntheticFaults(doubled=0.02))
+    )
 
 
 @pytest.fixture(scope="module")

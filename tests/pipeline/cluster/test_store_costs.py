@@ -104,7 +104,7 @@ def test_a_vacuum_finds_the_recent_removals_without_reading_every_commit(
             optimize(lake, "t")
         if batch == 19:
             checkpoints.checkpoint(lake.path("t"), lake.version("t"))
-    log = retention.LogFiles(table := lake.existing("t"))
+    log = retention.LogListing(table := lake.existing("t"))
     # As if the first commits, with two merges, were made six days ago.
     log._times[:12] = time.time() - 6 * retention.DAY_S
     expected = set(log.removals(6, table.version()))

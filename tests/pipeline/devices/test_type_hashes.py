@@ -10,7 +10,7 @@ from lake_harness.robots import NAME, Robots, version
 from rosbags.typesys import Stores, get_types_from_msg, get_typestore
 
 from orderwire import Schema
-from orderwire.bags.blocks import Details
+from orderwire.bags.blocks import SampleDetails
 from orderwire.bags.playback import open_bag
 from orderwire.bags.recorder import McapWriter
 from orderwire.persistence.records import TYPE_HASH_HEADER, TYPE_VERIFIED
@@ -134,7 +134,7 @@ def test_bags_are_decoded_by_their_hashes_and_retried(spark, tmp_path):
         writer = McapWriter(file)
         channel = writer.add_channel("state", UNDEFINED, {})
         for fields, type_hash in hashes.items():
-            details = Details(headers={TYPE_HASH_HEADER: type_hash.encode()})
+            details = SampleDetails(headers={TYPE_HASH_HEADER: type_hash.encode()})
             writer.add(channel, version(fields).encode(ROW), 1, 1, 1, details)
         writer.finish()
     lake = Lake(tmp_path / "lake")

@@ -77,7 +77,7 @@ def test_text_in_such_a_field_is_parsed_in_bulk(servers, topic, load, monkeypatc
     produce(servers, topic, b'{"s": {"alarm": ""}}')
     (stream := load(topic)).trigger()
     produce(servers, topic, *[b'{"s": {"alarm": "hot"}}', b'{"s": {"alarm": ""}}'] * 200)
-    monkeypatch.delattr("orderwire.pipeline.decoding.decoder.Decoder._singly")
+    monkeypatch.delattr("orderwire.pipeline.decoding.decoder.RecordDecoder._singly")
     assert stream.trigger()["s"].to_pylist() == [{"alarm__text": "hot"}, {"alarm__text": ""}] * 200
 
 

@@ -177,7 +177,7 @@ def test_enough_records_or_bytes_are_committed_at_once(fleet, monkeypatch):
 
 def test_maintenance_waits_once_for_an_alarm_that_arrived_during_a_batch(fleet):
     robot = fleet.robot()
-    land, ends_s, maintained = destination.Fleet.land, [], []
+    land, ends_s, maintained = destination.FleetDestination.land, [], []
 
     def land_and_alarm(*arguments):
         land(*arguments)
@@ -194,7 +194,7 @@ def test_maintenance_waits_once_for_an_alarm_that_arrived_during_a_batch(fleet):
             maintained.append(upkeep.call_count > before)
 
     with (
-        patch.object(destination.Fleet, "land", land_and_alarm),
+        patch.object(destination.FleetDestination, "land", land_and_alarm),
         patch.object(Upkeep, "run") as upkeep,
     ):
         fleet.follow(scenario())

@@ -150,10 +150,12 @@ def test_extreme_status_records_stop_neither_the_ingest_nor_its_report(site):
             status.StreamStatus(9 + run, f"{source}/(*[", log, most, 0, 1, *times),
         )
         drops = (status.Drop("", "x", *times, most, most),)
-        identity = status.Identity("p", "ros2", (f"{source}/(", f"{source}/**/#/**"), log)
+        identity = status.RunIdentity("p", "ros2", (f"{source}/(", f"{source}/**/#/**"), log)
         for record in (
             status.Page(run, 1, 0, streams, drops, identity),
-            status.Heartbeat(run, 1, state, *times, 1, most, most, most, clock_offset_ms=times[0]),
+            status.RunHeartbeat(
+                run, 1, state, *times, 1, most, most, most, clock_offset_ms=times[0]
+            ),
         ):
             producer.produce(topic, status.encode_status(record), status.status_key(record))
     assert producer.flush(DEADLINE_S) == 0

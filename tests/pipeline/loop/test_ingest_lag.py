@@ -22,8 +22,8 @@ from view_cluster import until
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import DataLossError, Lake, TopicSource, ingest_table
 from orderwire.pipeline.ingestion import lag
-from orderwire.web.admin import Requests
-from orderwire.web.client import Client
+from orderwire.web.admin import AdminRequests
+from orderwire.web.client import ConsoleClient
 from orderwire.web.fleet import ingests
 
 
@@ -37,10 +37,10 @@ def plant(request, servers, tmp_path, monkeypatch):
 @pytest.fixture
 def shown(plant):
     """Return the states and lags of the plant's ingests, as the console computes them."""
-    client, watched = Client(AdminClient, plant.settings), ingests.Ingests()
+    client, watched = ConsoleClient(AdminClient, plant.settings), ingests.Ingests()
 
     def poll():
-        rows = watched.rows(Requests(client), client.metadata())
+        rows = watched.rows(AdminRequests(client), client.metadata())
         return [(r["state"], r["lag"]) for r in rows if r["ingest"].startswith(str(plant.root))]
 
     yield poll

@@ -11,7 +11,7 @@ from lake_harness.plant import KINDS, Plant
 from lake_harness.platforms import Deltalake, DeltaSpark
 from sweeps import scaled
 
-from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.selection import TopicSelection
 from orderwire.pipeline.journal import journal
 from orderwire.pipeline.log import shares
 
@@ -41,7 +41,7 @@ def test_each_trace_record_is_stored_or_reported_once(spark, servers, tmp_path, 
 
 
 def test_the_model_rejects_an_ingest_that_hides_expired_records(servers, tmp_path, monkeypatch):
-    monkeypatch.setattr(Selection, "_start_of", lambda *_: "earliest")
+    monkeypatch.setattr(TopicSelection, "_start_of", lambda *_: "earliest")
     with (
         closing(Plant(servers, tmp_path, "raw")) as plant,
         pytest.raises(AssertionError, match=r"lost \[\d"),

@@ -14,11 +14,11 @@ from lake_harness.inline_spark import inline_spark
 from web_harness.console import chromium
 
 from orderwire.cli.main import main
-from orderwire.persistence.node_graph import Graph, GraphNode, Input, encode_graph
+from orderwire.persistence.node_graph import Graph, GraphNode, NodeInput, encode_graph
 from orderwire.persistence.records import Cause, RecordHeader, encode_header
 from orderwire.pipeline import Lake, OptionError, TopicSource, causes, ingest_table
 from orderwire.pipeline.log.kafka_client import CLIENTS
-from orderwire.pipeline.queries.causality.messages import Windows
+from orderwire.pipeline.queries.causality.messages import TimeWindows
 from orderwire.pipeline.spark import session
 
 pytestmark = pytest.mark.spark
@@ -73,11 +73,11 @@ def write_incident(log):
     settings.write("setting", 10)
     settings.write("after it stopped reading", 30)
     inputs = (
-        Input("why/image"),
-        Input("why/tf", unmatched=(hidden.guid,)),
-        Input("why/setting", until_ns=ns(20)),
-        Input("why/map"),
-        Input("why/sonar", is_recorded=False),
+        NodeInput("why/image"),
+        NodeInput("why/tf", unmatched=(hidden.guid,)),
+        NodeInput("why/setting", until_ns=ns(20)),
+        NodeInput("why/map"),
+        NodeInput("why/sonar", is_recorded=False),
     )
     alarm = Stream(log, "alarm", GraphNode("/monitor", inputs)).write("alarm", 500, unrelated)
     rota, pager = Stream(log, "rota"), Stream(log, "page")
@@ -93,8 +93,8 @@ def write_start(log):
     """The bridge logs some stops before ROS 2 has named all the nodes that led to them."""
     Stream(log, "touch", GraphNode("/bumper")).write("touch", 10)
     Stream(log, "voltage", GraphNode("/battery")).write("voltage", 10)
-    touch, voltage = Input("why/touch"), Input("why/voltage")
-    force = Input("why/force", is_recorded=False, writers={"ff" * 16: 1})
+    touch, voltage = NodeInput("why/touch"), NodeInput("why/voltage")
+    force = NodeInput("why/force", is_recorded=False, writers={"ff" * 16: 1})
     brake, process = GraphNode("/brake", (force,)), GraphNode("", (touch, voltage))
     stops = Stream(log, "stop", brake)
     stops.write("stop 1", 20, graph=Graph((GraphNode("", (force, voltage)), process)))
@@ -216,7 +216,7 @@ def test_statistics_also_rule_out_tables_with_nested_fields(tmp_path):
         rows = flat.read_arrow(name).add_column(0, "linear", pa.array([{"x": 1.0}] * 2))
         append(lake, name, rows, 0)
     effect = SimpleNamespace(table="cmd", time_ns=ns(0), record_ns=ns(0))
-    windows = Windows(None, Lake(lake.root), [effect], 1)  # without the writer's cache
+    windows = TimeWindows(None, Lake(lake.root), [effect], 1)  # without the writer's cache
     assert windows.row_count("scan", ns(0), ns(100)) == 2
     assert windows.row_count("scan", 0, ns(-100)) == 0
 

@@ -20,7 +20,7 @@ from snippets import section, snippets
 from web_harness.lakes import CLOCKS, tag_rows
 
 from orderwire.pipeline import Lake
-from orderwire.pipeline.storage.reader.database import Reading
+from orderwire.pipeline.storage.reader.database import LakeCursor
 
 ZONE, MINUTE = ZoneInfo("Europe/Berlin"), 60_000
 HOUR = 60 * MINUTE
@@ -252,7 +252,9 @@ def test_a_reading_from_the_future_is_not_the_last_value(run, case):
 
 @pytest.mark.parametrize("run", ["service"], indirect=True)
 def test_the_last_values_are_searched(run, monkeypatch):
-    scans, source = [], Reading.source
-    monkeypatch.setattr(Reading, "source", lambda *given: scans.append(given[1]) or source(*given))
+    scans, source = [], LakeCursor.source
+    monkeypatch.setattr(
+        LakeCursor, "source", lambda *given: scans.append(given[1]) or source(*given)
+    )
     assert last_values(run, [(HOUR, "boiler", "bar", 1)]) == [("boiler", "bar", 1, None, None)]
     assert any(scan.only_extremes for scan in scans)

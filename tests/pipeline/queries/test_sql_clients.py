@@ -19,7 +19,7 @@ from maven import jdbc_jars
 from snippets import ROOT, section, snippets
 
 from orderwire.aio.net.renewal import TlsFiles
-from orderwire.sql.handshake import Access
+from orderwire.sql.handshake import SqlAccess
 from orderwire.web.logins import Logins
 
 START = datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
@@ -66,7 +66,7 @@ def service(authority, tmp_path_factory):
     write_deltalake(root / "plant", pa.table(rows | {"number": [1.0, 2.0, 4.0]}))
     write_deltalake(root / "imu.data", pa.table({"n": [1]}))
     tls = TlsFiles(*authority.issue("sql")).server
-    access = Access(Logins({"ana": "secret"}, (), {}), tls, requires_tls=True)
+    access = SqlAccess(Logins({"ana": "secret"}, (), {}), tls, requires_tls=True)
     with serving(root, access) as service:
         yield service
 

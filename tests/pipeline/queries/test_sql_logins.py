@@ -9,8 +9,8 @@ from hashlib import sha1
 import pytest
 
 from orderwire.sql.errors import Code, SqlError
-from orderwire.sql.handshake import CAPABILITIES, Access
-from orderwire.sql.stream import Stream
+from orderwire.sql.handshake import CAPABILITIES, SqlAccess
+from orderwire.sql.stream import PacketStream
 from orderwire.web.logins import Logins
 
 USERS = {"ana": "secret"}
@@ -40,7 +40,7 @@ def log_in(access, user, password):
     async def run():
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
-        with closing(Stream(ours)) as stream:
+        with closing(PacketStream(ours)) as stream:
             admitting = access.log_in(stream, "client", 1, "8.0.0")
             admitted, _ = await asyncio.gather(admitting, respond(theirs, user, password))
             return admitted
@@ -51,7 +51,7 @@ def log_in(access, user, password):
 @pytest.mark.parametrize("table_users", [(), ("*",), ("ana", "eve")], ids=["all", "star", "named"])
 def test_a_user_that_is_not_listed_is_refused_with_any_password(table_users):
     """An unknown user's proof is compared with that of the empty password, which is no secret."""
-    access = Access(Logins(USERS, table_users, {}))
+    access = SqlAccess(Logins(USERS, table_users, {}))
     assert log_in(access, "ana", "secret") == "ana"
     for user, password in ("eve", ""), ("eve", "secret"), ("", ""), ("ana", ""):
         with pytest.raises(SqlError, match="log in as a user of the --users file") as refused:

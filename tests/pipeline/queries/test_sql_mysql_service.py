@@ -311,7 +311,7 @@ def test_a_broken_database_is_not_ready_and_calls_for_a_restart(tmp_path, monkey
         raise RuntimeError("no thread can start")
 
     async def run():
-        running = engine.Engine(Lake(tmp_path), Limits())
+        running = engine.SqlEngine(Lake(tmp_path), Limits())
         await running.probe()
         running._reader.close()
         monkeypatch.setattr("duckdb.connect", broken)
@@ -354,4 +354,4 @@ def test_a_lake_that_hangs_or_vanishes_is_not_ready_until_it_returns(tmp_path, m
         assert failure.cancel()
         await running.close()
 
-    asyncio.run(run(engine.Engine(Lake(root), Limits())))
+    asyncio.run(run(engine.SqlEngine(Lake(root), Limits())))

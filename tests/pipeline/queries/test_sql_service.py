@@ -18,7 +18,7 @@ from orderwire.pipeline import Lake
 from orderwire.pipeline.queries.rows import Rows
 from orderwire.sql import engine, jobs, server
 from orderwire.sql.errors import SqlError
-from orderwire.sql.handshake import CAPABILITIES, Access
+from orderwire.sql.handshake import CAPABILITIES, SqlAccess
 from orderwire.sql.limits import STATEMENT_BYTES_MAX, Limits
 from orderwire.web.logins import FAILURES_MAX, Logins
 
@@ -91,7 +91,7 @@ def test_a_login_needs_tls_a_password_and_permission(tmp_path, monkeypatch):
     monkeypatch.setattr("orderwire.web.logins.FAILURE_WINDOW_S", 3_600)
     authority = Authority(tmp_path, "plant")
     tls = TlsFiles(*authority.issue("sql")).server
-    access = Access(Logins(USERS, ["ana"], {}), tls, requires_tls=True)
+    access = SqlAccess(Logins(USERS, ["ana"], {}), tls, requires_tls=True)
     with serving(tmp_path, access) as service:
 
         def refused(user, password):
@@ -113,7 +113,7 @@ LOGIN = struct.pack("<IIB23x", CAPABILITIES, 0, 45)
 )
 def test_a_refused_or_incomplete_login_ends_the_connection(tmp_path, login):
     with (
-        serving(tmp_path, Access(Logins(USERS, (), {}))) as service,
+        serving(tmp_path, SqlAccess(Logins(USERS, (), {}))) as service,
         socket.create_connection(("127.0.0.1", service.port)) as connection,
         connection.makefile("rb") as received,
     ):
@@ -132,7 +132,7 @@ def test_a_query_that_cannot_be_stopped_calls_for_a_restart(tmp_path, monkeypatc
     monkeypatch.setattr(jobs.Job, "run", stuck)
 
     async def run():
-        running = engine.Engine(Lake(tmp_path), Limits())
+        running = engine.SqlEngine(Lake(tmp_path), Limits())
         with monkeypatch.context() as patched:
             patched.setattr(engine, "CANCEL_S", 0)
             with pytest.raises(SqlError, match="time limit"):

@@ -60,7 +60,9 @@ def test_a_growing_or_damaged_database_stages_each_message_once(tmp_path):
 
     def stage(path):
         layout = tasks.survey({}, path)
-        share = tasks.Share(path, layout.identity, tuple(layout.blocks), True, tmp_path / "staged")
+        share = tasks.BagShare(
+            path, layout.identity, tuple(layout.blocks), True, tmp_path / "staged"
+        )
         [report] = tasks.divide_all(held, held, [share])
         held.value |= set(report.digests.values())
         return sum(count for blocks in report.channels.values() for count, _ in blocks.values())

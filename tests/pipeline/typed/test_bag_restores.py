@@ -114,4 +114,4 @@ def test_a_stored_removal_stays_readable(tmp_path):
     (lake := Lake(tmp_path)).declare("a")
     (folder := tmp_path / "a/_bags").mkdir(parents=True)
     (folder / "1.json").write_text('{"version":1,"blocks":[[7,43]],"plans":["bag-1"]}')
-    assert bag_removals.removals(lake, "a") == bag_removals.Removal(1, {(7, 43)}, {"bag-1"})
+    assert bag_removals.removals(lake, "a") == bag_removals.BagRemoval(1, {(7, 43)}, {"bag-1"})

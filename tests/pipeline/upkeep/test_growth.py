@@ -15,7 +15,7 @@ from lake_harness.aged_lakes import FLEET, PLANT, Site
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, find_gaps
-from orderwire.pipeline.account.trimming import Trimming
+from orderwire.pipeline.account.trimming import AccountTrimming
 from orderwire.pipeline.sequences import segments
 from orderwire.pipeline.sequences.arrivals import Arrivals
 from orderwire.pipeline.sequences.segments import Account, Segments
@@ -105,7 +105,7 @@ def test_an_old_account_is_trimmed_and_read_in_parts(tmp_path, monkeypatch, seed
     left_out = {s: own for s, own in whole.numbers().items() if evidence.get(s) != own}
     assert {(series.kind, len(own)) for series, own in left_out.items()} == {("publisher", 1)}
 
-    trimming = Trimming(EARLIEST_MS + 6, lambda _: True, ended=set(range(1, 60)))
+    trimming = AccountTrimming(EARLIEST_MS + 6, lambda _: True, ended=set(range(1, 60)))
     rest, taken = stored.extract(account, trimming.concerned(stored.parts(account)), 40)
     assert taken.size < whole.size / 3
     trimmed = stored.added(rest, [trimming.applied(taken)], 40)

@@ -18,7 +18,7 @@ from lake_harness.plant import Plant, Polls
 from orderwire.cli import lake as lake_command
 from orderwire.pipeline import Lake, Maintenance, vacuum
 from orderwire.pipeline.maintenance import compaction, jobs, operations, upkeep
-from orderwire.pipeline.maintenance.upkeep import Pace, Upkeep
+from orderwire.pipeline.maintenance.upkeep import Upkeep, UpkeepPace
 
 NAMES = "abc"
 
@@ -160,6 +160,6 @@ def test_maintenance_gets_idle_time_and_a_share_of_lasting_load(monkeypatch):
 
     now = 0
     monkeypatch.setattr(upkeep, "time", SimpleNamespace(monotonic=lambda: now))
-    pace = Pace()
+    pace = UpkeepPace()
     assert granted_s(1, is_behind=True) == 0
     assert [granted_s(busy_s) for busy_s in (1, 0, 20, 20, 0)] == [4, 5, 0, 4, 5]

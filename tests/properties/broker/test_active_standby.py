@@ -16,14 +16,19 @@ from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogConfig, Storage
 from orderwire.broker.replication.effects import Answer, Effects
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
-from orderwire.broker.replication.standby.following import Following, LocalLog
+from orderwire.broker.replication.standby.following import FollowerSession, LocalLog
 from orderwire.broker.replication.standby.messages import Follow
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.standby.term import Term
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, stream
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.research.sim.replication.run import Faults, Outcome, ReplicationRun, RunSettings
+from orderwire.research.sim.replication.run import (
+    ReplicationFaults,
+    ReplicationOutcome,
+    ReplicationRun,
+    ReplicationRunSettings,
+)
 from orderwire.verify.replicated.invariants import by_invariant
 
 RUNS = scaled(3, sweep=100)
@@ -37,7 +42,7 @@ def make(
     return ActiveStandby(me, storage, LOG, settings, now)
 
 
-def random_standby_run(seed: int) -> RunSettings:
+def random_standby_run(seed: int) -> ReplicationRunSettings:
     """One partition's life.  Without waiting for the disk, no power fails."""
     draw = stream(seed, "active-standby")
     count = draw.choice((2, 3, 3, 3, 4, 5))
@@ -45,7 +50,7 @@ def random_standby_run(seed: int) -> RunSettings:
     settings = msgspec.structs.replace(random_settings(draw, Mode.ACTIVE_STANDBY), flush=flush)
     without = ("power_failures",) if flush is Flush.NONE else ()
     producers = random_producers(draw, Mode.ACTIVE_STANDBY, count)
-    return RunSettings(
+    return ReplicationRunSettings(
         world=WorldSettings(replicas=count, producers=producers, consumers=draw.randint(1, 2)),
         replication=settings,
         faults=random_faults(draw, without),
@@ -53,13 +58,13 @@ def random_standby_run(seed: int) -> RunSettings:
     )
 
 
-def violations(outcome: Outcome) -> dict[str, int]:
+def violations(outcome: ReplicationOutcome) -> dict[str, int]:
     found = by_invariant(outcome.breaches)
     found.pop("I4", None)
     return found
 
 
-def live(seed: int, maker: Any = make) -> tuple[Outcome, Counter[str]]:
+def live(seed: int, maker: Any = make) -> tuple[ReplicationOutcome, Counter[str]]:
     run = ReplicationRun(maker, random_standby_run(seed), seed)
     outcome = run.run()
     return outcome, Counter(type(event).__name__ for _, event in run.world.notes)
@@ -117,7 +122,7 @@ class ReadyForAny(ActiveStandby):
         return effects
 
 
-class FollowsFromItsEnd(Following):
+class FollowsFromItsEnd(FollowerSession):
     def begin(self, source: BrokerId, message: Follow, now: Instant) -> Effects:
         if not message.anew and message.offset < self._local.log.end_offset:
             message = msgspec.structs.replace(message, offset=self._local.log.end_offset)
@@ -206,7 +211,7 @@ def test_each_rule_is_needed(twin: type[ActiveStandby]) -> None:
     """Without it S is wrong, somewhere in sixty lives."""
     for number in range(60):
         seed = (BEGIN.get(twin, 0) + number) % 60
-        settings = RunSettings(
+        settings = ReplicationRunSettings(
             world=WorldSettings(
                 producers=(
                     ProducerSettings(batches=(1,) * 25, in_flight_max=2),
@@ -221,7 +226,7 @@ def test_each_rule_is_needed(twin: type[ActiveStandby]) -> None:
                 link_grace_ns=6 * NS_PER_MS,
                 message_bytes_max=8 << 20 if seed % 3 else 200,
             ),
-            faults=Faults(**FAULTS[twin]),
+            faults=ReplicationFaults(**FAULTS[twin]),
             faults_ns=NS_PER_S,
             settle_ns=3 * NS_PER_S,
             looks=20,

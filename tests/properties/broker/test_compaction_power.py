@@ -9,7 +9,7 @@ from broker_harness.compacted import compact, keyed, table, visible
 from broker_harness.logs import NOW_MS
 
 from orderwire.broker.compaction.job import Compaction
-from orderwire.broker.log import Appended, LogConfig, MemoryStorage, PartitionLog, StorageError
+from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage, PartitionLog, StorageError
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.storage import LogDamaged, LogOutdated
 from orderwire.broker.wire.batch import TRANSACTIONAL
@@ -49,7 +49,7 @@ class Run:
         self.history.append((self.log.end_offset, producer_id, content))
         self.log.producers.transactions.verdict = (producer_id, 0)
         done = self.log.append(batch, self.epoch, self.now, internal=isinstance(content, bool))
-        assert done == Appended(self.history[-1][0], self.log.end_offset - 1)
+        assert done == LogAppended(self.history[-1][0], self.log.end_offset - 1)
 
     def append(self):
         random = self.random
@@ -139,7 +139,7 @@ class Run:
             self.seen["outdated"] += 1
             replica.reset(0, self.now)
             return
-        assert isinstance(replica.append_placed(data, self.now), Appended)
+        assert isinstance(replica.append_placed(data, self.now), LogAppended)
         if self.random.random() < 0.2:
             replica.sync()
             compact(replica, replica.end_offset, self.now)
@@ -195,7 +195,7 @@ class Run:
             if base >= log.start_offset:
                 end = self.sequence(IDEMPOTENT)
                 retry = log.producers.check(IDEMPOTENT, 0, end - len(pairs), end - 1)
-                assert retry == Appended(base, base + len(pairs) - 1, duplicate=True)
+                assert retry == LogAppended(base, base + len(pairs) - 1, duplicate=True)
 
     def run(self, steps):
         weights = {

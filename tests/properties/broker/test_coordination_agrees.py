@@ -19,10 +19,10 @@ from orderwire.broker.coordination.partition import (
     seen,
     set_sync,
 )
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import ChangeIsr, Elect, Replace, Resign, SetSync
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel.znodes import Create, Failure, Get, Multi, MultiFailure, Znode
+from orderwire.kernel.znodes import Create, Get, Multi, MultiFailure, ZkFailure, Znode
 from orderwire.research.sim.replication.zookeeper import PartitionZnodes
 from orderwire.research.sim.replication.zookeeper_tree import ZookeeperTree
 
@@ -52,7 +52,7 @@ class Both:
         maker = self.tree.begin_session()
         for path in ("/orderwire", "/orderwire/topics"):
             self.tree.ask(maker, Create(path))
-        topic = Topic("t", bytes(16), 1, {}, (BROKERS,))
+        topic = KafkaTopic("t", bytes(16), 1, {}, (BROKERS,))
         made = self.tree.ask(maker, Multi(create_topic(topic)))
         assert not isinstance(made, MultiFailure)
         for broker in BROKERS:
@@ -74,7 +74,7 @@ class Both:
         found = self.reading[broker]
         path = f"{PATHS.me}/{self._reads[len(found)]}"
         answer = self.tree.ask(self.sessions[broker][0], Get(path))
-        assert answer is Failure.NO_ZNODE or isinstance(answer, Znode)
+        assert answer is ZkFailure.NO_ZNODE or isinstance(answer, Znode)
         found.append(answer if isinstance(answer, Znode) else None)
         if len(found) == len(READS):
             by_name = dict(zip(self._reads, found, strict=True))

@@ -14,8 +14,12 @@ from sweeps import scaled, swept
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.moments import KINDS
-from orderwire.research.sim.replication.run import Faults, ReplicationRun, RunSettings
-from orderwire.verify.replicated.invariants import Acknowledged, Committed, LogStart
+from orderwire.research.sim.replication.run import (
+    ReplicationFaults,
+    ReplicationRun,
+    ReplicationRunSettings,
+)
+from orderwire.verify.replicated.invariants import Acknowledged, CommitEvent, LogStart
 
 RUNS = scaled(3, sweep=100)
 
@@ -56,13 +60,13 @@ def test_lanes_copy_a_range_once_if_a_slow_link_repeats_the_request(seed: int) -
 
 def test_a_republished_orphan_is_not_mistaken_for_a_deleted_one() -> None:
     """The log start passes its old offset before the new one is committed."""
-    mode, faults = Mode.ACTIVE_ACTIVE, Faults(deletions=4, partings=2, torn_crashes=1)
+    mode, faults = Mode.ACTIVE_ACTIVE, ReplicationFaults(deletions=4, partings=2, torn_crashes=1)
     offsets, committed, passed = {}, set(), set()
     for event in run_and_check(CORES[mode], aimed_run(49, mode, faults=faults), 49).history:
         match event:
             case Acknowledged(messages, _, offset):
                 offsets |= dict.fromkeys(messages, offset)
-            case Committed(batches=batches):
+            case CommitEvent(batches=batches):
                 committed.update(name for batch in batches for name in batch.messages)
             case LogStart(start):
                 passed |= {name for name, at in offsets.items() if at < start} - committed
@@ -76,19 +80,21 @@ def test_a_republished_orphan_is_not_mistaken_for_a_deleted_one() -> None:
         pytest.param(242, {}, id="the ISR stays at one replica"),
         pytest.param(
             92,
-            {"faults": Faults(deletions=4, partings=2, torn_crashes=1)},
+            {"faults": ReplicationFaults(deletions=4, partings=2, torn_crashes=1)},
             id="an acks=1 message is never committed",
         ),
     ],
 )
-def test_active_active_settles_after_these_faults(seed: int, options: dict[str, Faults]) -> None:
+def test_active_active_settles_after_these_faults(
+    seed: int, options: dict[str, ReplicationFaults]
+) -> None:
     mode = Mode.ACTIVE_ACTIVE
     run_and_check(CORES[mode], aimed_run(seed, mode, **options), seed)
 
 
-def flips(seed: int, mode: Mode) -> RunSettings:
+def flips(seed: int, mode: Mode) -> ReplicationRunSettings:
     """One log at a time is damaged; crashes may come before anybody has noticed."""
-    return aimed_run(seed, mode, faults=Faults(flips=3, crashes=2, deletions=1))
+    return aimed_run(seed, mode, faults=ReplicationFaults(flips=3, crashes=2, deletions=1))
 
 
 def damaged(mode: Mode, seeds: range) -> Counter[str]:

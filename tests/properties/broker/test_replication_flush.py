@@ -4,23 +4,27 @@ import pytest
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import run_and_check
 
-from orderwire.broker.replication.active.member import Member
+from orderwire.broker.replication.active.member import ActiveMember
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.broker.settings import Flush
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.research.sim.replication.run import Faults, RunSettings, run_replication
+from orderwire.research.sim.replication.run import (
+    ReplicationFaults,
+    ReplicationRunSettings,
+    run_replication,
+)
 
 MODES = [Mode.ACTIVE_ACTIVE, Mode.ACTIVE_ACTIVE_LANES]
 NAMES = [mode.value for mode in MODES]
 
 
 def run_settings(
-    mode: Mode, flush: Flush, *, acks: int, faults: Faults, replicas: int = 3
-) -> RunSettings:
+    mode: Mode, flush: Flush, *, acks: int, faults: ReplicationFaults, replicas: int = 3
+) -> ReplicationRunSettings:
     """Rounds are far apart, and nobody has a copy before: only the owner's disk can keep it."""
     lanes = mode is Mode.ACTIVE_ACTIVE_LANES
-    return RunSettings(
+    return ReplicationRunSettings(
         world=WorldSettings(
             producers=tuple(
                 ProducerSettings(
@@ -54,14 +58,16 @@ def run_settings(
 def test_flush_guarantees_survive_power_failures(mode: Mode, acks: int, flush: Flush) -> None:
     for seed in range(2):
         run_and_check(
-            CORES[mode], run_settings(mode, flush, acks=acks, faults=Faults(power_failures=4)), seed
+            CORES[mode],
+            run_settings(mode, flush, acks=acks, faults=ReplicationFaults(power_failures=4)),
+            seed,
         )
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("acks", [1, -1])
 def test_without_flush_processes_may_end_but_not_machines(mode: Mode, acks: int) -> None:
-    faults = Faults(crashes=4, torn_crashes=2, expiries=1, link_breaks=2)
+    faults = ReplicationFaults(crashes=4, torn_crashes=2, expiries=1, link_breaks=2)
     for seed in range(2):
         run_and_check(CORES[mode], run_settings(mode, Flush.NONE, acks=acks, faults=faults), seed)
 
@@ -70,9 +76,9 @@ def test_with_flush_by_message_every_request_has_to_be_synced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """In lanes others have what acks=1 acknowledges, so that few power failures take it."""
-    monkeypatch.setattr(Member, "put_on_disk", lambda self: None)
+    monkeypatch.setattr(ActiveMember, "put_on_disk", lambda self: None)
     settings = run_settings(
-        Mode.ACTIVE_ACTIVE, Flush.MESSAGE, acks=1, faults=Faults(power_failures=4)
+        Mode.ACTIVE_ACTIVE, Flush.MESSAGE, acks=1, faults=ReplicationFaults(power_failures=4)
     )
     found = (
         breach.invariant

@@ -8,14 +8,16 @@ from sweeps import swept
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.kernel import NS_PER_MS
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.research.sim.replication.run import Faults, RunSettings
+from orderwire.research.sim.replication.run import ReplicationFaults, ReplicationRunSettings
 
 LANES = Mode.ACTIVE_ACTIVE_LANES
 
 
-def under_load(*, acks: int = -1, idempotent: bool = True, replicas: int = 3) -> RunSettings:
+def under_load(
+    *, acks: int = -1, idempotent: bool = True, replicas: int = 3
+) -> ReplicationRunSettings:
     """Producers at every replica for as long as the faults last."""
-    return RunSettings(
+    return ReplicationRunSettings(
         world=WorldSettings(
             replicas=replicas,
             producers=tuple(
@@ -34,7 +36,7 @@ def under_load(*, acks: int = -1, idempotent: bool = True, replicas: int = 3) ->
         replication=ReplicationSettings(
             min_insync_replicas=1, round_timeout_ns=60 * NS_PER_MS, message_bytes_max=400
         ),
-        faults=Faults(crashes=4, expiries=3, partings=4, pauses=3, link_breaks=3),
+        faults=ReplicationFaults(crashes=4, expiries=3, partings=4, pauses=3, link_breaks=3),
     )
 
 

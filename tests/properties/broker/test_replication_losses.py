@@ -13,13 +13,13 @@ from sweeps import scaled
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.settings import Mode
-from orderwire.research.sim.replication.run import Faults, RunSettings
+from orderwire.research.sim.replication.run import ReplicationFaults, ReplicationRunSettings
 from orderwire.verify.replicated.invariants import (
     Batch,
-    Committed,
-    Delivered,
+    CommitEvent,
+    DeliveryEvent,
     Event,
-    Lost,
+    LossEvent,
     Requested,
     RoundEnd,
     WentBack,
@@ -33,10 +33,10 @@ MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 
 
-def with_total_power_failures(seed: int, mode: Mode) -> RunSettings:
+def with_total_power_failures(seed: int, mode: Mode) -> ReplicationRunSettings:
     """As drawn, with the power failing everywhere one to three times."""
     drawn = random_run(seed, mode, replicas=(2, 3, 3, 4))
-    faults = Faults() if seed % 3 == 0 else drawn.faults
+    faults = ReplicationFaults() if seed % 3 == 0 else drawn.faults
     return msgspec.structs.replace(
         drawn,
         world=msgspec.structs.replace(drawn.world, acks_one_durable=False),
@@ -56,7 +56,7 @@ def test_a_total_power_failure_is_reported_and_the_partition_continues(
     told = 0
     for seed in range(first, first + RUNS):
         outcome = run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
-        told += sum(isinstance(event, Lost) for event in outcome.history)
+        told += sum(isinstance(event, LossEvent) for event in outcome.history)
     assert told
 
 
@@ -68,7 +68,7 @@ def test_lanes_whose_files_lost_different_parts_continue(seed: int) -> None:
     """
     mode = Mode.ACTIVE_ACTIVE_LANES
     outcome = run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
-    assert any(isinstance(event, Lost) for event in outcome.history)
+    assert any(isinstance(event, LossEvent) for event in outcome.history)
 
 
 def batch(first: int, epoch: int = 0) -> Batch:
@@ -76,9 +76,9 @@ def batch(first: int, epoch: int = 0) -> Batch:
 
 
 def test_only_a_reported_loss_lowers_sync_start() -> None:
-    committed = Committed(0, 1, 0, 3, (batch(0), batch(1), batch(2)))
-    again = Committed(0, 1, 2, 3, (batch(2, epoch=1),))
-    lost = Lost(1, 0, 2, 3, (batch(0), batch(1)))
+    committed = CommitEvent(0, 1, 0, 3, (batch(0), batch(1), batch(2)))
+    again = CommitEvent(0, 1, 2, 3, (batch(2, epoch=1),))
+    lost = LossEvent(1, 0, 2, 3, (batch(0), batch(1)))
     back = WentBack(0, 1, 2)
     assert not judge([committed, RoundEnd(0, 3, 3), lost, back, RoundEnd(1, 2, 2), again])
     assert {each.invariant for each in judge([committed, back])} == {"I6"}
@@ -88,8 +88,10 @@ def test_only_a_reported_loss_lowers_sync_start() -> None:
 
 
 def test_records_of_an_in_sync_replica_are_not_lost() -> None:
-    committed = Committed(0, 1, 0, 2, (batch(0), batch(1)))
-    assert {each.invariant for each in judge([committed, Lost(1, 0, 1, 2, (batch(1),))])} == {"I6"}
+    committed = CommitEvent(0, 1, 0, 2, (batch(0), batch(1)))
+    assert {each.invariant for each in judge([committed, LossEvent(1, 0, 1, 2, (batch(1),))])} == {
+        "I6"
+    }
 
 
 def broken(*events: Event) -> set[str]:
@@ -101,14 +103,14 @@ def test_only_a_replica_unaware_of_a_loss_may_serve_lost_records() -> None:
     gone = Batch(1, 1, 0, 1, ("b",))
     before: list[Event] = [
         Requested("p", ("a", "b"), acks=1),
-        *(Committed(broker, 1, 0, 2, (kept, gone)) for broker in (0, 1)),
+        *(CommitEvent(broker, 1, 0, 2, (kept, gone)) for broker in (0, 1)),
     ]
-    lost = Lost(1, 0, 1, 2)
-    served = Delivered("c", 1, 1, 2, 2, ((1, "b"),))
+    lost = LossEvent(1, 0, 1, 2)
+    served = DeliveryEvent("c", 1, 1, 2, 2, ((1, "b"),))
     assert not broken(*before, lost, served)
-    other = Delivered("c", 1, 1, 2, 2, ((1, "x"),))
+    other = DeliveryEvent("c", 1, 1, 2, 2, ((1, "x"),))
     assert broken(*before, lost, other) == {"I3"}
     told = WentBack(1, 1, 1)
     assert broken(*before, lost, told, served) == {"I3"}
-    anew = Committed(1, 2, 0, 1, (kept,))
+    anew = CommitEvent(1, 2, 0, 1, (kept,))
     assert broken(*before, lost, anew, served) == {"I3"}

@@ -15,7 +15,11 @@ from broker_harness.replication_shapes import random_run
 from orderwire.broker.replication.settings import Mode
 from orderwire.kernel import NS_PER_MS
 from orderwire.research.sim.replication.cluster import pair_of
-from orderwire.research.sim.replication.run import Faults, ReplicationRun, RunSettings
+from orderwire.research.sim.replication.run import (
+    ReplicationFaults,
+    ReplicationRun,
+    ReplicationRunSettings,
+)
 from orderwire.verify.replicated.invariants import LogStart
 
 MODES = list(Mode)
@@ -23,7 +27,9 @@ NAMES = [mode.value for mode in MODES]
 pytestmark = pytest.mark.paper("S004:5.3")
 
 
-def busy(seed: int, mode: Mode, *, replicas: int = 3, least: int = 1, **faults: int) -> RunSettings:
+def busy(
+    seed: int, mode: Mode, *, replicas: int = 3, least: int = 1, **faults: int
+) -> ReplicationRunSettings:
     """Clients that are still at it when faults come."""
     drawn = random_run(seed, mode, replicas=(replicas,))
     producers = tuple(
@@ -36,7 +42,7 @@ def busy(seed: int, mode: Mode, *, replicas: int = 3, least: int = 1, **faults: 
         replication=msgspec.structs.replace(
             drawn.replication, min_insync_replicas=least, message_bytes_max=200
         ),
-        faults=Faults(**faults),
+        faults=ReplicationFaults(**faults),
         faults_ns=200 * NS_PER_MS,
     )
 
@@ -64,7 +70,7 @@ class Watched(ReplicationRun):
         self.seen["together"] += any(len(each.flight) > 1 for each in self.world.producers)
 
 
-def run_watched(mode: Mode, settings: RunSettings, seed: int) -> Watched:
+def run_watched(mode: Mode, settings: ReplicationRunSettings, seed: int) -> Watched:
     run = Watched(CORES[mode], settings, seed)
     outcome = run.run()
     assert not outcome.breaches, f"seed {seed}: {outcome.breaches[:3]}"

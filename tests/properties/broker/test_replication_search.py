@@ -15,7 +15,12 @@ from sweeps import scaled
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.disk import main_log
-from orderwire.research.sim.replication.search import SEARCH_SETTINGS, Scope, Search, replay
+from orderwire.research.sim.replication.search import (
+    SEARCH_SETTINGS,
+    SearchScope,
+    StateSearch,
+    replay,
+)
 from orderwire.verify.replicated.invariants import Batch
 
 MODES = list(Mode)
@@ -65,7 +70,7 @@ def test_two_messages(mode: Mode, faults: dict[str, int]) -> None:
 
 def after(mode: Mode, told: str) -> Any:
     """Where a history leads that the search has told."""
-    scope = Scope(producers=writers(mode), crashes=1)
+    scope = SearchScope(producers=writers(mode), crashes=1)
     walk, breaches = replay(CORES[mode], SEARCH_SETTINGS, scope, told.split(", "))
     assert breaches == []
     return walk
@@ -101,8 +106,8 @@ def test_a_joining_replica_learns_of_commits_made_meanwhile() -> None:
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 def test_memoized_replicas_behave_like_real_ones(mode: Mode) -> None:
-    scope = Scope(producers=writers(mode), crashes=2, expiries=2, breaks=2, hastened=4)
-    search = Search(CORES[mode], SEARCH_SETTINGS, scope)
+    scope = SearchScope(producers=writers(mode), crashes=2, expiries=2, breaks=2, hastened=4)
+    search = StateSearch(CORES[mode], SEARCH_SETTINGS, scope)
     search.begin()
     start = search.states.freeze(), list(search.budget)
     for seed in range(6):

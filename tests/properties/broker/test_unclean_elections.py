@@ -10,8 +10,12 @@ from sweeps import scaled
 
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.settings import Mode
-from orderwire.research.sim.replication.run import Faults, RunSettings, run_replication
-from orderwire.verify.replicated.invariants import Batch, Committed, Lost, judge
+from orderwire.research.sim.replication.run import (
+    ReplicationFaults,
+    ReplicationRunSettings,
+    run_replication,
+)
+from orderwire.verify.replicated.invariants import Batch, CommitEvent, LossEvent, judge
 
 RUNS = scaled(5, sweep=250)
 
@@ -20,14 +24,14 @@ MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 
 
-def with_isr_losses(seed: int, mode: Mode) -> RunSettings:
+def with_isr_losses(seed: int, mode: Mode) -> ReplicationRunSettings:
     """As drawn, with the in-sync set gone one to three times.
 
     Of orphans that several have, whoever comes later finds the name of who was earlier in the log,
     if that is not deleted: then it is there twice.  [0044]
     """
     drawn = random_run(seed, mode, replicas=(2, 3, 3, 4))
-    faults = Faults() if seed % 3 == 0 else drawn.faults
+    faults = ReplicationFaults() if seed % 3 == 0 else drawn.faults
     if mode is Mode.ACTIVE_ACTIVE:
         faults = msgspec.structs.replace(faults, deletions=0)
     return msgspec.structs.replace(
@@ -44,7 +48,7 @@ def test_an_uncleanly_elected_leader_reports_the_loss_and_continues(mode: Mode, 
     told = 0
     for seed in range(first, first + RUNS):
         outcome = run_and_check(CORES[mode], with_isr_losses(seed, mode), seed)
-        told += sum(isinstance(event, Lost) and event.unclean for event in outcome.history)
+        told += sum(isinstance(event, LossEvent) and event.unclean for event in outcome.history)
     assert told
 
 
@@ -60,8 +64,8 @@ def test_an_unreported_loss_is_detected(mode: Mode, monkeypatch: pytest.MonkeyPa
 
 def test_only_an_unclean_election_may_lose_records_of_an_in_sync_replica() -> None:
     first, second = (Batch(at, at, 0, at, (), seal=True) for at in range(2))
-    committed = Committed(0, 1, 0, 2, (first, second))
-    again = Committed(1, 1, 1, 2, (msgspec.structs.replace(second, epoch=1),))
-    lost = Lost(1, 1, 1, 1, (second,))
+    committed = CommitEvent(0, 1, 0, 2, (first, second))
+    again = CommitEvent(1, 1, 1, 2, (msgspec.structs.replace(second, epoch=1),))
+    lost = LossEvent(1, 1, 1, 1, (second,))
     assert {each.invariant for each in judge([committed, lost])} == {"I6"}
     assert not judge([committed, msgspec.structs.replace(lost, unclean=True), again])

@@ -14,7 +14,7 @@ from orderwire.trace.schema import events_from_table, table_from_events
 from orderwire.verify.kernels.discovery_cuts import TOLD_KINDS, cuts_of
 from orderwire.verify.kernels.discovery_facts import Facts, facts_of
 from orderwire.verify.kernels.discovery_ids import judge_ids
-from orderwire.verify.kernels.discovery_measures import Histogram, instants_of, lives_at
+from orderwire.verify.kernels.discovery_measures import BucketCounts, instants_of, lives_at
 from orderwire.verify.kernels.discovery_share import (
     GHOSTS,
     OUTDATED,
@@ -26,7 +26,7 @@ from orderwire.verify.kernels.discovery_share import (
 )
 from orderwire.verify.kernels.lives import lined_up, lives_of
 from orderwire.verify.kernels.violations import merge
-from orderwire.verify.oracles.discovery import Domain, Finding
+from orderwire.verify.oracles.discovery import DiscoveryFinding, DiscoveryOracle
 
 
 def facts_from(table: pa.Table, run: RunSettings) -> Facts:
@@ -46,7 +46,7 @@ def one_by_one(events: list[Event]) -> list[Event]:
 
 def run_kernels(
     events: list[Event], run: RunSettings, share_events: int
-) -> tuple[Facts, list[Finding], dict[str, pa.Table], pa.Table]:
+) -> tuple[Facts, list[DiscoveryFinding], dict[str, pa.Table], pa.Table]:
     table = table_from_events(events)
     facts = facts_from(table, run)
     parts, pairs, found = [], [], [judge_ids(facts)]
@@ -57,7 +57,7 @@ def run_kernels(
         found.append(parts[-1]["violations"])
         pairs.append(pairs_of_share(mine, facts))
     findings = [
-        Finding(
+        DiscoveryFinding(
             *(row["check"], row["kind"], row["process"], row["position"], row["time_ns"]),
             *(row["source"], row["number"]),
         )
@@ -82,7 +82,7 @@ def test_kernels_agree_where_timelines_stop_and_begin_again(seed: int, share_eve
 
 
 def agree(events: list[Event], run: RunSettings, share_events: int) -> Counter[str]:
-    domain = Domain(events, run)
+    domain = DiscoveryOracle(events, run)
     facts, found, measured, pairs = run_kernels(events, run, share_events)
     for event in events:
         note(str(event))
@@ -99,13 +99,13 @@ def agree(events: list[Event], run: RunSettings, share_events: int) -> Counter[s
     check_series(domain, facts, measured["series"])
     check_traffic(domain, measured["traffic"])
     exact = sorted(pair.from_both_ns for pair in domain.pairs())
-    counted = Histogram.of(measured["durations"], "from_both")
+    counted = BucketCounts.of(measured["durations"], "from_both")
     assert counted.total == len(exact)
     assert counted.quantile(1.0) == max(exact, default=None)
     return Counter(finding.kind for finding in found)
 
 
-def check_series(domain: Domain, facts: Facts, series: pa.Table) -> None:
+def check_series(domain: DiscoveryOracle, facts: Facts, series: pa.Table) -> None:
     instants = instants_of(facts.first_ns, facts.end_ns).tolist()
     count = {(row["measure"], instants[row["at"]]): row["count"] for row in series.to_pylist()}
     lives = lives_at(facts)
@@ -116,7 +116,7 @@ def check_series(domain: Domain, facts: Facts, series: pa.Table) -> None:
         assert count[GHOSTS, time_ns] == domain.listed_as("ghost", time_ns)
 
 
-def check_traffic(domain: Domain, traffic: pa.Table) -> None:
+def check_traffic(domain: DiscoveryOracle, traffic: pa.Table) -> None:
     counts: Counter[tuple[str, int, EventKind, str]] = Counter()
     for row in traffic.to_pylist():
         for kind, name in ((EventKind.POST, "posted"), (EventKind.HEAR, "heard")):
@@ -141,7 +141,7 @@ def test_random_traces_hold_every_kind_of_fault() -> None:
 def test_quantiles_are_the_nearest_rank_to_a_thousandth(values: list[int], ratio: float) -> None:
     from orderwire.verify.kernels.discovery_measures import counted
 
-    found = Histogram.of(counted("x", np.array(values)), "x").quantile(ratio)
+    found = BucketCounts.of(counted("x", np.array(values)), "x").quantile(ratio)
     exact = sorted(values)[max(1, int(np.ceil(ratio * len(values)))) - 1]
     assert found is not None
     assert exact <= found <= exact * (1 + 2**-10)

@@ -24,7 +24,7 @@ from protocol_harness.discovery_runs import (
 )
 
 from orderwire.discovery import entrance
-from orderwire.discovery.commands import Joined, Refused
+from orderwire.discovery.commands import Joined, JoinRefused
 from orderwire.discovery.messages import (
     Heartbeat,
     Join,
@@ -86,7 +86,7 @@ def test_a_full_id_space_refuses_one_more_and_serves_the_others() -> None:
     world.run(world.world.now_ns + 5 * S)
     refusals = [what for who, what in heard if who == "surplus"]
     assert refusals
-    assert all(isinstance(each, Refused) and not each.recovering for each in refusals)
+    assert all(isinstance(each, JoinRefused) and not each.recovering for each in refusals)
     del world.processes["surplus"]
     assert world.faults_of_views() == []
 

@@ -35,7 +35,7 @@ from orderwire.discovery.ring import (
     targets,
     within,
 )
-from orderwire.discovery.roster import Merge, Roster
+from orderwire.discovery.roster import Roster, RosterMerge
 from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
 from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError, ms
 
@@ -115,9 +115,11 @@ def test_liveness_only_headers_merge_like_all_others(
         if data.draw(st.booleans()):
             assert one.suspect(row.id) == other.suspect(row.id)
     told += [replace(row, hb=row.hb + 1) for row in rows]
-    news = [row for row in told if one.merge(row, NOW) is Merge.NEWS]
+    news = [row for row in told if one.merge(row, NOW) is RosterMerge.NEWS]
     found = [
-        row for row in other.merge_heartbeats(told, NOW) if other.merge(row, NOW) is Merge.NEWS
+        row
+        for row in other.merge_heartbeats(told, NOW)
+        if other.merge(row, NOW) is RosterMerge.NEWS
     ]
     assert found == news
     assert view(one) == view(other)

@@ -22,8 +22,15 @@ from orderwire.research.baselines.total.catalog import ALGORITHMS
 from orderwire.research.baselines.total.csn_pdu import KeepPlace
 from orderwire.research.baselines.total.flushing import Message
 from orderwire.research.baselines.total.skeen_agreement import SkeenAgreement
-from orderwire.research.baselines.total.two_phase import Decision, Held, Offer
-from orderwire.research.sim.total.run import GENERATORS, SLOT_NS, Change, Outcome, Plan, run
+from orderwire.research.baselines.total.two_phase import PendingMessage, PhaseDecision, PhaseOffer
+from orderwire.research.sim.total.run import (
+    GENERATORS,
+    SLOT_NS,
+    Plan,
+    PlannedViewChange,
+    TotalOutcome,
+    run,
+)
 from orderwire.research.sim.total.serial_channel import ChannelSettings, Outage, SerialChannel
 
 NAMES = list(ALGORITHMS)
@@ -46,9 +53,11 @@ def settings(members: int = 3, **more: Any) -> TotalSettings:
     )
 
 
-def change(at_slots: int, *, crash: tuple[int, ...] = (), join: tuple[int, ...] = ()) -> Change:
+def change(
+    at_slots: int, *, crash: tuple[int, ...] = (), join: tuple[int, ...] = ()
+) -> PlannedViewChange:
     told = tuple((ProcessId(k), SLOT_NS * (1 + k % 7)) for k in range(64))
-    return Change(
+    return PlannedViewChange(
         at_ns=at_slots * SLOT_NS,
         crash=tuple(map(ProcessId, crash)),
         join=tuple(map(ProcessId, join)),
@@ -56,7 +65,9 @@ def change(at_slots: int, *, crash: tuple[int, ...] = (), join: tuple[int, ...] 
     )
 
 
-def plan(*messages: tuple[int, int, int], changes: tuple[Change, ...] = (), **more: Any) -> Plan:
+def plan(
+    *messages: tuple[int, int, int], changes: tuple[PlannedViewChange, ...] = (), **more: Any
+) -> Plan:
     """Make a plan of (slot, source, destinations)."""
     return Plan(
         settings=more.pop("settings", settings()),
@@ -111,7 +122,7 @@ class ReceivesTwice(Wrapped):
 
 def run_protocol(
     name: str, what: Plan, seed: int = 1, form: type[Wrapped] = Wrapped
-) -> tuple[Outcome, list[tuple[ProcessId, Any]]]:
+) -> tuple[TotalOutcome, list[tuple[ProcessId, Any]]]:
     """Run a protocol; return the outcome and all effects, in order."""
     entry = ALGORITHMS[name]
     log: list[tuple[ProcessId, Any]] = []
@@ -324,9 +335,9 @@ def test_a_new_sequencer_continues_at_the_positions_of_the_streams(name: str) ->
 # ---------------------------------------------------------------------- Skeen's ties and clocks
 
 
-def offer(source: int, clock: int = 0) -> Offer:
+def offer(source: int, clock: int = 0) -> PhaseOffer:
     message = Message(ProcessId(source), 0, 0, ALL, Instant(0), b"")
-    return Offer(0, message, 0, ALL, clock, 0)
+    return PhaseOffer(0, message, 0, ALL, clock, 0)
 
 
 def deliveries(effects: Effects) -> list[int]:
@@ -342,9 +353,9 @@ def test_nothing_is_delivered_while_a_smaller_number_is_pending() -> None:
     core = SkeenAgreement(ProcessId(2), settings())
     for source in (0, 1):
         core.receive(ProcessId(source), offer(source), Instant(0))
-    second = core.receive(ProcessId(1), Decision(0, 0, 0, (9, 0), 0), Instant(1))
+    second = core.receive(ProcessId(1), PhaseDecision(0, 0, 0, (9, 0), 0), Instant(1))
     assert deliveries(second) == []
-    first = core.receive(ProcessId(0), Decision(0, 0, 0, (4, 1), 0), Instant(2))
+    first = core.receive(ProcessId(0), PhaseDecision(0, 0, 0, (4, 1), 0), Instant(2))
     assert deliveries(first) == [0, 1]
 
 
@@ -358,7 +369,7 @@ def test_equal_clocks_are_ordered_by_process() -> None:
         for source in order:
             stamp = (7, 1 - source)
             found += deliveries(
-                core.receive(ProcessId(source), Decision(0, 0, 0, stamp, 0), Instant(1))
+                core.receive(ProcessId(source), PhaseDecision(0, 0, 0, stamp, 0), Instant(1))
             )
         assert found == [1, 0]
 
@@ -366,7 +377,7 @@ def test_equal_clocks_are_ordered_by_process() -> None:
 class NoTies(SkeenAgreement):
     """Clocks are compared, and what comes first goes first."""
 
-    def _first(self) -> Held:
+    def _first(self) -> PendingMessage:
         return min(self._held.values(), key=lambda held: held.proposal[0])
 
 
@@ -374,7 +385,7 @@ class IgnoresDecisions(SkeenAgreement):
     """A decision does not raise the clock: the next proposal may be below it."""
 
     def _receive_decision(
-        self, effects: Effects, source: ProcessId, decision: Decision, now: Instant
+        self, effects: Effects, source: ProcessId, decision: PhaseDecision, now: Instant
     ) -> None:
         clock = self._clock
         super()._receive_decision(effects, source, decision, now)
@@ -384,7 +395,7 @@ class IgnoresDecisions(SkeenAgreement):
 class Eager(SkeenAgreement):
     """What is decided is delivered, whatever is pending before it."""
 
-    def _first(self) -> Held:
+    def _first(self) -> PendingMessage:
         return min(self._held.values(), key=lambda held: (not held.decided, held.proposal))
 
 

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from sweeps import scaled
 
-from orderwire.research.sim.causal.run import Run, simulate
+from orderwire.research.sim.causal.run import CausalRun, simulate
 from orderwire.research.sim.causal.scenario import Scenario
 from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.research.sim.causal.swarm import drawn
@@ -49,7 +49,7 @@ def cross_incarnation_deliveries(events: list[Event]) -> list[str]:
     return found
 
 
-def churned(seed: int, scenario: Scenario = CHURN) -> Run:
+def churned(seed: int, scenario: Scenario = CHURN) -> CausalRun:
     run = simulate(scenario, seed)
     assert run.verdict is Verdict.VALID, f"{run.judgement.why()}\n{run.replay_line}"
     found = cross_incarnation_deliveries(run.events)

@@ -28,7 +28,7 @@ from orderwire.ordering.total.tachikawa_st import TachikawaST
 from orderwire.research.baselines.total.catalog import ALGORITHMS
 from orderwire.research.baselines.total.st_csn import StCsn
 from orderwire.research.sim.total.run import GENERATORS, HEAVY, LARGE, decimated, leaving, run
-from orderwire.research.sim.total.vectors import Script, ScriptConfig, ScriptStep
+from orderwire.research.sim.total.vectors import ScriptConfig, ScriptStep, TotalScript
 from orderwire.trace import MemorySink
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
@@ -208,7 +208,7 @@ def test_a_member_that_completes_an_epoch_alone_delivers_nothing_that_it_sorted(
     make: type[TachikawaST], first: list[str]
 ) -> None:
     """E1 misses its own p, alone completes the recovery, sends p again, and crashes."""
-    script = Script(3, ScriptConfig(deliver=Delivery.PREACK), make)
+    script = TotalScript(3, ScriptConfig(deliver=Delivery.PREACK), make)
     for step in (
         {"op": "send", "src": 1, "dst": [1, 3], "id": "p", "lost": [1]},
         {"op": "send", "src": 3, "dst": [1, 3], "id": "q"},
@@ -230,7 +230,7 @@ def test_a_message_that_all_have_is_delivered_though_its_source_departs(
     delivery: Delivery, views: tuple[int, ...]
 ) -> None:
     """E1 waits for x of view 0 when E3 crashes, whose m of view 1 E4 has been handed."""
-    script = Script(4, ScriptConfig(deliver=delivery))
+    script = TotalScript(4, ScriptConfig(deliver=delivery))
     for step in (
         {"op": "send", "src": 2, "dst": [1], "id": "x", "lost": [1]},
         *({"op": "lose", "kind": "RTX", "src": 2, "copy": k, "lost": [1]} for k in (1, 2, 3)),

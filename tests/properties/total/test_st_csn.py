@@ -8,13 +8,15 @@ from orderwire.ordering.total.settings import Delivery, TotalSettings
 from orderwire.research.baselines.total.catalog import algorithm
 from orderwire.research.baselines.total.st_csn import StCsn
 from orderwire.research.sim.total.costs import Load, measure
-from orderwire.research.sim.total.run import SLOT_NS, Outcome, Plan, run
+from orderwire.research.sim.total.run import SLOT_NS, Plan, TotalOutcome, run
 from orderwire.research.sim.total.serial_channel import ChannelSettings, Outage
 
 ALL = Destinations(0b111)
 
 
-def run_with_first_slot_lost(messages: tuple[tuple[int, ProcessId, Destinations], ...]) -> Outcome:
+def run_with_first_slot_lost(
+    messages: tuple[tuple[int, ProcessId, Destinations], ...],
+) -> TotalOutcome:
     """Run three members, none of whom hears what is put in the first slot."""
     outages = tuple(Outage(ProcessId(k), 0, SLOT_NS + 1) for k in range(3))
     plan = Plan(

@@ -9,13 +9,13 @@ import pytest
 
 from orderwire.ordering.total.settings import Delivery
 from orderwire.research.baselines.total.catalog import algorithm
-from orderwire.research.sim.total.costs import Load, Row, measure, table
+from orderwire.research.sim.total.costs import CostRow, Load, measure, table
 
 LIGHT = Load(messages=40, gap_slots=200, ack_slots=2)
 BUSY = Load(messages=60, gap_slots=4, ack_slots=10)
 
 
-def row(name: str, load: Load) -> Row:
+def row(name: str, load: Load) -> CostRow:
     return measure(algorithm(name), load)
 
 

@@ -2,7 +2,7 @@
 
 from itertools import count
 
-from orderwire.bridges.dds.cyclone import Endpoint, Profile
+from orderwire.bridges.dds.cyclone import DdsEndpoint, Profile
 from orderwire.bridges.dds.graph import NodeGraph, TopicRole
 from orderwire.bridges.report import Report
 from orderwire.persistence.node_graph import decode_graph
@@ -47,7 +47,7 @@ class Domain:
         profile = Profile(topic=f"rt/{topic}", type_name=type_name, **qos)
         if node:
             self.graph.assign({guid: node})
-        endpoint = Endpoint(handle, guid, profile, 1, "", created_ns=created_ns)
+        endpoint = DdsEndpoint(handle, guid, profile, 1, "", created_ns=created_ns)
         self.graph.update(handle, endpoint, verb == "writes")
         return guid
 

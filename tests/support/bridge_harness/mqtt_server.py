@@ -11,7 +11,7 @@ from orderwire import Fifo, Participant
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.mqtt.adapter import MqttAdapter
-from orderwire.bridges.mqtt.connection import Server
+from orderwire.bridges.mqtt.connection import MqttServer
 from orderwire.bridges.mqtt.names import pattern_of
 
 IGNORE, DISCONNECT = "ignore", "disconnect"
@@ -137,7 +137,7 @@ async def bridged(server, protocol, patterns=(), excluded=(), session_s=0):
         asyncio.TaskGroup() as tasks,
     ):
         port = listener.sockets[0].getsockname()[1]
-        address = Server(host="127.0.0.1", port=port, client_id="bridge", session_s=session_s)
+        address = MqttServer(host="127.0.0.1", port=port, client_id="bridge", session_s=session_s)
         adapter = MqttAdapter(topics, Selection(["**"]), address, [protocol])
         inbound = Inbound(participant, Fifo(), None, adapter.report)
         inbound.write = lambda _channel, data, *_: written.append(data)

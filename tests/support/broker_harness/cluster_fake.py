@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 from broker_harness.replication_crude import Copy, CrudeReplica, Have
 
-from orderwire.aio.cluster.frames import Codec, FrameKind
-from orderwire.aio.cluster.links import Peer
+from orderwire.aio.cluster.frames import LinkFrameKind, ReplicationCodec
+from orderwire.aio.cluster.links import BrokerPeer
 from orderwire.aio.cluster.replicas import MESSAGES, open_replica
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.server.cluster_host import ClusterHost
@@ -19,27 +19,27 @@ from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.log import Storage
 from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic, TopicSettings
+from orderwire.broker.metadata.topics import KafkaTopic, TopicSettings
 from orderwire.broker.replica_manager.replicas import ReplicaOf
 from orderwire.broker.replication.effects import (
     ChangeIsr,
     Effect,
     Effects,
     Elect,
-    Note,
     RecordLoss,
     Recovered,
     Replace,
+    ReportEvent,
     Resign,
     SetSync,
 )
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.view import BrokerId, Loss, PartitionView, with_loss
 from orderwire.broker.settings import BrokerSettings
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
 
-CODEC = Codec({FrameKind.ACTIVE_STANDBY: Copy | Have})
+CODEC = ReplicationCodec({LinkFrameKind.ACTIVE_STANDBY: Copy | Have})
 
 
 class ReadyReplica(CrudeReplica):
@@ -47,8 +47,8 @@ class ReadyReplica(CrudeReplica):
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
         effects = super().viewed(view, now)
-        if any(isinstance(each, Note) for each in effects):
-            effects.append(Note(Recovered(view.epoch, self.log.end_offset)))
+        if any(isinstance(each, ReportEvent) for each in effects):
+            effects.append(ReportEvent(Recovered(view.epoch, self.log.end_offset)))
         return effects
 
 
@@ -56,7 +56,7 @@ class FakeZookeeper:
     """What all brokers see, at once."""
 
     def __init__(self) -> None:
-        self.topics: dict[bytes, Topic] = {}
+        self.topics: dict[bytes, KafkaTopic] = {}
         self.views: dict[tuple[bytes, int], PartitionView] = {}
         self.drivers: dict[BrokerId, FakeDriver] = {}
         self.next_producer_id = count().__next__
@@ -116,9 +116,9 @@ class FakeDriver:
         drivers = self.shared.drivers
         return [BrokerAddress(one, *drivers[one].client) for one in sorted(drivers)]
 
-    def peers(self) -> Mapping[BrokerId, Peer]:
+    def peers(self) -> Mapping[BrokerId, BrokerPeer]:
         return {
-            one: Peer(*driver.internal, driver.incarnation)
+            one: BrokerPeer(*driver.internal, driver.incarnation)
             for one, driver in self.shared.drivers.items()
             if one != self.me
         }
@@ -138,22 +138,22 @@ class FakeDriver:
     def process_ended(self, broker: BrokerId, incarnation: str) -> None:
         pass
 
-    def view(self, topic: Topic, index: int) -> PartitionView | None:
+    def view(self, topic: KafkaTopic, index: int) -> PartitionView | None:
         return self.shared.views.get((topic.topic_id, index))
 
-    def create(self, topic: Topic, done: Done) -> None:
+    def create(self, topic: KafkaTopic, done: Done) -> None:
         if any(one.name == topic.name for one in self.shared.topics.values()):
             done(Refusal(ErrorCode.TOPIC_ALREADY_EXISTS, "it is there"))
             return
         self._put(topic, done)
 
-    def change(self, topic: Topic, done: Done) -> None:
+    def change(self, topic: KafkaTopic, done: Done) -> None:
         self._put(topic, done)
 
     def learn(self, topics: Sequence[str], done: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(done)
 
-    def _put(self, topic: Topic, done: Done) -> None:
+    def _put(self, topic: KafkaTopic, done: Done) -> None:
         self.shared.topics[topic.topic_id] = topic
         for driver in self.shared.drivers.values():
             driver.soon(lambda member: member.topic_changed(topic))
@@ -169,7 +169,7 @@ class FakeDriver:
                 )
         self.soon(lambda member: done(None))
 
-    def delete(self, topic: Topic, done: Done) -> None:
+    def delete(self, topic: KafkaTopic, done: Done) -> None:
         self.shared.topics.pop(topic.topic_id)
         for driver in self.shared.drivers.values():
             driver.soon(lambda member: member.topic_gone(topic.topic_id))
@@ -178,7 +178,7 @@ class FakeDriver:
     def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
         self.soon(lambda member: done(self.shared.next_producer_id()))
 
-    def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
+    def carry_out(self, topic: KafkaTopic, index: int, effect: Effect) -> None:
         if isinstance(effect, SetSync):  # of no view
             return
         where = (topic.topic_id, index)
@@ -204,7 +204,11 @@ class FakeDriver:
 
 class FakeJoining:
     def __init__(
-        self, shared: FakeZookeeper, me: int, tls: Credentials | None = None, codec: Codec = CODEC
+        self,
+        shared: FakeZookeeper,
+        me: int,
+        tls: Credentials | None = None,
+        codec: ReplicationCodec = CODEC,
     ) -> None:
         self.shared = shared
         self.me = BrokerId(me)
@@ -219,7 +223,7 @@ class FakeJoining:
         await self.host.links.listen("127.0.0.1", 0)
         return self.host
 
-    def open_replica(self, of: ReplicaOf, storage: Storage, now: Instant) -> Replica:
+    def open_replica(self, of: ReplicaOf, storage: Storage, now: Instant) -> BrokerReplica:
         return ReadyReplica(self.me, storage, of.settings, now)
 
 
@@ -227,9 +231,9 @@ class RealJoining(FakeJoining):
     """With the replicas that real brokers have."""
 
     def __init__(self, shared: FakeZookeeper, me: int, tls: Credentials | None = None) -> None:
-        super().__init__(shared, me, tls, Codec(MESSAGES))
+        super().__init__(shared, me, tls, ReplicationCodec(MESSAGES))
 
-    def open_replica(self, of: ReplicaOf, storage: Storage, now: Instant) -> Replica:
+    def open_replica(self, of: ReplicaOf, storage: Storage, now: Instant) -> BrokerReplica:
         return open_replica(of, storage, self.me, now)
 
 

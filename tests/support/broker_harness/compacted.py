@@ -8,13 +8,13 @@ from orderwire.broker.compaction.job import KEYS_MAX, Compaction
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, walk
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.marker import Marker, build_marker, read_marker
-from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 
 
 def keyed(*pairs, at_ms=NOW_MS, producer=(-1, -1, -1), **options):
     """Build a batch from "key=value" strings; a key alone is a tombstone."""
     records = [
-        Record(value.encode() if equals else None, key.encode(), at_ms)
+        KafkaRecord(value.encode() if equals else None, key.encode(), at_ms)
         for key, equals, value in (pair.partition("=") for pair in pairs)
     ]
     identity = dict(zip(("producer_id", "producer_epoch", "base_sequence"), producer, strict=True))

@@ -11,9 +11,9 @@ from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import HEADER, RecordHeader, SpreadHeader, encode_header
 from orderwire.persistence.routing import Router
 from orderwire.persistence.status.records import (
-    Heartbeat,
-    Identity,
     Page,
+    RunHeartbeat,
+    RunIdentity,
     StreamStatus,
     encode_status,
     status_key,
@@ -62,10 +62,10 @@ class DatedRun:
     def report(self, start, end, state="stopped", spooled=0, drops=(), interval_ms=10_000):
         last, times = len(self.seconds), (ns(self.seconds[0]), ns(self.seconds[-1]))
         stream = StreamStatus(self.id, self.topic, self.log, last, last - spooled, last, *times)
-        identity = Identity(self.source, self.kind, (self.topic,) if self.kind else ())
+        identity = RunIdentity(self.source, self.kind, (self.topic,) if self.kind else ())
         status = (
             Page(self.id, 1, 0, (stream,), tuple(drops), identity),
-            Heartbeat(self.id, 1, state, ns(start), ns(end), 1, interval_ms=interval_ms),
+            RunHeartbeat(self.id, 1, state, ns(start), ns(end), 1, interval_ms=interval_ms),
         )
         logged = {"timestamp": ns(end) // 10**6}
         records = [{"key": status_key(it), "value": encode_status(it), **logged} for it in status]

@@ -4,7 +4,7 @@ from random import Random
 
 from orderwire.broker.log import LogConfig, PartitionLog, Refused, Storage
 from orderwire.broker.wire.batch import place, read_header
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
 from orderwire.kafka.parts import FileSlice, Part
 
 NOW_MS = 1_700_000_000_000
@@ -18,7 +18,10 @@ def batch(
     """One batch; `producer` is (id, epoch, first sequence)."""
     producer_id, epoch, sequence = producer or (-1, -1, -1)
     return build_batch(
-        [Record(value, timestamp=at_ms + index) for index, value in enumerate(values or (b"v",))],
+        [
+            KafkaRecord(value, timestamp=at_ms + index)
+            for index, value in enumerate(values or (b"v",))
+        ],
         producer_id=producer_id,
         producer_epoch=epoch,
         base_sequence=sequence,

@@ -7,7 +7,7 @@ from broker_harness.logs import NOW_MS
 
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, walk
 from orderwire.broker.wire.marker import Marker, build_marker, read_marker
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 
 
 class History:
@@ -22,7 +22,7 @@ class History:
     def write(self, producer, count=1):
         self.log.producers.transactions.verdict = producer, 0
         batch = build_batch(
-            [Record(b"ten bytes.", timestamp=NOW_MS)] * count,  # one is as long as a marker
+            [KafkaRecord(b"ten bytes.", timestamp=NOW_MS)] * count,  # one is as long as a marker
             attributes=TRANSACTIONAL,
             producer_id=producer,
             producer_epoch=0,
@@ -40,7 +40,7 @@ class History:
             self.committed.update(offsets)
 
     def write_plain(self):
-        batch = build_batch([Record(b"plain", timestamp=NOW_MS)])
+        batch = build_batch([KafkaRecord(b"plain", timestamp=NOW_MS)])
         self.committed.add(self.log.append(batch, 0, NOW_MS).base_offset)
 
     def write_random(self, rng: Random, batches):

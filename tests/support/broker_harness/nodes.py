@@ -6,8 +6,8 @@ from random import Random
 from typing import Any
 
 from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog, Storage
-from orderwire.broker.metadata.topics import Topic
-from orderwire.broker.node import Broker, Commit
+from orderwire.broker.metadata.topics import KafkaTopic
+from orderwire.broker.node import Broker, GroupCommit
 from orderwire.broker.ports import DoAside
 from orderwire.broker.repair.opening import open_log
 from orderwire.broker.replies import Client, Outcome, Reply
@@ -49,11 +49,11 @@ class Node:
             settings, self.files, self._open, self._remove, Random(len(self.logs)), now, aside=aside
         )
 
-    def _open(self, topic: Topic, index: int, config: LogConfig) -> PartitionLog:
+    def _open(self, topic: KafkaTopic, index: int, config: LogConfig) -> PartitionLog:
         storage = self.logs.setdefault((topic.topic_id, index), MemoryStorage())
         return open_log(storage, config, self.now // NS_PER_MS)
 
-    def _remove(self, topic: Topic) -> None:
+    def _remove(self, topic: KafkaTopic) -> None:
         self.removed.append(topic.name)
 
     def send(self, key: int, version: int, body: Any) -> tuple[int, Reply | Outcome]:
@@ -91,7 +91,7 @@ class Node:
             self.collect()
         self.now = until
 
-    def commit(self) -> Commit | None:
+    def commit(self) -> GroupCommit | None:
         """Run one group commit to its end."""
         commit = self.broker.take_commit(self.now)
         if commit is not None:

@@ -10,13 +10,13 @@ from typing import Any
 import msgspec
 from broker_harness.counting_storage import CountingStorage
 
-from orderwire.broker.log import Appended, LogConfig, MemoryStorage, Refused
+from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage, Refused
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.batch import CONTROL, BatchHeader
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.research.sim.replication.zookeeper import PartitionZnodes
 
@@ -53,7 +53,7 @@ class ReplicaGroup:
         self.slow: set[BrokerId] = set()
         """Whose disk does not get ready."""
         self.sent: list[tuple[BrokerId, BrokerId, msgspec.Struct]] = []
-        self.answers: dict[int, Appended | Refused] = {}
+        self.answers: dict[int, LogAppended | Refused] = {}
         self.events: list[tuple[BrokerId, asked.Event]] = []
         self.asked: list[tuple[BrokerId, asked.Effect]] = []
         """What went to ZooKeeper."""
@@ -142,9 +142,9 @@ class ReplicaGroup:
                 case asked.Answer(token, result):
                     assert token not in self.answers
                     self.answers[token] = result
-                case asked.Note(event):
+                case asked.ReportEvent(event):
                     self.events.append((me, event))
-                case asked.Sync():
+                case asked.Fsync():
                     self._to_sync.add(me)
                 case asked.Advance():
                     pass
@@ -224,7 +224,7 @@ class ReplicaGroup:
         assert who is not None
         identity = producer or (-1, -1, -1)
         records = build_batch(
-            [Record(value) for value in values or (b"v",)],
+            [KafkaRecord(value) for value in values or (b"v",)],
             producer_id=identity[0],
             producer_epoch=identity[1],
             base_sequence=identity[2],

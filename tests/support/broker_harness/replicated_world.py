@@ -8,7 +8,7 @@ import msgspec
 from broker_harness.logs import batch
 from broker_harness.nodes import START, decode
 
-from orderwire.broker.log import Appended, LogConfig, MemoryStorage, PartitionLog, Refused
+from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.metadata.cluster import (
     BrokerAddress,
     Done,
@@ -16,7 +16,7 @@ from orderwire.broker.metadata.cluster import (
     Told,
 )
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic, TopicSettings
+from orderwire.broker.metadata.topics import KafkaTopic, TopicSettings
 from orderwire.broker.node import Broker
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.metadata_wait import HOLD_NS, Settling
@@ -25,8 +25,8 @@ from orderwire.broker.replication.effects import (
     Answer,
     Effect,
     Effects,
-    Note,
     Replace,
+    ReportEvent,
 )
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
@@ -67,7 +67,7 @@ class Puppet:
         self.given: list[BrokerId] = []
         """To whom it was to give its office."""
         self.heard: list[tuple[Any, int]] = []
-        self.at_once: Appended | Refused | None = None
+        self.at_once: LogAppended | Refused | None = None
 
     def produce(
         self, token: int, connection: int, records: Any, acks: int, now: Instant
@@ -137,8 +137,8 @@ class Alone:
         self.of = view
         self.alive = list(ALL)
         self.ended: set[BrokerId] = set()
-        self.made: list[tuple[Topic, Done]] = []
-        self.changed: list[tuple[Topic, Done]] = []
+        self.made: list[tuple[KafkaTopic, Done]] = []
+        self.changed: list[tuple[KafkaTopic, Done]] = []
         self.asks: list[tuple[BrokerId, Question, int, int, Told]] = []
         self.learning: list[tuple[list[str], Callable[[Instant], None]]] = []
         self.sure = True
@@ -160,17 +160,17 @@ class Alone:
     def brokers(self) -> list[BrokerAddress]:
         return [BrokerAddress(one, f"host{one}", 9092) for one in self.alive]
 
-    def view(self, topic: Topic, index: int) -> PartitionView | None:
+    def view(self, topic: KafkaTopic, index: int) -> PartitionView | None:
         self.views += 1
         return self.of if self.is_read else None
 
-    def create(self, topic: Topic, done: Done) -> None:
+    def create(self, topic: KafkaTopic, done: Done) -> None:
         self.made.append((topic, done))
 
-    def delete(self, topic: Topic, done: Done) -> None:
+    def delete(self, topic: KafkaTopic, done: Done) -> None:
         done(Refusal(ErrorCode.REQUEST_TIMED_OUT, "not here"))
 
-    def change(self, topic: Topic, done: Done) -> None:
+    def change(self, topic: KafkaTopic, done: Done) -> None:
         self.changed.append((topic, done))
 
     def learn(self, topics: Sequence[str], done: Callable[[Instant], None]) -> None:
@@ -180,7 +180,13 @@ class Alone:
         done(7)
 
     def ask(
-        self, to: BrokerId, question: Question, topic: Topic, index: int, value: int, done: Told
+        self,
+        to: BrokerId,
+        question: Question,
+        topic: KafkaTopic,
+        index: int,
+        value: int,
+        done: Told,
     ) -> None:
         self.asks.append((to, question, index, value, done))
 
@@ -193,11 +199,11 @@ class Alone:
             one[-1](value)
         return [one[0] for one in some]
 
-    def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
+    def carry_out(self, topic: KafkaTopic, index: int, effect: Effect) -> None:
         if isinstance(effect, Replace):
             self.replaced.append(effect)
             return
-        assert isinstance(effect, Note), effect
+        assert isinstance(effect, ReportEvent), effect
 
 
 class World:
@@ -240,7 +246,7 @@ class World:
             aside=aside,
         )
         self.topic = topic
-        made = Topic(topic, ID, partitions, {"orderwire.mode": mode}, (ALL,) * partitions)
+        made = KafkaTopic(topic, ID, partitions, {"orderwire.mode": mode}, (ALL,) * partitions)
         self.broker.topic_changed(made, self.now)
 
     @property

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from orderwire.broker.log import (
-    Appended,
+    LogAppended,
     LogConfig,
     PartitionLog,
     Refused,
@@ -23,8 +23,8 @@ from orderwire.broker.replication.effects import (
     Effects,
     Elect,
     Elected,
-    Note,
-    Sync,
+    Fsync,
+    ReportEvent,
     Tell,
 )
 from orderwire.broker.replication.settings import ReplicationSettings
@@ -68,7 +68,7 @@ class CrudeReplica:
         self.view: PartitionView | None = None
         self.ends: dict[int, int] = {}
         """What each connected peer has durably."""
-        self.waiting: list[tuple[int, Appended, int]] = []
+        self.waiting: list[tuple[int, LogAppended, int]] = []
 
     @property
     def takes_produce(self) -> bool:
@@ -89,7 +89,7 @@ class CrudeReplica:
             return [Elect(view.epoch)]
         effects: Effects = []
         if elected:
-            effects.append(Note(Elected(view.epoch)))
+            effects.append(ReportEvent(Elected(view.epoch)))
             for peer, end in self.ends.items():
                 effects += self._catch_up(BrokerId(peer), end)
         if view.original is not None and view.original != self.me:
@@ -132,7 +132,7 @@ class CrudeReplica:
         if result.duplicate:
             self.waiting.append((token, result, acks))
             return self._answers()
-        effects: Effects = [Sync()]
+        effects: Effects = [Fsync()]
         for peer, end in self.ends.items():
             if end >= 0:
                 message = Copy(self.view.epoch, base, bytes(copy), self.high_watermark)
@@ -183,7 +183,7 @@ class CrudeReplica:
         effects = self._advance(min(message.high_watermark, self.log.end_offset))
         if self.log.synced_offset == self.log.end_offset:
             return [*effects, Tell(source, Have(message.epoch, self.log.synced_offset))]
-        return [*effects, Sync()]
+        return [*effects, Fsync()]
 
     def _catch_up(self, peer: BrokerId, end: int) -> Effects:
         assert self.view is not None

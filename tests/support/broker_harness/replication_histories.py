@@ -5,9 +5,9 @@ from random import Random
 from orderwire.verify.replicated.invariants import (
     Acknowledged,
     Batch,
-    Committed,
-    Delivered,
-    Elected,
+    CommitEvent,
+    DeliveryEvent,
+    ElectionEvent,
     Event,
     Held,
     LogStart,
@@ -22,7 +22,7 @@ from orderwire.verify.replicated.invariants import (
 def history(draw: Random, messages: int = 40) -> list[Event]:
     """A history without a fault: three brokers, one session each, acks by turns."""
     names = [f"m{number}" for number in range(messages)]
-    events: list[Event] = [Elected(0, 1), Elected(1, 2)]
+    events: list[Event] = [ElectionEvent(0, 1), ElectionEvent(1, 2)]
     batches: list[Batch] = []
     at = 0
     end = 0
@@ -40,7 +40,7 @@ def history(draw: Random, messages: int = 40) -> list[Event]:
             fresh = tuple(batches[-1:])
             start = end if broker else 0
             events.append(
-                Committed(broker, 0, start, end + count, fresh if broker else tuple(batches))
+                CommitEvent(broker, 0, start, end + count, fresh if broker else tuple(batches))
             )
         events.append(Acknowledged(told, acks, end))
         end += count
@@ -50,7 +50,7 @@ def history(draw: Random, messages: int = 40) -> list[Event]:
         for batch in batches
         for offset, name in enumerate(batch.messages, batch.first)
     )
-    events.append(Delivered("c", 0, 0, end, end, records))
+    events.append(DeliveryEvent("c", 0, 0, end, end, records))
     events.append(LogStart(0))
     events += [Held(broker, True, end, tuple(batches)) for broker in range(3)]
     events += [OnDisk(frozenset(names)), Settled((0, 1, 2), (0, 1, 2))]
@@ -86,11 +86,11 @@ def broken(kind: str, events: list[Event], draw: Random) -> list[Event]:
             )
             events[last(Held)] = Held(held.broker, True, held.high_watermark, tuple(wrong))
         case "I3":
-            read = events[last(Delivered)]
-            assert isinstance(read, Delivered)
+            read = events[last(DeliveryEvent)]
+            assert isinstance(read, DeliveryEvent)
             cut = draw.randrange(len(read.records))
             records = read.records[:cut] + read.records[cut + 1 :]
-            events[last(Delivered)] = Delivered(
+            events[last(DeliveryEvent)] = DeliveryEvent(
                 "c", 0, 0, read.next_position, read.high_watermark, records
             )
         case "I4":
@@ -99,18 +99,20 @@ def broken(kind: str, events: list[Event], draw: Random) -> list[Event]:
         case "I5":
             end = held.batches[-1].last + 1
             again = Batch(end, end, 0, 5, (told.messages[0],))
-            events.insert(last(Delivered), Committed(1, 0, end, end + 1, (again,)))
+            events.insert(last(DeliveryEvent), CommitEvent(1, 0, end, end + 1, (again,)))
         case "I6":
-            events.insert(last(Delivered), RoundEnd(1, 0, 1))
+            events.insert(last(DeliveryEvent), RoundEnd(1, 0, 1))
         case "I7":
-            events.insert(last(Delivered), draw.choice((Elected(1, 0), TookLower(0, 0, 1))))
+            events.insert(
+                last(DeliveryEvent), draw.choice((ElectionEvent(1, 0), TookLower(0, 0, 1)))
+            )
         case "I8":
             events[last(Settled)] = Settled((0, 2), (0, 1, 2))
         case "I9":
             end = held.batches[-1].last + 1
-            events.insert(last(Delivered), Requested("s7", ("a", "b"), 1))
+            events.insert(last(DeliveryEvent), Requested("s7", ("a", "b"), 1))
             late = (Batch(end, end, 0, 5, ("b",)), Batch(end + 1, end + 1, 0, 6, ("a",)))
-            events.insert(last(Delivered), Committed(1, 0, end, end + 2, late))
+            events.insert(last(DeliveryEvent), CommitEvent(1, 0, end, end + 2, late))
         case "I10":
             gap = held.batches[:3] + held.batches[4:]
             events[last(Held)] = Held(held.broker, False, 0, gap)

@@ -6,13 +6,13 @@ from typing import Any
 
 from broker_harness.counting_storage import CountingStorage
 
-from orderwire.broker.log import Appended, LogConfig, PartitionLog, Refused, Storage
+from orderwire.broker.log import LogAppended, LogConfig, PartitionLog, Refused, Storage
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import NO_PRODUCER, walk
-from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.research.sim.replication.zookeeper import PartitionZnodes
@@ -29,7 +29,7 @@ def lane_replica(
 
 def batch(text: str, count: int = 1, producer: int = NO_PRODUCER, sequence: int = -1) -> bytearray:
     """A batch whose records are `text`, `text`…"""
-    records = [Record(value=text.encode()) for _ in range(count)]
+    records = [KafkaRecord(value=text.encode()) for _ in range(count)]
     epoch = -1 if producer == NO_PRODUCER else 0
     return build_batch(records, producer_id=producer, producer_epoch=epoch, base_sequence=sequence)
 
@@ -52,7 +52,7 @@ class Side:
         self.unsynced: set[int] = set()
         """Replicas whose disk does not answer."""
         self.syncs: set[int] = set()
-        self.answers: dict[int, Appended | Refused] = {}
+        self.answers: dict[int, LogAppended | Refused] = {}
         self.notes: list[tuple[int, Any]] = []
         self.told: list[tuple[int, int, Any]] = []
         """Every message that was delivered."""
@@ -171,9 +171,9 @@ class Side:
                     self.answers[token] = result
                 case asked.Advance():
                     pass
-                case asked.Sync():
+                case asked.Fsync():
                     self.syncs.add(who)
-                case asked.Note(event):
+                case asked.ReportEvent(event):
                     self.notes.append((who, event))
                 case _:
                     if self.znodes.apply(self.sessions[who], effect):
@@ -202,7 +202,7 @@ class Side:
     def offset(self, token: int) -> int:
         """Where a request's first record is, as it was answered."""
         answer = self.answers[token]
-        assert isinstance(answer, Appended), answer
+        assert isinstance(answer, LogAppended), answer
         return answer.base_offset
 
     def error(self, token: int) -> ErrorCode:

@@ -7,7 +7,12 @@ from broker_harness.replication_cores import CORES
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.clients import ProducerSettings
-from orderwire.research.sim.replication.search import SEARCH_SETTINGS, Found, Scope, Search
+from orderwire.research.sim.replication.search import (
+    SEARCH_SETTINGS,
+    SearchResult,
+    SearchScope,
+    StateSearch,
+)
 
 
 def sending(mode: Mode, acks: int = -1) -> tuple[ProducerSettings, ...]:
@@ -40,8 +45,8 @@ def searched(
     producers: tuple[ProducerSettings, ...],
     enough: Callable[[], bool] | None = None,
     **scope: Any,
-) -> Found:
+) -> SearchResult:
     """Search one core; a deposed active-standby original cuts its log back, as Kafka's does."""
     lost = mode is Mode.ACTIVE_STANDBY
-    found = Scope(producers=producers, acks_one_lost=lost, **scope)
-    return Search(CORES[mode], SEARCH_SETTINGS, found).run(enough)
+    found = SearchScope(producers=producers, acks_one_lost=lost, **scope)
+    return StateSearch(CORES[mode], SEARCH_SETTINGS, found).run(enough)

@@ -19,11 +19,16 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
 from orderwire.research.sim.replication.cluster import MakeReplica
 from orderwire.research.sim.replication.moments import KINDS
-from orderwire.research.sim.replication.run import Faults, Outcome, RunSettings, run_replication
+from orderwire.research.sim.replication.run import (
+    ReplicationFaults,
+    ReplicationOutcome,
+    ReplicationRunSettings,
+    run_replication,
+)
 
 ALL_FAULTS = tuple(
     each
-    for each in Faults.__struct_fields__
+    for each in ReplicationFaults.__struct_fields__
     if each not in ("blackouts", "ruins", "splits", "flips") and not each.startswith("zookeeper_")
 )
 MORE_THAN_ONE = 0.45
@@ -71,11 +76,13 @@ def random_settings(draw: Random, mode: Mode) -> ReplicationSettings:
     )
 
 
-def random_faults(draw: Random, without: Sequence[str] = ()) -> Faults:
+def random_faults(draw: Random, without: Sequence[str] = ()) -> ReplicationFaults:
     counts = {
         name: draw.randint(1, 4) if draw.random() < MORE_THAN_ONE else 0 for name in ALL_FAULTS
     }
-    return Faults(**{name: 0 if name in without else count for name, count in counts.items()})
+    return ReplicationFaults(
+        **{name: 0 if name in without else count for name, count in counts.items()}
+    )
 
 
 def random_run(
@@ -84,7 +91,7 @@ def random_run(
     *,
     replicas: Sequence[int] = (2, 3, 3, 3, 4, 5),
     without: Sequence[str] = (),
-) -> RunSettings:
+) -> ReplicationRunSettings:
     """One partition's life, but for the order of events."""
     draw = stream(seed, f"shape/{mode.value}")
     count = draw.choice(replicas)
@@ -92,7 +99,7 @@ def random_run(
     producers = random_producers(draw, mode, count)
     consumers = draw.randint(1, 2)
     faults = random_faults(draw, without)
-    return RunSettings(
+    return ReplicationRunSettings(
         world=WorldSettings(
             replicas=count,
             preferred=draw.choice([None, BrokerId(0), BrokerId(count - 1)]),
@@ -114,8 +121,8 @@ def aimed_run(
     *,
     replicas: Sequence[int] = (2, 3, 3, 3, 4, 5),
     without: Sequence[str] = (),
-    faults: Faults | None = None,
-) -> RunSettings:
+    faults: ReplicationFaults | None = None,
+) -> ReplicationRunSettings:
     """One partition's life under load, with faults that come in the middle of its work."""
     drawn = random_run(seed, mode, replicas=replicas)
     draw = stream(seed, f"aim/{mode.value}")
@@ -129,7 +136,7 @@ def aimed_run(
     counts = dict.fromkeys(kinds, 0)
     for _ in range(draw.randint(2, 10)):
         counts[draw.choice(kinds)] += 1
-    befalls = faults or Faults(**counts)
+    befalls = faults or ReplicationFaults(**counts)
     factor = draw.choice([1, 1, 1, 3, 10])
     settings = drawn.replication
     if befalls.flips:
@@ -149,7 +156,9 @@ def aimed_run(
     )
 
 
-def run_and_check(make_replica: MakeReplica, settings: RunSettings, seed: int) -> Outcome:
+def run_and_check(
+    make_replica: MakeReplica, settings: ReplicationRunSettings, seed: int
+) -> ReplicationOutcome:
     """Run it and require that every invariant holds, and that it becomes whole in time."""
     outcome = run_replication(make_replica, settings, seed)
     said = f"seed {seed}: {outcome.breaches[:3]}"

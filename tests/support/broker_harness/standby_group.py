@@ -7,9 +7,9 @@ from typing import Any
 from broker_harness.logs import batch, content
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Appended, LogConfig, Refused, Storage
+from orderwire.broker.log import LogAppended, LogConfig, Refused, Storage
 from orderwire.broker.log.faulty import FaultyStorage
-from orderwire.broker.replication.effects import Advance, Answer, Effects, Note, Sync, Tell
+from orderwire.broker.replication.effects import Advance, Answer, Effects, Fsync, ReportEvent, Tell
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.view import BrokerId, PartitionView
@@ -37,7 +37,7 @@ class Group:
         self.storage: dict[BrokerId, Storage] = {each: FaultyStorage() for each in self.ids}
         self.queues: dict[tuple[BrokerId, BrokerId], deque[Any]] = defaultdict(deque)
         self.links: set[tuple[BrokerId, BrokerId]] = set()
-        self.answers: dict[int, Appended | Refused] = {}
+        self.answers: dict[int, LogAppended | Refused] = {}
         self.asked: list[tuple[BrokerId, Any]] = []
         """What went to ZooKeeper."""
         self.notes: list[tuple[BrokerId, Any]] = []
@@ -60,9 +60,9 @@ class Group:
                 case Answer(token, result):
                     assert token not in self.answers, f"a second answer to {token}"
                     self.answers[token] = result
-                case Sync():
+                case Fsync():
                     self.unsynced.add(who)
-                case Note(event):
+                case ReportEvent(event):
                     self.notes.append((who, event))
                 case Advance(high_watermark):
                     assert high_watermark == self.replicas[who].high_watermark

@@ -7,7 +7,7 @@ from orderwire.verify.replicated.visibility import (
     OffsetStaged,
     Produced,
     Read,
-    Stored,
+    StoredEvent,
     TransactionStep,
 )
 
@@ -33,7 +33,7 @@ EVENTS = {
     "last-fetched": OffsetFetched("g", 3),
     "final-plain": Read("final", "plain-0", 0, 6, ((0, "x"), (4, "z")), True),
     "final-keys": Read("final", "keys-0", 0, 9, ((2, "a=2"), (7, "c=1")), True),
-    "stored": Stored(0, "keys-0", 9, ((2, "a=2"), (5, "a=3"), (7, "c=1"))),
+    "stored": StoredEvent(0, "keys-0", 9, ((2, "a=2"), (5, "a=3"), (7, "c=1"))),
 }
 
 

@@ -18,8 +18,8 @@ from orderwire.persistence.records import (
     HEADER,
     Cause,
     RecordHeader,
-    Spread,
     SpreadHeader,
+    StreamSpread,
     encode_header,
 )
 
@@ -49,7 +49,7 @@ class VotersLog:
         self._order.add(Cause(stream, sequence, topic, stamp))
         header = RecordHeader(1, *fields)
         if partition is not None:
-            spread = Spread(self._counts[stream, partition], 0, 3, NS_PER_MS)
+            spread = StreamSpread(self._counts[stream, partition], 0, 3, NS_PER_MS)
             header = SpreadHeader(2, *fields, spread=spread)
         headers = {HEADER: encode_header(header)}
         return {

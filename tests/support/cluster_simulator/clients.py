@@ -11,11 +11,11 @@ import msgspec
 from cluster_simulator.cluster import PORT
 
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, walk
-from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 from orderwire.chaos import workloads
 from orderwire.chaos.moves import exchange
 from orderwire.chaos.run import TOPIC
-from orderwire.demo.history import Moved, Sent
+from orderwire.demo.history import Moved, ProducedMessage
 from orderwire.kafka.apis import APIS
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.produce import (
@@ -209,8 +209,10 @@ class Workloads:
 
     def _plain_record(self, session, acks):
         partition = self.rng.randrange(workloads.PARTITIONS)
-        self.sent.append(Sent(f"m{len(self.sent)}", partition, f"{session}.0.{partition}", acks, 0))
-        return self.sent[-1], [Record(f"<{self.sent[-1].name}>".encode())]
+        self.sent.append(
+            ProducedMessage(f"m{len(self.sent)}", partition, f"{session}.0.{partition}", acks, 0)
+        )
+        return self.sent[-1], [KafkaRecord(f"<{self.sent[-1].name}>".encode())]
 
     async def _plain(self, name):
         producer = await Producer(name, self.cluster).initialise()
@@ -237,7 +239,7 @@ class Workloads:
         for key, tombstone in keys:
             number = b"%d" % next(self._numbers)
             records.append(
-                Record(
+                KafkaRecord(
                     None if tombstone else number,
                     key.encode() or None,
                     headers=(("number", number),),

@@ -198,9 +198,11 @@ class Cluster(logging.Handler):
             "secrets.token_bytes": rng.randbytes,
             "orderwire.broker.log.space.DiskSpace.refresh": lambda *_: None,
             "orderwire.broker.transactions.markers.MarkerWriter.send": _send_marker,
-            "orderwire.aio.cluster.link.Link.__hash__": lambda link: loop.serial(link),
-            "orderwire.aio.server.connection.Connection.__hash__": lambda one: loop.serial(one),
-            "orderwire.aio.server.connection.Outbox": Outbox,
+            "orderwire.aio.cluster.link.ReplicationLink.__hash__": lambda link: loop.serial(link),
+            "orderwire.aio.server.connection.ClientConnection.__hash__": lambda one: loop.serial(
+                one
+            ),
+            "orderwire.aio.server.connection.ServerOutbox": Outbox,
             "orderwire.aio.server.server.DiskWatch.start": lambda _: None,
             "orderwire.aio.server.server.BrokerFiles": _Files,
             "orderwire.aio.server.server.GroupClock": lambda: clock,

@@ -15,7 +15,7 @@ from cluster_simulator.cluster import SESSION_S
 from cluster_simulator.scenario import Scenario, simulate
 
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.wire.records import Record
+from orderwire.broker.wire.records import KafkaRecord
 
 PROBED = ("probed", 0)
 GROUP = "probes"
@@ -155,7 +155,7 @@ class Outages(Scenario):
     def _request(self, kind):
         if kind.startswith("acks"):
             acks = 1 if kind == "acks=1" else -1
-            return "Produce", 9, _produce_request(PROBED, [Record(b"probe")], acks)
+            return "Produce", 9, _produce_request(PROBED, [KafkaRecord(b"probe")], acks)
         if kind == "Fetch":
             wanted = {"fetch_offset": self._end, "partition_max_bytes": 1_000}
             return kind, 10, {"topics": [{"topic": PROBED[0], "partitions": [wanted]}]}

@@ -26,10 +26,10 @@ from orderwire.chaos.run import TOPIC
 from orderwire.chaos.status import is_healthy, is_quiescent
 from orderwire.chaos.workloads import COMPACTED, CONFIGS, PARTITIONS, TRANSACTIONAL
 from orderwire.demo.evidence import partition_folder, segments
-from orderwire.demo.history import Life, histories
+from orderwire.demo.history import BrokerLife, histories
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.verify.replicated.audit import judge_partition
-from orderwire.verify.replicated.visibility import ALL_PARTITIONS, Stored, Visibility
+from orderwire.verify.replicated.visibility import ALL_PARTITIONS, StoredEvent, Visibility
 
 FEATURES = ("compaction", "transactions", "reassignment")
 _FAULTS = (*("crash", "write", "cut", "marker") * 2, "all", "stop", "freeze", "reset", "slow")
@@ -236,11 +236,11 @@ class Scenario:
                     cluster.machines[broker].folder, self.topic_ids[topic], partition
                 )
                 records = stored_records(map(Path.read_bytes, segments(folder)), end)
-                workloads.history.append(Stored(broker, f"{topic}-{partition}", end, records))
+                workloads.history.append(StoredEvent(broker, f"{topic}-{partition}", end, records))
         self.counts += Visibility(workloads.history).removed + workloads.endings
         plain = {each: marks[TOPIC, each] for each in range(PARTITIONS)}
         lives = [
-            Life(
+            BrokerLife(
                 one.number,
                 one.folder,
                 one.folder.with_suffix(".log"),

@@ -9,16 +9,16 @@ from kazoo import exceptions
 from kazoo.protocol.states import KazooState
 
 from orderwire.kernel import znodes as commands
-from orderwire.kernel.znodes import Failure, MultiFailure
-from orderwire.research.sim.replication.zookeeper_tree import Hint, ZookeeperTree
+from orderwire.kernel.znodes import MultiFailure, ZkFailure
+from orderwire.research.sim.replication.zookeeper_tree import WatchHint, ZookeeperTree
 
 HOST = "zookeeper"
 _ERRORS = {
-    Failure.NO_ZNODE: exceptions.NoNodeError,
-    Failure.ZNODE_EXISTS: exceptions.NodeExistsError,
-    Failure.BAD_VERSION: exceptions.BadVersionError,
-    Failure.NOT_EMPTY: exceptions.NotEmptyError,
-    Failure.NO_CHILDREN: exceptions.NoChildrenForEphemeralsError,
+    ZkFailure.NO_ZNODE: exceptions.NoNodeError,
+    ZkFailure.ZNODE_EXISTS: exceptions.NodeExistsError,
+    ZkFailure.BAD_VERSION: exceptions.BadVersionError,
+    ZkFailure.NOT_EMPTY: exceptions.NotEmptyError,
+    ZkFailure.NO_CHILDREN: exceptions.NoChildrenForEphemeralsError,
 }
 
 
@@ -149,12 +149,12 @@ class Kazoo:
         answer = self.server.tree.ask(session, command)
         self.server.notify()
         self._responses.append((request.callback, request))
-        if isinstance(answer, Failure):
+        if isinstance(answer, ZkFailure):
             request.exception = _ERRORS[answer]()
             return
         request.value = _as_kazoo(command, answer)
         if request.watch is not None:
-            hint = Hint(command.path, isinstance(command, commands.Children))
+            hint = WatchHint(command.path, isinstance(command, commands.ListChildren))
             self._watches[hint][request.watch] = None
 
     def _submit(self, command, watch=None):
@@ -180,7 +180,7 @@ class Kazoo:
     sync_async = exists_async
 
     def get_children_async(self, path, watch):
-        return self._submit(commands.Children(path, watch is not None), watch)
+        return self._submit(commands.ListChildren(path, watch is not None), watch)
 
     def transaction(self):
         operations = []
@@ -192,7 +192,7 @@ class Kazoo:
             create=adding(commands.Create),
             set_data=adding(commands.Set),
             delete=adding(commands.Delete),
-            check=adding(commands.Check),
+            check=adding(commands.CheckVersion),
             commit_async=lambda: self._submit(commands.Multi(tuple(operations))),
         )
 
@@ -218,6 +218,6 @@ def _as_kazoo(command, answer):
             return SimpleNamespace(version=answer)
         case commands.Exists():
             return answer or None
-        case commands.Children():
+        case commands.ListChildren():
             return list(answer)
     return True if answer is None else answer

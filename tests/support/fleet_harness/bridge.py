@@ -13,7 +13,7 @@ import msgspec
 from robot_harness.deployment import ROBOT as RECORDED_ROBOT
 
 from fleet_harness.traffic import HOST_DIGITS, ROBOTS, host_id
-from orderwire.aio.monitoring.families import Source
+from orderwire.aio.monitoring.families import MetricSource
 from orderwire.aio.monitoring.monitor import Monitor
 from orderwire.bridges.adapter import Adapter
 from orderwire.bridges.bridge import Bridge
@@ -121,7 +121,9 @@ def create_bridge(config, stop):
     adapter = Replay(*flow.selections(translate))
     bridge = Bridge(_settings("ros2", joining, flow, adapter), adapter, stop)
     if joining.http is not None:
-        Monitor(joining.http, bridge.certificates).attach(Source(bridge.metrics, bridge.unready))
+        Monitor(joining.http, bridge.certificates).attach(
+            MetricSource(bridge.metrics, bridge.unready)
+        )
     return bridge, adapter
 
 

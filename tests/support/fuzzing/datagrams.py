@@ -3,7 +3,7 @@
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.pubsub import frames, segments
 from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.aio.pubsub.frames import Kind, Range, Report, Way
+from orderwire.aio.pubsub.frames import AckReport, DatagramKind, Range, Way
 from orderwire.aio.pubsub.link import Link
 from orderwire.aio.pubsub.packet import Packet
 from orderwire.aio.pubsub.prediction.receiving import ReceivePredictor
@@ -53,17 +53,22 @@ def seeds():
         frames.data_datagram(WAY, 9, 0, []),
         frames.notice_datagram(frames.data_datagram(WAY, 1, NOW, [b"a"]), bytes, sure=True),
         frames.multicast_datagram(WAY, [(0, WAY.target, 0)], 0, [b"a"]),
-        frames.report_datagram(WAY, Report(0, 0, 1 << 20, [])),
+        frames.report_datagram(WAY, AckReport(0, 0, 1 << 20, [])),
         frames.gone_datagram(WAY, [Range(1, 2)]),
-        frames.signal(Kind.FRAGMENT, WAY, 0, len(data)) + data,
-        *(frames.signal(kind, WAY, 1, 2) for kind in (Kind.PONG, Kind.PROBE, Kind.ECHO)),
+        frames.signal(DatagramKind.FRAGMENT, WAY, 0, len(data)) + data,
+        *(
+            frames.signal(kind, WAY, 1, 2)
+            for kind in (DatagramKind.PONG, DatagramKind.PROBE, DatagramKind.ECHO)
+        ),
     ):
         yield datagram
         yield data + SEPARATOR + datagram
     header = frames.data_head(WAY, 0, NOW, 1, frames.LONG | frames.COUNTED)
     parts = segments.cut(header, b"2 halves", 2) + segments.cut(header, b"three parts", 3)
     yield from (b"".join(parts), SEPARATOR.join(parts[:1:-1]), parts[0])
-    yield frames.report_datagram(WAY, Report(0, 2, 1 << 20, [Range(0, 0, 0b1010), Range(1, 1, 1)]))
+    yield frames.report_datagram(
+        WAY, AckReport(0, 2, 1 << 20, [Range(0, 0, 0b1010), Range(1, 1, 1)])
+    )
 
 
 def parse(data):
@@ -78,7 +83,7 @@ def parse(data):
     link.pump(lane, NOW)
     endpoint = Offline(link)
     for datagram in data.split(SEPARATOR, 3):
-        if len(datagram) > STRIDE and datagram[0] == Kind.SEGMENT:
+        if len(datagram) > STRIDE and datagram[0] == DatagramKind.SEGMENT:
             endpoint._merged(bytearray(datagram), len(datagram), STRIDE, "peer", NOW)
         else:
             endpoint._received(memoryview(datagram), "peer", NOW)

@@ -3,8 +3,8 @@
 import typing
 
 from fuzzing.examples import example
-from orderwire.aio.discovery.frames import VERSION, FrameKind, FrameReader, Hello, frame
-from orderwire.aio.discovery.zookeeper_entries import Entry
+from orderwire.aio.discovery.frames import VERSION, DiscoveryHello, FrameKind, FrameSplitter, frame
+from orderwire.aio.discovery.zookeeper_entries import ZnodeEntry
 from orderwire.discovery import map_codec, messages, summaries
 from orderwire.discovery.maps import EndpointData, EndpointKind, Map, ParticipantData, difference
 
@@ -25,11 +25,11 @@ def announcement(full, *deltas):
 
 
 def stream(data):
-    reader = FrameReader(4_096)
+    reader = FrameSplitter(4_096)
     for part in (data[: len(data) // 2], data[len(data) // 2 :]):
         for kind, content in reader.feed(part):
             if kind == FrameKind.HELLO:
-                Hello.decode(content)
+                DiscoveryHello.decode(content)
 
 
 PARSERS = (
@@ -39,7 +39,7 @@ PARSERS = (
     lambda data: summaries.decode_summary(messages.MapRecord(1, data)),
     lambda data: summaries.decode_summary(messages.MapRecord(1, SUMMARY, (data,))),
     stream,
-    lambda data: Entry.parse(data.decode(errors="replace")),
+    lambda data: ZnodeEntry.parse(data.decode(errors="replace")),
 )
 
 
@@ -52,9 +52,11 @@ def seeds():
     yield b"\3" + SUMMARY
     newer = summaries.encode_summary(summaries.summary_of(2, NEW.endpoints))
     yield b"\4" + summaries.CompactSummaries().difference(SUMMARY, newer)
-    hello = frame(FrameKind.HELLO, Hello(VERSION, "domain", "a:1", "b:2", 3, 4).encode())
+    hello = frame(FrameKind.HELLO, DiscoveryHello(VERSION, "domain", "a:1", "b:2", 3, 4).encode())
     yield b"\5" + hello + frame(FrameKind.FIRST, b"\4\0\0\0ab") + frame(FrameKind.NEXT, b"cd")
-    hello = frame(FrameKind.HELLO, Hello(VERSION, "domain", "a:1", "b:2", 3, 4, True).encode())
+    hello = frame(
+        FrameKind.HELLO, DiscoveryHello(VERSION, "domain", "a:1", "b:2", 3, 4, True).encode()
+    )
     yield b"\5" + hello + frame(FrameKind.BYE) + frame(FrameKind.BYE_ACK)
     yield b"\6" + b"127.0.0.1:7400,nonce,a,b,0000000001"
 

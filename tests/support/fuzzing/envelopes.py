@@ -5,7 +5,7 @@ import struct
 from orderwire.ordering import bursts
 from orderwire.ordering.pdu import Delivered
 from orderwire.participant import envelopes
-from orderwire.participant.bursts.receiving import Delivery
+from orderwire.participant.bursts.receiving import BurstDelivery
 from orderwire.participant.subscriptions import name_prefix, read_name
 from orderwire.participant.total import payload
 from orderwire.participant.total.durable import reports, splitting
@@ -21,7 +21,7 @@ def burst(data):
     def route(*_):
         return "topic", ("reader",), None
 
-    samples = Delivery(whole, "ana", 1, STAMP, None, 0, route, route).samples["reader"]
+    samples = BurstDelivery(whole, "ana", 1, STAMP, None, 0, route, route).samples["reader"]
     messages = bursts.messages_of(memoryview(data), STAMP)
     expected = [(stamp, each) for _, stamp, batch in messages for each in batch]
     assert [(sample.stamp, sample.data) for sample in samples] == expected
@@ -35,7 +35,7 @@ def fragments(data):
 
 
 def report(data):
-    if isinstance(entry := payload.decode(data), payload.Entry):
+    if isinstance(entry := payload.decode(data), payload.WriteEntry):
         reports.decode_report(entry)
 
 
@@ -68,9 +68,11 @@ def seeds():
     yield b"\2" + payload.head("a/b", several=True) + payload.encode_stamp(STAMP) + wrapped
     yield b"\3" + name_prefix("a/b", 0)
     yield b"\4" + b"||".join(struct.pack("<BII2s", 1, at, 4, b"ab") for at in (0, 2))
-    yield b"\5" + payload.encode_starts([payload.Start(1, 2)])
+    yield b"\5" + payload.encode_starts([payload.SequenceStart(1, 2)])
     info = reports.StreamInfo(1, "a/b", Persistent(partitions=2), "", None, b"", False)
-    yield b"\6" + reports.encode_report(reports.Report((info,), (reports.Progress(1, 2, {0: 3}),)))
+    yield b"\6" + reports.encode_report(
+        reports.DurableReport((info,), (reports.LoggedUpTo(1, 2, {0: 3}),))
+    )
     yield b"\7" + splitting.BODIES + b"\x91\xc4\x02ab"
 
 

@@ -8,10 +8,10 @@ from orderwire.participant.envelopes import pack_envelopes
 from orderwire.participant.total import payload
 from orderwire.participant.total.durable.reports import StreamInfo
 from orderwire.participant.total.hub import messages
-from orderwire.participant.total.hub.records import Recording, checked
+from orderwire.participant.total.hub.records import RecordEpoch, checked
 from orderwire.participant.total.hub.register import Register
-from orderwire.participant.total.hub.sessions import Sessions
-from orderwire.participant.total.hub.state import State
+from orderwire.participant.total.hub.sessions import HubSessions
+from orderwire.participant.total.hub.state import HubState
 from orderwire.persistence.samples import FIXED, TAG, Envelope
 
 HUB = Member(0, 1)
@@ -24,22 +24,22 @@ def seeds():
     samples = payload.head("t", several=True) + payload.encode_stamp(1) + body
     info = StreamInfo(7, "t", Persistent(partitions=2), "", None, b"", False)
     parts = [
-        messages.Part(0, 1, greeting, None, 1, 0, is_greeting=True),
-        messages.Part(1, 1, samples, b"\x01", 1, 0, stream=7, info=info),
+        messages.MessagePart(0, 1, greeting, None, 1, 0, is_greeting=True),
+        messages.MessagePart(1, 1, samples, b"\x01", 1, 0, stream=7, info=info),
     ]
     yield from map(messages.encode, [ATTACH, messages.Submit(1, 1, -1, parts)])
 
 
 def parse(data):
     frame = messages.decode_frame(data)
-    sessions = Sessions(state := State(era=1, view=0, least=1, quarantine_ns=1))
-    sessions.install({HUB: messages.Status(1, "a", False, True, 1, 1, 1)})
+    sessions = HubSessions(state := HubState(era=1, view=0, least=1, quarantine_ns=1))
+    sessions.install({HUB: messages.HubStatus(1, "a", False, True, 1, 1, 1)})
     sessions.apply(HUB, messages.Attached(ATTACH, "a", Identity()), 0)
     if isinstance(frame, messages.Attach):
         sessions.apply(HUB, messages.Attached(frame, "a", Identity()), 0)
     elif isinstance(frame, messages.Submit):
         sessions.apply(HUB, frame, 0)
-    recording, client = Recording(Register(), b"group"), state.clients[1]
+    recording, client = RecordEpoch(Register(), b"group"), state.clients[1]
     for each in state.waiting:
         if each.parts[-1].stream in client.streams:
             message = checked(each, client, lambda kafka_topic: True)

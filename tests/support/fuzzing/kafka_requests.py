@@ -8,7 +8,7 @@ import msgspec
 from orderwire.broker.wire.batch import COMPRESSION_MASK, HEADER_BYTES, walk
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.record_scan import timestamp_range
-from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 from orderwire.broker.wire.single_produce import read_single_produce
 from orderwire.kafka.apis import API_BY_KEY, APIS, ApiKey
 from orderwire.kafka.generated import headers
@@ -35,9 +35,9 @@ def seeds():
             encoded = headers.encode_request_header(header, api.request_header_version(version))
             yield encoded + api.encode_request(request, version)
     for compression in Compression:
-        records = [Record(b"value", b"key", 5, (("name", b"x"),)), Record(None)]
+        records = [KafkaRecord(b"value", b"key", 5, (("name", b"x"),)), KafkaRecord(None)]
         yield b"\xff" + build_batch(records, compression=compression)
-    yield b"\xff" + build_batch([Record(b"v")] * 40)
+    yield b"\xff" + build_batch([KafkaRecord(b"v")] * 40)
 
 
 def parse(data):

@@ -7,10 +7,10 @@ import struct
 from types import SimpleNamespace
 
 from fuzzing.datagrams import CLOCK, NOW, WAY, Ignoring, Offline
-from orderwire.aio.net.turn import Turn
+from orderwire.aio.net.turn import LoopTurn
 from orderwire.aio.pubsub import frames, shared_memory
 from orderwire.aio.pubsub.channel import Channel
-from orderwire.aio.pubsub.host import Host
+from orderwire.aio.pubsub.host import ChannelHost
 from orderwire.aio.pubsub.link import Link
 from orderwire.aio.pubsub.local_link import DATA, RELEASE, RETIRE, SHARED, SLOT
 from orderwire.aio.pubsub.local_links import LocalLinks
@@ -94,11 +94,13 @@ def _parse(data):
         except RemoteProtocolError as error:
             problems.append(error)
 
-    host = Host(JANG.create(0, SETTINGS), JANG.codec(0, SETTINGS), channel, CLOCK, on_indication)
+    host = ChannelHost(
+        JANG.create(0, SETTINGS), JANG.codec(0, SETTINGS), channel, CLOCK, on_indication
+    )
     links = LocalLinks(
         SimpleNamespace(name_of=lambda _: problems.append("closed") if not link.local else ""),
         {1: link},
-        Turn(),
+        LoopTurn(),
         CLOCK.now,
         dispatch=endpoint._predictor.receive_local,
         drained=lambda: None,

@@ -2,7 +2,7 @@
 
 from fuzzing.examples import example
 from orderwire.aio.cluster.frames import (
-    FrameKind,
+    LinkFrameKind,
     PeerRequest,
     PeerResponse,
     content_of,
@@ -13,9 +13,9 @@ from orderwire.broker.replica_manager.leases import read_claims
 
 
 def seeds():
-    yield bytes([FrameKind.RESPONSE]) + content_of(example(PeerResponse))
+    yield bytes([LinkFrameKind.RESPONSE]) + content_of(example(PeerResponse))
     for question in Question:
-        yield bytes([FrameKind.REQUEST]) + content_of(
+        yield bytes([LinkFrameKind.REQUEST]) + content_of(
             PeerRequest(1, question, bytes(16), 2, 3, bytes(50))
         )
 

@@ -12,7 +12,7 @@ from fuzzing.datagrams import CLOCK, NOW, SEPARATOR, WAY, Ignoring, Offline
 from fuzzing.local_frames import Loop
 from orderwire.aio.pubsub import frames
 from orderwire.aio.pubsub.channel import Channel
-from orderwire.aio.pubsub.host import Host
+from orderwire.aio.pubsub.host import ChannelHost
 from orderwire.aio.pubsub.link import Link
 from orderwire.kernel import RemoteProtocolError, ms
 from orderwire.ordering.bursts import BurstBuilder
@@ -61,7 +61,7 @@ def _parse(name, datagrams):
     channel = endpoint._channels[0] = Channel(endpoint, 0, SETTINGS.lifetime_ns)
     channel.join(link, 1_400)
     member, compared, counters = Pair(name, 0, SETTINGS), Pair(name, 0, SETTINGS), Counters()
-    host = Host(member.fast, member.codec, channel, CLOCK, lambda _: None)
+    host = ChannelHost(member.fast, member.codec, channel, CLOCK, lambda _: None)
     domain = SimpleNamespace(clock=CLOCK, members="abc", _counters=counters, coalescer=Ignoring())
     domain.holes = HoleCheck(channel._lanes, lambda _: None, lambda: True, lambda *_: None)
     holding = SimpleNamespace(readers=set())

@@ -13,13 +13,13 @@ from orderwire.aio.total.pdus import Resequencer, common_destinations, cut_for, 
 def seeds():
     pack = encode_pack(300, [b"a", b"b" * 130])
     pdus = b"".join(frames.encode_pdu(1, frames.with_route(pack, 0b101, size)) for size in (0, 2))
-    yield frames.encode_join(frames.Call(1, 2, 3), 7)
-    yield frames.encode_welcome(frames.Welcome(1, ("239.1.2.3", 7), 0.5, 2, 0b101))
-    yield frames.encode_refused(frames.Refused(1, "reason"))
+    yield frames.encode_join(frames.RelayCall(1, 2, 3), 7)
+    yield frames.encode_welcome(frames.RelayWelcome(1, ("239.1.2.3", 7), 0.5, 2, 0b101))
+    yield frames.encode_refused(frames.RelayRefusal(1, "reason"))
     yield frames.encode_up(frames.Up(1, 1, 3, 4)) + pdus
     yield frames.encode_down(1, 2) + pdus
     holder = (1, 2, Identity("ana", ("a/*",), (), True))
-    yield msgspec.msgpack.encode(frames.Roster(1, b"\2", [holder]))
+    yield msgspec.msgpack.encode(frames.RelayRoster(1, b"\2", [holder]))
 
 
 def parse(data):

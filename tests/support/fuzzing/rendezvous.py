@@ -9,19 +9,19 @@ from types import SimpleNamespace
 
 import msgspec
 
-from orderwire.aio.discovery.faults import Reason, Refusal
-from orderwire.aio.discovery.frames import FrameKind, FrameReader, frame
-from orderwire.aio.discovery.hub import Hub
+from orderwire.aio.discovery.faults import LinkRefusal, Reason
+from orderwire.aio.discovery.frames import FrameKind, FrameSplitter, frame
+from orderwire.aio.discovery.hub import RendezvousHub
 from orderwire.aio.discovery.rendezvous import (
     SERVER,
     VERSION,
     Absent,
-    Attach,
-    Attached,
     Forward,
-    Meet,
     Rendezvous,
+    RendezvousAttach,
+    RendezvousAttached,
     Ticket,
+    TunnelRequest,
     decode,
 )
 from orderwire.aio.discovery.settings import TransportSettings
@@ -36,25 +36,34 @@ SETTINGS = TransportSettings()
 
 def seeds():
     def step(connection, message):
-        kind = FrameKind.ATTACH if isinstance(message, Attach | Attached) else FrameKind.MESSAGE
+        kind = (
+            FrameKind.ATTACH
+            if isinstance(message, RendezvousAttach | RendezvousAttached)
+            else FrameKind.MESSAGE
+        )
         return raw(connection, frame(kind, msgspec.msgpack.encode(message)))
 
     def raw(connection, data):
         return bytes([connection, len(data)]) + data
 
     def attach(connection, address, domain=DEFAULT_DOMAIN):
-        return step(connection, Attach(VERSION, domain, address, 5, b"secret"))
+        return step(connection, RendezvousAttach(VERSION, domain, address, 5, b"secret"))
 
     both = attach(0, ANA) + attach(1, BEN)
     yield (
-        both + step(0, Forward(BEN, b"a")) + step(1, Forward(SERVER, b"b")) + step(1, Meet(ANA, 1))
+        both
+        + step(0, Forward(BEN, b"a"))
+        + step(1, Forward(SERVER, b"b"))
+        + step(1, TunnelRequest(ANA, 1))
     )
-    yield both + attach(2, ANA) + step(1, Forward(ANA, b"moved")) + step(2, Meet(DIRECT, 2))
+    yield (
+        both + attach(2, ANA) + step(1, Forward(ANA, b"moved")) + step(2, TunnelRequest(DIRECT, 2))
+    )
     yield both + attach(2, BEN, "other") + step(2, Forward(ANA, b"absent"))
-    attached = step(TO_MEMBER, Attached(HUB, "192.0.2.0"))
+    attached = step(TO_MEMBER, RendezvousAttached(HUB, "192.0.2.0"))
     for message in Forward(BEN, b"a"), Absent(SERVER), Ticket(0, b"t" * 16), Ticket(1, b""):
         yield attached + step(TO_MEMBER, message)
-    yield raw(TO_MEMBER, frame(FrameKind.REFUSED, Refusal(Reason.IN_USE, "why").encode()))
+    yield raw(TO_MEMBER, frame(FrameKind.REFUSED, LinkRefusal(Reason.IN_USE, "why").encode()))
 
 
 def _ignore(*_, **__):
@@ -82,7 +91,7 @@ class Peers:
 
     def __init__(self):
         self.errors = []
-        self.hub = Hub(HUB, DEFAULT_DOMAIN, SETTINGS, _ignore, {SERVER: 1, DIRECT: 2}.get)
+        self.hub = RendezvousHub(HUB, DEFAULT_DOMAIN, SETTINGS, _ignore, {SERVER: 1, DIRECT: 2}.get)
         owner = SimpleNamespace(
             address=ANA,
             settings=SETTINGS,
@@ -119,11 +128,11 @@ class Peers:
 def _check_responses(written):
     """A member must accept whatever the server sends, or one member could disconnect another."""
     try:
-        for kind, content in FrameReader(SETTINGS.message_bytes_max).feed(bytes(written)):
+        for kind, content in FrameSplitter(SETTINGS.message_bytes_max).feed(bytes(written)):
             if kind is FrameKind.ATTACH:
-                msgspec.msgpack.decode(content, type=Attached)
+                msgspec.msgpack.decode(content, type=RendezvousAttached)
             elif kind is not FrameKind.REFUSED:
-                assert not isinstance(decode(kind, content), Meet)
+                assert not isinstance(decode(kind, content), TunnelRequest)
     except RemoteProtocolError as error:
         raise AssertionError("the server sent an invalid frame") from error
 

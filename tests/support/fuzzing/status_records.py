@@ -3,9 +3,9 @@
 from orderwire.kernel import RemoteProtocolError
 from orderwire.persistence.status.records import (
     Drop,
-    Heartbeat,
-    Identity,
     Page,
+    RunHeartbeat,
+    RunIdentity,
     StreamStatus,
     decode_status,
     encode_status,
@@ -14,8 +14,8 @@ from orderwire.persistence.status.records import (
 
 def seeds():
     stream, drop = StreamStatus(2, "a/b", "a.b", 9, 3, 9, 4, 5), Drop("a/b", "lost", 4, 5, 6)
-    yield encode_status(Page(1, 1, 0, (stream,), (drop,), Identity("ana", "mqtt", ("a/**",))))
-    yield encode_status(Heartbeat(1, 1, "running", 4, 5, 1))
+    yield encode_status(Page(1, 1, 0, (stream,), (drop,), RunIdentity("ana", "mqtt", ("a/**",))))
+    yield encode_status(RunHeartbeat(1, 1, "running", 4, 5, 1))
 
 
 def parse(data):

@@ -5,7 +5,7 @@ import typing
 
 from fuzzing.examples import example
 from orderwire.aio.pubsub import version
-from orderwire.aio.pubsub.stream import FrameKind, Hello, Stream
+from orderwire.aio.pubsub.stream import PeerStream, StreamHello, StreamKind
 from orderwire.aio.security.records import Opener
 from orderwire.participant import control
 from orderwire.participant.matching import Matching
@@ -18,10 +18,10 @@ class Owner:
         self.matching.connected(1)
 
     def stream_frame(self, stream, kind, content):
-        if kind == FrameKind.HELLO:
+        if kind == StreamKind.HELLO:
             version.other_version(content)
-            Hello.decode(content)
-        elif kind == FrameKind.KEY:
+            StreamHello.decode(content)
+        elif kind == StreamKind.KEY:
             Opener(content[1:])
         else:
             self.matching.control(1, content)
@@ -35,18 +35,21 @@ def frame(kind, content):
 
 
 def seeds():
-    yield frame(FrameKind.HELLO, Hello(1, 2, 3).encode()) + frame(FrameKind.KEY, bytes(37))
-    state = control.State(
+    yield frame(StreamKind.HELLO, StreamHello(1, 2, 3).encode()) + frame(StreamKind.KEY, bytes(37))
+    state = control.Declarations(
         control.PROTOCOL_VERSION, "name", (example(control.Declare),), False, True
     )
-    valid = {control.State: state, control.Batch: control.Batch([control.encode(state)])}
+    valid = {
+        control.Declarations: state,
+        control.ControlBatch: control.ControlBatch([control.encode(state)]),
+    }
     for kind in typing.get_args(control.Message):
         messages = (state, valid.get(kind) or example(kind))
-        yield b"".join(frame(FrameKind.CONTROL, control.encode(each)) for each in messages)
+        yield b"".join(frame(StreamKind.CONTROL, control.encode(each)) for each in messages)
 
 
 def parse(data):
-    stream = Stream(Owner())
+    stream = PeerStream(Owner())
     for part in (data[: len(data) // 2], data[len(data) // 2 :]):
         stream.get_buffer(-1)[: len(part)] = part
         stream.buffer_updated(len(part))

@@ -17,7 +17,7 @@ def parse(data):
     stride, buffer = data[0], bytearray(data[1:])
     at, assembly = 0, None
     while at < len(buffer):
-        run = segments.Run(buffer, at, len(buffer), stride)
+        run = segments.SegmentRun(buffer, at, len(buffer), stride)
         assembly = assembly or segments.Assembly(run, 0)
         pdu = assembly.add(run)
         assert pdu is None or len(pdu) == run.size

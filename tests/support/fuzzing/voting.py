@@ -4,7 +4,7 @@ from random import Random
 
 from orderwire.kernel import ms
 from orderwire.ordering.total.voting import messages
-from orderwire.ordering.total.voting.service import Join, VotingService, VotingSettings
+from orderwire.ordering.total.voting.service import RequestJoin, VotingService, VotingSettings
 
 
 def node(name, *others):
@@ -12,7 +12,7 @@ def node(name, *others):
         name=name, voters=(name, *others), session_ns=ms(1_000), relay="127.0.0.1:1"
     )
     service = VotingService(settings, Random(name), 0)
-    service.submit(Join(), 0)
+    service.submit(RequestJoin(), 0)
     return service
 
 

@@ -85,12 +85,12 @@ class _Run:
             status.StreamStatus(stream, self.topic, log, *[self.last] * 3, *times)
             for stream in self.streams.values()
         )
-        identity = status.Identity("bridge", "ros2", (f"{self.source}/**",), log, spool=1)
+        identity = status.RunIdentity("bridge", "ros2", (f"{self.source}/**",), log, spool=1)
         continuity = status.Continuity(
             self.previous, since_boot_ms=9_000, at_shutdown=True, missed_nothing_since_boot=True
         )
         page = status.Page(self.id, self.serial, 0, streams, (), identity)
-        beat = status.Heartbeat(
+        beat = status.RunHeartbeat(
             self.id,
             self.serial,
             state,

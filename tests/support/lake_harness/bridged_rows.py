@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 from lake_filters import append
 
-from orderwire.persistence.node_graph import Graph, GraphNode, Input, encode_graph
+from orderwire.persistence.node_graph import Graph, GraphNode, NodeInput, encode_graph
 from orderwire.pipeline.decoding.kinds import METADATA
 
 START_NS = 1_780_000_000 * 10**9
@@ -17,7 +17,7 @@ STAGES = ("scan", "obstacles", "cmd", "alarm")
 def fill_pipeline(lake, files, file_rows):
     """Give each of `STAGES` a table at 100 Hz. Row `n` is caused by the previous stage's."""
     for stage, name in enumerate(STAGES):
-        inputs = (Input(STAGES[stage - 1]),) if stage else ()
+        inputs = (NodeInput(STAGES[stage - 1]),) if stage else ()
         graph = encode_graph(Graph((GraphNode(f"/{name}", inputs),)))
         for file in range(files):
             numbers = np.arange(file * file_rows, (file + 1) * file_rows)

@@ -6,7 +6,14 @@ import msgspec
 
 from orderwire.pipeline.errors import TopicAccessError
 from orderwire.pipeline.log.anchors import Anchors
-from orderwire.pipeline.log.client import Header, Message, ReadLimits, ends_below, lost_below, stuck
+from orderwire.pipeline.log.client import (
+    Header,
+    KafkaMessage,
+    ReadLimits,
+    ends_below,
+    lost_below,
+    stuck,
+)
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition, Watermarks
 
 TIMESTAMP_CREATED = 1
@@ -110,7 +117,7 @@ class MemoryClient:
         """Return the watermarks of the partitions that exist and are not in `silent`."""
         return {p: self.marks[p] for p in partitions if p in self.marks and p not in self.silent}
 
-    def read(self, wanted: OffsetRange, limits: ReadLimits) -> Iterator[Sequence[Message]]:
+    def read(self, wanted: OffsetRange, limits: ReadLimits) -> Iterator[Sequence[KafkaMessage]]:
         """Yield the records of the range."""
         where = TopicPartition(wanted.topic, wanted.partition)
         low, high = self.marks.get(where, Watermarks(low=0, high=0))

@@ -8,12 +8,12 @@ from confluent_kafka.admin import NewTopic
 from polling import DEADLINE_S
 
 from orderwire.persistence.names import kafka_name
-from orderwire.persistence.records import RecordHeader, Spread, SpreadHeader, encode_header
+from orderwire.persistence.records import RecordHeader, SpreadHeader, StreamSpread, encode_header
 from orderwire.persistence.status.records import (
     Continuity,
-    Heartbeat,
-    Identity,
     Page,
+    RunHeartbeat,
+    RunIdentity,
     StreamStatus,
     encode_status,
     status_key,
@@ -86,7 +86,7 @@ class Recorder:
             fields = self.stream, number, self.topic, self.kafka_topic, self.participant, stamp
             header = RecordHeader(1, *fields)
             if self.partitions > 1:
-                header = SpreadHeader(2, *fields, spread=Spread(1, 0, self.partitions, 0))
+                header = SpreadHeader(2, *fields, spread=StreamSpread(1, 0, self.partitions, 0))
             headers = {"orderwire": encode_header(header), "orderwire-prefix": self.source}
             if dds is not None:
                 headers["dds-sample"] = f"{sensor.encode().hex():0>32}:{dds + number - numbers[0]}"
@@ -115,7 +115,7 @@ class Recorder:
     ):
         self.serial += 1
         shared = self.kafka_topic if self.shared else ""
-        identity = Identity("bridge", kind, (f"{self.source}/**",), shared, spool=1)
+        identity = RunIdentity("bridge", kind, (f"{self.source}/**",), shared, spool=1)
         streams = (self.progress(last, acknowledged), *others)
         page = Page(
             self.stream,
@@ -128,7 +128,7 @@ class Recorder:
             assumptions=assumptions,
         )
         times = at(self.began), at(self.began + last)
-        beat = Heartbeat(
+        beat = RunHeartbeat(
             self.stream,
             self.serial,
             state,

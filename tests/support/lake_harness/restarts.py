@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from orderwire.persistence.status.records import Drop, Heartbeat, Identity, Page, StreamStatus
+from orderwire.persistence.status.records import Drop, Page, RunHeartbeat, RunIdentity, StreamStatus
 
 SECOND = 10**9
 DAY = 86_400 * SECOND
@@ -33,14 +33,16 @@ class Restarts:
     def records(self, day):
         """Return the records of one run, in the order in which it logs them."""
         run, began, is_killed = self.run_id(day), EPOCH + day * DAY, day % 3 == 0
-        identity = Identity("bridge", "ros2", (f"{self.source}/**",), self.kafka_topic, spool=1)
+        identity = RunIdentity("bridge", "ros2", (f"{self.source}/**",), self.kafka_topic, spool=1)
         streams = self.streams(day, acknowledged=SAMPLES - 4 if is_killed else SAMPLES)
         if day % 3 == 1:
             spooled = self.streams(day - 1, SAMPLES + 1, SAMPLES + 1)
             streams += tuple(replace(each, inherited=True) for each in spooled)
         drops = (Drop("", "queue", began, began + SECOND, 7),) if day % 5 == 0 else ()
-        first = Heartbeat(run, 1, "running", began, began, 1)
-        last = Heartbeat(run, 2, "running" if is_killed else "stopped", began, began + DAY // 2, 3)
+        first = RunHeartbeat(run, 1, "running", began, began, 1)
+        last = RunHeartbeat(
+            run, 2, "running" if is_killed else "stopped", began, began + DAY // 2, 3
+        )
         last = replace(last, written=SAMPLES * self.stream_count, interval_ms=_NEVER_OFFLINE_MS)
         return [Page(run, 1, 0, identity=identity), first, Page(run, 2, 1, streams, drops), last]
 

@@ -11,16 +11,16 @@ import pytest
 
 from orderwire.aio.waiting import first_of
 from orderwire.pipeline import Lake
-from orderwire.sql.engine import Engine
-from orderwire.sql.handshake import Access
+from orderwire.sql.engine import SqlEngine
+from orderwire.sql.handshake import SqlAccess
 from orderwire.sql.limits import Limits
-from orderwire.sql.server import Server
+from orderwire.sql.server import SqlServer
 from orderwire.web.logins import Logins
 
 
 class Service(NamedTuple):
     port: int
-    engine: Engine
+    engine: SqlEngine
 
     def connect(self, **options):
         return pymysql.connect(host="127.0.0.1", port=self.port, **{"user": "ana", **options})
@@ -29,9 +29,9 @@ class Service(NamedTuple):
 @contextmanager
 def serving(root, access=None, **limits):
     """Yield a `Service`, whose time limit by default exceeds that of a test."""
-    engine = Engine(Lake(root), Limits(**{"seconds": 3_600, **limits}))
+    engine = SqlEngine(Lake(root), Limits(**{"seconds": 3_600, **limits}))
     listener, stop = socket.create_server(("127.0.0.1", 0)), threading.Event()
-    server = Server(engine, access or Access(Logins({}, (), {})), listener)
+    server = SqlServer(engine, access or SqlAccess(Logins({}, (), {})), listener)
 
     async def serve():
         await first_of(server.serve(), asyncio.to_thread(stop.wait))

@@ -9,7 +9,7 @@ import pyarrow as pa
 from lake_harness.reference_plant import Row
 from orderwire.kernel.names import topic_name
 from orderwire.pipeline.decoding import assembly
-from orderwire.pipeline.decoding.formats.sparkplug.births import History
+from orderwire.pipeline.decoding.formats.sparkplug.births import BirthHistory
 from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.records import RECORD
@@ -31,7 +31,7 @@ def records_of(messages, headers=None, recorded=RECORDED):
 
 def row_maker(records, schemas=None, **options):
     """Return a decoder that knows the births among these records."""
-    births = defaultdict(History)
+    births = defaultdict(BirthHistory)
     for record in records.to_pylist():
         if b"BIRTH/" in record["key"] and record["value"]:
             history = births[record["key"].decode()]

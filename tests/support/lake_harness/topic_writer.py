@@ -6,13 +6,19 @@ from functools import partial
 
 from msgspec import UNSET, UnsetType
 
-from orderwire.pipeline.ingestion.brokers import Brokers
-from orderwire.pipeline.ingestion.planner import Batch, Planner
-from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.brokers import BrokerProbes
+from orderwire.pipeline.ingestion.planner import IngestBatch, Planner
+from orderwire.pipeline.ingestion.progress import IngestTotals
 from orderwire.pipeline.ingestion.resume import Recovery, Resume, check_table, resume_topics
 from orderwire.pipeline.journal.journal import Append, CommitJournal
 from orderwire.pipeline.journal.log import IngestLog
-from orderwire.pipeline.journal.state import IngestCommit, Position, Skipped, TypedBatch, named
+from orderwire.pipeline.journal.state import (
+    CommitPosition,
+    IngestCommit,
+    Skipped,
+    TypedBatch,
+    named,
+)
 from orderwire.pipeline.log.surveys import Surveyor
 from orderwire.pipeline.log.topic_probe import TopicProbe
 from orderwire.pipeline.storage.lake import Appended
@@ -23,12 +29,17 @@ class TopicWriter:
     """Commits the batches of one topic."""
 
     def __init__(
-        self, log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery, totals: Totals
+        self,
+        log: IngestLog,
+        probe: TopicProbe,
+        starting: str,
+        recovery: Recovery,
+        totals: IngestTotals,
     ) -> None:
         self.log, self.totals, self.probe = log, totals, probe
-        self.planner = Planner(log.lake, log.table, Brokers(lambda _: probe), recovery, totals)
+        self.planner = Planner(log.lake, log.table, BrokerProbes(lambda _: probe), recovery, totals)
         self.plan = self.planner.survey([log.topic], lambda _: starting)[log.topic]
-        self._next: Batch | None = None
+        self._next: IngestBatch | None = None
 
     @property
     def state(self) -> IngestCommit:
@@ -52,7 +63,7 @@ class TopicWriter:
         nothing = partial(self.log.lake.append_table, table, TABLES[table].schema.empty_table())
         self.commit(nothing, self.offsets)
 
-    def next_batch(self, ends: Mapping[int, int]) -> Batch:
+    def next_batch(self, ends: Mapping[int, int]) -> IngestBatch:
         """Plan the batch up to these offsets."""
         topic = self.log.topic
         self.planner.survey([topic], lambda _: None)
@@ -60,7 +71,7 @@ class TopicWriter:
         self.planner.include(batch, topic)
         return batch
 
-    def begin(self, ends: Mapping[int, int]) -> dict[int, Position]:
+    def begin(self, ends: Mapping[int, int]) -> dict[int, CommitPosition]:
         """Identify the records at which a batch ends. Call it before they are read."""
         self._next = self.next_batch(ends)
         return self._next.states[self.log.topic].partitions
@@ -88,7 +99,7 @@ class TopicWriter:
 
 @contextmanager
 def open_writer(
-    log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery, totals: Totals
+    log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery, totals: IngestTotals
 ) -> Iterator[TopicWriter]:
     """Lock the topic's ingest, and decide where it continues."""
     with log.lake.lock(log.name, f"ingest of topic {log.topic}"):
@@ -99,6 +110,6 @@ def resume(log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery)
     """Decide where to continue. Raises PipelineError if records would be lost or duplicated."""
     journal = CommitJournal(log.lake, log.table)
     check_table(journal, recovery)
-    brokers = Brokers(lambda _: probe)
+    brokers = BrokerProbes(lambda _: probe)
     survey = Surveyor(brokers.topic_ids).survey([log.topic], brokers.bounds)
     return resume_topics(journal, brokers, survey, {log.topic: starting}, recovery)[log.topic]

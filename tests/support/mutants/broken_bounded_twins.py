@@ -9,7 +9,7 @@ from mutants.broken_twins import ORDER, Mutant
 
 from orderwire.kernel import Effects, Instant, ProcessId, members_of
 from orderwire.kernel.ids import Destinations
-from orderwire.ordering.causal_node import CausalNode, Held, PduT, Wait
+from orderwire.ordering.causal_node import CausalNode, HeldBack, PduT, Wait
 from orderwire.ordering.pdu import DiscardReason
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.research.baselines.causal.adelstein_singhal import HOPS, AdelsteinSinghal
@@ -125,7 +125,7 @@ class OvertakesUnseen(RodriguesDeadline):
 class WaitsPastItsDeadline(RodriguesDeadline):
     """Waits for all that it follows, also for what lives longer than it does itself."""
 
-    def _due(self, held: Held[RodriguesDeadlinePdu]) -> int:
+    def _due(self, held: HeldBack[RodriguesDeadlinePdu]) -> int:
         shortfalls = held.pdu.shortfalls
         latest = max(
             (sending[0] - shortfalls.get(sending, 0) for sending in self._open(held.pdu)),

@@ -8,7 +8,11 @@ import msgspec
 
 from orderwire.kernel import OrderwireError
 from orderwire.research.sim.replication.moments import KINDS
-from orderwire.research.sim.replication.run import Faults, Outcome, RunSettings
+from orderwire.research.sim.replication.run import (
+    ReplicationFaults,
+    ReplicationOutcome,
+    ReplicationRunSettings,
+)
 from orderwire.verify.replicated.invariants import by_invariant
 
 DRAWS = 40
@@ -23,11 +27,11 @@ class Draws(NamedTuple):
     """The kinds of work that these faults meet."""
     deliver_factor: int = 1
 
-    def of(self, settings: RunSettings) -> RunSettings:
+    def of(self, settings: ReplicationRunSettings) -> ReplicationRunSettings:
         """The same life with these faults."""
         return msgspec.structs.replace(
             settings,
-            faults=Faults(**self.faults),
+            faults=ReplicationFaults(**self.faults),
             aim=self.aim,
             deliver_factor=self.deliver_factor,
         )
@@ -51,7 +55,7 @@ class Caught(msgspec.Struct):
 
 
 def caught_in(
-    live: Callable[[int], Outcome],
+    live: Callable[[int], ReplicationOutcome],
     breaks: Iterable[str],
     seeds: Iterable[int] = range(DRAWS),
     *,

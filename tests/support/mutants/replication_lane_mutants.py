@@ -16,11 +16,15 @@ from orderwire.broker.replication.lanes.member import LaneMember
 from orderwire.broker.replication.lanes.order import SequenceJudge
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
 from orderwire.broker.replication.lanes.store import LaneStore, LaneSync
-from orderwire.broker.replication.lanes.waiting import Waiting, WaitingRequests
+from orderwire.broker.replication.lanes.waiting import WaitingRequest, WaitingRequests
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.research.sim.replication.run import Outcome, RunSettings, run_replication
+from orderwire.research.sim.replication.run import (
+    ReplicationOutcome,
+    ReplicationRunSettings,
+    run_replication,
+)
 
 _take_over = LaneLeader._take_over
 _open_lane = ActiveActiveLanes.open_lane
@@ -37,7 +41,7 @@ def _follow_any_leader(
     return []
 
 
-def _add_hastily(self: WaitingRequests, request: Waiting) -> None:
+def _add_hastily(self: WaitingRequests, request: WaitingRequest) -> None:
     request.at_commit = False
     _add(self, request)
 
@@ -135,7 +139,7 @@ def mutated(name: str) -> Iterator[None]:
         yield
 
 
-def lane_run(seed: int, name: str) -> RunSettings:
+def lane_run(seed: int, name: str) -> ReplicationRunSettings:
     """A drawn partition, with what brings a mutant to light."""
     drawn = DRAWS_OF[name].of(aimed_run(seed, Mode.ACTIVE_ACTIVE_LANES))
     if name != "own-lane-dropped":
@@ -153,7 +157,7 @@ def lane_run(seed: int, name: str) -> RunSettings:
 def caught(name: str, draws: int = DRAWS, enough: int | None = None) -> Caught:
     """In how many of these draws it is found out that the rule is missing."""
 
-    def live(seed: int) -> Outcome:
+    def live(seed: int) -> ReplicationOutcome:
         with mutated(name):
             return run_replication(lane_replica, lane_run(seed, name), seed)
 

@@ -10,11 +10,11 @@ from broker_harness.replication_cores import LOG
 from broker_harness.replication_shapes import aimed_run
 from mutants.replication_catching import DRAWS, Caught, Draws, caught_in
 
-from orderwire.broker.log import Appended
+from orderwire.broker.log import LogAppended
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.active.assigned import Assigned
-from orderwire.broker.replication.active.leader import Leader
-from orderwire.broker.replication.active.member import Member
+from orderwire.broker.replication.active.leader import ActiveLeader
+from orderwire.broker.replication.active.member import ActiveMember
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
 from orderwire.broker.replication.active.rounds import Rounds
 from orderwire.broker.replication.settings import (
@@ -27,7 +27,7 @@ from orderwire.broker.replication.settings import (
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.research.sim.replication.cluster import MakeReplica
-from orderwire.research.sim.replication.run import RunSettings, run_replication
+from orderwire.research.sim.replication.run import ReplicationRunSettings, run_replication
 
 
 class Unfenced(ActiveActiveReplica):
@@ -37,7 +37,7 @@ class Unfenced(ActiveActiveReplica):
         return False
 
 
-class _PromiseIgnoringMember(Member):
+class _PromiseIgnoringMember(ActiveMember):
     def promised(self, base: int) -> bool:
         return False
 
@@ -51,14 +51,14 @@ class Undrained(ActiveActiveReplica):
     """A watch may overtake what the original has sent: only the promise keeps it out.  No rule is
     broken."""
 
-    def make_rounds(self, original: Leader, now: Instant) -> Rounds:
+    def make_rounds(self, original: ActiveLeader, now: Instant) -> Rounds:
         return _HurriedRounds(original, now)
 
 
 class IgnoresPromises(Undrained):
     """R3: stores what a round has closed."""
 
-    def make_member(self) -> Member:
+    def make_member(self) -> ActiveMember:
         return _PromiseIgnoringMember(
             self.files, self.leadership, self.links, self.settings, self.out
         )
@@ -72,16 +72,16 @@ class ReadsAhead(ActiveActiveReplica):
         return self.log.end_offset
 
 
-class _EarlyLeader(Leader):
+class _EarlyLeader(ActiveLeader):
     def _stored(self, entry: Assigned) -> None:
         super()._stored(entry)
-        self._respond(entry, (1, -1), Appended(entry.base, entry.end - 1))
+        self._respond(entry, (1, -1), LogAppended(entry.base, entry.end - 1))
 
 
 class Early(ActiveActiveReplica):
     """Ack levels: acks=all is answered as soon as one replica has it."""
 
-    def make_original(self, epoch: int) -> Leader:
+    def make_original(self, epoch: int) -> ActiveLeader:
         return _EarlyLeader(
             epoch, self.member, self.leadership, self.links, self.settings, self.out
         )
@@ -95,11 +95,11 @@ class _LeaderOnlyRounds(Rounds):
 class RecoversFromOwnLog(ActiveActiveReplica):
     """R7: recovers from what it has itself."""
 
-    def make_rounds(self, original: Leader, now: Instant) -> Rounds:
+    def make_rounds(self, original: ActiveLeader, now: Instant) -> Rounds:
         return _LeaderOnlyRounds(original, now)
 
 
-class _HastyMember(Member):
+class _HastyMember(ActiveMember):
     def durable(self, end: int) -> bool:
         return True
 
@@ -107,7 +107,7 @@ class _HastyMember(Member):
 class NotSynced(ActiveActiveReplica):
     """R5: is done before it is on disk."""
 
-    def make_member(self) -> Member:
+    def make_member(self) -> ActiveMember:
         return _HastyMember(self.files, self.leadership, self.links, self.settings, self.out)
 
 
@@ -181,7 +181,7 @@ MUTANTS = {
 }
 
 
-def mutant_run(seed: int, mutant: Mutant) -> RunSettings:
+def mutant_run(seed: int, mutant: Mutant) -> ReplicationRunSettings:
     """A drawn partition of three, with what brings a mutant to light."""
     drawn = aimed_run(seed, Mode.ACTIVE_ACTIVE, replicas=(3,))
     replication = msgspec.structs.replace(

@@ -16,18 +16,22 @@ from mutants.replication_catching import DRAWS, Caught, Draws, caught_in
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.effects import Effects, Tell
 from orderwire.broker.replication.settings import Mode
-from orderwire.broker.replication.standby.following import Following, LocalLog
+from orderwire.broker.replication.standby.following import FollowerSession, LocalLog
 from orderwire.broker.replication.standby.messages import Follow, Here, Records
 from orderwire.broker.replication.standby.replica import ActiveStandby, ToFollower
 from orderwire.broker.replication.standby.term import Term
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import Instant
-from orderwire.research.sim.replication.run import Outcome, RunSettings, run_replication
+from orderwire.research.sim.replication.run import (
+    ReplicationOutcome,
+    ReplicationRunSettings,
+    run_replication,
+)
 
 _produce = ActiveStandby.produce
 _receive = ActiveStandby.receive
-_begin = Following.begin
-_take = Following._append
+_begin = FollowerSession.begin
+_take = FollowerSession._append
 
 
 def _answer_at_once(
@@ -36,13 +40,17 @@ def _answer_at_once(
     return _produce(self, token, connection, records, 1, now)
 
 
-def _keep_the_tail(self: Following, source: BrokerId, message: Follow, now: Instant) -> Effects:
+def _keep_the_tail(
+    self: FollowerSession, source: BrokerId, message: Follow, now: Instant
+) -> Effects:
     offset = max(message.offset, self._local.log.end_offset)
     kept = msgspec.structs.replace(message, offset=offset, anew=False)
     return _begin(self, source, kept, now)
 
 
-def _take_hastily(self: Following, source: BrokerId, message: Records, now: Instant) -> Effects:
+def _take_hastily(
+    self: FollowerSession, source: BrokerId, message: Records, now: Instant
+) -> Effects:
     return [*_take(self, source, message, now), Tell(source, self._stored())]
 
 
@@ -105,7 +113,7 @@ STANDBY_MUTANTS = {
     ),
     "cut back": StandbyMutant(
         "R7",
-        [(Following, "begin", _keep_the_tail)],
+        [(FollowerSession, "begin", _keep_the_tail)],
         frozenset({"I1", "I2", "I3", "I8"}),
         Draws({"crashes": 3, "expiries": 3, "splits": 3}, ("copy", "election"), 3),
     ),
@@ -113,7 +121,7 @@ STANDBY_MUTANTS = {
         "R5",
         [
             (LocalLog, "durable_end", property(lambda self: self.log.end_offset)),
-            (Following, "_append", _take_hastily),
+            (FollowerSession, "_append", _take_hastily),
         ],
         frozenset({"I1", "I2"}),
         Draws({"power_failures": 4, "torn_crashes": 2}),
@@ -130,7 +138,7 @@ def without(name: str) -> Iterator[None]:
         yield
 
 
-def standby_mutant_run(seed: int, twin: StandbyMutant) -> RunSettings:
+def standby_mutant_run(seed: int, twin: StandbyMutant) -> ReplicationRunSettings:
     """A drawn partition of three, with what brings a twin to light."""
     drawn = aimed_run(seed, Mode.ACTIVE_STANDBY, replicas=(3,))
     replication = msgspec.structs.replace(
@@ -152,7 +160,7 @@ def caught(name: str, draws: int = DRAWS, enough: int | None = None) -> Caught:
     """In how many of these draws it is found out that the rule is missing."""
     twin = STANDBY_MUTANTS[name]
 
-    def live(seed: int) -> Outcome:
+    def live(seed: int) -> ReplicationOutcome:
         with without(name):
             return run_replication(active_standby, standby_mutant_run(seed, twin), seed)
 

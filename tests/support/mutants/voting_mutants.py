@@ -4,18 +4,18 @@ from msgspec.structs import replace
 
 from orderwire.ordering.total.tachikawa_st import TachikawaST
 from orderwire.ordering.total.voting.messages import NO_BALLOT, Accept, Node, Promise
-from orderwire.ordering.total.voting.paxos import Register
+from orderwire.ordering.total.voting.paxos import PaxosRegister
 from orderwire.ordering.total.voting.service import Memory, VotingService
 
 
-class KeepsItsVote(Register):
+class KeepsItsVote(PaxosRegister):
     """A restarted voter counts as the same acceptor."""
 
     def __init__(self, votes):
         super().__init__(replace(votes, me=Node(votes.me.name, 1)))
 
 
-class SyncsNoPromise(Register):
+class SyncsNoPromise(PaxosRegister):
     """A promise is lost in a restart, although the disk is kept."""
 
     def votes(self):
@@ -23,14 +23,14 @@ class SyncsNoPromise(Register):
         return replace(votes, promised=votes.accepted_in)
 
 
-class SyncsNoValue(Register):
+class SyncsNoValue(PaxosRegister):
     """An accepted value is lost in a restart, although the disk is kept."""
 
     def votes(self):
         return replace(super().votes(), accepted_in=NO_BALLOT, accepted=None)
 
 
-class ChangesItsLineage(Register):
+class ChangesItsLineage(PaxosRegister):
     """An acceptor also votes in a later lineage that lists it."""
 
     def _learn(self, decision):
@@ -38,7 +38,7 @@ class ChangesItsLineage(Register):
         super()._learn(decision)
 
 
-class HidesItsValue(Register):
+class HidesItsValue(PaxosRegister):
     """A promise omits what the acceptor has accepted."""
 
     def _vote(self, request):
@@ -46,7 +46,7 @@ class HidesItsValue(Register):
         return replace(vote, accepted=None) if isinstance(vote, Promise) else vote
 
 
-class BreaksItsPromise(Register):
+class BreaksItsPromise(PaxosRegister):
     """An acceptor accepts any ballot."""
 
     def _vote(self, request):

@@ -10,8 +10,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.merge import Entry, Merge, MergeLimits, Partition
-from orderwire.persistence.records import Cause, Spread
+from orderwire.persistence.merge import Entry, Merge, MergeLimits, ReadState
+from orderwire.persistence.records import Cause, StreamSpread
 from orderwire.verify.kernels.columns import I64, integers, whole
 
 RECORD_KEY = ("offset", "partition", "topic", "stream", "sequence")
@@ -76,8 +76,8 @@ class _Replay:
         self._merge = Merge(lambda _: True, limits)
         log = _ranks(table["topic"])
         order = np.lexsort((self._offset, key := log << 32 | partition))
-        homes: dict[int, Partition] = {}
-        self._rows: dict[Partition, I64] = {}
+        homes: dict[int, ReadState] = {}
+        self._rows: dict[ReadState, I64] = {}
         for rows in np.split(order, _run_starts(key[order])[1:]):
             added = self._merge.add_partition(0, len(rows), homes.get(log[rows[0]]))
             homes.setdefault(log[rows[0]], added)
@@ -101,7 +101,7 @@ class _Replay:
         assert not merge.blocked
         return positions
 
-    def _entries(self, partition: Partition, count: int) -> list[Entry]:
+    def _entries(self, partition: ReadState, count: int) -> list[Entry]:
         start = partition.fetched
         rows = self._rows[partition][start : start + count]
         lists = self._causes.take(rows)
@@ -116,7 +116,7 @@ class _Replay:
             np.where(plain, self._offset[rows] + 1, self._numbers.of(stream, self._sequence[rows])),
             *(self._topic[rows], self._source[rows], self._stamp[rows]),
         )
-        spread = None, Spread(0, 0, len(partition.siblings), 0)
+        spread = None, StreamSpread(0, 0, len(partition.siblings), 0)
         return list(
             map(
                 Entry,

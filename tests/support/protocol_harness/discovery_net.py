@@ -8,7 +8,7 @@ from typing import Any
 from polling import Poller
 from virtual_loop import VirtualLoop
 
-from orderwire.aio.discovery.frames import VERSION, FrameKind, FrameReader, Hello, frame
+from orderwire.aio.discovery.frames import VERSION, DiscoveryHello, FrameKind, FrameSplitter, frame
 from orderwire.aio.discovery.settings import TransportSettings
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net.addresses import split_address
@@ -76,7 +76,7 @@ class RawPeer:
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
-        self._frames = FrameReader(1 << 20)
+        self._frames = FrameSplitter(1 << 20)
 
     @classmethod
     async def call(cls, place: RecordingPeer, **options: Any) -> "RawPeer":
@@ -92,7 +92,7 @@ class RawPeer:
             "nonce": 5,
             "turn": 1,
         }
-        return frame(FrameKind.HELLO, Hello(**values | changes).encode())
+        return frame(FrameKind.HELLO, DiscoveryHello(**values | changes).encode())
 
     def send(self, data: bytes) -> None:
         self._writer.write(data)

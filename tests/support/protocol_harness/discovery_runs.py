@@ -8,7 +8,7 @@ from typing import Any
 from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings, Mechanisms
 from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
 from orderwire.research.sim.discovery.script import message_name
-from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld, Faults
+from orderwire.research.sim.discovery.world import SERVER, DiscoveryFaults, DiscoveryWorld
 
 Delay = Callable[[str, str], int]
 MS, S = NS_PER_MS, NS_PER_S
@@ -52,7 +52,7 @@ def domain(
         BootstrapSettings(id_space=id_space, **(bootstrap or {})),
         seed,
         delay if delay is not None else fixed_delay(),
-        faults=Faults(dropped=frozenset(dropped)),
+        faults=DiscoveryFaults(dropped=frozenset(dropped)),
         record=True,
     )
     world.server_up()

@@ -15,7 +15,7 @@ from orderwire.discovery.messages import Message
 from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
 from orderwire.discovery.summaries import CompactSummaries
 from orderwire.kernel import Instant, ms, stream
-from orderwire.research.sim.discovery.world import DiscoveryWorld, Faults, Process
+from orderwire.research.sim.discovery.world import DiscoveryFaults, DiscoveryProcess, DiscoveryWorld
 
 Foreign = dict[tuple[str, str], list[EndpointData]]
 """Domain and guid → endpoints."""
@@ -64,7 +64,7 @@ class DomainsWorld(DiscoveryWorld):
             BootstrapSettings(id_space=1 << 64),
             seed,
             lambda _from, _to: chance.randrange(ms(1), ms(10)),
-            faults=Faults(loss_ratio=loss_ratio),
+            faults=DiscoveryFaults(loss_ratio=loss_ratio),
             record=True,
         )
         self.backbones = backbones
@@ -139,7 +139,7 @@ class DomainsWorld(DiscoveryWorld):
         self.command(address, End())
         del self.own[address]
 
-    def _apply(self, process: Process, effects: Any) -> None:
+    def _apply(self, process: DiscoveryProcess, effects: Any) -> None:
         home = self.processes[process.address.partition("@")[0]]
         if isinstance(home.core, Gateway):
             for name in home.core._names:
@@ -153,7 +153,7 @@ class DomainsWorld(DiscoveryWorld):
             if isinstance(effect, PostOn):
                 at = f"{home.address}@{effect.backbone}"
                 # The last goodbye is sent when nobody listens there any more.
-                sender = self.processes.get(at) or Process(at, home.core, -1)
+                sender = self.processes.get(at) or DiscoveryProcess(at, home.core, -1)
                 self._send(sender, effect.to, effect.message)
         super()._apply(home, [each for each in effects if not isinstance(each, PostOn)])
 

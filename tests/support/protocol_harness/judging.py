@@ -3,7 +3,7 @@
 from typing import Any
 
 from orderwire.ordering.catalog import Algorithm
-from orderwire.research.sim.causal.schedule import Replayed, Schedule, replay
+from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, replay
 from orderwire.trace.events import EventKind
 from orderwire.verify.oracles.causal import check_causal_order, check_delta_causal_order
 from orderwire.verify.oracles.delta import (
@@ -16,7 +16,7 @@ from orderwire.verify.oracles.history import History, rebuild
 from orderwire.verify.verdict import Check, Verdict
 
 
-def run_checks(schedule: Schedule, replayed: Replayed) -> dict[str, Check]:
+def run_checks(schedule: Schedule, replayed: ReplayedSchedule) -> dict[str, Check]:
     """Every check of a run; a delivery may be late by less than one timer period."""
     history = rebuild(replayed.events)
     slack = schedule.timer_granularity - 1
@@ -31,7 +31,7 @@ def run_checks(schedule: Schedule, replayed: Replayed) -> dict[str, Check]:
     return {check.id: check for check in checks}
 
 
-def broken(schedule: Schedule, replayed: Replayed) -> dict[str, str]:
+def broken(schedule: Schedule, replayed: ReplayedSchedule) -> dict[str, str]:
     """The checks that reject a run, with the first reason."""
     return {
         check.id: check.violations[0].why
@@ -44,12 +44,12 @@ def history_of(schedule: Schedule, algorithm: Algorithm) -> History:
     return rebuild(replay(schedule, algorithm).events)
 
 
-def what_happened(replayed: Replayed) -> list[Any]:
+def what_happened(replayed: ReplayedSchedule) -> list[Any]:
     """All events but the ones that name the algorithm."""
     return [event for event in replayed.events if event.kind is not EventKind.START]
 
 
-def tags(replayed: Replayed) -> dict[tuple[str, int], tuple[Any, Any]]:
+def tags(replayed: ReplayedSchedule) -> dict[tuple[str, int], tuple[Any, Any]]:
     """CI and DC of every copy on the wire."""
     return {
         (name, process): (dict(pdu.entries), sorted(pdu.waits))

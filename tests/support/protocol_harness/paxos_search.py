@@ -1,4 +1,4 @@
-"""Exhaustive search over the interleavings of three voters' `Register`s.
+"""Exhaustive search over the interleavings of three voters' `PaxosRegister`s.
 
 A message stays in the network once it is sent, and may arrive at any time, any number of times or
 never. That covers loss, duplication, reordering and partitions. The search runs the real class:
@@ -22,7 +22,7 @@ from orderwire.ordering.total.voting.messages import (
     Promise,
     VotedView,
 )
-from orderwire.ordering.total.voting.paxos import Register, Votes
+from orderwire.ordering.total.voting.paxos import PaxosRegister, Votes
 from orderwire.research.sim.engine.explore import Explored, explore
 
 VOTERS = "abc"
@@ -56,7 +56,7 @@ class _Numbered:
 
 
 class _Model:
-    def __init__(self, kind: type[Register], has_disks: bool) -> None:
+    def __init__(self, kind: type[PaxosRegister], has_disks: bool) -> None:
         self._has_disks = has_disks
         self._kind = kind
         self._registers = _Numbered()
@@ -74,12 +74,12 @@ class _Model:
         self._conflicts = cache(self._has_conflict)
         self._splits = cache(self._has_split)
 
-    def _load(self, number: int) -> Register:
+    def _load(self, number: int) -> PaxosRegister:
         register = self._kind.__new__(self._kind)
         vars(register).update(self._registers.values[number])
         return register
 
-    def _save(self, register: Register) -> int:
+    def _save(self, register: PaxosRegister) -> int:
         return self._registers.number(tuple(vars(register).items()))
 
     def _send(self, message: PaxosMessage | None, requester: str = "") -> int:
@@ -103,7 +103,7 @@ class _Model:
         numbers = tuple(map(self._save, registers))
         return State(numbers, self._send(first), ballots, restarts, foundings)
 
-    def _found(self, register: Register, running: tuple[Node, ...]) -> Decided:
+    def _found(self, register: PaxosRegister, running: tuple[Node, ...]) -> Decided:
         """Begin a lineage without asking the others, which covers any outdated heartbeats."""
         me = register.me
         lineage = me.incarnation * len(VOTERS) + VOTERS.index(me.name)
@@ -191,7 +191,7 @@ def search(
     restarts: int,
     foundings: int = 0,
     has_disks: bool = False,
-    kind: type[Register] = Register,
+    kind: type[PaxosRegister] = PaxosRegister,
     states_max: int = 10_000_000,
 ) -> Explored[State]:
     """Visit every state that this many ballots, restarts and further foundings can lead to."""

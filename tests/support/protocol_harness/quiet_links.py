@@ -1,6 +1,6 @@
 """The listener between brokers, without a broker behind it."""
 
-from orderwire.aio.cluster.frames import Codec
+from orderwire.aio.cluster.frames import ReplicationCodec
 from orderwire.aio.cluster.links import ClusterLinks
 from orderwire.aio.net.tls import Credentials
 from orderwire.broker.replication.view import BrokerId
@@ -12,7 +12,7 @@ async def quiet_links(tls: Credentials | None = None) -> ClusterLinks:
         BrokerId(0),
         lambda: "cluster",
         "first",
-        Codec({}),
+        ReplicationCodec({}),
         tls=tls,
         connected=lambda broker: None,
         disconnected=lambda broker: None,

@@ -12,10 +12,10 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
 from orderwire.participant.discovery.trace import DiscoveryRecorder
 from orderwire.research.sim.discovery.world import (
     SERVER,
-    DiscoveryCore,
+    DiscoveryFaults,
+    DiscoveryProcess,
     DiscoveryWorld,
-    Faults,
-    Process,
+    SimDiscoveryCore,
 )
 from orderwire.trace.discovery_events import DiscoveryTimeline
 from orderwire.trace.events import NO_ORDER, DiscoveryRun, Event, RunSettings
@@ -32,7 +32,7 @@ class RecordedDomain(DiscoveryWorld):
         *,
         settings: DiscoverySettings | None = None,
         delay_ms: tuple[int, int] = (1, 20),
-        faults: Faults | None = None,
+        faults: DiscoveryFaults | None = None,
     ) -> None:
         settings = settings if settings is not None else DiscoverySettings()
         literal = settings.mechanisms == LITERAL
@@ -64,7 +64,7 @@ class RecordedDomain(DiscoveryWorld):
             line.end(self.world.now_ns)
         return self.events, self.run_settings
 
-    def _begin(self, address: Address, core: DiscoveryCore) -> Process:
+    def _begin(self, address: Address, core: SimDiscoveryCore) -> DiscoveryProcess:
         if address != SERVER:
             now = self.world.now_ns
             line = self.lines.get(address)
@@ -92,14 +92,14 @@ class RecordedDomain(DiscoveryWorld):
         super().change(address, map_bytes, collect=collect)
         self.recorders[address].changed(self.world.now_ns)
 
-    def deliver(self, source: Address, process: Process, message: Message) -> None:
+    def deliver(self, source: Address, process: DiscoveryProcess, message: Message) -> None:
         """Hand a message to a process."""
         if process.address != SERVER:
             recorder = self.recorders[process.address]
             recorder.heard(self.world.now_ns, message, len(encode(message)))
         super().deliver(source, process, message)
 
-    def _send(self, source: Process, to: Address, message: Message) -> None:
+    def _send(self, source: DiscoveryProcess, to: Address, message: Message) -> None:
         if source.address != SERVER:
             recorder = self.recorders[source.address]
             recorder.posted(self.world.now_ns, message, len(encode(message)))

@@ -27,9 +27,9 @@ from orderwire.ordering.total.tachikawa_st import TachikawaST
 from orderwire.ordering.total.view_rules import RelayAt
 from orderwire.ordering.total.voting.messages import (
     Decision,
-    Heartbeat,
     Slot,
     VotedView,
+    VoterHeartbeat,
     decode,
     encode,
 )
@@ -37,13 +37,13 @@ from orderwire.ordering.total.voting.service import (
     TICK_NS,
     Command,
     Disconnected,
-    Fenced,
     HasInstalled,
-    Join,
-    Leave,
     Memory,
     Reached,
     Removed,
+    RequestJoin,
+    RequestLeave,
+    VoterFenced,
     VotingService,
     VotingSettings,
 )
@@ -92,7 +92,7 @@ class Process:
         """Its inputs since it was frozen; `None` unless it is frozen."""
         self._armed: set[int] = set()
         """The times for which a wake-up is scheduled."""
-        self.after(0, partial(self.submit, Join()))
+        self.after(0, partial(self.submit, RequestJoin()))
         self.after(group.chance.randrange(WRITE_NS), self._write)
 
     def after(self, delay_ns: int, act: Callable[[], None]) -> None:
@@ -128,11 +128,11 @@ class Process:
     def _receive_vote(self, source: ProcessId, data: bytes) -> None:
         message = decode(data)
         self._apply_voting(self.service.receive(source, message, self._world.now_ns))
-        if isinstance(message, Heartbeat) and message.run not in self._probed:
+        if isinstance(message, VoterHeartbeat) and message.run not in self._probed:
             self._probed.add(message.run)
             self._probe(message)
 
-    def _probe(self, state: Heartbeat) -> None:
+    def _probe(self, state: VoterHeartbeat) -> None:
         group = self._group
         if all(each.run != state.run for each in self.service.voters_heard().values()):
             self._probed.remove(state.run)
@@ -158,9 +158,9 @@ class Process:
             elif isinstance(effect.indication, Removed):
                 self.core = self.relay = None
                 self.exclusions += 1
-                self.after(0, partial(self.submit, Leave()))
-                self.after(REJOIN_NS, partial(self.submit, Join()))
-            elif isinstance(effect.indication, Fenced):
+                self.after(0, partial(self.submit, RequestLeave()))
+                self.after(REJOIN_NS, partial(self.submit, RequestJoin()))
+            elif isinstance(effect.indication, VoterFenced):
                 self.fencings += 1
             else:
                 self._follow(effect.indication)

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Callable, Sequence
 
 from orderwire.aio.pubsub import frames, segments
-from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, Kind, Range
+from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, DatagramKind, Range
 from orderwire.aio.pubsub.link import Lane, Link
 from orderwire.aio.pubsub.outbound import Packet
 from orderwire.kernel import Instant, ProcessId, RemoteProtocolError, ms
@@ -146,21 +146,21 @@ class End:
         kind, flags, _, _, count, session, target, first, last = HEAD.unpack_from(data)
         now = Instant(self.network.now)
         self.link.trip.unanswered = 0
-        if kind == Kind.PING:
+        if kind == DatagramKind.PING:
             self.link.on_ping(first)
-        elif kind == Kind.PONG:
+        elif kind == DatagramKind.PONG:
             self.link.on_pong(first)
         elif (session, target) != (self.link.peer_session, self.session):
             self.link.stale += 1
-        elif kind == Kind.REPORT:
+        elif kind == DatagramKind.REPORT:
             self.link.on_report(self.lane, frames.parse_report(data, count, first, last), now)
-        elif kind == Kind.GONE:
+        elif kind == DatagramKind.GONE:
             self.link.on_gone(self.lane, frames.parse_gone(data, count))
-        elif kind == Kind.SEGMENT:
-            run = segments.Run(bytes(data), 0, len(data), len(data))
+        elif kind == DatagramKind.SEGMENT:
+            run = segments.SegmentRun(bytes(data), 0, len(data), len(data))
             self.link.on_segments(self.lane, flags, first, last, run, now)
             self.link.after_batch(self.lane, now)
-        elif kind == Kind.DATA:
+        elif kind == DatagramKind.DATA:
             self.link.on_data(self.lane, flags, count, first, last, data, HEAD_BYTES, now)
             self.link.after_batch(self.lane, now)
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from registry_harness.sparkplug import LONG, metric, payload
 
-from orderwire.bridges.mqtt.packets import Message
+from orderwire.bridges.mqtt.packets import MqttMessage
 
 START_MS = 1_710_000_000_123
 
@@ -18,7 +18,7 @@ class Sent(NamedTuple):
 
     def as_mqtt(self):
         topic = f"spBv1.0/hall/{self.kind}/edge" + "/pump" * self.kind.startswith("D")
-        return Message(0, 0, False, False, topic, self.data)
+        return MqttMessage(0, 0, False, False, topic, self.data)
 
 
 def sessions(*lengths, step_ms=1, set_back_ms=0):

@@ -12,7 +12,7 @@ from orderwire.pipeline.decoding import evolution, kinds
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.ingestion.typed import landing
-from orderwire.pipeline.ingestion.typed.target import Target
+from orderwire.pipeline.ingestion.typed.target import TargetTable
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reported_files, reset_folder
@@ -50,7 +50,7 @@ class Table:
         parts = [_Part([*map(self._record, task)]) for task in tasks]
         with closing(SchemaSources({}, **{"registry": self.registry} | sources)) as opened:
             run = landing.Landing(inline_spark(), self.lake, "t", opened)
-            run.target = Target(self.lake, "t", run.run_tasks, (), False)
+            run.target = TargetTable(self.lake, "t", run.run_tasks, (), False)
             run.resume()
             kind = kinds.declare(run.recalled(run.target.stored_kind()), schema)
             self.offset += 1

@@ -7,8 +7,8 @@ from spool_harness.store import Model
 
 from orderwire.persistence.samples import Envelope
 from orderwire.recorder.ring.files import KeptState
-from orderwire.recorder.ring.ledger import Progress, RequestPosition, Window
-from orderwire.recorder.ring.store import Entry, Moment, RingStore
+from orderwire.recorder.ring.ledger import RequestPosition, TransferProgress, Window
+from orderwire.recorder.ring.store import Moment, RingEntry, RingStore
 from orderwire.recorder.ring.windows import new_id
 from orderwire.recorder.timeline import TimelineState
 
@@ -57,7 +57,7 @@ class Camera:
                 for name in topics
             ]
             entries = [
-                Entry(each, envelope, time_of(self.second), size + 300) for each in templates
+                RingEntry(each, envelope, time_of(self.second), size + 300) for each in templates
             ]
             self.refused += [
                 (self.second, it.reason) for it in self.store.append(entries, self.now)
@@ -84,7 +84,7 @@ class Camera:
                 intact = {it.sequence: number_of(it) for chunk in chunks for it in chunk.samples}
                 last = min(found.last, after + limit)
                 frames += [intact.get(sequence) for sequence in range(after + 1, last + 1)]
-                progress[key] = Progress(found.state.timeline, last)
+                progress[key] = TransferProgress(found.state.timeline, last)
         self.checkpoint(progress)
         return frames
 

@@ -14,7 +14,7 @@ from crc32c import crc32c
 from orderwire import Persistent
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import Envelope, Kept
-from orderwire.recorder.spool.state import Chunk, StreamState, Update
+from orderwire.recorder.spool.state import Chunk, StreamState, StreamUpdate
 from orderwire.recorder.spool.store import Store
 
 LIMIT = 1 << 20
@@ -53,7 +53,7 @@ class Model:
             causes.append((Cause(99, sequence, "other", 5),))
             self.waiting[stream, sequence] = samples[-1], causes[-1]
         chunks = [Chunk(self.written[stream], samples, causes, list(sizes))] if sizes else []
-        return Update(stream, state, chunks)
+        return StreamUpdate(stream, state, chunks)
 
     def acknowledge(self, stream, last):
         for sequence in range(self.acknowledged[stream] + 1, last + 1):

@@ -19,7 +19,7 @@ from orderwire import Credentials, Fifo, Persistent, Position, Topic, sync
 from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake, Recovery, TopicSource, find_gaps, ingest_table
 from orderwire.recorder.status import reporter
-from orderwire.web.fleet.roster import Roster
+from orderwire.web.fleet.roster import SourceRoster
 from year_harness.clock import DAY_S, Clock
 from year_harness.server import Server, orderwire, until
 
@@ -40,7 +40,7 @@ class Year:
         self.work_every, self.stop_every = work_every, stop_every
         self.day, self.clock = 0, Clock()
         self.began_ns = time.time_ns()
-        self.server, self.roster = Server(self.clock), Roster()
+        self.server, self.roster = Server(self.clock), SourceRoster()
         self.runs = 0
         self.written_on = []
         """By sample number, its day."""
@@ -111,7 +111,7 @@ class Year:
         self.server.restore()
         self.pass_days(1)
         self.server.start()
-        self.roster = Roster()  # `up` restarts the console
+        self.roster = SourceRoster()  # `up` restarts the console
         self.pass_days(2)
         self.restore_days = BACKUP_DAY, self.day
         self.record()

@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from orderwire.aio.cluster import status
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import Move
 
 DURING, AFTER = [3, 0, 2, 1], [3, 0, 2]
 MOVING = replace(
-    Topic("t", b"t" * 16, 1, {}, (tuple(DURING),)), moves={0: Move(1, (0, 2, 1), tuple(AFTER))}
+    KafkaTopic("t", b"t" * 16, 1, {}, (tuple(DURING),)), moves={0: Move(1, (0, 2, 1), tuple(AFTER))}
 )
 FINISHED = MOVING.with_replicas([tuple(AFTER)], moves={})
 

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from orderwire.aio.launch.lake_disks import LakeDisks, Resource
+from orderwire.aio.launch.lake_disks import DiskResource, LakeDisks
 
 HOUR_S = 3_600
 
 
 def test_a_steady_decline_is_reported_two_weeks_ahead_and_once_an_hour(caplog):
-    inodes = Resource("/lake", "inodes")
+    inodes = DiskResource("/lake", "inodes")
     total = 30 * 1_440_000
     for minute in range(17 * 1_440):
         inodes.update(total - 1_000 * minute, total, 60 * minute)
@@ -22,7 +22,7 @@ def test_a_steady_decline_is_reported_two_weeks_ahead_and_once_an_hour(caplog):
 
 
 def test_a_burst_at_the_start_and_files_that_maintenance_deletes_are_no_trend(caplog):
-    space = Resource("/lake", "bytes")
+    space = DiskResource("/lake", "bytes")
     space.update(50_000, 100_000, 0)
     space.update(49_900, 100_000, 10)
     for hour in range(1, 100):
@@ -31,7 +31,7 @@ def test_a_burst_at_the_start_and_files_that_maintenance_deletes_are_no_trend(ca
 
 
 def test_the_end_of_a_shortage_is_reported_once(caplog):
-    space = Resource("/lake", "bytes")
+    space = DiskResource("/lake", "bytes")
     for hour, free in enumerate([9, 50, 50]):
         space.update(free << 30, 100 << 30, hour * HOUR_S)
     low, recovered = caplog.messages
@@ -58,7 +58,7 @@ def test_each_resource_is_measured_as_an_ordinary_user_has_it(
 
 
 def test_stores_without_a_limit_are_never_low():
-    inodes = Resource("/lake", "inodes")
+    inodes = DiskResource("/lake", "inodes")
     inodes.update(0, 0, 0)
     assert not inodes.is_low
     assert LakeDisks(["s3://bucket/lake"]).metrics() == []

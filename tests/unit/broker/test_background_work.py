@@ -6,7 +6,7 @@ from broker_harness.nodes import START, Node, decode, fetch_request
 from broker_harness.replicated_world import World, produce, produced
 
 from orderwire.broker.consumer_groups import group_model as model
-from orderwire.broker.log import Appended, MemoryStorage
+from orderwire.broker.log import LogAppended, MemoryStorage
 from orderwire.broker.log import partition as partition_module
 from orderwire.broker.log.segment import INDEX, LOG, Segment
 from orderwire.broker.metadata.topics import TopicSettings
@@ -114,7 +114,7 @@ def test_a_replica_answers_after_the_sync_that_flush_messages_requires():
     earlier = world.broker.take_commit(world.now)
     token, _ = world.send(ApiKey.PRODUCE, 9, produce())
     log.append(batch(), 0, NOW_MS)
-    world.tell(Answer(world.replica.asked[0][0], Appended(0, 0)))
+    world.tell(Answer(world.replica.asked[0][0], LogAppended(0, 0)))
     for commit in (earlier, world.broker.take_commit(world.now)):
         assert token not in world.late
         assert log.synced_offset == 0

@@ -17,7 +17,7 @@ from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.batch import TRANSACTIONAL
 from orderwire.broker.wire.marker import Marker, build_marker
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S
 
@@ -39,7 +39,7 @@ def fill(log, count):
             made = build_marker(Marker(producer, 0, rng.random() < 0.5, 0), NOW_MS)
         else:
             made = build_batch(
-                [Record(b"v", timestamp=NOW_MS)],
+                [KafkaRecord(b"v", timestamp=NOW_MS)],
                 attributes=TRANSACTIONAL * (producer >= 2),
                 producer_id=producer,
                 producer_epoch=0,

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from orderwire.broker.commit import Commit
+from orderwire.broker.commit import GroupCommit
 from orderwire.broker.log import StorageError
 
 
 def commit_of(run, count, closed=()):
-    return Commit(
+    return GroupCommit(
         [
             (
                 SimpleNamespace(log=SimpleNamespace(is_closed=index in closed)),

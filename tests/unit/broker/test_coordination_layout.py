@@ -14,12 +14,12 @@ from orderwire.broker.coordination.layout import (
     encode_topic,
 )
 from orderwire.broker.coordination.partition import Seen, change_isr, create_topic, lose, replace
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import ChangeIsr, RecordLoss, Replace
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel.znodes import Check, Set
+from orderwire.kernel.znodes import CheckVersion, Set
 
-TOPIC = Topic("t", bytes(range(16)), 2, {"a": "b"}, ((2, 0), (0, 1, 2)), 3)
+TOPIC = KafkaTopic("t", bytes(range(16)), 2, {"a": "b"}, ((2, 0), (0, 1, 2)), 3)
 
 
 def test_a_topic_reads_as_it_was_written() -> None:
@@ -52,7 +52,7 @@ def test_an_unclean_isr_stays_marked_until_the_loss_is_reported() -> None:
     done = replace(paths, now, wish)
     assert done is not None
     check, put = done
-    assert check == Check(paths.epoch, 5), "whoever was elected meanwhile stays"
+    assert check == CheckVersion(paths.epoch, 5), "whoever was elected meanwhile stays"
     assert isinstance(put, Set)
     assert put.version == 7
     assert decode_isr(paths.isr, put.data) == IsrData(4, (three,), True)

@@ -13,9 +13,9 @@ from orderwire.broker.log import DiskStorage, MemoryStorage, StorageError
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.log.memory import MemoryFile
 from orderwire.broker.metadata.producer_ids import ProducerIds
-from orderwire.broker.metadata.topics import Topic, TopicSettings
+from orderwire.broker.metadata.topics import KafkaTopic, TopicSettings
 from orderwire.broker.repair import opening
-from orderwire.broker.replication.lanes.lane import Lane
+from orderwire.broker.replication.lanes.lane import LaneFiles
 from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.broker.replication.lanes.store import LaneStore
 from orderwire.broker.settings import BrokerSettings
@@ -84,7 +84,7 @@ def test_flush_messages_covers_the_cuts_of_lanes():
 
 def test_trimming_a_lane_frees_only_committed_records():
     storage = MemoryStorage()
-    lane = Lane(storage, 0)
+    lane = LaneFiles(storage, 0)
     lane.begin(0)
     start = lane.append(batch())
     end = lane.end
@@ -100,7 +100,7 @@ def test_every_new_directory_is_synced_in_its_parent(tmp_path, monkeypatch):
     synced = set()
     monkeypatch.setattr(os, "fsync", lambda file: synced.add(os.fstat(file).st_ino))
     files = BrokerFiles(tmp_path / "var" / "data")
-    files.storage_of(Topic("t", bytes(16), 1), 0)
+    files.storage_of(KafkaTopic("t", bytes(16), 1), 0)
     files.close()
     assert {path.parent.stat().st_ino for path in tmp_path.rglob("*") if path.is_dir()} <= synced
 

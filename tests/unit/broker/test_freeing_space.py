@@ -10,7 +10,7 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, open_log
 from broker_harness.nodes import Node
 
-from orderwire.broker.compaction.trimming import Trimming, is_trimmable
+from orderwire.broker.compaction.trimming import SegmentTrimming, is_trimmable
 from orderwire.broker.log import MemoryStorage, StorageFull
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.model import UNLIMITED
@@ -113,7 +113,7 @@ def mostly_deleted(storage):
 def test_a_power_failure_at_any_step_of_a_trimming_loses_nothing(has_snapshot):
     for step in itertools.count():
         log = mostly_deleted(storage := FaultyStorage())
-        job = Trimming(log, log.end_offset, lambda: UNLIMITED)
+        job = SegmentTrimming(log, log.end_offset, lambda: UNLIMITED)
         if not has_snapshot:
             storage.remove(f"{30:020}.producers")
         storage.disk.crash_at_step = storage.disk.steps + step // 4  # with four seeds each
@@ -132,8 +132,8 @@ def test_a_power_failure_at_any_step_of_a_trimming_loses_nothing(has_snapshot):
 
 def test_a_trimming_waits_for_the_high_watermark_and_for_space():
     log = mostly_deleted(MemoryStorage())
-    assert not Trimming(log, 29, lambda: UNLIMITED).is_due
-    job = Trimming(log, 30, lambda: 50 * KIB)
+    assert not SegmentTrimming(log, 29, lambda: UNLIMITED).is_due
+    job = SegmentTrimming(log, 30, lambda: 50 * KIB)
     job.step(NOW_MS)()
     with pytest.raises(StorageFull, match="51200 are spare; delete more records"):
         job.step(NOW_MS)

@@ -15,28 +15,28 @@ from orderwire.broker.consumer_groups.group_model import CommittedOffset, Offset
 from orderwire.broker.consumer_groups.log_records import encode_record
 from orderwire.broker.coordinators import RELOAD_NS
 from orderwire.broker.internal_topics import build_batches
-from orderwire.broker.log import Appended, LogConfig, PartitionLog, Refused
+from orderwire.broker.log import LogAppended, LogConfig, PartitionLog, Refused
 from orderwire.broker.metadata.cluster import (
     GROUPS_TOPIC,
     Question,
     group_partition,
 )
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic, TopicSettings
+from orderwire.broker.metadata.topics import KafkaTopic, TopicSettings
 from orderwire.broker.replica_manager.maintenance import UNCLEAN_AFTER_NS
 from orderwire.broker.replica_manager.metadata_wait import HOLD_NS
 from orderwire.broker.replica_manager.peer_queries import ASK_AGAIN_NS
 from orderwire.broker.replication.effects import (
     Advance,
     Answer,
-    Note,
     Recovered,
     Replace,
+    ReportEvent,
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.replies import Client, Outcome, Reply
-from orderwire.broker.requests.produce_run import Run, produce_run
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.requests.produce_run import ProduceRun, produce_run
+from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.create_partitions import (
@@ -108,7 +108,7 @@ def frames(count: int, version: int = 9) -> memoryview:
     return memoryview(whole)
 
 
-def run_of(world: World, data: memoryview, token: int = 50) -> Run | None:
+def run_of(world: World, data: memoryview, token: int = 50) -> ProduceRun | None:
     end = 4 + int.from_bytes(data[:4], "big")
     shape = world.broker.shape(data[4:end])
     assert shape is not None
@@ -225,7 +225,7 @@ def test_a_leader_with_a_session_in_doubt_refuses_writes_but_does_not_resign() -
 
 def sequenced(topic: str, sequence: int) -> ProduceRequest:
     records = build_batch(
-        [Record(b"x", timestamp=1)], producer_id=7, producer_epoch=0, base_sequence=sequence
+        [KafkaRecord(b"x", timestamp=1)], producer_id=7, producer_epoch=0, base_sequence=sequence
     )
     data = [PartitionProduceData(0, records)]
     return ProduceRequest(None, -1, 1_000, [TopicProduceData(topic, ID, data)])
@@ -283,7 +283,7 @@ def test_a_produce_is_answered_when_its_replica_answers() -> None:
     token, done = world.send(ApiKey.PRODUCE, 9, produce())
     assert done is Outcome.PENDING
     assert world.replica.asked[0][1:] == (4, -1)
-    world.tell(Answer(world.replica.asked[0][0], Appended(7, 7)))
+    world.tell(Answer(world.replica.asked[0][0], LogAppended(7, 7)))
     assert produced(world.late[token])[0].base_offset == 7
 
 
@@ -292,17 +292,17 @@ def test_consecutive_requests_are_one_append_and_each_gets_a_response(version: i
     world = World()
     data = frames(3, version)
     run = run_of(world, data)
-    assert run == Run(None, 3, len(data))
+    assert run == ProduceRun(None, 3, len(data))
     assert [each[1:] for each in world.replica.asked] == [(4, -1)]
     assert not world.late
-    world.tell(Answer(world.replica.asked[0][0], Appended(40, 45)))
+    world.tell(Answer(world.replica.asked[0][0], LogAppended(40, 45)))
     assert split(version, world.late[50]) == [(100, 0, 40), (101, 0, 41), (102, 0, 43)]
     assert not world.replica.forgotten
 
 
 def test_consecutive_requests_may_be_answered_at_once() -> None:
     world = World()
-    world.replica.at_once = Appended(0, 2)
+    world.replica.at_once = LogAppended(0, 2)
     run = run_of(world, frames(2))
     assert run is not None
     assert split(9, run.reply) == [(100, 0, 0), (101, 0, 1)]
@@ -352,7 +352,7 @@ def test_without_acknowledgement_nothing_is_waited_for() -> None:
     world = World()
     _, done = world.send(ApiKey.PRODUCE, 9, produce(acks=0))
     assert done is Outcome.NOTHING
-    world.tell(Answer(world.replica.asked[0][0], Appended(0, 0)))
+    world.tell(Answer(world.replica.asked[0][0], LogAppended(0, 0)))
     assert world.replica.asked[0][2] == 1
     assert not world.late
 
@@ -366,7 +366,7 @@ def test_a_replicas_refusal_closes_a_connection_that_expects_no_response() -> No
 
 def test_a_timeout_keeps_the_results_that_came_at_once() -> None:
     world = World()
-    results = [[], [Appended(7, 7)]]
+    results = [[], [LogAppended(7, 7)]]
     world.replica.produce = lambda token, *_: [Answer(token, each) for each in results.pop()]
     request = produce()
     request.topic_data[0].partition_data.append(PartitionProduceData(0, batch(b"y")))
@@ -385,7 +385,7 @@ def test_a_request_is_answered_within_the_time_its_client_allows(places: int) ->
     world.wait(ms(1))
     assert produced(world.late[token])[0].error_code == ErrorCode.REQUEST_TIMED_OUT
     assert world.replica.forgotten == [world.replica.asked[0][0]]
-    world.tell(Answer(world.replica.asked[0][0], Appended(0, 0)))
+    world.tell(Answer(world.replica.asked[0][0], LogAppended(0, 0)))
 
 
 def test_closing_a_connection_cancels_its_requests() -> None:
@@ -393,7 +393,7 @@ def test_closing_a_connection_cancels_its_requests() -> None:
     token, _ = world.send(ApiKey.PRODUCE, 9, produce())
     world.broker.parked.forget(token)
     assert world.replica.forgotten == [world.replica.asked[0][0]]
-    world.tell(Answer(world.replica.asked[0][0], Appended(0, 0)))
+    world.tell(Answer(world.replica.asked[0][0], LogAppended(0, 0)))
     assert not world.late
 
 
@@ -638,7 +638,7 @@ class Groups(World):
         self.kept: list[bytes] = []
         """What was written, in its order."""
         for index in range(partitions):
-            self.tell(Note(Recovered(3, 0)), index=index)
+            self.tell(ReportEvent(Recovered(3, 0)), index=index)
 
     def commit(self, offset: int, group: str = "g") -> int:
         """Commit for group g; the topic that is committed to is the only one there is."""
@@ -656,7 +656,7 @@ class Groups(World):
         replica = self.replicas[index]
         self.kept.append(bytes(replica.records[-1]))
         done = replica.log.append(replica.records.pop(), 3, 0)
-        assert isinstance(done, Appended)
+        assert isinstance(done, LogAppended)
         self.tell(Advance(replica.log.end_offset), index=index)
         self.tell(Answer(replica.asked[-1][0], done), index=index)
 
@@ -665,7 +665,7 @@ class Groups(World):
         for records in written or ():
             self.replica.log.append(bytearray(records), 3, 0)
         end = self.replica.log.end_offset
-        self.tell(Advance(end), Note(Recovered(4, end)))
+        self.tell(Advance(end), ReportEvent(Recovered(4, end)))
         while self.broker.shards.is_replaying:
             self.wait(0)
 
@@ -985,14 +985,14 @@ def test_offsets_without_a_key_from_release_0_1_0_are_replayed() -> None:
     (new,) = read_records(b"".join(world.kept))
     assert new.key.startswith(b"\0\1\0\3new")
     old = OffsetRecord("old", "t", 0, CommittedOffset(8, -1, "", world.now, None))
-    world.take_over([build_batch([Record(msgspec.msgpack.encode(old))])])
+    world.take_over([build_batch([KafkaRecord(msgspec.msgpack.encode(old))])])
     assert world.known("old") == [8]
 
 
 @pytest.mark.parametrize("stored_id", [True, False])
 def test_a_new_coordinator_does_not_serve_offsets_of_a_recreated_topic(stored_id: bool) -> None:
     world = Groups()
-    first = Topic("t", b"1" * 16, 1, {}, ((1,),))
+    first = KafkaTopic("t", b"1" * 16, 1, {}, ((1,),))
     world.broker.topic_changed(first, world.now)
     committed = CommittedOffset(100, -1, "", world.now, None, first.topic_id * stored_id)
     record = encode_record(OffsetRecord("g", "t", 0, committed))
@@ -1130,7 +1130,7 @@ def test_no_request_waits_for_a_topic_that_was_deleted() -> None:
     world.broker.topic_gone(ID, world.now)
     assert not ready
     world.cluster.of = PartitionView(3, BrokerId(0), ALL, 5, ALL)
-    world.broker.topic_changed(Topic("t", ID, 1, {}, (ALL,)), world.now)
+    world.broker.topic_changed(KafkaTopic("t", ID, 1, {}, (ALL,)), world.now)
     world.broker.replicas.viewed(ID, 0, world.cluster.of, world.now)
     assert not ready
 
@@ -1365,7 +1365,7 @@ def test_a_topic_setting_enables_automatic_unclean_elections(allowed: str) -> No
     world = leaderless_world(2)
     world.cluster.alive = [BrokerId(0)]
     configs = {"orderwire.mode": "active-active", "unclean.leader.election.enable": allowed}
-    world.broker.topic_changed(Topic("t", ID, 1, configs, (ALL,)), world.now)
+    world.broker.topic_changed(KafkaTopic("t", ID, 1, configs, (ALL,)), world.now)
     assert world.broker.replicas is not None
     world.broker.replicas.upkeep.look_soon(world.now)
     begun = world.now

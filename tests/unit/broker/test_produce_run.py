@@ -13,7 +13,7 @@ from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.replies import Client, Outcome, Reply
 from orderwire.broker.requests.produce_admission import fast_path_partition
-from orderwire.broker.requests.produce_run import Run, produce_run
+from orderwire.broker.requests.produce_run import ProduceRun, produce_run
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.single_produce import NEWEST, OLDEST
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
@@ -56,7 +56,7 @@ class ComparedBroker:
         whole = head + api.encode_request(body, version)
         return struct.pack(">i", len(whole)) + whole
 
-    def run(self, data: memoryview, at: int, requests_max: int = 1_000) -> Run | None:
+    def run(self, data: memoryview, at: int, requests_max: int = 1_000) -> ProduceRun | None:
         end = at + 4 + int.from_bytes(data[at : at + 4], "big")
         shape = self.node.broker.shape(data[at + 4 : end])
         if shape is None:

@@ -6,13 +6,13 @@ from broker_harness.nodes import Node
 from broker_harness.raw_batches import altered
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Appended, MemoryStorage, PartitionLog, validation
+from orderwire.broker.log import LogAppended, MemoryStorage, PartitionLog, validation
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
-from orderwire.broker.metadata.topics import Topic, TopicSettings
+from orderwire.broker.metadata.topics import KafkaTopic, TopicSettings
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.batch import HEADER_BYTES, LOG_APPEND_TIME
 from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 
 every_codec = pytest.mark.parametrize("codec", Compression, ids=lambda codec: codec.name)
@@ -25,7 +25,7 @@ def broker(configs=None):
 
 
 def timed(codec, *times, **options):
-    records = [Record(b"v", timestamp=at_ms) for at_ms in times]
+    records = [KafkaRecord(b"v", timestamp=at_ms) for at_ms in times]
     return build_batch(records, compression=codec, leader_epoch=0, **options)
 
 
@@ -77,7 +77,7 @@ def test_malformed_batches_are_refused(codec):
 @pytest.mark.parametrize("codec", list(Compression)[1:])
 def test_the_batches_of_a_request_share_the_decompression_limit(codec, monkeypatch):
     monkeypatch.setattr(validation, "UNPACKED_BYTES_MAX", 1 << 20)
-    node, large = broker(), build_batch([Record(bytes(600_000))], compression=codec)
+    node, large = broker(), build_batch([KafkaRecord(bytes(600_000))], compression=codec)
     assert node.produce("t", large + large).error_code == ErrorCode.MESSAGE_TOO_LARGE
     assert node.produce("t", large).base_offset == 0
 
@@ -94,14 +94,14 @@ def test_the_limits_follow_the_system_clock_after_a_suspend():
 def test_group_records_are_accepted_after_a_clock_step(step_ms):
     node = broker({"message.timestamp.before.max.ms": "60000"})
     node.broker.follow_wall_clock((NOW_MS + step_ms) * 1_000_000, node.now)
-    config = node.broker.log_config(Topic(GROUPS_TOPIC, bytes(16), 1))
+    config = node.broker.log_config(KafkaTopic(GROUPS_TOPIC, bytes(16), 1))
     log = PartitionLog.open(MemoryStorage(), config, NOW_MS)
-    assert isinstance(log.append(batch(at_ms=NOW_MS), 0, NOW_MS), Appended)
+    assert isinstance(log.append(batch(at_ms=NOW_MS), 0, NOW_MS), LogAppended)
 
 
 def test_a_fetch_of_zstd_batches_is_limited_by_their_decompressed_size():
     node = broker()
-    blank_map = [Record(bytes(8 << 20), timestamp=NOW_MS)]
+    blank_map = [KafkaRecord(bytes(8 << 20), timestamp=NOW_MS)]
     packed = build_batch(blank_map, compression=Compression.ZSTD, leader_epoch=0)
     for _ in range(6):
         assert node.produce("t", packed).error_code == 0

@@ -1,13 +1,13 @@
 """After a search for a stream, only one producer may append it until another member claims it."""
 
 from orderwire.broker.stream_fences import FENCE_NS, StreamFences
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 
 STREAM = b"7"
 
 
 def admits(fences, producer_id, now=0):
-    record = Record(b"sample", headers=(("orderwire", b"[1,%s,1]" % STREAM),))
+    record = KafkaRecord(b"sample", headers=(("orderwire", b"[1,%s,1]" % STREAM),))
     batch = build_batch([record], producer_id=producer_id, producer_epoch=0, base_sequence=0)
     return fences.admits("plans", batch, now)
 

@@ -3,7 +3,7 @@
 from random import Random
 
 from orderwire.chaos.clients import Producing
-from orderwire.demo.history import Sent
+from orderwire.demo.history import ProducedMessage
 
 
 def producer_with(*partitions: int) -> Producing:
@@ -11,7 +11,7 @@ def producer_with(*partitions: int) -> Producing:
     producer = Producing("p3", "", "chaos", 2, Random(1), acks=1, idempotent=False, pause_s=1.0)
     for number, partition in enumerate(partitions):
         session = producer._session(partition)
-        producer.sent.append(Sent(f"p3-{number}", partition, session, 1, 1.0))
+        producer.sent.append(ProducedMessage(f"p3-{number}", partition, session, 1, 1.0))
     return producer
 
 
@@ -28,7 +28,7 @@ def test_another_broker_is_another_session() -> None:
     producer._on_log_line(produced(1))
     producer._on_log_line(produced(1))
     assert producer.sent[0].session == "p3.0.0.0"
-    producer.sent.append(Sent("p3-1", 0, producer._session(0), 1, 1.0))
+    producer.sent.append(ProducedMessage("p3-1", 0, producer._session(0), 1, 1.0))
     producer._on_log_line(produced(2))
     assert [one.session for one in producer.sent] == ["p3.0.0.0", "p3.0.0.1"]
     assert producer._session(0) == "p3.0.0.1"

@@ -5,15 +5,15 @@ from pathlib import Path
 import pytest
 
 from orderwire.broker.wire.batch import place
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.chaos.status import is_healthy, is_quiescent
 from orderwire.demo.evidence import find, partition_folder
-from orderwire.demo.history import Life, Moved, Sent, histories
+from orderwire.demo.history import BrokerLife, Moved, ProducedMessage, histories
 from orderwire.trace.kafka_batches import batches_of
-from orderwire.verify.replicated.history import Parts
+from orderwire.verify.replicated.history import PartitionEvents
 from orderwire.verify.replicated.invariants import (
-    Committed,
-    Elected,
+    CommitEvent,
+    ElectionEvent,
     Event,
     Missing,
     by_invariant,
@@ -24,11 +24,11 @@ from orderwire.verify.replicated.merge import Noted
 TOPIC_ID = "00" * 16
 
 
-def broker_logs(folder: Path, batches: list[tuple[str, int]]) -> list[Life]:
+def broker_logs(folder: Path, batches: list[tuple[str, int]]) -> list[BrokerLife]:
     """Three brokers with these messages, each in a batch under its producer's epoch."""
     data = b""
     for offset, (name, epoch) in enumerate(batches):
-        record = Record(f"<{name}>".encode(), timestamp=1)
+        record = KafkaRecord(f"<{name}>".encode(), timestamp=1)
         batch = build_batch([record], producer_id=7, producer_epoch=epoch, base_sequence=offset)
         whole = bytearray(batch)
         place(whole, 0, len(whole) - 12, offset, 0)
@@ -40,11 +40,13 @@ def broker_logs(folder: Path, batches: list[tuple[str, int]]) -> list[Life]:
         (where / f"{0:020}.log").write_bytes(data)
         log = folder / f"{broker}.log"
         log.write_text("")
-        found.append(Life(broker, folder / f"{broker}", log, {0: len(batches)}))
+        found.append(BrokerLife(broker, folder / f"{broker}", log, {0: len(batches)}))
     return found
 
 
-def broken(folder: Path, batches: list[tuple[str, int]], sent: list[Sent]) -> dict[str, int]:
+def broken(
+    folder: Path, batches: list[tuple[str, int]], sent: list[ProducedMessage]
+) -> dict[str, int]:
     read = tuple((offset, name) for offset, (name, _) in enumerate(batches))
     told = histories(
         "t",
@@ -60,9 +62,13 @@ def broken(folder: Path, batches: list[tuple[str, int]], sent: list[Sent]) -> di
     return by_invariant(judge(told[0]))
 
 
-def completed_send(name: str, offset: int, *, error: str = "", partition: int = 0) -> Sent:
+def completed_send(
+    name: str, offset: int, *, error: str = "", partition: int = 0
+) -> ProducedMessage:
     session = f"p0.1.{partition}.0"
-    return Sent(name, partition, session, -1, 1.0, answered_s=2.0, offset=offset, error=error)
+    return ProducedMessage(
+        name, partition, session, -1, 1.0, answered_s=2.0, offset=offset, error=error
+    )
 
 
 TIMED_OUT = completed_send("p0-9", -1, error="_MSG_TIMED_OUT", partition=1)
@@ -130,7 +136,7 @@ def test_a_cluster_with_orphans_in_flight_is_not_quiescent() -> None:
 
 def test_a_producer_with_one_incarnation_needs_no_incarnation_number(tmp_path: Path) -> None:
     sent = [
-        Sent(name, 0, "text", -1, 1.0, answered_s=2.0, offset=at)
+        ProducedMessage(name, 0, "text", -1, 1.0, answered_s=2.0, offset=at)
         for at, name in enumerate(["p0-0", "p0-1"])
     ]
     assert broken(tmp_path, [("p0-0", 0), ("p0-1", 0)], sent) == {}
@@ -148,14 +154,14 @@ def test_the_history_that_brokers_wrote_agrees_with_their_files(tmp_path: Path) 
     batches = tuple(batch for _, _, batch, _ in batches_of(data))
     written = {
         f"{broker}/a": [
-            Noted(1, Elected(broker, broker)),
-            Noted(2, Committed(broker, 1, 0, 2, batches[:2])),
-            Noted(3, Committed(broker, 1, 2, 5, batches[2:])),
+            Noted(1, ElectionEvent(broker, broker)),
+            Noted(2, CommitEvent(broker, 1, 0, 2, batches[:2])),
+            Noted(3, CommitEvent(broker, 1, 2, 5, batches[2:])),
         ]
         for broker in range(3)
     }
 
-    def of(parts: Parts | None) -> list[Event]:
+    def of(parts: PartitionEvents | None) -> list[Event]:
         return histories(
             "t",
             TOPIC_ID,
@@ -169,15 +175,15 @@ def test_the_history_that_brokers_wrote_agrees_with_their_files(tmp_path: Path) 
             written=None if parts is None else {0: parts},
         )[0]
 
-    assert judge(of(None)) == judge(of(Parts([], written, []))) == []
+    assert judge(of(None)) == judge(of(PartitionEvents([], written, []))) == []
     shorter = {writer: noted[:2] for writer, noted in written.items()}
-    found = of(Parts([], shorter, []))
+    found = of(PartitionEvents([], shorter, []))
     assert any(isinstance(event, Missing) for event in found) or by_invariant(judge(found))
 
 
 def test_bracketed_text_in_a_payload_is_not_a_message_name(tmp_path: Path) -> None:
     value = b"In <module>, <expr> is read from <stdin>."
-    batch = build_batch([Record(value, key=b"<text-1-0>")], base_offset=0, leader_epoch=0)
+    batch = build_batch([KafkaRecord(value, key=b"<text-1-0>")], base_offset=0, leader_epoch=0)
     (tmp_path / f"{0:020}.log").write_bytes(batch)
     found = find(tmp_path, "text-1-")
     assert found.batches[0].messages == ("text-1-0",)

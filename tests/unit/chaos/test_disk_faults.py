@@ -200,7 +200,7 @@ def test_destroyed_offsets_are_those_without_an_intact_copy(tmp_path, kind, vict
                 data = b"".join(map(batch, range(base, base + 6, 2)))
                 (folder / f"{base:020}.log").write_bytes(data)
         rng = Random(seed)
-        options = {"same": same, "crashed": True, "selection": files.Selection()}
+        options = {"same": same, "crashed": True, "selection": files.BatchSelection()}
         destroyed = files.damage(folders, victims, kind, rng, **options).destroyed
         left = [b"".join(map(Path.read_bytes, each.iterdir())) for each in folders.values()]
         held = [{at for at in range(18) if batch(at - at % 2) in data} for data in left]
@@ -213,7 +213,7 @@ def test_destroyed_offsets_are_those_without_an_intact_copy(tmp_path, kind, vict
 def test_a_name_before_the_start_of_the_log_is_not_intact(tmp_path):
     data = batch(0, b"<ours.a>") + batch(2, b"<ours.a><ours.b>") + batch(4, b"<other.a>")
     (tmp_path / f"{0:020}.log").write_bytes(data)
-    options = {"same": False, "crashed": False, "selection": files.Selection(2, "ours.")}
+    options = {"same": False, "crashed": False, "selection": files.BatchSelection(2, "ours.")}
     done = files.damage({0: tmp_path}, [0], "corrupt", Random(1), **options)
     assert done.destroyed == {2, 3}
     assert (done.intact_names, done.destroyed_names) == (set(), {"ours.a", "ours.b"})

@@ -23,7 +23,7 @@ class Round:
 
     def row(self, number, at=None, stream="first"):
         at = number if at is None else at
-        return history.Row(
+        return history.LakeRow(
             number, f"r odom {number}", "p", "p/odom", stream, at * NS, at * 1_000, at
         )
 

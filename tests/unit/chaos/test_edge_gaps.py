@@ -8,18 +8,18 @@ from random import Random
 import pytest
 
 from orderwire.chaos.edge import gap_checker
-from orderwire.chaos.edge.gap_checker import TRUSTED, Gap
-from orderwire.chaos.edge.history import Row, Site
-from orderwire.chaos.edge.matching import Matching
+from orderwire.chaos.edge.gap_checker import TRUSTED, ReportedGap
+from orderwire.chaos.edge.history import LakeRow, Site
+from orderwire.chaos.edge.matching import BinMatching
 
 NS = 10**9
 RIGHT = {
-    "hole": Gap("p", "p/odom", 19, 23, "lost", 3),
-    "second hole": Gap("p", "p/odom", 29, 32, "lost", 2),
-    "hole before the kill": Gap("p", "p/odom", 57, 59, "lost", 1),
-    "kill": Gap("p", "p/**", 58, 65, "unknown", None),
-    "dead letter": Gap("p", "p/broken", 40, 40, "dead_letter", 1),
-    "tail": Gap("p", "p/odom", 97, 99, "lost", 2),
+    "hole": ReportedGap("p", "p/odom", 19, 23, "lost", 3),
+    "second hole": ReportedGap("p", "p/odom", 29, 32, "lost", 2),
+    "hole before the kill": ReportedGap("p", "p/odom", 57, 59, "lost", 1),
+    "kill": ReportedGap("p", "p/**", 58, 65, "unknown", None),
+    "dead letter": ReportedGap("p", "p/broken", 40, 40, "dead_letter", 1),
+    "tail": ReportedGap("p", "p/odom", 97, 99, "lost", 2),
 }
 MISSING = {20, 21, 22, 30, 31, 58, *range(60, 65), 98, 99}
 
@@ -33,14 +33,14 @@ def site(missing, *more, name="robot", silent=()):
     events = [event("started", -2), event("exited", 101, began=100, log=""), *more]
     kills = [each["at"] for each in more if each.get("what") == "bridge"]
     events += [event("started", kill + 1) for kill in kills]
-    rows = [Row(each["crc"]) for each in more if each["kind"] == "undecodable"]
+    rows = [LakeRow(each["crc"]) for each in more if each["kind"] == "undecodable"]
     for at in range(100):
         if at in silent:
             continue
         key, stream = f"r odom {at}", str(sum(kill < at for kill in kills))
         events.append(event("publish", at, id=key, topic="odom", fate="row", wall_ns=at * NS))
         if at not in missing:
-            rows.append(Row(at, key, "p", "p/odom", stream, at * NS, at * 1_000, at))
+            rows.append(LakeRow(at, key, "p", "p/odom", stream, at * NS, at * 1_000, at))
     return Site(name, "p", [each | {"process": name} for each in events], rows)
 
 
@@ -75,8 +75,8 @@ ALLOWED = {
     "unchanged": {},
     "a pattern": changed("hole", topic="p/*"),
     "merged holes": changed("hole", end=32, size=5) | {"second hole": None},
-    "a counted restart": {"kill": Gap("p", "p/odom", 59, 65, "lost", 5)},
-    "unknown since the stop": {"new": Gap("p", "p/**", 100, math.inf, "unknown", None)},
+    "a counted restart": {"kill": ReportedGap("p", "p/odom", 59, 65, "lost", 5)},
+    "unknown since the stop": {"new": ReportedGap("p", "p/**", 100, math.inf, "unknown", None)},
 }
 MUTANTS = {
     "no hole": ({"hole": None}, {"missed"}),
@@ -84,10 +84,10 @@ MUTANTS = {
     "no kill": ({"kill": None}, {"missed"}),
     "one too few": (changed("hole", size=2), {"missed"}),
     "one too many": (changed("hole", size=4), {"false"}),
-    "an undercounted restart": ({"new": Gap("p", "p/odom", 59, 65, "lost", 4)}, {"missed"}),
+    "an undercounted restart": ({"new": ReportedGap("p", "p/odom", 59, 65, "lost", 4)}, {"missed"}),
     "right total": (changed("hole", size=2) | changed("second hole", size=3), {"missed", "false"}),
     "counted twice": ({"new": RIGHT["hole"]._replace(topic="p/**")}, {"false"}),
-    "invented": ({"new": Gap("p", "p/odom", 25, 26, "lost", 1)}, {"false"}),
+    "invented": ({"new": ReportedGap("p", "p/odom", 25, 26, "lost", 1)}, {"false"}),
     "empty": ({"new": RIGHT["hole"]._replace(size=0)}, {"false"}),
     "another source": (changed("hole", source="q"), {"missed"}),
     "another topic": (changed("hole", topic="p/odo"), {"missed", "false"}),
@@ -103,16 +103,19 @@ MUTANTS = {
     "unknown too long": (changed("kill", end=70), {"unknown"}),
     "unknown for ever": (changed("kill", end=math.inf), {"unknown"}),
     "a pending tail": (changed("tail", state="pending"), {"missed", "pending"}),
-    "pending rows": ({"new": Gap("p", "p/odom", 80, 90, "pending", 11)}, {"pending"}),
+    "pending rows": ({"new": ReportedGap("p", "p/odom", 80, 90, "pending", 11)}, {"pending"}),
     "no dead letter": ({"dead letter": None}, {"dead-letters"}),
     "two dead letters": (changed("dead letter", size=2), {"dead-letters"}),
     "another's dead letter": (changed("dead letter", topic="p/odom"), {"dead-letters"}),
     "unknown with a count": (changed("kill", size=5), {"format"}),
     "reversed times": (changed("dead letter", start=41), {"format"}),
     "a kill as a shutdown": (changed("kill", state="stopped"), {"stopped"}),
-    "an invented duplicate": ({"new": Gap("p", "p/odom", 5, 6, "duplicate", 1)}, {"duplicate"}),
+    "an invented duplicate": (
+        {"new": ReportedGap("p", "p/odom", 5, 6, "duplicate", 1)},
+        {"duplicate"},
+    ),
     "an invented overflow": (
-        {"new": Gap("p", "p/**", 5, 6, "unknown", None, "server_queue")},
+        {"new": ReportedGap("p", "p/**", 5, 6, "unknown", None, "server_queue")},
         {"unknown"},
     ),
     "trust without the setting": ({"new": RIGHT["kill"]._replace(state=TRUSTED)}, {"trust"}),
@@ -133,7 +136,7 @@ def test_a_wrong_report_is_rejected(name):
 
 @pytest.mark.parametrize(("start", "end"), [(0, 100), (-math.inf, math.inf)])
 def test_calling_everything_unknown_is_rejected(start, end):
-    everything = Gap("p", "p/**", start, end, "unknown", None)
+    everything = ReportedGap("p", "p/**", start, end, "unknown", None)
     rules = {"missed", "unknown"} | ({"open"} if end < math.inf else set())
     assert broken(faulty(), [everything, RIGHT["dead letter"]]) == rules
     assert broken(site(()), [everything]) == {"unknown"}
@@ -179,7 +182,7 @@ def test_a_topic_without_earlier_samples_does_not_extend_a_kill():
 def test_a_deleted_row_must_be_counted_even_within_an_unknown_gap():
     checked = site(range(59, 65), *killed(), event("logged", 59, id="r odom 59"))
     assert broken(checked, [RIGHT["kill"]]) == {"missed"}
-    assert not broken(checked, [RIGHT["kill"], Gap("p", "p/odom", 58, 59, "lost", 1)])
+    assert not broken(checked, [RIGHT["kill"], ReportedGap("p", "p/odom", 58, 59, "lost", 1)])
 
 
 @pytest.mark.parametrize(
@@ -188,7 +191,7 @@ def test_a_deleted_row_must_be_counted_even_within_an_unknown_gap():
 )
 def test_a_full_spool_stalls_only_an_mqtt_bridge_and_only_while_it_is_full(name, end, rules):
     polls = [event("status", at, began=at, text="the spool is full") for at in range(20, 24)]
-    stall = Gap("p", "p/**", 20, end, "unknown", None, "stalled")
+    stall = ReportedGap("p", "p/**", 20, end, "unknown", None, "stalled")
     assert broken(site(set(), *polls, name=name), [stall]) == rules
 
 
@@ -208,15 +211,18 @@ def test_a_gap_may_have_the_time_of_its_own_wrong_clock():
 def test_a_removed_record_is_known_by_the_time_at_which_its_bridge_wrote_it():
     removed = event("removed", 3, id="r odom 0", timestamp_ms=2_000)
     checked = site({0}, event("clock", -3, error_s=7_200), removed)
-    assert not broken(checked, [Gap("p", "p/odom", 7_202, 7_203, "lost", 1)])
-    assert broken(checked, [Gap("p", "p/odom", 7_204, 7_205, "lost", 1)]) == {"missed", "false"}
+    assert not broken(checked, [ReportedGap("p", "p/odom", 7_202, 7_203, "lost", 1)])
+    assert broken(checked, [ReportedGap("p", "p/odom", 7_204, 7_205, "lost", 1)]) == {
+        "missed",
+        "false",
+    }
 
 
 @pytest.mark.parametrize(("removals", "expected"), [(1, {"false"}), (2, set())])
 def test_a_change_of_patterns_explains_only_a_repeat_that_the_proxy_saw(removals, expected):
     removed = [event("removed", 21, id="r odom 20", timestamp_ms=20_000)] * removals
     checked = site({20}, event("fault", 19, fault="change-patterns"), *removed, name="plant")
-    assert broken(checked, [Gap("p", "p/odom", 19, 21, "lost", 2)]) == expected
+    assert broken(checked, [ReportedGap("p", "p/odom", 19, 21, "lost", 2)]) == expected
 
 
 def test_what_a_killed_mosquitto_has_forgotten_must_lie_in_a_gap():
@@ -243,12 +249,12 @@ def test_what_a_killed_mosquitto_has_forgotten_must_lie_in_a_gap():
     ],
 )
 def test_an_mqtt_stop_is_unknown_unless_the_server_is_trusted(fault, missing, states, rules):
-    gaps = [Gap("p", "p/**", 40, 50, state, None) for state in states]
+    gaps = [ReportedGap("p", "p/**", 40, 50, state, None) for state in states]
     assert broken(stopped_plant(fault, missing), gaps) == rules
 
 
 def test_an_open_gap_does_not_count_as_that_of_an_mqtt_stop():
-    endless = Gap("p", "p/**", 40, float("inf"), "unknown", None)
+    endless = ReportedGap("p", "p/**", 40, float("inf"), "unknown", None)
     assert "trust" in broken(stopped_plant("mqtt-acl", ()), [endless])
 
 
@@ -256,8 +262,8 @@ def test_an_open_gap_does_not_count_as_that_of_an_mqtt_stop():
     ("missing", "at", "rules"), [([45], 50, set()), ((), 50, {"unknown"}), ([45], 60, {"unknown"})]
 )
 def test_a_queue_may_be_blamed_only_at_a_stop_that_lost_messages(missing, at, rules):
-    stop = Gap("p", "p/**", 40, 50, "unknown", None)
-    queue = Gap("p", "p/**", at, at, "unknown", None, "server_queue")
+    stop = ReportedGap("p", "p/**", 40, 50, "unknown", None)
+    queue = ReportedGap("p", "p/**", at, at, "unknown", None, "server_queue")
     assert broken(stopped_plant("mqtt-expiry", missing), [stop, queue]) == rules
 
 
@@ -296,18 +302,18 @@ def test_the_matching_equals_an_exhaustive_search():
             sum(min(count, capacities[index]) for index, count in Counter(chosen).items())
             for chosen in product(*filter(None, items))
         )
-        assert sum(map(Matching(capacities).add, items)) == best
+        assert sum(map(BinMatching(capacities).add, items)) == best
 
 
 def test_a_repeated_message_must_lie_in_a_gap():
     repeating = site(set())
     repeating.copies["r odom 5"] *= 2
     assert broken(repeating, []) == {"duplicate"}
-    assert not broken(repeating, [Gap("p", "p/odom", 5, 6, "duplicate", 1)])
+    assert not broken(repeating, [ReportedGap("p", "p/odom", 5, 6, "duplicate", 1)])
 
 
 def test_messages_that_a_short_queue_drops_must_lie_in_a_gap():
     stall = event("fault", 19, fault="stall-bridge"), event("suspended", 23, began=19)
     stalled = site({20, 21}, *stall, name="plant")
     assert broken(stalled, []) == {"missed"}
-    assert not broken(stalled, [Gap("p", "p/**", 19, 23, "unknown", None, "paused")])
+    assert not broken(stalled, [ReportedGap("p", "p/**", 19, 23, "unknown", None, "paused")])

@@ -10,9 +10,9 @@ from polling import DEADLINE_S
 
 from orderwire.chaos.edge.proxy import Proxy
 from orderwire.chaos.pubsub.journal import Journal, Journals
-from orderwire.chaos.pubsub.network import Network, obstacle
+from orderwire.chaos.pubsub.network import HostNetwork, obstacle
 from orderwire.chaos.pubsub.plan import SERVER
-from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.pubsub.servers import ChaosServers
 
 pytestmark = pytest.mark.network
 
@@ -60,8 +60,8 @@ def test_removed_records_are_acknowledged_and_leave_no_hole_in_the_offsets(tmp_p
     if problem := obstacle():
         pytest.skip(problem)
     with ExitStack() as stack:
-        network = Network([SERVER, "robot"], stack, isolated=True)
-        servers = Servers(tmp_path, network, encrypted=False, brokers=1)
+        network = HostNetwork([SERVER, "robot"], stack, isolated=True)
+        servers = ChaosServers(tmp_path, network, encrypted=False, brokers=1)
         errors, logged = asyncio.run(through_proxy(servers))
     removed = {NAMES[number] for number in REMOVED}
     assert errors == [None] * len(NAMES)

@@ -3,8 +3,8 @@
 import pytest
 
 from orderwire.chaos.edge import gap_checker, reference_checker, window_checker
-from orderwire.chaos.edge.gap_checker import Gap
-from orderwire.chaos.edge.history import Row, Site
+from orderwire.chaos.edge.gap_checker import ReportedGap
+from orderwire.chaos.edge.history import LakeRow, Site
 from orderwire.chaos.edge.plan import BLACK_BOX, CAMERA, PLANT, RAW, ROBOT
 
 NS = 10**9
@@ -26,7 +26,7 @@ def site(*more, name=ROBOT, stored=ALL, received=ALL, fate="row", log=""):
             events.append(event("received", at, id=key, crc=at))
         if at in stored:
             events.append(event("logged", at, id=key))
-            rows.append(Row(at, key, stamp_ns=at * NS, offset=at))
+            rows.append(LakeRow(at, key, stamp_ns=at * NS, offset=at))
     return Site(name, "p", [each | {"process": name} for each in [*events, *more]], rows)
 
 
@@ -39,7 +39,7 @@ def wrong_gaps(checked, *gaps):
 
 
 def unknown(start, end, topic="**", reason="disconnected"):
-    return Gap("p", f"p/{topic}", start, end, "unknown", None, reason)
+    return ReportedGap("p", f"p/{topic}", start, end, "unknown", None, reason)
 
 
 OFFLINE = event("address", 30, began=20)
@@ -137,7 +137,10 @@ def test_a_saved_window_has_what_the_subscribers_got(changes, rules):
 def test_an_incident_opens_one_window_at_its_time(first, last, rules):
     incident = event("incident", 50, start_ns=50 * NS, end_ns=50 * NS)
     box = site(incident, name=BLACK_BOX, stored=set(range(first, last + 1)), fate="window")
-    kept = [Gap("p", f"p/{CAMERA}", *it, "kept", None) for it in [(0, first - 1), (last + 1, 99)]]
+    kept = [
+        ReportedGap("p", f"p/{CAMERA}", *it, "kept", None)
+        for it in [(0, first - 1), (last + 1, 99)]
+    ]
     assert wrong_gaps(box, *kept) == rules
 
 

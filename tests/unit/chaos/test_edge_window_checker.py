@@ -3,8 +3,8 @@
 import pytest
 
 from orderwire.chaos.edge import window_checker
-from orderwire.chaos.edge.gap_checker import Gap
-from orderwire.chaos.edge.history import Row, Site
+from orderwire.chaos.edge.gap_checker import ReportedGap
+from orderwire.chaos.edge.history import LakeRow, Site
 from orderwire.chaos.edge.plan import ALARM, BLACK_BOX, CAMERA, FAULTS, WINDOW_FAULTS, draw
 
 NS = 10**9
@@ -12,7 +12,7 @@ UPLOADED = {*range(47, 54), *range(70, 81)}
 
 
 def gap(start, end, state, size=None, reason=None):
-    return Gap("p", f"p/{CAMERA}", start, end, state, size, reason)
+    return ReportedGap("p", f"p/{CAMERA}", start, end, state, size, reason)
 
 
 RIGHT = [
@@ -38,7 +38,7 @@ def broken(uploaded, gaps, delay=0, faults=()):
         sent = {"id": f"r {topic} {at}", "topic": topic, "fate": "window", "wall_ns": at * NS}
         events.append({"kind": "publish", "at": at, **sent})
         if topic == ALARM or at in uploaded:
-            rows.append(Row(0, sent["id"], stamp_ns=(at + delay * (at == 70)) * NS, offset=at))
+            rows.append(LakeRow(0, sent["id"], stamp_ns=(at + delay * (at == 70)) * NS, offset=at))
     site = Site(BLACK_BOX, "p", [each | {"process": BLACK_BOX} for each in events], rows)
     return {rule for rule, _ in window_checker.check([site], gaps)}
 

@@ -73,7 +73,7 @@ class Story:
 
     @property
     def broken(self):
-        return {each.rule for each in checker.check(checker.History(self.events))}
+        return {each.rule for each in checker.check(checker.RoundHistory(self.events))}
 
 
 def parse(samples):
@@ -265,7 +265,7 @@ def test_a_write_that_blocks_may_replace_one_that_began_later():
         for _ in range(5):  # longer than the clocks' slack
             story.add("healed")
         story.write("b1", key="x").read("dora", "a1")
-        violations = checker.RULES["last-value"](checker.History(story.events))
+        violations = checker.RULES["last-value"](checker.RoundHistory(story.events))
         return {text.split()[0] for text in violations if "ben#1" in text}
 
     def begun():
@@ -344,11 +344,11 @@ def test_a_stop_excuses_only_the_request_in_flight():
 def test_recovery():
     assert Story().write("a1", flushed=False).read(BOTH, "a1").broken == {"recovery"}
     story = requested().write("a1 b1").read(BOTH, "a1 b1").add("healed")
-    assert len(list(checker.unconnected(checker.History(story.events)))) == 5
+    assert len(list(checker.unconnected(checker.RoundHistory(story.events)))) == 5
     story.write("a2 b2").read(BOTH, "a2 b2").add("reply", "ana")
-    assert list(checker.unconnected(checker.History(story.events))) == []
+    assert list(checker.unconnected(checker.RoundHistory(story.events))) == []
     story.add("ended", id="dora")
-    assert list(checker.unconnected(checker.History(story.events))) == [
+    assert list(checker.unconnected(checker.RoundHistory(story.events))) == [
         "dora has not been replaced"
     ]
 

@@ -12,8 +12,12 @@ from click.testing import CliRunner
 from polling import DEADLINE_S
 
 from orderwire.cli.audit import command
-from orderwire.research.generators.discovery_synthetic import DomainSettings, synthetic_domain
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.trace.reader import write_trace
 
 
@@ -22,7 +26,7 @@ def trace(path: Path, *, delayed: float = 0.0, algorithm: str = "jang-delta") ->
         events=2_000,
         members=5,
         fan_out=2,
-        faults=Faults(delayed=delayed, lost=0.01),
+        faults=SyntheticFaults(delayed=delayed, lost=0.01),
         algorithm=algorithm,
     )
     write_trace(path, synthetic_table(made))
@@ -99,7 +103,7 @@ def test_the_local_engine_imports_no_spark(tmp_path: Path) -> None:
 
 def test_discovery_is_reported_over_time_by_hops_and_by_message(tmp_path: Path) -> None:
     path = tmp_path / "domain.parquet"
-    write_trace(path, synthetic_domain(DomainSettings(participants=8, run_id="d")))
+    write_trace(path, synthetic_domain(SyntheticDomain(participants=8, run_id="d")))
     told = CliRunner().invoke(command, [str(path)])
     assert told.exit_code == 0
     text = " ".join(told.stdout.split())

@@ -18,8 +18,12 @@ from snippets import ROOT, Snippet, run_in_shell, section, snippets
 
 from orderwire.cli.main import main
 from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
-from orderwire.verify.external.reader import LogFile, pieces_of
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
+from orderwire.verify.external.reader import EventFile, pieces_of
 
 HEADER = "process,event,message\n"
 LOG = HEADER + "a,send,007\nb,deliver,007\nb,send,7\nNA,deliver,7\nNA,deliver,007\n"
@@ -303,7 +307,7 @@ def test_report_of_a_trace_that_lost_its_metadata(total):
         table = synthetic_group(GroupTraceSettings(messages=20, members=4, swapped=1, run_id=name))
     else:
         table = synthetic_table(
-            SyntheticSettings(events=300, faults=Faults(delayed=0.1), run_id=name)
+            SyntheticSettings(events=300, faults=SyntheticFaults(delayed=0.1), run_id=name)
         )
     pq.write_table(table.replace_schema_metadata(), "t.parquet")
     result = run(Path("t.parquet").read_bytes(), "--report=r.html")
@@ -353,4 +357,4 @@ def test_comment_marks_in_values_and_in_csv_are_data():
 
 def test_spark_does_not_divide_a_json_array():
     Path("log").write_text(frame().to_json(orient="records", indent=1) * 2, "utf-8-sig")
-    assert pieces_of(LogFile(Path("log"), "log"), 1, 10) == [None]
+    assert pieces_of(EventFile(Path("log"), "log"), 1, 10) == [None]

@@ -9,7 +9,7 @@ from orderwire.cli.audit import command
 from orderwire.cli.audit.replication import print_history
 from orderwire.trace import Event, EventKind
 from orderwire.trace.reader import write_trace
-from orderwire.verify.replicated.audit import Counted, conclude
+from orderwire.verify.replicated.audit import CountedFindings, conclude
 from orderwire.verify.sentences import describe, member_names
 
 SETTINGS = json.dumps({"algorithm": "jang-delta", "members": 3})
@@ -104,6 +104,6 @@ def test_other_checks(row, sentence):
 
 
 def test_a_violation_of_replication(capsys):
-    found = Counted("run", "orders", 2, "I1", 5, True, 1, ["offset 3 was lost"], [])
+    found = CountedFindings("run", "orders", 2, "I1", 5, True, 1, ["offset 3 was lost"], [])
     print_history(conclude([found]))
     assert "): orders-2 of run: offset 3 was lost" in " ".join(capsys.readouterr().out.split())

@@ -5,10 +5,15 @@ from pathlib import Path
 import pytest
 
 from orderwire.aio.discovery.bootstrap_leases import read_leases
-from orderwire.aio.discovery.bootstrap_state import Keeper, State, must_recover, runtime_path
+from orderwire.aio.discovery.bootstrap_state import (
+    BootstrapState,
+    StateKeeper,
+    must_recover,
+    runtime_path,
+)
 from orderwire.kernel import LocalProtocolError
 
-HELD, FREE = State(7, held=True), State(7, held=False)
+HELD, FREE = BootstrapState(7, held=True), BootstrapState(7, held=False)
 HERE, ELSEWHERE = "127.0.0.1:7400", "192.168.1.2:7400"
 
 
@@ -28,26 +33,26 @@ HERE, ELSEWHERE = "127.0.0.1:7400", "192.168.1.2:7400"
     ],
 )
 def test_it_waits_where_ids_may_be_held(
-    before: State | None, address: str, listen: str, first: bool, expected: bool
+    before: BootstrapState | None, address: str, listen: str, first: bool, expected: bool
 ) -> None:
     assert must_recover(before, address=address, listen=listen, first=first) is expected
 
 
 def test_a_killed_server_leaves_a_record_that_ids_may_be_held(tmp_path: Path) -> None:
     path = tmp_path / "state"
-    keeper = Keeper(path, lasting=True)
+    keeper = StateKeeper(path, lasting=True)
     assert keeper.before is None
     keeper.begin(5)
-    assert Keeper(path, lasting=True).before == State(5, held=True)
+    assert StateKeeper(path, lasting=True).before == BootstrapState(5, held=True)
     keeper.end(6, held=False)
-    assert Keeper(path, lasting=True).before == State(6, held=False)
+    assert StateKeeper(path, lasting=True).before == BootstrapState(6, held=False)
 
 
 @pytest.mark.parametrize("held", [False, True])
 def test_a_temporary_server_removes_its_state_unless_ids_are_held(
     tmp_path: Path, held: bool
 ) -> None:
-    keeper = Keeper(tmp_path / "state", lasting=False)
+    keeper = StateKeeper(tmp_path / "state", lasting=False)
     keeper.begin(5)
     keeper.end(5, held=held)
     assert keeper.path.exists() == held
@@ -62,7 +67,7 @@ def test_each_domain_and_address_has_a_file_of_its_own(
     assert len(paths) == len(asked)
     assert {path.parent for path in paths} == {tmp_path / "orderwire"}
     for path in paths:
-        State(1).save(path)
+        BootstrapState(1).save(path)
 
 
 def test_a_folder_that_another_may_have_made_is_not_used(

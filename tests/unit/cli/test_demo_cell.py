@@ -3,15 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from orderwire.demo.cell.incident import Incident, Row, incident_failures
+from orderwire.demo.cell.incident import CellRow, Incident, incident_failures
 from orderwire.demo.cell.messages import Shift
 
 ROWS = [
-    Row(source="controller", stamp_ns=1, speed_percent=100),
-    Row(source="camera", stamp_ns=2),
-    Row(source="arm", stamp_ns=3, amperes=9.0, celsius=95.0),
-    Row(source="monitor", stamp_ns=4, alarm="hot"),
-    Row(source="arm", stamp_ns=5, amperes=0.0, celsius=91.0),
+    CellRow(source="controller", stamp_ns=1, speed_percent=100),
+    CellRow(source="camera", stamp_ns=2),
+    CellRow(source="arm", stamp_ns=3, amperes=9.0, celsius=95.0),
+    CellRow(source="monitor", stamp_ns=4, alarm="hot"),
+    CellRow(source="arm", stamp_ns=5, amperes=0.0, celsius=91.0),
 ]
 LOSS = {"source": "camera", "state": "lost", "count": 2}
 WRITTEN = {"controller": 1, "camera": 3, "arm": 2, "monitor": 1}

@@ -13,7 +13,7 @@ from orderwire.demo.floor import (
     floor_sections,
     floor_told,
 )
-from orderwire.demo.settings import INSTRUMENTS, Update
+from orderwire.demo.settings import INSTRUMENTS, PriceUpdate
 from orderwire.kernel import ms
 from orderwire.report.html import write_report
 from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
@@ -23,7 +23,7 @@ from orderwire.verify.report import RunReport
 
 
 def found() -> FoundFloor:
-    log = [Update(ms(20 * at), INSTRUMENTS[at % 2], "Mill", at) for at in range(100)]
+    log = [PriceUpdate(ms(20 * at), INSTRUMENTS[at % 2], "Mill", at) for at in range(100)]
     logs = {"Mill": log, "Say": log[::2]}
     digests = {"Mill": dict.fromkeys(INSTRUMENTS[:2], "d1"), "Say": {INSTRUMENTS[0]: "d1"}}
     reads = {"Mill": "book/eu/*", "Say": "book/eu/gold"}

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from orderwire.discovery.bootstrap import EPOCH_MAX, EPOCH_SHIFT, BootstrapServer, Holder
+from orderwire.discovery.bootstrap import EPOCH_MAX, EPOCH_SHIFT, BootstrapServer, LeaseHolder
 from orderwire.discovery.commands import Unreachable
 from orderwire.discovery.effects import Post
 from orderwire.discovery.messages import (
@@ -318,7 +318,7 @@ def test_a_list_that_waits_behind_many_others_is_not_sent_again() -> None:
     """2,000 lists take four seconds at 100 Mbit/s: who asks again after one would double that."""
     core = server(1 << 11)
     for at in range(2_000):
-        core._hold(at, Holder(f"g{at}", at + 1, f"a{at}", 0), Instant(0))
+        core._hold(at, LeaseHolder(f"g{at}", at + 1, f"a{at}", 0), Instant(0))
     for at in range(2_000):
         granted(core, f"g{at}", addr=f"a{at}")
     assert granted(core, "g0", ms(1_000), addr="a0").members  # Sent among the first.
@@ -338,7 +338,9 @@ def test_a_small_domain_gets_a_response_to_every_request() -> None:
 def test_the_list_fits_a_message_however_long_the_addresses_are() -> None:
     core = server(1 << 16)
     for at in range(9_000):
-        core._hold(at, Holder(f"g{at}", at + 1, f"{at:05}" + "\U0001f600" * 250, 0), Instant(0))
+        core._hold(
+            at, LeaseHolder(f"g{at}", at + 1, f"{at:05}" + "\U0001f600" * 250, 0), Instant(0)
+        )
     reply = granted(core, "a")
     assert 5_000 < len(reply.members) < 9_000
     assert len(encode(reply)) < MESSAGE_BYTES_MAX

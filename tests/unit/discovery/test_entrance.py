@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from orderwire.discovery.commands import Granted, IdWanted, Refused
+from orderwire.discovery.commands import Granted, IdWanted, JoinRefused
 from orderwire.discovery.effects import Post
 from orderwire.discovery.entrance import (
     ALONE_ROUNDS,
@@ -124,7 +124,7 @@ def test_a_full_domain_is_reported_and_retried_within_bounds(retry_ms: int, wait
     entrance = leased()
     entrance.ask(0, T0)
     said = entrance.receive("server", Full("g", retry_ms, True), T0, empty_roster())
-    assert said == [Indicate(Refused(retry_ms, True))]
+    assert said == [Indicate(JoinRefused(retry_ms, True))]
     assert entrance.next_deadline() == ms(wait_ms)
     assert entrance.receive("server", Full("h", 1), T0, empty_roster()) == []
 
@@ -239,7 +239,7 @@ def test_finding_no_free_id_is_reported_and_retried_later() -> None:
             "s1", Taken(drawn_id("g", attempt, 2), entrance._inc), T0, empty_roster()
         )
         refused = said
-    assert refused == [Indicate(Refused(9_000, False, 2))]
+    assert refused == [Indicate(JoinRefused(9_000, False, 2))]
     assert entrance.next_deadline() == ms(9_000)
 
 

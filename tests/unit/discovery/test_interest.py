@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from protocol_harness.drawn_maps import ENDPOINTS
 from sweeps import swept
 
-from orderwire.discovery.asking import Asking, Source
+from orderwire.discovery.asking import Asking, SummarySource
 from orderwire.discovery.commands import Ended, Learnt
 from orderwire.discovery.interest import InterestNode, Listed
 from orderwire.discovery.map_codec import CHANGES_MAX, decode_map, encode_map
@@ -21,8 +21,8 @@ from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
 from orderwire.discovery.summaries import (
     HASHES_MAX,
     CompactSummaries,
+    EndpointIndex,
     Interests,
-    Offer,
     Summary,
     Wanted,
     decode_summary,
@@ -34,7 +34,7 @@ from orderwire.discovery.summaries import (
 )
 from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError, ms, stream
 from orderwire.kernel.patterns import Pattern
-from orderwire.research.sim.discovery.world import DiscoveryWorld, Faults
+from orderwire.research.sim.discovery.world import DiscoveryFaults, DiscoveryWorld
 
 READER, WRITER = EndpointKind
 ANA = ParticipantData("guid-1", "ana")
@@ -159,7 +159,7 @@ def test_exactly_the_matching_endpoints_are_requested(chance: Random, count: int
     interests = Interests(mine, pattern_matches)
     wanted = interests.wanted(summary_of(1, theirs))
     expected = matching(mine, theirs)
-    assert Offer(theirs, pattern_matches).matching(wanted) == expected
+    assert EndpointIndex(theirs, pattern_matches).matching(wanted) == expected
     assert [each for each in theirs if interests.is_match(each.kind, each.topic)] == expected
     assert bool(wanted) or not expected
 
@@ -170,7 +170,7 @@ def test_topics_that_share_a_hash_are_distinguished() -> None:
     interests = Interests([endpoint(1, WRITER, "plumless")])
     theirs = [endpoint(1, READER, "buckeroo"), endpoint(2, READER, "plumless")]
     wanted = interests.wanted(summary_of(1, theirs))
-    assert Offer(theirs).matching(wanted) == theirs
+    assert EndpointIndex(theirs).matching(wanted) == theirs
     assert [interests.is_match(each.kind, each.topic) for each in theirs] == [False, True]
 
 
@@ -184,7 +184,7 @@ def ask_of(effects: list[Any]) -> Ask:
     return post.message
 
 
-def learn_summary(asking: Asking, ver: int, inc: int = 2) -> Source:
+def learn_summary(asking: Asking, ver: int, inc: int = 2) -> SummarySource:
     """Participant 5 tells a summary of this version."""
     record = MapRecord(ver, encode_summary(Summary(ver, 1, b"")))
     return asking.learn(Learnt(5, inc, ver, "there", record, 0))
@@ -258,7 +258,7 @@ class Domain:
             BootstrapSettings(),
             seed,
             lambda _from, _to: chance.randrange(ms(1), ms(20)),
-            faults=Faults(loss_ratio=loss_ratio),
+            faults=DiscoveryFaults(loss_ratio=loss_ratio),
             record=True,
         )
         self.own: dict[str, list[EndpointData]] = {}

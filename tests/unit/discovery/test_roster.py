@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from orderwire.discovery.messages import Contact, MapRecord, Row, Status
-from orderwire.discovery.roster import RECORD_LIFE_FAILS, Merge, Roster
+from orderwire.discovery.roster import RECORD_LIFE_FAILS, Roster, RosterMerge
 from orderwire.discovery.settings import DiscoverySettings
 from orderwire.kernel import Instant, ms
 
@@ -40,9 +40,9 @@ def test_only_a_larger_heartbeat_is_evidence() -> None:
     """[R11.4]"""
     table = roster()
     known(table)
-    assert table.merge(row(), Instant(ms(3_000))) is Merge.NOTHING
+    assert table.merge(row(), Instant(ms(3_000))) is RosterMerge.NOTHING
     assert table.entries[5].fresh == 0
-    assert table.merge(row(hb=2, age_ms=1_000), Instant(ms(3_000))) is Merge.EVIDENCE
+    assert table.merge(row(hb=2, age_ms=1_000), Instant(ms(3_000))) is RosterMerge.EVIDENCE
     assert table.entries[5].fresh == ms(2_000)
 
 
@@ -76,7 +76,7 @@ def test_a_goodbye_is_final_for_its_incarnation() -> None:
     """[R11.4]"""
     table = roster()
     known(table)
-    assert table.merge(row(status=Status.LEFT), Instant(1)) is Merge.NEWS
+    assert table.merge(row(status=Status.LEFT), Instant(1)) is RosterMerge.NEWS
     table.merge(row(hb=99), Instant(2))
     assert status(table) is Status.LEFT
     table.merge(row(inc=11, hb=1), Instant(3))
@@ -87,10 +87,10 @@ def test_a_larger_incarnation_replaces_and_a_smaller_one_is_ignored() -> None:
     """[R11.2, R11.3]"""
     table = roster()
     known(table, inc=10, ver=7, hb=50)
-    assert table.merge(row(inc=11), Instant(1)) is Merge.NEWS
+    assert table.merge(row(inc=11), Instant(1)) is RosterMerge.NEWS
     assert (table.entries[5].inc, table.entries[5].map) == (11, None)
     assert table.ended == [(5, 10, Status.EXPIRED)]
-    assert table.merge(row(inc=10, hb=99, ver=99), Instant(2)) is Merge.NOTHING
+    assert table.merge(row(inc=10, hb=99, ver=99), Instant(2)) is RosterMerge.NOTHING
     assert table.entries[5].ver == 1
 
 
@@ -163,20 +163,20 @@ def test_an_entry_with_our_own_address_is_an_earlier_incarnation() -> None:
     table = roster()
     table.merge(row(5, addr="me"), Instant(0))
     assert status(table, 5) is Status.EXPIRED
-    assert table.learn_contact(Contact(6, "me", 3), Instant(0)) is Merge.NOTHING
+    assert table.learn_contact(Contact(6, "me", 3), Instant(0)) is RosterMerge.NOTHING
     assert table.ring == []
 
 
 def test_a_contact_becomes_an_entry_and_an_older_one_changes_nothing() -> None:
     table = roster()
-    assert table.learn_contact(Contact(5, "a5", 10), Instant(0)) is Merge.NEWS
-    assert table.learn_contact(Contact(5, "a5", 10), Instant(0)) is Merge.NOTHING
-    assert table.merge(row(inc=9), Instant(0)) is Merge.NOTHING
+    assert table.learn_contact(Contact(5, "a5", 10), Instant(0)) is RosterMerge.NEWS
+    assert table.learn_contact(Contact(5, "a5", 10), Instant(0)) is RosterMerge.NOTHING
+    assert table.merge(row(inc=9), Instant(0)) is RosterMerge.NOTHING
     assert table.ring == [5]
     known(table)
     assert table.contacts == {}
-    assert table.learn_contact(Contact(5, "a5", 10), Instant(0)) is Merge.NOTHING
-    assert table.learn_contact(Contact(5, "b5", 11), Instant(0)) is Merge.NEWS
+    assert table.learn_contact(Contact(5, "a5", 10), Instant(0)) is RosterMerge.NOTHING
+    assert table.learn_contact(Contact(5, "b5", 11), Instant(0)) is RosterMerge.NEWS
     assert status(table) is Status.EXPIRED
     assert table.address_of(5) == "b5"
 

@@ -17,15 +17,15 @@ from orderwire.kernel import (
     ms,
 )
 from orderwire.research.baselines.discovery.omg_sdp import (
-    Gone,
-    Joined,
-    Learned,
-    Leave,
-    Offer,
+    EndpointLearned,
+    OfferEndpoints,
     OmgSdp,
+    PeerGone,
+    PeerJoined,
     SdpEffects,
+    SdpLeave,
+    SdpStart,
     SendData,
-    Start,
 )
 from orderwire.research.baselines.discovery.sdp_messages import (
     ACKNACK_BYTES,
@@ -33,11 +33,11 @@ from orderwire.research.baselines.discovery.sdp_messages import (
     HEARTBEAT_BYTES,
     AckNack,
     Announcement,
-    Endpoint,
     EndpointAck,
     Goodbye,
-    Heartbeat,
-    Request,
+    SedpData,
+    SedpHeartbeat,
+    SedpRequest,
     control_bytes,
     endpoint_ack,
     endpoint_data,
@@ -55,7 +55,7 @@ def participant(me: int = 0, endpoints: int = 3, **changes: Any) -> OmgSdp:
 
 def started(**options: Any) -> OmgSdp:
     core = participant(**options)
-    assert core.submit(Start(), Instant(0)) == [Broadcast(Announcement())]
+    assert core.submit(SdpStart(), Instant(0)) == [Broadcast(Announcement())]
     return core
 
 
@@ -63,7 +63,7 @@ def met(**options: Any) -> OmgSdp:
     """A participant that has met YOU and sends it its data."""
     core = started(**options)
     core.receive(YOU, Announcement(), Instant(1))
-    core.receive(YOU, Heartbeat(0), Instant(2))
+    core.receive(YOU, SedpHeartbeat(0), Instant(2))
     return core
 
 
@@ -87,7 +87,7 @@ class Wire:
         self.queue: list[tuple[int, int, int, int, Any]] = []
         self.now = 0
         for core in range(len(cores)):
-            self.apply(core, cores[core].submit(Start(), Instant(0)))
+            self.apply(core, cores[core].submit(SdpStart(), Instant(0)))
 
     def apply(self, me: int, effects: SdpEffects) -> None:
         others = [to for to in range(len(self.cores)) if to != me]
@@ -135,7 +135,7 @@ class Wire:
         return {
             (what.participant, what.number)
             for _, who, what in self.indications
-            if who == me and isinstance(what, Learned)
+            if who == me and isinstance(what, EndpointLearned)
         }
 
 
@@ -154,7 +154,7 @@ def test_the_first_announcement_waits_for_a_random_part_of_the_jitter() -> None:
     waits = set()
     for me in range(20):
         core = participant(me, announcement_jitter_ns=1_000)
-        at = 0 if core.submit(Start(), Instant(0)) else core.next_deadline()
+        at = 0 if core.submit(SdpStart(), Instant(0)) else core.next_deadline()
         assert at is not None
         assert 0 <= at <= 1_000
         waits.add(at)
@@ -164,15 +164,15 @@ def test_the_first_announcement_waits_for_a_random_part_of_the_jitter() -> None:
 def test_data_starts_when_the_peer_is_known_and_has_answered() -> None:
     core = started(endpoints=3)
     assert core.receive(YOU, Announcement(), Instant(1)) == [
-        Indicate(Joined(YOU)),
-        Send(YOU, Heartbeat(0)),
+        Indicate(PeerJoined(YOU)),
+        Send(YOU, SedpHeartbeat(0)),
     ]
     assert core.receive(YOU, AckNack(0, 0, 0), Instant(2)) == [SendData(YOU, 0b111)]
     other = started(endpoints=3)
-    assert other.receive(YOU, Heartbeat(0), Instant(1)) == [Send(YOU, AckNack(0, 0, 0))]
+    assert other.receive(YOU, SedpHeartbeat(0), Instant(1)) == [Send(YOU, AckNack(0, 0, 0))]
     assert other.receive(YOU, Announcement(), Instant(2)) == [
-        Indicate(Joined(YOU)),
-        Send(YOU, Heartbeat(0)),
+        Indicate(PeerJoined(YOU)),
+        Send(YOU, SedpHeartbeat(0)),
         SendData(YOU, 0b111),
     ]
     assert core.view() == other.view() == [YOU]
@@ -181,30 +181,30 @@ def test_data_starts_when_the_peer_is_known_and_has_answered() -> None:
 def test_every_datum_is_acknowledged_and_learned_once() -> None:
     core = met()
     assert core.receive(YOU, endpoint_data(5), Instant(3)) == [
-        Indicate(Learned(YOU, 5)),
+        Indicate(EndpointLearned(YOU, 5)),
         Send(YOU, endpoint_ack(5)),
     ]
     assert core.receive(YOU, endpoint_data(5), Instant(4)) == [Send(YOU, endpoint_ack(5))]
     modern = met(acknowledge_each=False)
-    assert modern.receive(YOU, endpoint_data(5), Instant(3)) == [Indicate(Learned(YOU, 5))]
+    assert modern.receive(YOU, endpoint_data(5), Instant(3)) == [Indicate(EndpointLearned(YOU, 5))]
 
 
 def test_a_peer_that_lacks_data_gets_heartbeats_and_the_data_that_it_nacks() -> None:
     core = met(endpoints=4)
     for number in (0, 3):
         core.receive(YOU, endpoint_ack(number), Instant(3))
-    asked = [at for at, what in wake_until(core, 4 * S) if Send(YOU, Heartbeat(4)) in what]
+    asked = [at for at, what in wake_until(core, 4 * S) if Send(YOU, SedpHeartbeat(4)) in what]
     assert S < asked[0] <= 2 * S
     assert asked == [asked[0] + S * i for i in range(len(asked))]
     assert core.receive(YOU, AckNack(1, 4, 0b0110), Instant(4 * S)) == [SendData(YOU, 0b0110)]
     assert core.receive(YOU, AckNack(4, 4, 0), Instant(4 * S)) == []
-    assert all(Send(YOU, Heartbeat(4)) not in what for _, what in wake_until(core, 8 * S))
+    assert all(Send(YOU, SedpHeartbeat(4)) not in what for _, what in wake_until(core, 8 * S))
 
 
 def test_an_unresponsive_peer_gets_another_heartbeat() -> None:
     core = started()
     core.receive(YOU, Announcement(), Instant(1))
-    asked = [at for at, what in wake_until(core, 3 * S) if Send(YOU, Heartbeat(0)) in what]
+    asked = [at for at, what in wake_until(core, 3 * S) if Send(YOU, SedpHeartbeat(0)) in what]
     assert len(asked) >= 1
 
 
@@ -213,27 +213,29 @@ def test_an_acknack_names_at_most_its_window_and_the_writer_waits_for_the_rest()
     for number in (0, 1, 2, 10):
         reader.receive(YOU, endpoint_data(number), Instant(3))
     window = ((1 << 259) - 1) & ~0b111 & ~(1 << 10)
-    assert reader.receive(YOU, Heartbeat(600), Instant(4)) == [Send(YOU, AckNack(3, 259, window))]
+    assert reader.receive(YOU, SedpHeartbeat(600), Instant(4)) == [
+        Send(YOU, AckNack(3, 259, window))
+    ]
     writer = met(endpoints=600, nack_numbers_max=256, follow_up=True)
     assert writer.receive(YOU, AckNack(3, 259, window), Instant(4)) == [
         SendData(YOU, window),
-        Send(YOU, Heartbeat(600)),
+        Send(YOU, SedpHeartbeat(600)),
     ]
     assert writer.receive(YOU, AckNack(259, 515, 1 << 300), Instant(5)) == [
         SendData(YOU, 1 << 300),
-        Send(YOU, Heartbeat(600)),
+        Send(YOU, SedpHeartbeat(600)),
     ]
     # 515 … 599 have not been spoken of: the peer is still asked.
-    assert any(Send(YOU, Heartbeat(600)) in what for _, what in wake_until(writer, 2 * S))
+    assert any(Send(YOU, SedpHeartbeat(600)) in what for _, what in wake_until(writer, 2 * S))
     assert writer.receive(YOU, AckNack(600, 600, 0), Instant(2 * S)) == []
-    assert all(Send(YOU, Heartbeat(600)) not in what for _, what in wake_until(writer, 6 * S))
+    assert all(Send(YOU, SedpHeartbeat(600)) not in what for _, what in wake_until(writer, 6 * S))
 
 
 def test_answers_and_repairs_wait_for_their_delays() -> None:
     """RTPS: 500 ms before a HEARTBEAT is answered, 200 ms before a NACK is served."""
     core = met(endpoints=3, heartbeat_response_ns=ms(500), nack_response_ns=ms(200))
-    assert core.receive(YOU, Heartbeat(2), Instant(ms(10))) == []
-    assert core.receive(YOU, Heartbeat(2), Instant(ms(20))) == []
+    assert core.receive(YOU, SedpHeartbeat(2), Instant(ms(10))) == []
+    assert core.receive(YOU, SedpHeartbeat(2), Instant(ms(20))) == []
     assert core.receive(YOU, AckNack(0, 3, 0b101), Instant(ms(30))) == []
     waits = [
         (at, effect)
@@ -269,8 +271,8 @@ def test_discovery_completes_with_all_settings(settings: SdpSettings) -> None:
 def test_without_loss_every_datum_is_sent_once_per_peer() -> None:
     wire = Wire([participant(i, endpoints=10) for i in range(5)], never)
     wire.run(20 * S)
-    assert wire.sent(Endpoint) == wire.sent(EndpointAck) == 10 * 5 * 4
-    assert wire.sent(Heartbeat) == 5 * 4
+    assert wire.sent(SedpData) == wire.sent(EndpointAck) == 10 * 5 * 4
+    assert wire.sent(SedpHeartbeat) == 5 * 4
 
 
 @pytest.mark.parametrize("lost", range(0, 60, 7))
@@ -285,12 +287,12 @@ def test_any_lost_message_is_repaired(lost: int) -> None:
 
 def test_a_lease_that_runs_out_and_a_goodbye_end_a_participant() -> None:
     core = met(announcements=1, announcement_period_ns=S, lease_ns=3 * S)
-    gone = [at for at, what in wake_until(core, 9 * S) if Indicate(Gone(YOU)) in what]
+    gone = [at for at, what in wake_until(core, 9 * S) if Indicate(PeerGone(YOU)) in what]
     assert gone == [4 * S]
     assert core.view() == []
     core.receive(YOU, Announcement(), Instant(9 * S))
     assert core.view() == [YOU]
-    assert core.receive(YOU, Goodbye(), Instant(9 * S)) == [Indicate(Gone(YOU))]
+    assert core.receive(YOU, Goodbye(), Instant(9 * S)) == [Indicate(PeerGone(YOU))]
     assert core.receive(YOU, Goodbye(), Instant(9 * S)) == []
     assert core.view() == []
 
@@ -298,13 +300,13 @@ def test_a_lease_that_runs_out_and_a_goodbye_end_a_participant() -> None:
 def test_an_announcement_keeps_a_lease() -> None:
     core = met(announcements=1, announcement_period_ns=S, lease_ns=3 * S)
     for second in range(1, 20):
-        assert all(Indicate(Gone(YOU)) not in what for _, what in wake_until(core, second * S))
+        assert all(Indicate(PeerGone(YOU)) not in what for _, what in wake_until(core, second * S))
         core.receive(YOU, Announcement(), Instant(second * S))
 
 
 def test_new_endpoints_go_to_every_peer_that_has_the_others() -> None:
     core = met(endpoints=3)
-    assert core.submit(Offer(2), Instant(5)) == [SendData(YOU, 0b11000)]
+    assert core.submit(OfferEndpoints(2), Instant(5)) == [SendData(YOU, 0b11000)]
     assert core.data == 5
 
 
@@ -315,7 +317,7 @@ def test_several_endpoints_share_a_datagram() -> None:
 
 def test_a_participant_that_has_left_sends_nothing() -> None:
     core = met()
-    assert core.submit(Leave(), Instant(5)) == [Broadcast(Goodbye())]
+    assert core.submit(SdpLeave(), Instant(5)) == [Broadcast(Goodbye())]
     assert core.next_deadline() is None
     assert core.receive(YOU, Announcement(), Instant(6)) == []
     assert participant().receive(YOU, Announcement(), Instant(6)) == []
@@ -324,23 +326,23 @@ def test_a_participant_that_has_left_sends_nothing() -> None:
 def test_invalid_commands_are_refused() -> None:
     core = started()
     with pytest.raises(LocalProtocolError, match="participant 0 is already running"):
-        core.submit(Start(), Instant(1))
+        core.submit(SdpStart(), Instant(1))
     with pytest.raises(LocalProtocolError, match="cannot add 0 endpoints, expected at least 1"):
-        core.submit(Offer(0), Instant(1))
+        core.submit(OfferEndpoints(0), Instant(1))
     with pytest.raises(LocalProtocolError, match="participant 0 is not running"):
-        participant().submit(Leave(), Instant(1))
+        participant().submit(SdpLeave(), Instant(1))
 
 
 def test_invalid_peer_messages_are_refused() -> None:
     core = met()
     with pytest.raises(RemoteProtocolError, match="number 65536, expected less than 65536"):
-        core.receive(YOU, Endpoint(ENDPOINTS_MAX), Instant(3))
+        core.receive(YOU, SedpData(ENDPOINTS_MAX), Instant(3))
     with pytest.raises(
         RemoteProtocolError, match="65537 endpoint announcements, expected at most 65536"
     ):
-        core.receive(YOU, Heartbeat(ENDPOINTS_MAX + 1), Instant(3))
+        core.receive(YOU, SedpHeartbeat(ENDPOINTS_MAX + 1), Instant(3))
     with pytest.raises(RemoteProtocolError, match="sent a request, which SDP does not support"):
-        core.receive(YOU, Request((1,)), Instant(3))
+        core.receive(YOU, SedpRequest((1,)), Instant(3))
     assert core.receive(YOU, EndpointAck(99), Instant(3)) == []
 
 
@@ -381,10 +383,10 @@ def test_sizes() -> None:
 
     assert size(Announcement()) == size(Goodbye()) == 200
     assert size(Announcement(5, 788)) == 988
-    assert size(Heartbeat(9)) == HEARTBEAT_BYTES
+    assert size(SedpHeartbeat(9)) == HEARTBEAT_BYTES
     assert size(EndpointAck(9)) == size(AckNack(9, 9, 0))
     assert size(AckNack(10, 42, 1 << 41)) == ACKNACK_BYTES + 4
     assert size(AckNack(10, 43, 1 << 42)) == ACKNACK_BYTES + 8
-    assert size(Request((1, 2))) == 68
+    assert size(SedpRequest((1, 2))) == 68
     with pytest.raises(AssertionError, match="as large as its settings say"):
-        size(Endpoint(1))
+        size(SedpData(1))

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from orderwire.aio.discovery.bootstrap_state import State
-from orderwire.aio.discovery.frames import _MAGIC, Hello
+from orderwire.aio.discovery.bootstrap_state import BootstrapState
+from orderwire.aio.discovery.frames import _MAGIC, DiscoveryHello
 from orderwire.broker.log.memory import MemoryStorage
 from orderwire.broker.log.sealed import seal, unseal
 from orderwire.broker.metadata.producer_ids import _FILE as _IDS
@@ -50,7 +50,7 @@ def _records(decode: Callable[[MapRecord], Any]) -> list[Callable[[bytes], Any]]
 
 MESSAGE_PACK: dict[str, Callable[[bytes], Any]] = {
     "messages": messages.decode,
-    "hello": lambda data: Hello.decode(_MAGIC + data),
+    "hello": lambda data: DiscoveryHello.decode(_MAGIC + data),
     "control": control.decode,
     "map": lambda data: decode_map(_map(data)),
     "delta": lambda data: decode_delta(_map(data)),
@@ -103,7 +103,7 @@ def _topics(files: MemoryStorage) -> TopicStore:
 
 
 FILES: dict[str, tuple[Callable[[bytes, Path], Any], type[Exception]]] = {
-    "state of a server": (_file("state", State.read), LocalProtocolError),
+    "state of a server": (_file("state", BootstrapState.read), LocalProtocolError),
     "scenario": (_file("s.json", read_scenario), ValueError),
     "scenario in TOML": (_file("s.toml", read_scenario), ValueError),
     "worked scenario": (_file("s.json", _read_object), VectorError),

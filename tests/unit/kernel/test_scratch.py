@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.aio.discovery.bootstrap_state import State, runtime_path
+from orderwire.aio.discovery.bootstrap_state import BootstrapState, runtime_path
 from orderwire.kernel.files import make_private_directory
 from orderwire.kernel.scratch import temporary_folder
 
@@ -105,6 +105,6 @@ def test_a_bootstrap_server_takes_its_state_out_of_the_temporary_folder(shared):
     path = runtime_path("a", "127.0.0.1:7400")
     assert not path.is_relative_to(shared)
     (earlier := shared / f"orderwire-{os.getuid()}").mkdir()
-    State(7).save(earlier / path.name)
-    assert State.read(runtime_path("a", "127.0.0.1:7400")) == State(7)
+    BootstrapState(7).save(earlier / path.name)
+    assert BootstrapState.read(runtime_path("a", "127.0.0.1:7400")) == BootstrapState(7)
     assert os.listdir(earlier) == []

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from orderwire.cli.lab import command
 from orderwire.research.lab.claims import judge_claims
-from orderwire.research.lab.config import Config, Row, code_version, run_row, run_spec
+from orderwire.research.lab.config import Config, SweepRow, code_version, run_row, run_spec
 from orderwire.research.lab.discovery_config import PROTOCOLS, SDP, DiscoveryConfig
 from orderwire.research.lab.experiment import (
     Experiment,
@@ -19,7 +19,7 @@ from orderwire.research.lab.experiment import (
 )
 from orderwire.research.lab.picture import draw
 from orderwire.research.lab.runs import plan
-from orderwire.research.lab.table import Sample, tidy
+from orderwire.research.lab.table import RunMeasures, tidy
 
 TINY = """
 name = "tiny"
@@ -70,9 +70,11 @@ def test_bad_experiments_are_refused(old: str, new: str, says: str) -> None:
 
 @pytest.mark.parametrize("algorithm", PROTOCOLS)
 def test_every_protocol_measures_what_figures_show(algorithm: str) -> None:
-    row = Row(config=DiscoveryConfig(algorithm=algorithm, participants=8, until_s=20.0), seed=1)
+    row = SweepRow(
+        config=DiscoveryConfig(algorithm=algorithm, participants=8, until_s=20.0), seed=1
+    )
     spec = msgspec.json.encode(row).decode()
-    assert msgspec.json.decode(spec, type=Row) == row
+    assert msgspec.json.decode(spec, type=SweepRow) == row
     found = json.loads(run_spec(spec))
     assert {"max_s", "max_both_up_s", "p50_s", "level1_s", "level2_s"} <= found.keys()
     assert {"pairs_missing", "reception_percent", "payload_mb", "sent"} <= found.keys()
@@ -104,10 +106,10 @@ def test_sdp_parameters_can_be_set() -> None:
 
 
 def test_rows_of_both_families_are_distinguished() -> None:
-    ordering = Row(config=Config(algorithm="unordered"), seed=1)
-    discovery = Row(config=DiscoveryConfig(algorithm="fdp"), seed=1)
+    ordering = SweepRow(config=Config(algorithm="unordered"), seed=1)
+    discovery = SweepRow(config=DiscoveryConfig(algorithm="fdp"), seed=1)
     for row in (ordering, discovery):
-        again = msgspec.json.decode(msgspec.json.encode(row), type=Row)
+        again = msgspec.json.decode(msgspec.json.encode(row), type=SweepRow)
         assert type(again.config) is type(row.config)
     assert ordering.name != discovery.name
     assert code_version("ordering") != code_version("discovery")
@@ -124,7 +126,7 @@ def test_larger_runs_have_higher_cost_estimates() -> None:
 
 def test_upkeep_and_updates_are_measured_instead_of_the_boot() -> None:
     config = DiscoveryConfig(algorithm="fdp", participants=4, updates=1, window_s=0.1)
-    found = run_row(Row(config=config, seed=1))
+    found = run_row(SweepRow(config=config, seed=1))
     assert found["update_messages"] == 3
     assert found["idle_messages_per_s"] == 0
 
@@ -134,7 +136,7 @@ def test_a_figure_of_cases_is_planned_checked_and_plotted(tmp_path: Path) -> Non
     planned = plan(experiment, tmp_path, quick=False, seeds=1)
     assert len({each.key for each in planned}) == 4
     samples = [
-        Sample(
+        RunMeasures(
             series=each.series,
             algorithm=each.row.config.algorithm,
             point=each.point,
@@ -158,7 +160,7 @@ def test_a_figure_of_cases_is_planned_checked_and_plotted(tmp_path: Path) -> Non
 def test_zero_missing_pairs_are_plotted_on_an_axis_up_to_one() -> None:
     experiment = tiny('"max_s"', '"pairs_missing"')
     samples = [
-        Sample(
+        RunMeasures(
             series="F",
             algorithm="fdp",
             point={"case": "1-1"},
@@ -183,7 +185,7 @@ def test_no_empty_axes_are_left_and_a_logarithmic_axis_names_its_values() -> Non
     )
     experiment = read_experiment(text.encode(), "tiny")
     samples = [
-        Sample(
+        RunMeasures(
             series="F",
             algorithm="fdp",
             point={"participants": n},

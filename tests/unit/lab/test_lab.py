@@ -12,11 +12,11 @@ from orderwire.kernel import ms
 from orderwire.ordering.catalog import algorithm
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.research.lab.claims import judge_claims
-from orderwire.research.lab.config import Config, Row, run_row
+from orderwire.research.lab.config import Config, SweepRow, run_row
 from orderwire.research.lab.experiment import Claim, experiments, find_experiment, read_experiment
 from orderwire.research.lab.runs import plan
-from orderwire.research.lab.table import Sample, mean_of, tidy
-from orderwire.research.sim.causal.measure import Plan, measure
+from orderwire.research.lab.table import RunMeasures, mean_of, tidy
+from orderwire.research.sim.causal.measure import MeasurePlan, measure
 from orderwire.research.sim.causal.scenario import ScriptedSend, Workload
 from orderwire.research.sim.engine.delays import Constant
 from orderwire.research.sim.engine.host import Computation
@@ -69,9 +69,9 @@ def test_the_confidence_interval_uses_students_t() -> None:
     assert found.half == pytest.approx(4.3027 * 1.0 / 3**0.5, rel=1e-4)
 
 
-def samples(left: float) -> list[Sample]:
+def samples(left: float) -> list[RunMeasures]:
     return [
-        Sample(
+        RunMeasures(
             series=label,
             algorithm="a",
             point={"members": n},
@@ -96,7 +96,7 @@ def test_claims_are_checked_from_the_results() -> None:
 @pytest.mark.parametrize("has_it", [0, 1])
 def test_a_measure_that_some_runs_lack_is_that_of_the_others(has_it: int) -> None:
     runs = [
-        Sample(series="J", algorithm="a", point={}, seed=seed, measures={"slots": 1.0})
+        RunMeasures(series="J", algorithm="a", point={}, seed=seed, measures={"slots": 1.0})
         for seed in (0, 1)
     ]
     runs[has_it].measures["pause_slots"] = 7.0
@@ -139,14 +139,16 @@ def test_sizes_are_those_of_the_reference_run(
         messages=2_000,
         warm_up=500,
     )
-    assert run_row(Row(config=config, seed=1))["printed_bytes"] == pytest.approx(expected, rel=0.06)
+    assert run_row(SweepRow(config=config, seed=1))["printed_bytes"] == pytest.approx(
+        expected, rel=0.06
+    )
 
 
 @pytest.mark.paper("S000:fig.5")
 def test_exact_algorithms_deliver_at_the_same_times() -> None:
     def delivery(algorithm: str) -> float:
         config = Config(algorithm=algorithm, members=8, messages=200)
-        return run_row(Row(config=config, seed=3))["delivery_ms"]
+        return run_row(SweepRow(config=config, seed=3))["delivery_ms"]
 
     names = ("jang-delta", "bounded-jang", "kshemkalyani-singhal", "raynal-schiper-toueg")
     assert len({delivery(name) for name in names}) == 1
@@ -155,7 +157,7 @@ def test_exact_algorithms_deliver_at_the_same_times() -> None:
 def test_uplink_and_computation_make_delivery_later() -> None:
     free = Config(algorithm="jang-delta", members=6, messages=100, fan_out=0)
     charged = replace(free, uplink_mbit=10, cpu_factor=20, cpu_send_us=40, cpu_receive_us=30)
-    cheap, dear = (run_row(Row(config=each, seed=1)) for each in (free, charged))
+    cheap, dear = (run_row(SweepRow(config=each, seed=1)) for each in (free, charged))
     assert dear["delivery_ms"] > cheap["delivery_ms"] + 2 * 0.8
     assert dear["busy_share"] > 0
     assert (dear["charged_send_us"], dear["charged_receive_us"]) == (800, 600)
@@ -163,7 +165,7 @@ def test_uplink_and_computation_make_delivery_later() -> None:
 
 def test_a_send_and_a_copy_received_take_what_is_charged_for_them() -> None:
     delay_ns, send_ns, receive_ns = ms(20), 7_000, 3_000
-    plan = Plan(
+    plan = MeasurePlan(
         settings=OrderingSettings(members=3),
         workload=Workload(
             messages=0,
@@ -188,7 +190,7 @@ def test_an_uncalibrated_cpu_cost_is_refused() -> None:
     assert config.uncalibrated
     assert not config.rehearsal().uncalibrated
     with pytest.raises(ValueError, match="CPU cost is unknown"):
-        run_row(Row(config=config, seed=1))
+        run_row(SweepRow(config=config, seed=1))
 
 
 def test_extra_grids_default_to_the_first_value_of_omitted_parameters() -> None:
@@ -230,7 +232,9 @@ def test_a_claim_names_points_by_what_is_unusual_about_them() -> None:
     experiment = read_experiment(TINY.encode(), "tiny")
     points = [{"members": 3, "loss": 0}, {"members": 4, "loss": 0}, {"members": 3, "loss": 0.1}]
     found = [
-        Sample(series=label, algorithm="a", point=point, seed=1, measures={"control_bytes": value})
+        RunMeasures(
+            series=label, algorithm="a", point=point, seed=1, measures={"control_bytes": value}
+        )
         for point in points
         for label, value in (("J", 4.0), ("U", 2.0))
     ]
@@ -241,7 +245,8 @@ def test_the_load_does_not_fade_while_it_is_measured() -> None:
     """A window of fewer messages than there are processes sees the sizes of a long one."""
     config = Config(algorithm="jang-delta", members=100, lifetime_ms=50, gap_ms=50, warm_up=400)
     short, long = (
-        run_row(Row(config=replace(config, messages=messages), seed=2)) for messages in (80, 800)
+        run_row(SweepRow(config=replace(config, messages=messages), seed=2))
+        for messages in (80, 800)
     )
     assert short["copies"] == 3 * 80
     assert short["control_bytes"] == pytest.approx(long["control_bytes"], rel=0.15)

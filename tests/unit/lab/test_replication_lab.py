@@ -5,7 +5,7 @@ import json
 import msgspec
 import pytest
 
-from orderwire.research.lab.config import FAMILIES, Row, code_version, run_spec
+from orderwire.research.lab.config import FAMILIES, SweepRow, code_version, run_spec
 from orderwire.research.lab.experiment import (
     Experiment,
     experiments,
@@ -64,8 +64,8 @@ def test_the_text_has_the_size_that_the_paper_gives() -> None:
 @pytest.mark.parametrize("phase", ["produce", "consume", "both"])
 def test_every_mode_measures_what_figures_show(mode: str, phase: str) -> None:
     config = ReplicationConfig(algorithm=mode, phase=phase, users=3, messages=8, acks=-1)
-    spec = msgspec.json.encode(Row(config=config, seed=1)).decode()
-    assert type(msgspec.json.decode(spec, type=Row).config) is ReplicationConfig
+    spec = msgspec.json.encode(SweepRow(config=config, seed=1)).decode()
+    assert type(msgspec.json.decode(spec, type=SweepRow).config) is ReplicationConfig
     found = json.loads(run_spec(spec))
     assert found["produce_s"] > 0
     assert 0 < found["disk_share"] <= 1

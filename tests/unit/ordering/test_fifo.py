@@ -15,7 +15,7 @@ from orderwire.kernel import (
     destinations,
     ms,
 )
-from orderwire.ordering.fifo import Fifo, FifoPdu
+from orderwire.ordering.fifo import FifoCore, FifoPdu
 from orderwire.ordering.pdu import Delivered, Discarded, DiscardReason, Lost, Multicast, Restarted
 from orderwire.ordering.settings import OrderingSettings
 
@@ -26,7 +26,7 @@ TO_1 = destinations([1])
 
 def messages(count: int, *, start: int = 0, first_number: int = 0) -> list[FifoPdu]:
     """What process 0 sends to process 1, one message a millisecond."""
-    core = Fifo(SENDER, OrderingSettings(members=2, first_number=first_number))
+    core = FifoCore(SENDER, OrderingSettings(members=2, first_number=first_number))
     found = []
     for index in range(count):
         payload = str(first_number + index).encode()
@@ -36,8 +36,8 @@ def messages(count: int, *, start: int = 0, first_number: int = 0) -> list[FifoP
     return found
 
 
-def receiver(**more: int) -> Fifo:
-    return Fifo(ProcessId(1), OrderingSettings(members=2, **more))
+def receiver(**more: int) -> FifoCore:
+    return FifoCore(ProcessId(1), OrderingSettings(members=2, **more))
 
 
 def outcome(effects: Effects) -> list[str]:
@@ -170,7 +170,7 @@ def test_local_and_remote_protocol_errors_are_distinguished() -> None:
     with pytest.raises(RemoteProtocolError, match="not a peer"):
         core.receive(ProcessId(1), pdu, Instant(0))
     with pytest.raises(RemoteProtocolError, match=r"do not include this process \(0\)"):
-        Fifo(SENDER, OrderingSettings(members=2)).receive(ProcessId(1), pdu, Instant(0))
+        FifoCore(SENDER, OrderingSettings(members=2)).receive(ProcessId(1), pdu, Instant(0))
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -178,7 +178,7 @@ def test_nothing_waits_indefinitely(seed: int) -> None:
     """Shuffled, lossy, duplicated, some losses reported: order kept and nothing left waiting."""
     chance = Random(seed)
     lifetime = chance.choice((None, LIFETIME))
-    core = Fifo(ProcessId(1), OrderingSettings(members=2, lifetime_ns=lifetime))
+    core = FifoCore(ProcessId(1), OrderingSettings(members=2, lifetime_ns=lifetime))
     pdus = messages(40)
     arrivals = [
         (ms(index) + chance.randint(0, ms(120)), index)
@@ -212,7 +212,7 @@ def test_nothing_waits_indefinitely(seed: int) -> None:
 
 
 def test_a_receiver_that_restarts_waits_for_nothing_of_its_predecessors() -> None:
-    sender = Fifo(SENDER, OrderingSettings(members=2, lifetime_ns=LIFETIME))
+    sender = FifoCore(SENDER, OrderingSettings(members=2, lifetime_ns=LIFETIME))
     for index in range(3):
         sender.submit(Multicast(b"old", TO_1), Instant(ms(index)))
     assert sender.submit(Restarted(ProcessId(1)), Instant(ms(3))) == []

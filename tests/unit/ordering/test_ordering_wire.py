@@ -10,10 +10,10 @@ from orderwire.kernel import Destinations, ProcessId, RemoteProtocolError, desti
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.fifo import FifoCodec, FifoPdu, incarnation_of
 from orderwire.ordering.jang_delta_codec import (
+    ControlLayout,
     Entries,
     JangDeltaCodec,
     JangDeltaPdu,
-    Layout,
     join_waits,
     printed_bytes,
 )
@@ -137,7 +137,7 @@ def jang_pdus(draw: st.DrawFn) -> tuple[OrderingSettings, JangDeltaPdu]:
         (sender, stamp - draw(st.integers(1, 30_000_000)))
         for sender in draw(st.sets(st.integers(0, members - 1)))
     )
-    layout = Layout(settings)
+    layout = ControlLayout(settings)
     control = encode_head(stamp, number, mask) + layout.encode_entries(stamp, entries)
     control += join_waits(*layout.encode_waits(stamp, waits))
     payload = draw(st.binary(max_size=20))
@@ -237,8 +237,8 @@ def test_packed_and_compact_form_mean_the_same() -> None:
     entries: dict[int, Entries] = {1: ((900_000, 4), (880_000, 2)), 3: ((950_000, 0),)}
     stamp = 1_000_000
     waits = ((1, 900_000), (2, 999_999))
-    packing = Layout(OrderingSettings(members=6, lifetime_ns=250_000, tick_ns=1))
-    compact = Layout(OrderingSettings(members=6, lifetime_ns=250_000, tick_ns=1_000))
+    packing = ControlLayout(OrderingSettings(members=6, lifetime_ns=250_000, tick_ns=1))
+    compact = ControlLayout(OrderingSettings(members=6, lifetime_ns=250_000, tick_ns=1_000))
     assert packing.is_packed
     assert not compact.is_packed
     codec = JangDeltaCodec(ME, OrderingSettings(members=6))
@@ -264,7 +264,7 @@ def test_the_packed_form_is_for_small_groups_only() -> None:
 
 
 def test_ages_too_old_to_pack_are_sent_in_the_compact_form() -> None:
-    layout = Layout(OrderingSettings(members=6, lifetime_ns=250_000, tick_ns=1))
+    layout = ControlLayout(OrderingSettings(members=6, lifetime_ns=250_000, tick_ns=1))
     old: dict[int, Entries] = {1: ((5, 2),)}
     assert layout.encode_entries(1 << 24, old)[0] & 1
     assert not layout.encode_entries((1 << 24) + 5, old)[0] & 1
@@ -311,7 +311,7 @@ def test_control_information_longer_than_the_front_is_parsed_from_the_whole() ->
     }
     control = (
         encode_head(stamp, 0, destinations([0]))
-        + Layout(settings).encode_entries(stamp, entries)
+        + ControlLayout(settings).encode_entries(stamp, entries)
         + b"\0"
     )
     assert len(control) > FRONT_BYTES

@@ -8,7 +8,7 @@ from orderwire.ordering.total.voting.messages import (
     Prepare,
     VotedView,
 )
-from orderwire.ordering.total.voting.paxos import Register, Votes
+from orderwire.ordering.total.voting.paxos import PaxosRegister, Votes
 
 ANA, BEN, EVA = VOTERS = Node("ana", 1), Node("ben", 2), Node("eva", 3)
 VIEW = VotedView(number=1, members=())
@@ -19,7 +19,7 @@ def decided(founder, version):
 
 
 def test_a_voter_stays_in_the_first_lineage_that_lists_it():
-    register = Register(Votes(BEN))
+    register = PaxosRegister(Votes(BEN))
     register.receive(decided(ANA, 0))
     for version in 0, 5:
         register.receive(decided(EVA, version))
@@ -30,7 +30,7 @@ def test_a_voter_stays_in_the_first_lineage_that_lists_it():
 
 
 def test_a_node_without_a_vote_follows_a_lineage_that_has_had_a_majority():
-    register = Register(Votes(Node("ben", 4)))
+    register = PaxosRegister(Votes(Node("ben", 4)))
     register.receive(decided(ANA, 0))
     assert register.decision is None
     register.receive(decided(EVA, 1))

@@ -17,15 +17,15 @@ from orderwire.participant.control import (
     NUMBER_MAX,
     PROTOCOL_VERSION,
     TOPICS_MAX,
+    Declarations,
     Declare,
-    State,
     Want,
     Withdraw,
     decode,
     encode,
 )
 from orderwire.participant.matching import Matching
-from orderwire.participant.members import Members
+from orderwire.participant.members import GroupMembers
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.trace import BackgroundSink, MemorySink
 
@@ -288,7 +288,7 @@ def test_members_with_different_member_lists_are_refused() -> None:
     ana = Network(2).members[0]
     with pytest.raises(RemoteProtocolError, match="ben has a different member list"):
         ana.control(
-            ProcessId(1), encode(State(PROTOCOL_VERSION, "ana\nben\ncarl", (), False, True))
+            ProcessId(1), encode(Declarations(PROTOCOL_VERSION, "ana\nben\ncarl", (), False, True))
         )
 
 
@@ -298,14 +298,14 @@ def test_members_with_different_member_lists_are_refused() -> None:
         b"",
         b"\xc1",
         msgspec.msgpack.encode([99, 1]),
-        encode(State(PROTOCOL_VERSION + 1, "ana\nben", ())),
+        encode(Declarations(PROTOCOL_VERSION + 1, "ana\nben", ())),
         encode(Declare(NUMBER_MAX + 1, "a", "fifo")),
         encode(Declare(-1, "a", "fifo")),
         encode(Declare(0, "a" * 256, "fifo")),
         encode(Declare(0, "a", "f" * 513)),
         encode(Want(0, -1)),
         encode(
-            State(
+            Declarations(
                 PROTOCOL_VERSION,
                 "ana\nben",
                 tuple(Declare(n, "a", "f") for n in range(TOPICS_MAX + 1)),
@@ -344,11 +344,11 @@ def test_messages_about_unknown_topics_change_nothing() -> None:
 
 
 def test_ids_follow_the_names() -> None:
-    members = Members({"carl": "10.0.0.3:1", "ana": "10.0.0.1:1", "ben": "localhost:1"})
+    members = GroupMembers({"carl": "10.0.0.3:1", "ana": "10.0.0.1:1", "ben": "localhost:1"})
     assert members.names == ("ana", "ben", "carl")
     assert members.id_of("carl") == 2
     assert not members.on_one_machine
-    assert Members({n: f"127.0.0.1:{n + 1}" for n in range(12)}).names[10] == "10"
+    assert GroupMembers({n: f"127.0.0.1:{n + 1}" for n in range(12)}).names[10] == "10"
     assert (is_loopback("127.9.9.9"), is_loopback("8.8.8.8"), is_loopback("host")) == (
         *(True, False, False),
     )
@@ -368,7 +368,7 @@ def test_ids_follow_the_names() -> None:
 )
 def test_bad_members_are_refused(addresses: Any, sentence: str) -> None:
     with pytest.raises(LocalProtocolError, match=sentence):
-        Members(addresses)
+        GroupMembers(addresses)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from orderwire.participant.replica import repeats
-from orderwire.participant.replica.repeats import HEADER, CommandId, Repeats, Verdict, id_of
+from orderwire.participant.replica.repeats import HEADER, CommandId, CommandVerdict, Repeats, id_of
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -22,12 +22,12 @@ def test_no_retry_is_applied_twice_however_late(seed, monkeypatch):
             numbers[session := f"{chance.randrange(8):016x}"] += 1
             written.append(command := CommandId(session, numbers[session], table.position))
         verdicts[verdict := table.admit(command)] += 1
-        assert (verdict is Verdict.NEW) == (not is_retry)
-        applied[command] += verdict is Verdict.NEW
+        assert (verdict is CommandVerdict.NEW) == (not is_retry)
+        applied[command] += verdict is CommandVerdict.NEW
         assert len(table.sessions) <= 3
         table = msgspec.json.decode(msgspec.json.encode(table), type=Repeats)
     assert set(applied.values()) == {1}
-    assert set(verdicts) == set(Verdict)
+    assert set(verdicts) == set(CommandVerdict)
 
 
 def test_an_id_survives_its_header():

@@ -31,7 +31,7 @@ from pydantic import BaseModel, Field
 
 from orderwire import Fifo, LocalProtocolError, Participant, PayloadTypeError, Service, Topic
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.decoder import Decoder
+from orderwire.pipeline.decoding.decoder import RecordDecoder
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 T = TypeVar("T")
@@ -335,7 +335,7 @@ def test_a_pickled_topic_writes_what_its_schemas_describe(kind, values):
 
 @each_type
 def test_each_type_becomes_typed_columns(kind, values):
-    topic, decoder = topic_of(kind), Decoder(kinds.EMPTY)
+    topic, decoder = topic_of(kind), RecordDecoder(kinds.EMPTY)
     decoder.declare(kinds.of_json(topic.schema))
     rows, rejected = decoder.decode(pa.array(map(topic.encode, values)))
     assert (rejected, rows["_raw"].null_count) == ({}, len(values))

@@ -5,7 +5,7 @@ from itertools import accumulate
 import pytest
 
 from orderwire.pipeline.account.horizon import Horizon
-from orderwire.pipeline.maintenance.clock import Clock, Uptime
+from orderwire.pipeline.maintenance.clock import HostUptime, MaintenanceClock
 
 DAY_MS = 86_400_000
 MONTHS = [31, 28, 31, 30] * 3
@@ -16,8 +16,8 @@ def cutoffs(keep_days, days, uptimes=None):
     state = Horizon()
     found = []
     for day, uptime in zip(days, uptimes or [None] * len(days), strict=True):
-        clock = Clock(keep_days * DAY_MS, state)
-        reading = uptime and Uptime(uptime[0], uptime[1] * DAY_MS)
+        clock = MaintenanceClock(keep_days * DAY_MS, state)
+        reading = uptime and HostUptime(uptime[0], uptime[1] * DAY_MS)
         found.append(clock.cutoff_ms(day * DAY_MS, reading) / DAY_MS)
         state = clock.state
     return found
@@ -58,7 +58,7 @@ def test_the_uptime_reveals_a_jump_that_fits_the_schedule_and_a_reboot_is_none()
 
 
 def test_equal_jumps_within_a_run_are_no_schedule():
-    clock = Clock(7 * DAY_MS, Horizon())
+    clock = MaintenanceClock(7 * DAY_MS, Horizon())
     assert {clock.cutoff_ms(day * DAY_MS) for day in (100, 130, 160)} == {93 * DAY_MS}
 
 
@@ -67,7 +67,7 @@ def test_equal_jumps_within_a_run_are_no_schedule():
     [([9_000], 100 - 28), ([105, 110, 8_999], 110 - 28), (range(100, 9_001, 5), 9_000 - 28)],
 )
 def test_records_confirm_a_pause_only_as_far_as_they_follow_each_other(record_days, cutoff):
-    clock = Clock(28 * DAY_MS, Horizon())
+    clock = MaintenanceClock(28 * DAY_MS, Horizon())
     clock.cutoff_ms(100 * DAY_MS)
     clock.cutoff_ms(9_000 * DAY_MS)
     clock.confirm(day * DAY_MS for day in record_days)

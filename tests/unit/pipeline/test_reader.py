@@ -23,8 +23,8 @@ from web_harness.lakes import delete_by_vector, tag_rows
 from orderwire.pipeline import Lake
 from orderwire.pipeline.errors import InterferenceError, LakeError
 from orderwire.pipeline.storage.reader import database, extremes
-from orderwire.pipeline.storage.reader.database import Reader
-from orderwire.pipeline.storage.reader.scans import Condition, Scan, key_name
+from orderwire.pipeline.storage.reader.database import LakeReader
+from orderwire.pipeline.storage.reader.scans import Scan, ScanCondition, key_name
 from orderwire.pipeline.storage.reader.spelling import literal, quoted, type_name
 
 EXTREMES = "SELECT topic, tag, min(_time), max(_time) FROM {} WHERE %s GROUP BY ALL ORDER BY ALL"
@@ -37,7 +37,7 @@ def lake(tmp_path):
 
 @pytest.fixture
 def reader(lake):
-    return Reader(Lake(lake.root))
+    return LakeReader(Lake(lake.root))
 
 
 def plain(rows):
@@ -81,7 +81,7 @@ def test_every_type_of_an_evolved_table_is_read_and_no_condition_loses_a_row(lak
         constants = [] if value is None else [f"CAST({literal(value)} AS {kind})"]
         operator = {"<": "<=", "!=": None, "is not null": None}.get(symbol, symbol)
         if operator:
-            condition = Condition(column.name, operator, constants)
+            condition = ScanCondition(column.name, operator, constants)
             found = values(reader, "t", "id", conditions=[condition])
             assert set(found) >= {rows["id"][at].as_py() for at in hits}, condition
             if len(found) < len(rows):
@@ -92,24 +92,24 @@ def test_every_type_of_an_evolved_table_is_read_and_no_condition_loses_a_row(lak
 def test_a_constant_of_another_type_skips_no_file_wrongly(lake, reader):
     append(lake, "t", pa.table({"n": [2**53 + 1], "day": [date(2026, 1, 2)]}), 0)
     for condition in (
-        Condition("n", "=", [f"{2**53}::DOUBLE"]),
-        Condition("n", "=", [f"'{2**53 + 1}'", "NULL"]),
-        Condition("day", ">=", ["TIMESTAMP '2026-01-01 12:00:00'"]),
-        Condition("day", "<=", ["DATE '12026-01-01'"]),
+        ScanCondition("n", "=", [f"{2**53}::DOUBLE"]),
+        ScanCondition("n", "=", [f"'{2**53 + 1}'", "NULL"]),
+        ScanCondition("day", ">=", ["TIMESTAMP '2026-01-01 12:00:00'"]),
+        ScanCondition("day", "<=", ["DATE '12026-01-01'"]),
     ):
         assert values(reader, "t", "n", conditions=[condition]) == [2**53 + 1]
-    assert values(reader, "t", "n", conditions=[Condition("n", "=", ["NULL"])]) == []
+    assert values(reader, "t", "n", conditions=[ScanCondition("n", "=", ["NULL"])]) == []
 
 
 def test_a_text_is_found_with_any_trailing_spaces(lake, reader):
     for batch, text in enumerate(["a", "a  ", "a!", "`"]):
         append(lake, "t", pa.table({"s": [text]}), batch)
-    assert values(reader, "t", "s", conditions=[Condition("s", "=", ["'a '"])]) == ["a", "a  "]
+    assert values(reader, "t", "s", conditions=[ScanCondition("s", "=", ["'a '"])]) == ["a", "a  "]
 
 
 def test_the_statistics_of_earlier_releases_lose_no_row(lake, reader):
     lake_filters.fill_as_released(lake, "t")
-    since = Condition("_time", ">=", ["TIMESTAMP '2026-01-01 00:00:01.900001'"])
+    since = ScanCondition("_time", ">=", ["TIMESTAMP '2026-01-01 00:00:01.900001'"])
     assert values(reader, "t", "text", conditions=[since]) == ["b", "z" * 5_000]
 
 
@@ -130,7 +130,7 @@ def test_partition_values_are_columns_and_skip_files(lake, reader, is_ours):
     assert read(reader, "t", "SELECT * FROM {} ORDER BY n") == plain(rows)
     assert read(reader, "t", "SELECT n FROM {} WHERE site = 'é' AND n > 1") == [{"n": 2}]
     assert values(reader, "t", "unit") == [-1, 2**62, None]
-    assert 1 not in values(reader, "t", "n", conditions=[Condition("site", "=", ["'é'"])])
+    assert 1 not in values(reader, "t", "n", conditions=[ScanCondition("site", "=", ["'é'"])])
 
 
 def test_odd_names_and_narrower_types_of_another_writer(lake, reader):
@@ -165,7 +165,7 @@ def test_mapped_columns_have_their_present_names(lake, reader, mode):
     further = {"partitionValues": {"q": "9"}, "stats": json.dumps(bounds)}
     write_log(lake.root / "t", fields, [("f.parquet", rows, further)], ["p"], mode)
     new = {"new": 5}
-    assert read(reader, "t", conditions=[Condition("a", "=", ["2"])]) == [
+    assert read(reader, "t", conditions=[ScanCondition("a", "=", ["2"])]) == [
         {"a": 2, "b": 1, "p": 9, "s": new, "l": [new], "m": [("k", new)]},
         {"a": 3, "b": 1, "p": 9, "s": None, "l": None, "m": None},
     ]
@@ -263,7 +263,7 @@ def test_a_statement_can_only_read_the_lake(lake, reader, tmp_path):
 def test_memory_is_limited_and_no_temporary_folder_is_needed(lake, tmp_path, monkeypatch):
     append(lake, "t", pa.table({"n": [1]}), 0)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "cleaned"))
-    reader = Reader(Lake(lake.root), memory_mib=32)
+    reader = LakeReader(Lake(lake.root), memory_mib=32)
     with pytest.raises(duckdb.OutOfMemoryException):
         read(reader, "t", "SELECT count(DISTINCT range) FROM range(100000000)")
     assert values(reader, "t", "n") == [1]
@@ -298,11 +298,13 @@ def test_footers_do_not_accumulate(lake, reader, monkeypatch):
     used = []
     for batch in range(12):
         append(lake, "t", pa.table({"n": [batch]}), batch)
-        assert values(reader, "t", "n", conditions=[Condition("n", "=", [f"{batch}"])]) == [batch]
+        assert values(reader, "t", "n", conditions=[ScanCondition("n", "=", [f"{batch}"])]) == [
+            batch
+        ]
         usage = (
             "SELECT sum(memory_usage_bytes) AS n FROM duckdb_memory() WHERE tag = 'OBJECT_CACHE'"
         )
-        used.append(read(reader, "t", usage, conditions=[Condition("n", "=", [])])[0]["n"])
+        used.append(read(reader, "t", usage, conditions=[ScanCondition("n", "=", [])])[0]["n"])
     assert 0 < max(used) <= 3 * used[0]
 
 
@@ -324,10 +326,10 @@ def test_extremes_equal_those_of_all_rows_through_erasures_and_merges(
             DeltaTable(lake.root / "t").optimize.compact()
         since, until = (f"epoch_ms({rng.randrange(batch * 1_000 + 1_000)})" for _ in range(2))
         for conditions in (
-            [Condition("_time", ">=", [since])],
+            [ScanCondition("_time", ">=", [since])],
             [],
-            [Condition("_time", "<=", [until]), Condition("topic", "=", ["'é'"])],
-            [Condition("_time", "<=", ["'1970-01-01 00:00:02.5'"])],
+            [ScanCondition("_time", "<=", [until]), ScanCondition("topic", "=", ["'é'"])],
+            [ScanCondition("_time", "<=", ["'1970-01-01 00:00:02.5'"])],
         ):
             where = " AND ".join(f"{c} {op} {value}" for c, op, (value,) in conditions) or "true"
             found = [
@@ -368,7 +370,7 @@ def test_times_skip_row_groups(lake, reader):
         {"_time": datetime(1970, 1, 1)}
     ]
     with reader.reading() as reading:
-        early = Condition("_time", "<=", ["epoch_ms(5000)"])
+        early = ScanCondition("_time", "<=", ["epoch_ms(5000)"])
         query = f"FROM {reading.source(Scan('t', ['_time'], [early]))}"
         ((_, plan),) = reading._cursor.execute(f"EXPLAIN ANALYZE {query}").fetchall()
     assert "Row Groups Scanned: 1 / 10" in plan
@@ -386,5 +388,5 @@ def test_columns_after_a_struct_skip_files(lake, reader):
         "_time": "TIMESTAMP '2026-01-02'",
     }
     for column, value in chosen.items():
-        assert values(reader, "t", "n", conditions=[Condition(column, "=", [value])]) == [1]
-    assert values(reader, "t", "n", conditions=[Condition("n", "is null", [])]) == []
+        assert values(reader, "t", "n", conditions=[ScanCondition(column, "=", [value])]) == [1]
+    assert values(reader, "t", "n", conditions=[ScanCondition("n", "is null", [])]) == []

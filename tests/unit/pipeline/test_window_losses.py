@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from web_harness.fleet import status_records
 
-from orderwire.persistence.requests import Request
+from orderwire.persistence.requests import UploadRequest
 from orderwire.persistence.status.fold import StatusFold
 from orderwire.persistence.status.gaps import window_losses
 from orderwire.persistence.status.records import RingStatus, encode_status
@@ -32,6 +32,8 @@ def restarted_bridge(first_state):
     [(10, 50, True), (50, 70, False), (100, 110, False), (230, 250, False), (250, 290, True)],
 )
 def test_a_window_is_incomplete_if_the_bridge_was_down(state, reason, start_s, end_s, is_complete):
-    request = Request(1, id=7, start_ns=(NOW_S + start_s) * 10**9, end_ns=(NOW_S + end_s) * 10**9)
+    request = UploadRequest(
+        1, id=7, start_ns=(NOW_S + start_s) * 10**9, end_ns=(NOW_S + end_s) * 10**9
+    )
     losses = [(gap.state, gap.reason) for gap in window_losses(restarted_bridge(state), request)]
     assert losses == ([] if is_complete else [("unknown", reason)])

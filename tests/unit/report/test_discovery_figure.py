@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from orderwire.report.discovery_cost import hops_of, pairs_figure, traffic_figure
-from orderwire.report.discovery_figure import Known, discovery_figure, known_of
+from orderwire.report.discovery_figure import KnownPeers, discovery_figure, known_of
 from orderwire.report.style import save
-from orderwire.research.generators.discovery_synthetic import DomainSettings, synthetic_domain
+from orderwire.research.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
 from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.trace.discovery_events import SILENT, DiscoveryTimeline
 from orderwire.trace.events import NO_ORDER, DiscoveryRun, Event, RunSettings
@@ -60,9 +60,9 @@ def test_a_run_without_discovery_has_no_picture() -> None:
 
 @pytest.mark.parametrize("participants", [2, 10, 60])
 def test_a_domain_is_drawn_to_svg_and_png(tmp_path: Path, participants: int) -> None:
-    trace = synthetic_domain(DomainSettings(participants=participants, run_id="d"))
+    trace = synthetic_domain(SyntheticDomain(participants=participants, run_id="d"))
     known = known_of(trace, "d")
-    assert isinstance(known, Known)
+    assert isinstance(known, KnownPeers)
     assert np.nanmax(known.share) == 1
     paths = save(discovery_figure(known), tmp_path, "discovery")
     again = save(discovery_figure(known), tmp_path / "again", "discovery")
@@ -71,7 +71,7 @@ def test_a_domain_is_drawn_to_svg_and_png(tmp_path: Path, participants: int) -> 
 
 
 def test_hops_and_costs_are_drawn_to_the_same_bytes_in_every_run(tmp_path: Path) -> None:
-    report, _ = audit(TableSource(synthetic_domain(DomainSettings(participants=9, run_id="d"))))
+    report, _ = audit(TableSource(synthetic_domain(SyntheticDomain(participants=9, run_id="d"))))
     found = report.runs[0].discovery
     assert found is not None
     hops = hops_of(found)

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 
 from orderwire.report.figures import (
-    Histogram,
+    LatencyHistogram,
     control_bytes_figure,
     delay_figure,
     member_share_figure,
 )
-from orderwire.report.html import Section, Table, Verdict, write_report
+from orderwire.report.html import Headline, Section, Table, write_report
 from orderwire.report.space_time import (
     Inversion,
     MessageKey,
@@ -93,8 +93,8 @@ def test_diagram_refuses_a_message_that_was_never_sent() -> None:
 def test_report_is_one_file_with_every_part(tmp_path: Path) -> None:
     delays = delay_figure(
         {
-            "ordered": Histogram(np.array([1.0, 2.0, 90.0]), np.array([3, 5, 1])),
-            "none": Histogram(np.array([]), np.array([], dtype=np.int64)),
+            "ordered": LatencyHistogram(np.array([1.0, 2.0, 90.0]), np.array([3, 5, 1])),
+            "none": LatencyHistogram(np.array([]), np.array([], dtype=np.int64)),
         },
         250,
         {"ordered": {0.5: 1.38, 0.99: 89.2}},
@@ -115,7 +115,7 @@ def test_report_is_one_file_with_every_part(tmp_path: Path) -> None:
         tmp_path / "report.html",
         title="A <run>",
         subtitle="s",
-        verdicts=[Verdict(label="violations", value="0", good=True)],
+        verdicts=[Headline(label="violations", value="0", good=True)],
         sections=[
             *(Section(title=str(at), svg=path) for at, path in enumerate(paths)),
             Section(title="table", table=Table(["who", "n"], [["<a>", 1200], ["b", 3]])),

@@ -5,14 +5,14 @@ import pyarrow.compute as pc
 import pytest
 
 from orderwire.kernel import NS_PER_S
-from orderwire.research.generators.discovery_synthetic import DomainSettings, synthetic_domain
+from orderwire.research.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
 from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.verify.streaming import audit, discovery
 from orderwire.verify.streaming.audit import LiveRun
 from orderwire.verify.verdict import Verdict
 
 ORDERED = synthetic_table(SyntheticSettings(events=600, members=4, fan_out=2))
-DISCOVERY = synthetic_domain(DomainSettings(participants=8, crash_ratio=0))
+DISCOVERY = synthetic_domain(SyntheticDomain(participants=8, crash_ratio=0))
 each_kind = pytest.mark.parametrize("trace", [ORDERED, DISCOVERY], ids=["ordered", "discovery"])
 
 

@@ -4,9 +4,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from orderwire.research.generators.discovery_synthetic import DomainSettings, synthetic_domain
+from orderwire.research.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
 from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.streaming.audit import LiveRun
@@ -19,7 +23,7 @@ ONE_CUT = ALL_CUT | (pc.field("process") != 1)
 def causal(algorithm="jang-delta", **faults):
     return synthetic_table(
         SyntheticSettings(
-            events=600, members=4, fan_out=2, algorithm=algorithm, faults=Faults(**faults)
+            events=600, members=4, fan_out=2, algorithm=algorithm, faults=SyntheticFaults(**faults)
         )
     )
 
@@ -54,7 +58,7 @@ def assert_unknown(table):
     [
         lambda: causal(late=0.1, lost=0.1),
         total,
-        lambda: synthetic_domain(DomainSettings(participants=8)),
+        lambda: synthetic_domain(SyntheticDomain(participants=8)),
     ],
     ids=["causal", "total", "discovery"],
 )
@@ -92,7 +96,7 @@ def test_no_order_is_assumed_when_the_algorithm_is_unknown():
 
 
 def test_short_discovery_gives_its_reason():
-    table = synthetic_domain(DomainSettings(participants=3, crash_ratio=0, leave_ratio=0))
+    table = synthetic_domain(SyntheticDomain(participants=3, crash_ratio=0, leave_ratio=0))
     at = table.schema.get_field_index("detail")
     slow = pc.replace_substring(table["detail"], '"settle_ns":', '"settle_ns":99')
     report, _ = audit(TableSource(table.set_column(at, table.field(at), slow)))

@@ -6,11 +6,11 @@ from web_harness.fleet import status_records
 
 from orderwire.persistence.enrolled import samples_topic
 from orderwire.persistence.status.fold import StatusFold
-from orderwire.persistence.status.records import Continuity, Identity, encode_status
+from orderwire.persistence.status.records import Continuity, RunIdentity, encode_status
 from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
 from orderwire.pipeline.account.derive import derive
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
-from orderwire.web.fleet.roster import Roster
+from orderwire.web.fleet.roster import SourceRoster
 
 NOW = 1_800_000_000_000
 MINUTE = 60_000
@@ -21,7 +21,7 @@ class Fleet:
     """Times are milliseconds after `NOW`. Each run has begun a minute before its status."""
 
     def __init__(self, *enrolled):
-        self.fold, self.roster = StatusFold(), Roster()
+        self.fold, self.roster = StatusFold(), SourceRoster()
         self.fold.enrolled = self.roster.fold.enrolled = frozenset(enrolled)
         self.logs, self.serial = {}, 0
 
@@ -32,7 +32,7 @@ class Fleet:
         fields = {"serial": self.serial, "state": state, "continuity": Continuity(**continuity)}
         page, heartbeat = status_records(run, NOW + at, **fields)
         own = replace(page.streams[0], topic=f"{name}/t", kafka_topic=kafka_topic, **stream or {})
-        identity = Identity("bridge", kind, (f"{name}/**",), kafka_topic)
+        identity = RunIdentity("bridge", kind, (f"{name}/**",), kafka_topic)
         topic = status_topic(name) if name else COMMON_TOPIC
         for fold in self.fold, self.roster.fold:
             for record in replace(page, streams=(own,), identity=identity), heartbeat:

@@ -5,8 +5,8 @@ from lake_harness.restarts import Restarts
 from orderwire.persistence.status.fold import StatusFold
 from orderwire.persistence.status.records import encode_status
 from orderwire.persistence.status.topics import status_topic
-from orderwire.web.fleet.roster import Roster
-from orderwire.web.fleet.sources import SourceSummary, Totals
+from orderwire.web.fleet.roster import SourceRoster
+from orderwire.web.fleet.sources import RunTotals, SourceSummary
 
 TOPIC = status_topic("fleet/r1")
 ROBOT = Restarts("fleet/r1", "fleet")
@@ -17,7 +17,7 @@ class Console:
     """Follows a list of records as it would follow a status topic."""
 
     def __init__(self):
-        self.roster, self.log = Roster(), []
+        self.roster, self.log = SourceRoster(), []
         self.runs_max = self.records_read = 0
 
     def append(self, *days):
@@ -40,7 +40,7 @@ class Console:
         whole = StatusFold()
         for offset in range(first_offset, len(self.log)):
             whole.add(TOPIC, offset, NOW + offset, self.log[offset])
-        expected = SourceSummary(whole.sources()[0], Totals())
+        expected = SourceSummary(whole.sources()[0], RunTotals())
         assert self.roster.rows(NOW) == [expected.row(NOW)]
         assert self.roster.losses() == expected.losses
 

@@ -4,12 +4,12 @@ import pytest
 from web_harness.fleet import status_records
 
 from orderwire.persistence.status.clock import BrokerClock
-from orderwire.persistence.status.records import Backlog, Continuity, Drop, encode_status
+from orderwire.persistence.status.records import BacklogStatus, Continuity, Drop, encode_status
 from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
 from orderwire.web.fleet.metrics import fleet_families
-from orderwire.web.fleet.roster import FINISHED_MAX, UNSTABLE_MAX, Roster
+from orderwire.web.fleet.roster import FINISHED_MAX, UNSTABLE_MAX, SourceRoster
 from orderwire.web.fleet.sources import LOSSES_MAX
-from orderwire.web.polling import Snapshot
+from orderwire.web.polling import PollResult
 
 NOW = 1_800_000_000_000
 YEAR_MS = 365 * 86_400_000
@@ -30,10 +30,10 @@ def row_at(roster, now_ms, *columns):
 @pytest.mark.parametrize("is_measured", [True, False])
 @pytest.mark.parametrize("ahead_ms", [0, YEAR_MS, -50 * YEAR_MS])
 def test_a_wrong_clock_changes_only_the_clock_offset(ahead_ms, is_measured):
-    roster, now_ns = Roster(), (NOW + ahead_ms) * 10**6
+    roster, now_ns = SourceRoster(), (NOW + ahead_ms) * 10**6
     clock = {"ahead_ms": ahead_ms, "clock_offset_ms": ahead_ms if is_measured else None}
     drop = Drop("fleet/r1/scan", "spool_full", now_ns - 9 * 10**9, now_ns - 5 * 10**9, 126)
-    backlog = Backlog(7, 700, now_ns - 4 * 10**9)
+    backlog = BacklogStatus(7, 700, now_ns - 4 * 10**9)
     log(roster, NOW - 3_000, written=70, **clock)
     log(roster, NOW, serial=2, written=100, drops=[drop], backlog=backlog, **clock)
     columns = "state", "record_age_s", "rate", "backlog", "estimated_backlog", "backlog_age_s"
@@ -51,7 +51,7 @@ def test_the_consoles_clock_follows_the_brokers(ahead_ms):
         log(roster, logged_ms)
         clock.after_read(now_ms, is_complete=True)
 
-    roster = Roster()
+    roster = SourceRoster()
     clock = BrokerClock(roster.fold)
     read(NOW - 1_000, NOW - YEAR_MS)
     assert clock.offset_ms == 0  # an old record is no evidence
@@ -60,7 +60,7 @@ def test_the_consoles_clock_follows_the_brokers(ahead_ms):
 
 
 def test_totals_outlast_restarts_and_the_limit_of_listed_losses():
-    roster, count = Roster(), 3 * LOSSES_MAX
+    roster, count = SourceRoster(), 3 * LOSSES_MAX
     log(roster, NOW, written=5, drops=[Drop("t", "lost", n, n, 2, 2 * n) for n in range(count)])
     log(roster, NOW + 100_000, run=2, written=6)
     columns = "state", "written", "lost", "unknown_gaps"
@@ -75,17 +75,17 @@ def test_totals_outlast_restarts_and_the_limit_of_listed_losses():
     [
         ({"state": "stopped"}, "stopped", True),
         ({"state": "stopped", "kind": ""}, "finished", False),
-        ({"state": "stopped", "kind": "", "backlog": Backlog(1, 1, 0)}, "stopped", True),
+        ({"state": "stopped", "kind": "", "backlog": BacklogStatus(1, 1, 0)}, "stopped", True),
         ({"drops": [Drop("", "disconnected", 0, 0, None, ongoing=True)]}, "disconnected", True),
     ],
 )
 def test_states(status, state, problem):
-    log(roster := Roster(), NOW, **status)
+    log(roster := SourceRoster(), NOW, **status)
     assert row_at(roster, NOW, "state", "problem") == (state, problem)
 
 
 def test_retiring_hides_only_what_has_not_reported_since():
-    log(roster := Roster(), NOW, kind="mqtt")
+    log(roster := SourceRoster(), NOW, kind="mqtt")
     log(roster, NOW + 50_000, run=2)
     assert row_at(roster, NOW + 50_000, "state") == ("partly offline",)
     roster.fold.retire({"fleet/r1": NOW + 51_000})
@@ -100,10 +100,10 @@ def test_retiring_hides_only_what_has_not_reported_since():
 @pytest.mark.parametrize(("days", "is_due"), [(31, False), (30, True), (-1, True)])
 def test_a_certificate_is_due_a_month_before_it_expires(days, is_due):
     expiry_ms = NOW + days * 86_400_000
-    log(roster := Roster(), NOW, ahead_ms=YEAR_MS, certificate_expiry_ms=expiry_ms)
+    log(roster := SourceRoster(), NOW, ahead_ms=YEAR_MS, certificate_expiry_ms=expiry_ms)
     assert row_at(roster, NOW, "certificate_left_s", "certificate_due") == (days * 86_400, is_due)
     families = fleet_families(
-        Snapshot({"warnings": []}, {"sources": roster.rows(NOW), "ingests": []})
+        PollResult({"warnings": []}, {"sources": roster.rows(NOW), "ingests": []})
     )
     (family,) = [each for each in families if "certificate" in each.name]
     assert [value for _, _, value in family.samples] == [expiry_ms / 1_000]
@@ -112,7 +112,7 @@ def test_a_certificate_is_due_a_month_before_it_expires(days, is_due):
 
 
 def test_a_partly_read_topic_gives_no_false_totals():
-    log(roster := Roster(), NOW, written=1)
+    log(roster := SourceRoster(), NOW, written=1)
     roster.update([ROBOT], unreadable=[ROBOT])
     assert roster.rows(NOW) == []
     roster.update([])
@@ -121,12 +121,12 @@ def test_a_partly_read_topic_gives_no_false_totals():
 
 
 def test_short_lived_sources_neither_pile_up_nor_displace_a_robot():
-    log(roster := Roster(), NOW)
+    log(roster := SourceRoster(), NOW)
     for run in range(2, 5_000):
         log(roster, NOW + run, run, COMMON_TOPIC, state="stopped", kind="", source=f"pub-{run}")
     roster.update(roster.fold.topics)
     assert len(roster.fold.topics[COMMON_TOPIC].runs) == FINISHED_MAX
-    snapshot = Snapshot({"warnings": []}, {"sources": roster.rows(NOW), "ingests": []})
+    snapshot = PollResult({"warnings": []}, {"sources": roster.rows(NOW), "ingests": []})
     series = [labels for family in fleet_families(snapshot) for _, labels, _ in family.samples]
     assert {labels["source"] for labels in series if labels} == {"fleet/r1"}
     for run in range(5_000, 5_100 + UNSTABLE_MAX):
@@ -137,14 +137,14 @@ def test_short_lived_sources_neither_pile_up_nor_displace_a_robot():
 
 
 def test_a_renamed_source_has_one_row():
-    log(roster := Roster(), NOW, state="stopped")
+    log(roster := SourceRoster(), NOW, state="stopped")
     link = Continuity(previous=1, renamed_from=(1,))
     log(roster, NOW + 70_000, run=2, topic=status_topic("fleet/new"), continuity=link)
     assert row_at(roster, NOW + 70_000, "source") == ("fleet/new",)
 
 
 def test_a_delayed_heartbeat_does_not_make_a_killed_run_the_latest():
-    log(roster := Roster(), NOW, clock_offset_ms=0)
+    log(roster := SourceRoster(), NOW, clock_offset_ms=0)
     log(roster, NOW + 70_000, run=2, state="stopped", clock_offset_ms=0)
     log(roster, NOW + 80_000, serial=2, ahead_ms=-78_000, clock_offset_ms=0)
     assert row_at(roster, NOW + 200_000, "state") == ("stopped",)

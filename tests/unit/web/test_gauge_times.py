@@ -8,8 +8,8 @@ import pytest
 from orderwire.kernel import LocalProtocolError
 from orderwire.web.gauges import state
 from orderwire.web.gauges.latest import IDLE_MS_MAX, Latest
-from orderwire.web.gauges.selection import Selection
-from orderwire.web.gauges.state import Pass, Reading
+from orderwire.web.gauges.selection import GaugeSelection
+from orderwire.web.gauges.state import GaugePass, GaugeReading
 from orderwire.web.rows import Content
 
 NOW, MINUTE, DAY = 1_800_000_000_000, 60_000, 86_400_000
@@ -31,18 +31,18 @@ FIXTURE = Path(__file__).with_name("fixtures") / "gauges_v1.json"
     ],
 )
 def test_a_gauge_selects_fields(gauge, topic, paths):
-    assert [field.path for field in Selection([gauge]).fields(topic)] == paths
+    assert [field.path for field in GaugeSelection([gauge]).fields(topic)] == paths
 
 
 @pytest.mark.parametrize("gauge", ["plant/#", "=a", "p=", "p=a,", "p= ", "p=a[1", "p*=a", "p=a\n"])
 def test_a_wrong_gauge_is_named(gauge):
     with pytest.raises(LocalProtocolError, match=r"--gauge '"):
-        Selection([gauge])
+        GaugeSelection([gauge])
 
 
 @pytest.mark.parametrize(("mark", "value"), [(b"1", 143), (b"superseded", 144)])
 def test_a_replayed_value_does_not_make_a_device_look_alive(mark, value):
-    latest = Latest(Selection(["t=n"]), 1, [Reading("t", "n", 144, 0, NOW, NOW, NOW)])
+    latest = Latest(GaugeSelection(["t=n"]), 1, [GaugeReading("t", "n", 144, 0, NOW, NOW, NOW)])
     content = Content(None, b'{"n": 143}', [("mqtt-replayed", mark)], None)
     record = SimpleNamespace(
         offset=lambda: 0,
@@ -51,7 +51,7 @@ def test_a_replayed_value_does_not_make_a_device_look_alive(mark, value):
         value=lambda: content.value,
         headers=lambda: content.headers,
     )
-    latest.update("t", [record], lambda _: content, Pass(NOW + DAY, NOW + DAY, NOW, True), 0)
+    latest.update("t", [record], lambda _: content, GaugePass(NOW + DAY, NOW + DAY, NOW, True), 0)
     assert (latest.readings["t", "n"].value, latest.readings["t", "n"].time_ms) == (value, NOW)
 
 
@@ -59,9 +59,9 @@ def ages(*arrivals, live=True):
     """Return the age of each value on arrival, given its arrival time and its timestamp."""
     previous, found = None, []
     for now, timestamp in arrivals:
-        current = Pass(NOW + now, NOW + now, NOW - MINUTE, live or previous is None)
+        current = GaugePass(NOW + now, NOW + now, NOW - MINUTE, live or previous is None)
         time_ms = current.time_of(NOW + timestamp, previous)
-        previous = Reading("t", "f", 0, 0, NOW + timestamp, current.now_ms, time_ms)
+        previous = GaugeReading("t", "f", 0, 0, NOW + timestamp, current.now_ms, time_ms)
         found.append(current.now_ms - time_ms)
     return found
 
@@ -81,7 +81,7 @@ def test_a_clock_that_steps_or_stands_leaves_no_device_looking_silent():
 
 
 def test_a_backlog_from_the_future_does_not_look_fresh():
-    after_outage = Pass(NOW, NOW, NOW - DAY, is_live=False)
+    after_outage = GaugePass(NOW, NOW, NOW - DAY, is_live=False)
     assert after_outage.time_of(NOW + DAY, None) == NOW - DAY
     assert after_outage.time_of(NOW - MINUTE, None) == NOW - MINUTE
 
@@ -89,11 +89,11 @@ def test_a_backlog_from_the_future_does_not_look_fresh():
 @pytest.mark.parametrize(("stepped", "down"), [(DAY, DAY), (-DAY, 0)])
 def test_a_stored_state_continues_even_if_the_host_clock_went_back(monkeypatch, stepped, down):
     saved = state.load(FIXTURE)
-    assert saved.positions == [state.Position("plant", 0, 42)]
+    assert saved.positions == [state.GaugePosition("plant", 0, 42)]
     monkeypatch.setattr(state, "wall_ms", lambda: saved.wall_ms + stepped)
     monkeypatch.setattr(state.time, "monotonic_ns", lambda: 5)
-    now_ms = state.Timeline(saved).now_ms()
-    latest = Latest(Selection(saved.gauges), 10, saved.readings)
+    now_ms = state.GaugeTimeline(saved).now_ms()
+    latest = Latest(GaugeSelection(saved.gauges), 10, saved.readings)
     value, age, *_ = latest.families(now_ms)
     assert value.samples == [("", {"topic": "plant/boiler", "field": "celsius"}, 95.5)]
     assert age.samples[0][2] == 60 + down / 1_000

@@ -4,7 +4,7 @@ import asyncio
 
 from virtual_loop import VirtualLoop
 
-from orderwire.web.polling import Poller, Snapshot
+from orderwire.web.polling import Poller, PollResult
 
 
 class Clock:
@@ -15,7 +15,7 @@ class Clock:
 
     async def poll(self):
         self.polls.append(round(self._loop.time() - self._began))
-        return Snapshot({"time": self.polls[-1]}, {})
+        return PollResult({"time": self.polls[-1]}, {})
 
     async def disconnect(self):
         pass

@@ -9,7 +9,7 @@ from typing import Any
 
 from orderwire.aio.cluster.advertising import routable
 from orderwire.aio.cluster.dynamic_config import SharedConfig
-from orderwire.aio.cluster.links import Peer, peer_of
+from orderwire.aio.cluster.links import BrokerPeer, peer_of
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.cluster.security import STARTUP_TIMEOUT_NS, ClusterSecurity
 from orderwire.aio.cluster.session import SessionKeyFile
@@ -23,7 +23,7 @@ from orderwire.aio.zookeeper.client import ClientSettings, Ensemble
 from orderwire.broker.coordination.layout import BrokerData
 from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.replication.effects import (
     ChangeIsr,
@@ -35,7 +35,7 @@ from orderwire.broker.replication.effects import (
     Replace,
     Resign,
     SetSync,
-    Switch,
+    SwitchIsr,
     Unlock,
 )
 from orderwire.broker.replication.settings import Coordination
@@ -43,7 +43,7 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.security.guard import Guard
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import LocalProtocolError, OrderwireError
-from orderwire.kernel.znodes import Failure
+from orderwire.kernel.znodes import ZkFailure
 
 _LOG = logging.getLogger(__name__)
 
@@ -183,7 +183,7 @@ class ZookeeperDriver:
             )
         return self._addresses
 
-    def peers(self) -> Mapping[BrokerId, Peer]:
+    def peers(self) -> Mapping[BrokerId, BrokerPeer]:
         """Return the other brokers' internal listeners; warn of missing client listeners."""
         peers = {}
         for broker, data in self._registered().items():
@@ -212,7 +212,7 @@ class ZookeeperDriver:
     def _registered(self) -> Mapping[BrokerId, BrokerData]:
         return {} if self._zookeeper is None else self._zookeeper.brokers
 
-    def view(self, topic: Topic, index: int) -> PartitionView | None:
+    def view(self, topic: KafkaTopic, index: int) -> PartitionView | None:
         """Return a partition's latest view, or None if it has not been read."""
         if self._zookeeper is None:
             return None
@@ -224,17 +224,17 @@ class ZookeeperDriver:
         if self._zookeeper is not None:
             self._zookeeper.process_ended(broker, incarnation)
 
-    def create(self, topic: Topic, done: Done) -> None:
+    def create(self, topic: KafkaTopic, done: Done) -> None:
         """Create a topic."""
         if self._zookeeper is not None:
             self._change(self._zookeeper.topics.create(topic), done)
 
-    def delete(self, topic: Topic, done: Done) -> None:
+    def delete(self, topic: KafkaTopic, done: Done) -> None:
         """Delete a topic."""
         if self._zookeeper is not None:
             self._change(self._zookeeper.topics.delete(topic), done)
 
-    def change(self, topic: Topic, done: Done) -> None:
+    def change(self, topic: KafkaTopic, done: Done) -> None:
         """Update the topic with the same id."""
         if self._zookeeper is not None:
             self._change(self._zookeeper.topics.change(topic), done)
@@ -318,7 +318,7 @@ class ZookeeperDriver:
             else:
                 self.producer_id(done)
 
-    def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
+    def carry_out(self, topic: KafkaTopic, index: int, effect: Effect) -> None:
         """Queue a replica's effect. The outcome arrives as a view."""
         if self._zookeeper is None:
             return
@@ -339,7 +339,7 @@ class ZookeeperDriver:
             case Evict(leader):
                 if (data := self._registered().get(leader)) is not None:
                     self._zookeeper.carry_out(topic, index, Depose(leader, data.incarnation))
-            case Elect() | Resign() | ChangeIsr() | Switch() | RecordLoss() | Lock() | Unlock():
+            case Elect() | Resign() | ChangeIsr() | SwitchIsr() | RecordLoss() | Lock() | Unlock():
                 self._zookeeper.carry_out(topic, index, effect)
             case _:
                 raise LocalProtocolError(f"not a ZooKeeper operation: {effect!r}")
@@ -347,9 +347,9 @@ class ZookeeperDriver:
 
 _DEFAULT_ERROR = ErrorCode.INVALID_REQUEST
 _ERROR_CODES = {
-    Failure.ZNODE_EXISTS: ErrorCode.TOPIC_ALREADY_EXISTS,
-    Failure.NO_ZNODE: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
-    Failure.BAD_VERSION: ErrorCode.REQUEST_TIMED_OUT,
+    ZkFailure.ZNODE_EXISTS: ErrorCode.TOPIC_ALREADY_EXISTS,
+    ZkFailure.NO_ZNODE: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+    ZkFailure.BAD_VERSION: ErrorCode.REQUEST_TIMED_OUT,
 }
 
 
@@ -361,6 +361,6 @@ def _listeners(data: BrokerData) -> dict[str, tuple[str, int]]:
     return found
 
 
-def _by_zookeeper(topic: Topic) -> bool:
+def _by_zookeeper(topic: KafkaTopic) -> bool:
     """Whether znodes drive a topic's rounds. Only the topic's own config can select this."""
     return topic.configs.get("orderwire.coordination") == Coordination.ZOOKEEPER.value

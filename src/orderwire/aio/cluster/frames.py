@@ -26,7 +26,7 @@ _PARTITION = Struct("<16sI")
 VERSION = 1
 
 
-class FrameKind(IntEnum):
+class LinkFrameKind(IntEnum):
     """What a frame carries."""
 
     HELLO = 0
@@ -45,15 +45,15 @@ class FrameKind(IntEnum):
 
 
 MESSAGE_KINDS = {
-    Mode.ACTIVE_STANDBY: FrameKind.ACTIVE_STANDBY,
-    Mode.ACTIVE_ACTIVE: FrameKind.ACTIVE_ACTIVE,
-    Mode.ACTIVE_ACTIVE_LANES: FrameKind.LANES,
+    Mode.ACTIVE_STANDBY: LinkFrameKind.ACTIVE_STANDBY,
+    Mode.ACTIVE_ACTIVE: LinkFrameKind.ACTIVE_ACTIVE,
+    Mode.ACTIVE_ACTIVE_LANES: LinkFrameKind.LANES,
 }
 ADMINISTRATOR = -1
 """The broker id with which an admin client identifies itself."""
 
 
-class Hello(msgspec.Struct, frozen=True, array_like=True):
+class ClusterHello(msgspec.Struct, frozen=True, array_like=True):
     """The handshake, which identifies both ends of a link."""
 
     version: int
@@ -94,17 +94,17 @@ class PeerResponse(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
 
 
 _encoder = msgspec.msgpack.Encoder()
-_hello_decoder = msgspec.msgpack.Decoder(Hello)
+_hello_decoder = msgspec.msgpack.Decoder(ClusterHello)
 
 
-def plain_frame(kind: FrameKind, content: bytes = b"") -> bytes:
+def plain_frame(kind: LinkFrameKind, content: bytes = b"") -> bytes:
     """Encode a control frame, which has no topic id and partition."""
     return HEADER.pack(1 + len(content), kind) + content
 
 
-def hello_frame(hello: Hello) -> bytes:
+def hello_frame(hello: ClusterHello) -> bytes:
     """Return the first frame of a connection."""
-    return plain_frame(FrameKind.HELLO, _encoder.encode(hello))
+    return plain_frame(LinkFrameKind.HELLO, _encoder.encode(hello))
 
 
 def content_of(message: msgspec.Struct) -> bytes:
@@ -119,16 +119,16 @@ _response_decoder = msgspec.msgpack.Decoder(PeerResponse)
 def read_request(kind: int, content: memoryview) -> PeerRequest | PeerResponse:
     """Decode a request or a response. Raises RemoteProtocolError."""
     try:
-        if kind == FrameKind.REQUEST:
+        if kind == LinkFrameKind.REQUEST:
             return _request_decoder.decode(content)
-        if kind == FrameKind.RESPONSE:
+        if kind == LinkFrameKind.RESPONSE:
             return _response_decoder.decode(content)
     except UNREADABLE as error:
         raise RemoteProtocolError(f"cannot decode a frame of kind {kind}: {error}") from None
     raise RemoteProtocolError(f"unexpected frame of kind {kind}")
 
 
-def read_hello(content: memoryview) -> Hello:
+def read_hello(content: memoryview) -> ClusterHello:
     """Decode a handshake and check its version. Raises RemoteProtocolError."""
     try:
         hello = _hello_decoder.decode(content)
@@ -142,7 +142,7 @@ def read_hello(content: memoryview) -> Hello:
 
 
 def message_frame(
-    kind: FrameKind, topic_id: bytes, index: int, message: msgspec.Struct
+    kind: LinkFrameKind, topic_id: bytes, index: int, message: msgspec.Struct
 ) -> bytearray:
     """Encode a replication message directly into its frame, so that records are copied once."""
     frame = bytearray(_MESSAGE_HEADER.size)
@@ -151,10 +151,10 @@ def message_frame(
     return frame
 
 
-class Codec:
+class ReplicationCodec:
     """Decodes replication frames."""
 
-    def __init__(self, messages: Mapping[FrameKind, Any]) -> None:
+    def __init__(self, messages: Mapping[LinkFrameKind, Any]) -> None:
         """`messages` maps each frame kind to the union of its message types."""
         self._decoders: dict[int, Any] = {
             kind: msgspec.msgpack.Decoder(union) for kind, union in messages.items()

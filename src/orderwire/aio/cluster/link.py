@@ -15,8 +15,8 @@ from orderwire.aio.cluster.frames import (
     FRAME_BYTES_MAX,
     HEADER,
     HELLO_BYTES_MAX,
-    FrameKind,
-    Hello,
+    ClusterHello,
+    LinkFrameKind,
     hello_frame,
     plain_frame,
     read_hello,
@@ -44,7 +44,7 @@ _BUFFER_BYTES_MAX = 10 << 20
 """The receive buffer that a link keeps; it holds a replica's largest usual message."""
 
 
-class Link(BufferedProtocol):
+class ReplicationLink(BufferedProtocol):
     """Performs the handshake, then sends and receives frames.
 
     `opened` runs on connection and may close the link. `greeted` gets the peer's Hello and may
@@ -58,20 +58,20 @@ class Link(BufferedProtocol):
     def __init__(
         self,
         *,
-        hello: Hello | None,
-        greeted: Callable[["Link", Hello], None],
-        received: Callable[["Link", int, memoryview], None],
+        hello: ClusterHello | None,
+        greeted: Callable[["ReplicationLink", ClusterHello], None],
+        received: Callable[["ReplicationLink", int, memoryview], None],
         settled: Callable[[], None],
-        ended: Callable[["Link", str], None],
-        opened: Callable[["Link"], None] = lambda link: None,
-        congested: Callable[["Link"], None] = lambda link: None,
-        saturated: Callable[["Link"], None] = lambda link: None,
+        ended: Callable[["ReplicationLink", str], None],
+        opened: Callable[["ReplicationLink"], None] = lambda link: None,
+        congested: Callable[["ReplicationLink"], None] = lambda link: None,
+        saturated: Callable[["ReplicationLink"], None] = lambda link: None,
     ) -> None:
         """Create one side of a link, with the callbacks for its events.
 
         The connecting side passes `hello`; the accepting side passes None and calls `greet`.
         """
-        self.hello: Hello | None = None
+        self.hello: ClusterHello | None = None
         """The peer's Hello; None until it arrives."""
         self.host = ""
         """The peer's IP address."""
@@ -166,7 +166,7 @@ class Link(BufferedProtocol):
             if self._transport is None:
                 return
             if self.hello is None:
-                if kind != FrameKind.HELLO:
+                if kind != LinkFrameKind.HELLO:
                     raise RemoteProtocolError(f"the first frame is of kind {kind}, not a handshake")
                 self.hello = read_hello(content)
                 self._pinged_at = self._received_at
@@ -174,7 +174,7 @@ class Link(BufferedProtocol):
                 self._on_handshake(self, self.hello)
                 self.greeted_or_ended.set()
                 self._tick()
-            elif kind == FrameKind.PING and not content:
+            elif kind == LinkFrameKind.PING and not content:
                 self._pinged_at = self._received_at
             else:
                 self._received(self, kind, content)
@@ -184,7 +184,7 @@ class Link(BufferedProtocol):
                     self._loop.call_soon(self._resume)
                     return
 
-    def greet(self, hello: Hello) -> None:
+    def greet(self, hello: ClusterHello) -> None:
         """Respond to the peer's Hello."""
         self._write(hello_frame(hello))
 
@@ -256,7 +256,7 @@ class Link(BufferedProtocol):
         queued_before = self._written_before - self._delivered_before
         is_congested = self._is_congested(self._transport)
         queued = self._written_before - self._delivered_before
-        self._write(plain_frame(FrameKind.PING))
+        self._write(plain_frame(LinkFrameKind.PING))
         self._timer = self._loop.call_later(PING_S, self._tick)
         if is_congested:
             self._congested(self)

@@ -13,17 +13,17 @@ import msgspec
 from orderwire.aio.cluster.frames import (
     ADMINISTRATOR,
     VERSION,
-    Codec,
-    FrameKind,
-    Hello,
+    ClusterHello,
+    LinkFrameKind,
     PeerRequest,
     PeerResponse,
+    ReplicationCodec,
     content_of,
     message_frame,
     plain_frame,
     read_request,
 )
-from orderwire.aio.cluster.link import HELLO_WAIT_S, Link
+from orderwire.aio.cluster.link import HELLO_WAIT_S, ReplicationLink
 from orderwire.aio.net.accepting import accept_no_more
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.net.connecting import connect
@@ -49,7 +49,7 @@ _PROBES = 20
 _PROBE_S = 0.03
 
 
-class Peer(msgspec.Struct, frozen=True):
+class BrokerPeer(msgspec.Struct, frozen=True):
     """A peer's internal listener and incarnation, from its registration."""
 
     host: str
@@ -70,7 +70,7 @@ class ClusterLinks:
         me: BrokerId,
         cluster_id: Callable[[], str],
         incarnation: str,
-        codec: Codec,
+        codec: ReplicationCodec,
         *,
         tls: Credentials | None,
         connected: Callable[[BrokerId], None],
@@ -98,16 +98,16 @@ class ClusterLinks:
         self._requested = requested
         self._process_ended = process_ended
         self._probes: set[asyncio.Task[None]] = set()
-        self._suspected: dict[BrokerId, Peer] = {}
+        self._suspected: dict[BrokerId, BrokerPeer] = {}
         """Peers whose link broke, until they reconnect or a probe fails to prove their exit."""
         self._settled = settled
         self._status = status
         self._congested = congested
         self._saturated = saturated
-        self._peers: dict[BrokerId, Peer] = {}
-        self._links: dict[BrokerId, Link] = {}
+        self._peers: dict[BrokerId, BrokerPeer] = {}
+        self._links: dict[BrokerId, ReplicationLink] = {}
         """Established links. Each one's Hello matches the peer's incarnation in `_peers`."""
-        self._unidentified: set[Link] = set()
+        self._unidentified: set[ReplicationLink] = set()
         self._dialling: dict[BrokerId, asyncio.Task[None]] = {}
         self._next_connection = count(1).__next__
         self._server: Server | TlsListener | None = None
@@ -154,7 +154,7 @@ class ClusterLinks:
             self._drop(broker, why)
             self._dial(broker)
 
-    def set_peers(self, peers: Mapping[BrokerId, Peer]) -> None:
+    def set_peers(self, peers: Mapping[BrokerId, BrokerPeer]) -> None:
         """Set the registered peers, and close links to those that have left or restarted."""
         for broker, link in list(self._links.items()):
             peer = peers.get(broker)
@@ -165,7 +165,12 @@ class ClusterLinks:
             self._dial(broker)
 
     def send_message(
-        self, to: BrokerId, kind: FrameKind, topic_id: bytes, index: int, message: msgspec.Struct
+        self,
+        to: BrokerId,
+        kind: LinkFrameKind,
+        topic_id: bytes,
+        index: int,
+        message: msgspec.Struct,
     ) -> None:
         """Queue a replication message, or drop it if there is no link.
 
@@ -193,7 +198,7 @@ class ClusterLinks:
         link.send(self._last_frame)
 
     def send_control(
-        self, to: BrokerId, kind: FrameKind, message: PeerRequest | PeerResponse
+        self, to: BrokerId, kind: LinkFrameKind, message: PeerRequest | PeerResponse
     ) -> bool:
         """Queue a request or response after the deferred frames; False if there is no link."""
         link = self._links.get(to)
@@ -260,11 +265,13 @@ class ClusterLinks:
         finally:
             self._dialling.pop(broker, None)
 
-    def _hello(self, target: int, connection: int) -> Hello:
-        return Hello(VERSION, self._cluster_id(), self._me, self._incarnation, connection, target)
+    def _hello(self, target: int, connection: int) -> ClusterHello:
+        return ClusterHello(
+            VERSION, self._cluster_id(), self._me, self._incarnation, connection, target
+        )
 
-    def _new_link(self, hello: Hello | None) -> Link:
-        return Link(
+    def _new_link(self, hello: ClusterHello | None) -> ReplicationLink:
+        return ReplicationLink(
             hello=hello,
             opened=self._on_opened,
             greeted=self._on_hello,
@@ -283,7 +290,7 @@ class ClusterLinks:
         self.ends["too many strangers"] += 1
         return False
 
-    def _on_opened(self, link: Link) -> None:
+    def _on_opened(self, link: ReplicationLink) -> None:
         """Count a new connection as unidentified until its handshake names a peer."""
         if self._closing:
             link.close("we are closing")
@@ -294,7 +301,7 @@ class ClusterLinks:
 
     # -- links ------------------------------------------------------------------------------
 
-    def _on_hello(self, link: Link, hello: Hello) -> None:
+    def _on_hello(self, link: ReplicationLink, hello: ClusterHello) -> None:
         """Validate a handshake. Raises RemoteProtocolError for a wrong broker or cluster id."""
         if hello.source == ADMINISTRATOR:
             link.greet(self._hello(ADMINISTRATOR, hello.connection))
@@ -326,37 +333,37 @@ class ClusterLinks:
             link.greet(self._hello(broker, hello.connection))
         self._connected(broker)
 
-    def _on_frame(self, link: Link, kind: int, content: memoryview) -> None:
+    def _on_frame(self, link: ReplicationLink, kind: int, content: memoryview) -> None:
         assert link.hello is not None
         source = link.hello.source
         if source == ADMINISTRATOR:
-            if kind != FrameKind.STATUS:
+            if kind != LinkFrameKind.STATUS:
                 raise RemoteProtocolError(f"unexpected frame of kind {kind} from an admin client")
-            link.send(plain_frame(FrameKind.STATUS, self._status()))
+            link.send(plain_frame(LinkFrameKind.STATUS, self._status()))
             link.flush()
             return
         if self._links.get(BrokerId(source)) is not link:
             return  # The link was dropped and is closing.
-        if kind == FrameKind.PING:
+        if kind == LinkFrameKind.PING:
             self._congested(BrokerId(source))
             return
-        if kind < FrameKind.ACTIVE_STANDBY:
+        if kind < LinkFrameKind.ACTIVE_STANDBY:
             self._requested(BrokerId(source), read_request(kind, content))
             return
         topic_id, index, message = self._codec.read(kind, content)
         self._received(BrokerId(source), topic_id, index, message)
 
-    def _report_congestion(self, link: Link) -> None:
+    def _report_congestion(self, link: ReplicationLink) -> None:
         """Report a congested link to this broker and to every peer.
 
         Peers need it because a leader also waits for data that moves between its followers.
         """
         if link.hello is not None and self._links.get(BrokerId(link.hello.source)) is link:
             for each in list(self._links.values()):
-                each.send(plain_frame(FrameKind.PING, b"\1"))
+                each.send(plain_frame(LinkFrameKind.PING, b"\1"))
             self._congested(BrokerId(link.hello.source))
 
-    def _report_saturation(self, link: Link) -> None:
+    def _report_saturation(self, link: ReplicationLink) -> None:
         if link.hello is not None and self._links.get(BrokerId(link.hello.source)) is link:
             self._saturated(BrokerId(link.hello.source))
 
@@ -368,7 +375,7 @@ class ClusterLinks:
             link.close(why)
             self._disconnected(broker)
 
-    def _on_closed(self, link: Link, why: str) -> None:
+    def _on_closed(self, link: ReplicationLink, why: str) -> None:
         self.ends[why.partition(":")[0]] += 1
         if link.is_malformed:
             self.malformed[link.host] += 1
@@ -394,7 +401,7 @@ class ClusterLinks:
                 self._probes.add(task)
                 task.add_done_callback(self._probes.discard)
 
-    async def _probe(self, broker: BrokerId, peer: Peer) -> None:
+    async def _probe(self, broker: BrokerId, peer: BrokerPeer) -> None:
         """Detect a crashed peer sooner than its ZooKeeper session expires.
 
         The listener is open for the life of the process, so refused connections show that it has
@@ -409,7 +416,7 @@ class ClusterLinks:
             _LOG.info("broker %d refuses connections: its process has exited", broker)
             self._process_ended(broker, peer.incarnation)
 
-    async def _refuses(self, peer: Peer) -> bool:
+    async def _refuses(self, peer: BrokerPeer) -> bool:
         """Whether the peer's host consistently refuses connections to its listener."""
         refusals = 0
         for _ in range(_PROBES):
@@ -431,7 +438,7 @@ class ClusterLinks:
         return False
 
 
-def peer_of(internal: str, incarnation: str) -> Peer:
+def peer_of(internal: str, incarnation: str) -> BrokerPeer:
     """Parse an internal listener's HOST:PORT. Raises LocalProtocolError."""
     host, port = split_address(internal)
-    return Peer(host, port, incarnation)
+    return BrokerPeer(host, port, incarnation)

@@ -48,11 +48,11 @@ from orderwire.broker.coordination.directory import (
 from orderwire.broker.coordination.recovery import known_epoch
 from orderwire.broker.log import DiskStorage, Storage, StorageError
 from orderwire.broker.log.space import DiskSpace
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.view import PartitionView
 from orderwire.kernel.file_identity import file_identity
-from orderwire.kernel.znodes import Check, Set
+from orderwire.kernel.znodes import CheckVersion, Set
 
 _LOG = logging.getLogger(__name__)
 CHECKPOINT_S = 30.0
@@ -61,7 +61,7 @@ _RETRY_S = 1.0
 _LEADER_SAVE_S = 6.0
 _REMOVAL_DELAY_S = 1.0
 """Removed users and ACLs are saved late, in case the whole tree is being deleted znode by znode."""
-_StoredLog = tuple[Topic, int, int]
+_StoredLog = tuple[KafkaTopic, int, int]
 """A topic, a partition, and the highest leader epoch in its directory."""
 
 
@@ -154,7 +154,7 @@ class LocalMetadata:
         stored = await asyncio.to_thread(self._stored_epochs)
         if not stored and not self.record.topics:
             return None
-        topics: dict[str, Topic] = {}
+        topics: dict[str, KafkaTopic] = {}
         with contextlib.suppress(NoZnode):
             for name in await client.children(layout.TOPICS):
                 with contextlib.suppress(NoZnode, layout.Malformed):
@@ -211,7 +211,7 @@ class LocalMetadata:
         return max(written.values(), default=0) > written.get(self._confirmed_path, 0)
 
     async def _is_still_only_member(
-        self, client: ZookeeperClient, topic: Topic, index: int, epoch: int
+        self, client: ZookeeperClient, topic: KafkaTopic, index: int, epoch: int
     ) -> bool:
         """Whether the partition has waited for this log, as when its disk was not mounted."""
         paths = layout.PartitionPaths(topic.name, index)
@@ -243,7 +243,7 @@ class LocalMetadata:
         }
 
     async def _compare_log(
-        self, client: ZookeeperClient, topic: Topic, index: int, epoch: int
+        self, client: ZookeeperClient, topic: KafkaTopic, index: int, epoch: int
     ) -> str | None:
         name, me = f"{topic.name}-{index}", self.record.node_id
         recorded = self.record.topics.get(topic.topic_id.hex())
@@ -290,7 +290,7 @@ class LocalMetadata:
         self._joined = True
         await self.save(client)
 
-    def topic_changed(self, topic: Topic) -> None:
+    def topic_changed(self, topic: KafkaTopic) -> None:
         """Record a new or changed topic."""
         self.record.topics[topic.topic_id.hex()] = topic
         self._changed()
@@ -319,7 +319,7 @@ class LocalMetadata:
         self._changed()
 
     async def viewed(
-        self, client: ZookeeperClient, topic: Topic, index: int, view: PartitionView
+        self, client: ZookeeperClient, topic: KafkaTopic, index: int, view: PartitionView
     ) -> None:
         """Record a view before the replica acts on it. Only the leader waits for the disk."""
         key, state = topic.topic_id.hex(), PartitionState.of(view)
@@ -365,7 +365,7 @@ class LocalMetadata:
                 revision, *_ = await client.multi(
                     Set(layout.CHECKPOINTS, b""),
                     Set(self._path, b"%d" % copy.checkpoint),
-                    Check(layout.CLUSTER_ID),
+                    CheckVersion(layout.CLUSTER_ID),
                 )
             except MultiRefused as error:
                 raise self._refuse(client, f"{error.operation.path} was deleted") from None

@@ -14,7 +14,7 @@ from orderwire.aio.zookeeper.errors import NoZnode, ZookeeperUnavailable
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE
 from orderwire.broker.coordination.balance import Key, Placement
 from orderwire.broker.coordination.layout import BrokerData
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import LocalProtocolError
 
@@ -29,7 +29,7 @@ class Reassignment:
     refusal: type[Exception] = LocalProtocolError
     """Raised for a move that is unsafe or impossible."""
     live: dict[int, BrokerData]
-    topics: dict[str, Topic]
+    topics: dict[str, KafkaTopic]
     decommissioned: set[int]
 
     def __init__(
@@ -159,7 +159,7 @@ class Reassignment:
                     )
         return None
 
-    async def _remind(self, topic: Topic, index: int, count: int) -> None:
+    async def _remind(self, topic: KafkaTopic, index: int, count: int) -> None:
         with contextlib.suppress(NoZnode):
             isr, live = (
                 await self.assignments.isr(topic.name, index),

@@ -33,7 +33,7 @@ from orderwire.broker.coordination.recovery_plan import (
     plan_recovery,
 )
 from orderwire.broker.security.acls import decode_rules
-from orderwire.kernel.znodes import Check, Create, Delete, Operation, Set, Znode
+from orderwire.kernel.znodes import CheckVersion, Create, Delete, Operation, Set, Znode
 
 _LOG = logging.getLogger(__name__)
 SESSION_WAIT_S = 45.0
@@ -200,7 +200,7 @@ async def _write(
         await AclStore(ZnodeFolder(SessionScope(client), layout.CONFIG)).change(lambda _: rules)
         obsolete = [each for each in obsolete if not each.path.startswith(_ACLS)]
     for batch in in_batches([*(put(*each) for each in sorted(znodes.items())), *obsolete]):
-        await client.multi(Check(RECOVERY_LOCK), *batch)
+        await client.multi(CheckVersion(RECOVERY_LOCK), *batch)
     checkpoints: list[Operation] = []
     for record in records:
         if record.directory_id:

@@ -19,7 +19,7 @@ from orderwire.aio.storage.files import (
     write_record,
 )
 from orderwire.broker.consumer_groups.group_model import DurableRecord, GroupDeleted, OffsetDeleted
-from orderwire.broker.consumer_groups.journal import Journal
+from orderwire.broker.consumer_groups.journal import GroupJournal
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_record
 from orderwire.broker.coordination.directory import RECORD_VERSION, DirectoryRecord, PartitionState
 from orderwire.broker.coordination.layout import CONFIG, USERS
@@ -29,7 +29,7 @@ from orderwire.broker.internal_topics import standalone_topic
 from orderwire.broker.log import DiskStorage, LogConfig, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
 from orderwire.broker.metadata.dynamic_config import DYNAMIC_FILE
-from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic, TopicSettings, TopicStore
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, KafkaTopic, TopicSettings, TopicStore
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId
@@ -113,10 +113,10 @@ class StoppedDirectory:
             summary.replicas.setdefault(key, {})[index] = log
         unnamed = key not in summary.record.topics and key not in summary.hints
         if unnamed and any(map(_holds_group_records, partitions.values())):
-            summary.hints[key] = Topic(GROUPS_TOPIC, bytes.fromhex(key), 0, INTERNAL_CONFIGS)
+            summary.hints[key] = KafkaTopic(GROUPS_TOPIC, bytes.fromhex(key), 0, INTERNAL_CONFIGS)
 
     def _first_record(
-        self, own: _BrokerFile, topics: list[Topic], me: BrokerId, replication: int
+        self, own: _BrokerFile, topics: list[KafkaTopic], me: BrokerId, replication: int
     ) -> DirectoryRecord:
         """Describe a standalone broker as a cluster of one, keeping its cluster and topic ids."""
         for topic in topics:
@@ -167,7 +167,7 @@ class StoppedDirectory:
         record = self.summary.record
         key, topic = next(each for each in record.topics.items() if each[1].name == GROUPS_TOPIC)
         shards: dict[int, list[DurableRecord]] = {}
-        for each in Journal(DiskStorage(self.path)).recover():
+        for each in GroupJournal(DiskStorage(self.path)).recover():
             shards.setdefault(group_partition(each.group_id, topic.partitions), []).append(each)
         for index, records in shards.items():
             _adopt(self.path / "topics" / key / str(index), records)

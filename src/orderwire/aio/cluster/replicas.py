@@ -4,7 +4,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from orderwire.aio.cluster.frames import FrameKind
+from orderwire.aio.cluster.frames import LinkFrameKind
 from orderwire.broker.log import PartitionLog, Storage
 from orderwire.broker.log.storage import LogOutdated
 from orderwire.broker.repair.opening import COPY_WHOLE, open_or_repair
@@ -13,7 +13,7 @@ from orderwire.broker.replication.active import messages as active_active_messag
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
 from orderwire.broker.replication.lanes import messages as lane_messages
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.standby import messages as active_standby_messages
 from orderwire.broker.replication.standby.replica import ActiveStandby
@@ -22,15 +22,15 @@ from orderwire.kernel import NS_PER_MS, Instant
 
 _LOG = logging.getLogger(__name__)
 
-MESSAGES: Mapping[FrameKind, Any] = {
-    FrameKind.ACTIVE_STANDBY: active_standby_messages.Message,
-    FrameKind.ACTIVE_ACTIVE: active_active_messages.Message,
-    FrameKind.LANES: lane_messages.LaneMessage,
+MESSAGES: Mapping[LinkFrameKind, Any] = {
+    LinkFrameKind.ACTIVE_STANDBY: active_standby_messages.Message,
+    LinkFrameKind.ACTIVE_ACTIVE: active_active_messages.Message,
+    LinkFrameKind.LANES: lane_messages.LaneMessage,
 }
 """The union of messages of each protocol."""
 
 
-def open_replica(of: ReplicaOf, storage: Storage, me: BrokerId, now: Instant) -> Replica:
+def open_replica(of: ReplicaOf, storage: Storage, me: BrokerId, now: Instant) -> BrokerReplica:
     """Open a partition's replica in its directory, and repair its log if that is corrupt.
 
     Raises StorageError.
@@ -50,7 +50,7 @@ def open_replica(of: ReplicaOf, storage: Storage, me: BrokerId, now: Instant) ->
     return replica
 
 
-def _open(of: ReplicaOf, storage: Storage, me: BrokerId, now: Instant) -> Replica:
+def _open(of: ReplicaOf, storage: Storage, me: BrokerId, now: Instant) -> BrokerReplica:
     match of.mode:
         case Mode.ACTIVE_STANDBY:
             return ActiveStandby(me, storage, of.log, of.settings, now)

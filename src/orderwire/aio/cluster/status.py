@@ -7,8 +7,14 @@ from typing import Any
 
 import msgspec
 
-from orderwire.aio.cluster.frames import ADMINISTRATOR, VERSION, FrameKind, Hello, plain_frame
-from orderwire.aio.cluster.link import Link
+from orderwire.aio.cluster.frames import (
+    ADMINISTRATOR,
+    VERSION,
+    ClusterHello,
+    LinkFrameKind,
+    plain_frame,
+)
+from orderwire.aio.cluster.link import ReplicationLink
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.net.connecting import connect
 from orderwire.aio.net.tls import Credentials
@@ -21,7 +27,7 @@ from orderwire.broker.coordination.layout import (
     decode_broker,
     decode_broker_id,
 )
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 
 STATUS_WAIT_S = 5.0
 """Timeout for connecting and receiving the response."""
@@ -34,20 +40,20 @@ async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, 
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[dict[str, Any]] = loop.create_future()
 
-    def received(link: Link, kind: int, content: memoryview) -> None:
-        if kind == FrameKind.STATUS and not answer.done():
+    def received(link: ReplicationLink, kind: int, content: memoryview) -> None:
+        if kind == LinkFrameKind.STATUS and not answer.done():
             answer.set_result(msgspec.json.decode(content, type=dict[str, Any]))
 
-    def on_handshake(link: Link, hello: Hello) -> None:
-        link.send(plain_frame(FrameKind.STATUS))
+    def on_handshake(link: ReplicationLink, hello: ClusterHello) -> None:
+        link.send(plain_frame(LinkFrameKind.STATUS))
         link.flush()
 
-    def ended(link: Link, why: str) -> None:
+    def ended(link: ReplicationLink, why: str) -> None:
         if not answer.done():
             answer.set_exception(ConnectionError(f"{address}: {why}"))
 
     host, port = split_address(address)
-    hello = Hello(
+    hello = ClusterHello(
         VERSION,
         cluster_id="",
         source=ADMINISTRATOR,
@@ -55,7 +61,7 @@ async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, 
         connection=1,
         target=ADMINISTRATOR,
     )
-    link = Link(
+    link = ReplicationLink(
         hello=hello, greeted=on_handshake, received=received, settled=lambda: None, ended=ended
     )
     try:
@@ -68,7 +74,7 @@ async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, 
 
 
 async def query_current_status(
-    address: str, topics: Mapping[str, Topic], tls: Credentials | None = None
+    address: str, topics: Mapping[str, KafkaTopic], tls: Credentials | None = None
 ) -> dict[str, Any]:
     """Like `ask_status`, but give the broker some time to learn that a move has finished.
 

@@ -1,7 +1,8 @@
 """A broker's ZooKeeper session: registration, metadata watches and the session lease.  [S004:4.6]
 
 There is no controller: every broker watches all metadata, and replicas change their partition's
-znodes by compare-and-set. `Member` callbacks run on the event loop, in the order of the reads.
+znodes by compare-and-set. `ClusterCallbacks` methods run on the event loop, in the order of the
+reads.
 
 Leadership is an ephemeral znode, so it ends with the session. A broker that is cut off cannot
 observe that, and therefore holds a lease of 90 % of the session timeout, counted from the sending
@@ -32,7 +33,7 @@ from orderwire.aio.cluster.zookeeper_partition import (
 )
 from orderwire.aio.cluster.zookeeper_topics import FollowedTopics
 from orderwire.aio.zookeeper.access import ZookeeperAccess
-from orderwire.aio.zookeeper.client import ClientSettings, Session, SessionKey, ZookeeperClient
+from orderwire.aio.zookeeper.client import ClientSettings, SessionKey, ZkSession, ZookeeperClient
 from orderwire.aio.zookeeper.errors import (
     BadVersion,
     NoZnode,
@@ -63,7 +64,7 @@ from orderwire.broker.coordination.layout import (
     decode_number,
     encode,
 )
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import SetSync
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError, OrderwireError
@@ -103,10 +104,10 @@ class ClusterTimes(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Reconnect after this share of the session timeout without a response."""
 
 
-class Member(PartitionListener, Protocol):
+class ClusterCallbacks(PartitionListener, Protocol):
     """The broker's callbacks for metadata and session changes."""
 
-    def topic_changed(self, topic: Topic) -> None:
+    def topic_changed(self, topic: KafkaTopic) -> None:
         """A topic was created, or its partitions, replicas or configs changed."""
 
     def topic_gone(self, topic_id: bytes) -> None:
@@ -130,12 +131,12 @@ class ClusterZookeeper:
         ensemble: str,
         me: BrokerId,
         broker: BrokerData,
-        member: Member,
+        member: ClusterCallbacks,
         *,
         times: ClusterTimes | None = None,
         client: ClientSettings | None = None,
         access: ZookeeperAccess | None = None,
-        by_zookeeper: Callable[[Topic], bool] = lambda topic: False,
+        by_zookeeper: Callable[[KafkaTopic], bool] = lambda topic: False,
         predecessor: SessionKey | None = None,
         keep: Callable[[SessionKey], None] | None = None,
         metadata: LocalMetadata | None = None,
@@ -235,7 +236,7 @@ class ClusterZookeeper:
         """Periodically log why the startup is blocked."""
         while True:
             await asyncio.sleep(self.client.settings.reply_ns / NS_PER_S)
-            if self.client.session is not Session.CONNECTED:
+            if self.client.session is not ZkSession.CONNECTED:
                 why = await self.client.why()
                 _LOG.warning("waiting for ZooKeeper at %s%s", self.client.ensemble, why)
             elif not self.cluster_id:
@@ -272,7 +273,7 @@ class ClusterZookeeper:
             with contextlib.suppress(asyncio.CancelledError):
                 await task
         if self._metadata is not None:
-            if self.client.session is Session.CONNECTED:
+            if self.client.session is ZkSession.CONNECTED:
                 with contextlib.suppress(ZookeeperUnavailable, ZookeeperRefused):
                     await self._metadata.leave(self.client)
             await self._metadata.drain()
@@ -302,7 +303,7 @@ class ClusterZookeeper:
     # -- requests ---------------------------------------------------------------------------
 
     def carry_out(
-        self, topic: Topic, index: int, effect: Coordinated, *, lazily: bool = False
+        self, topic: KafkaTopic, index: int, effect: Coordinated, *, lazily: bool = False
     ) -> None:
         """Queue a replica's effect, or drop it if we are not registered.
 
@@ -358,16 +359,16 @@ class ClusterZookeeper:
 
     # -- the session ------------------------------------------------------------------------
 
-    def _on_session(self, session: Session) -> None:
+    def _on_session(self, session: ZkSession) -> None:
         match session:
-            case Session.CONNECTED if self.scope.live:
+            case ZkSession.CONNECTED if self.scope.live:
                 self._reread()
-            case Session.CONNECTED:
+            case ZkSession.CONNECTED:
                 if self._joining is None or self._joining.done():
                     self._joining = _spawn(self._join())
-            case Session.LOST:
+            case ZkSession.LOST:
                 self._on_session_lost("the session ended")
-            case Session.SUSPENDED:
+            case ZkSession.SUSPENDED:
                 pass  # The session may survive; `_heartbeat` enforces the lease.
 
     def _on_session_lost(self, why: str) -> None:
@@ -407,7 +408,7 @@ class ClusterZookeeper:
                 return
             _LOG.warning("broker %d cannot register: %s", self.me, e)
             await asyncio.sleep(self.scope.limits.retry_max_ns / NS_PER_S)
-            if self.client.session is Session.CONNECTED:
+            if self.client.session is ZkSession.CONNECTED:
                 self._joining = _spawn(self._join())
             return
         self.scope.live = True
@@ -598,7 +599,7 @@ class ClusterZookeeper:
             self.brokers = dict(sorted(brokers.items()))
             self._member.brokers_changed()
 
-    def _on_topic(self, topic: Topic) -> None:
+    def _on_topic(self, topic: KafkaTopic) -> None:
         partitions = self.partitions.setdefault(topic.topic_id, [])
         for partition in partitions:
             partition.topic_changed(topic)
@@ -619,7 +620,7 @@ class ClusterZookeeper:
         for partition in partitions:
             partition.kick()
 
-    def _on_topic_deleted(self, topic: Topic) -> None:
+    def _on_topic_deleted(self, topic: KafkaTopic) -> None:
         for partition in self.partitions.pop(topic.topic_id, []):
             partition.close()
         self._member.topic_gone(topic.topic_id)

@@ -11,7 +11,7 @@ from orderwire.aio.zookeeper.errors import BadVersion, NoZnode, ZnodeExists, Zoo
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE
 from orderwire.broker.coordination import layout
 from orderwire.broker.coordination.reassignment import start_moves
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.kernel import LocalProtocolError
 
 _ATTEMPTS_MAX = 16
@@ -25,7 +25,7 @@ class Assignments:
     def __init__(self, client: ZookeeperClient) -> None:
         self._client = client
 
-    async def topics(self, names: Sequence[str] | None = None) -> list[Topic]:
+    async def topics(self, names: Sequence[str] | None = None) -> list[KafkaTopic]:
         """Return the named topics that exist, or all topics."""
         await self._client.sync(layout.TOPICS)
         names = sorted(await self._children(layout.TOPICS) if names is None else names)
@@ -34,7 +34,7 @@ class Assignments:
             found += await asyncio.gather(*map(self._topic, names[start : start + READ_AT_ONCE]))
         return [each[0] for each in found if each is not None]
 
-    async def _topic(self, name: str) -> tuple[Topic, int] | None:
+    async def _topic(self, name: str) -> tuple[KafkaTopic, int] | None:
         with contextlib.suppress(NoZnode):
             znode = await self._client.get(layout.topic_path(name))
             topic = layout.decode_topic(name, znode.data)
@@ -47,7 +47,7 @@ class Assignments:
         path = layout.PartitionPaths(name, index).isr
         return layout.decode_isr(path, (await self._client.get(path)).data).isr
 
-    async def start(self, planned_for: Topic, targets: Mapping[int, Sequence[int]]) -> bool:
+    async def start(self, planned_for: KafkaTopic, targets: Mapping[int, Sequence[int]]) -> bool:
         """Start moves. Returns False if these partitions were reassigned since the plan."""
         path = layout.topic_path(planned_for.name)
         for _ in range(_ATTEMPTS_MAX):

@@ -13,8 +13,8 @@ from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import MultiRefused, NoZnode, ZookeeperUnavailable
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE
 from orderwire.broker.coordination.layout import DELETED, Malformed, decode_topic, topic_path
-from orderwire.broker.metadata.topics import Topic
-from orderwire.kernel.znodes import Check, Create, Delete, Operation, Set
+from orderwire.broker.metadata.topics import KafkaTopic
+from orderwire.kernel.znodes import CheckVersion, Create, Delete, Operation, Set
 
 BATCH_BYTES = 128 << 10
 """Size of one transaction, well below ZooKeeper's default jute.maxbuffer."""
@@ -59,12 +59,12 @@ async def descendants(client: ZookeeperClient, path: str) -> list[str]:
     return found[:0:-1]
 
 
-async def is_deleted(client: ZookeeperClient, topic: Topic) -> bool:
+async def is_deleted(client: ZookeeperClient, topic: KafkaTopic) -> bool:
     """Return whether a topic has a deletion record."""
     return await client.exists(f"{DELETED}/{topic.topic_id.hex()}")
 
 
-async def record_deletion(client: ZookeeperClient, topic: Topic) -> None:
+async def record_deletion(client: ZookeeperClient, topic: KafkaTopic) -> None:
     """Write the deletion record, and touch the topic's znode so that all brokers notice."""
     path = topic_path(topic.name)
     for _ in range(_ATTEMPTS_MAX):
@@ -83,7 +83,7 @@ async def record_deletion(client: ZookeeperClient, topic: Topic) -> None:
     raise ZookeeperUnavailable(f"{path} keeps changing while it is being deleted; try again")
 
 
-async def remove_znodes(client: ZookeeperClient, topic: Topic) -> None:
+async def remove_znodes(client: ZookeeperClient, topic: KafkaTopic) -> None:
     """Remove whatever is left of a topic that has a deletion record."""
     path, marker = topic_path(topic.name), _marker(topic)
     for _ in range(_ATTEMPTS_MAX):
@@ -92,11 +92,11 @@ async def remove_znodes(client: ZookeeperClient, topic: Topic) -> None:
         below = [Delete(each) for each in await descendants(client, path) if each != marker]
         with contextlib.suppress(MultiRefused):  # An election or another deleter interfered.
             for batch in in_batches(below):
-                await client.multi(Check(marker), *batch)
+                await client.multi(CheckVersion(marker), *batch)
             await client.multi(Delete(marker), Delete(path))
             return
     raise ZookeeperUnavailable(f"{path} keeps changing while it is being deleted; try again")
 
 
-def _marker(topic: Topic) -> str:
+def _marker(topic: KafkaTopic) -> str:
     return f"{topic_path(topic.name)}/deleting-{topic.topic_id.hex()}"

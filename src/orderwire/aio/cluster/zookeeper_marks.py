@@ -13,7 +13,7 @@ from orderwire.aio.zookeeper.errors import (
     ZookeeperRefused,
     ZookeeperUnavailable,
 )
-from orderwire.aio.zookeeper.scope import SessionScope, Worker
+from orderwire.aio.zookeeper.scope import ScopeWorker, SessionScope
 from orderwire.broker.replication.effects import SetSync
 from orderwire.kernel.znodes import Operation
 
@@ -56,7 +56,7 @@ class _Marks:
         return effects
 
 
-class LazyMarks(Worker):
+class LazyMarks(ScopeWorker):
     """Coalesces and writes the sync marks of all partitions that a broker leads."""
 
     def __init__(self, scope: SessionScope) -> None:

@@ -20,7 +20,7 @@ from orderwire.aio.zookeeper.errors import (
     ZookeeperRefused,
     ZookeeperUnavailable,
 )
-from orderwire.aio.zookeeper.scope import SessionScope, Worker
+from orderwire.aio.zookeeper.scope import ScopeWorker, SessionScope
 from orderwire.broker.coordination.layout import PartitionPaths, SyncMark, decode_broker_id
 from orderwire.broker.coordination.partition import (
     Seen,
@@ -35,7 +35,7 @@ from orderwire.broker.coordination.partition import (
     set_sync,
     switch,
 )
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import (
     ChangeIsr,
     Elect,
@@ -44,7 +44,7 @@ from orderwire.broker.replication.effects import (
     Replace,
     Resign,
     SetSync,
-    Switch,
+    SwitchIsr,
     Unlock,
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
@@ -65,7 +65,7 @@ class Depose(msgspec.Struct, frozen=True):
 
 
 Coordinated: TypeAlias = (
-    Elect | Resign | ChangeIsr | Switch | SetSync | RecordLoss | Replace | Lock | Unlock | Depose
+    Elect | Resign | ChangeIsr | SwitchIsr | SetSync | RecordLoss | Replace | Lock | Unlock | Depose
 )
 
 
@@ -82,7 +82,7 @@ class PartitionListener(Protocol):
         """`syncEnd` has a new value."""
 
 
-class FollowedPartition(Worker):
+class FollowedPartition(ScopeWorker):
     """Keeps a partition's view current, and applies effects one at a time, in order."""
 
     def __init__(
@@ -91,7 +91,7 @@ class FollowedPartition(Worker):
         seer: PartitionListener,
         me: BrokerId,
         incarnation: str,
-        topic: Topic,
+        topic: KafkaTopic,
         index: int,
         *,
         by_zookeeper: bool,
@@ -138,7 +138,7 @@ class FollowedPartition(Worker):
         self._effects.append(effect)
         self.kick()
 
-    def topic_changed(self, topic: Topic) -> None:
+    def topic_changed(self, topic: KafkaTopic) -> None:
         """Take the topic's new state, and read the view again if it depends on the change."""
         before, index, self.topic = self.topic, self.index, topic
         if (
@@ -328,7 +328,7 @@ class FollowedPartition(Worker):
                     await self._update(new)
                 else:
                     self._view_due = True
-            case Switch():
+            case SwitchIsr():
                 self._must_report = self._view_due = True
                 await self._transact(switch(paths, state, self._me, effect))
             case Resign(epoch):

@@ -24,9 +24,9 @@ from orderwire.aio.zookeeper.scope import SessionScope
 from orderwire.broker.coordination.layout import TOPICS, Malformed, decode_topic, topic_path
 from orderwire.broker.coordination.partition import change_topic, create_topic
 from orderwire.broker.coordination.reassignment import merge_changes
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.kernel import NS_PER_S, LocalProtocolError, OrderwireError
-from orderwire.kernel.znodes import Failure, Operation
+from orderwire.kernel.znodes import Operation, ZkFailure
 
 TRANSACTION_BYTES_MAX = 900_000
 """ZooKeeper's own limit is 1 MiB unless it is set higher."""
@@ -38,7 +38,7 @@ _LOG = logging.getLogger(__name__)
 class TopicRefused(OrderwireError):
     """ZooKeeper's state does not allow a topic operation; `failure` is the reason."""
 
-    def __init__(self, failure: Failure, message: str) -> None:
+    def __init__(self, failure: ZkFailure, message: str) -> None:
         super().__init__(message)
         self.failure = failure
 
@@ -77,8 +77,8 @@ class FollowedTopics:
     def __init__(
         self,
         scope: SessionScope,
-        told: Callable[[Topic], None],
-        gone: Callable[[Topic], None],
+        told: Callable[[KafkaTopic], None],
+        gone: Callable[[KafkaTopic], None],
         *,
         change_ns: int,
         metadata: LocalMetadata | None = None,
@@ -86,19 +86,19 @@ class FollowedTopics:
         """`change_ns` limits retries. Each is idempotent: a failed attempt may have committed."""
         self.folder: ZnodeFolder = _TopicFolder(scope, self._changed)
         self._metadata = metadata
-        self._deleting: dict[str, Topic] = {}
+        self._deleting: dict[str, KafkaTopic] = {}
         """Deleted topics whose znodes still exist."""
         self._scope = scope
         self._on_changed = told
         self._on_deleted = gone
         self._change_ns = change_ns
-        self._topics: dict[str, Topic] = {}
+        self._topics: dict[str, KafkaTopic] = {}
         """As last reported. For one topic id, the revision and partition count never decrease."""
 
-    def __iter__(self) -> Iterator[Topic]:
+    def __iter__(self) -> Iterator[KafkaTopic]:
         return iter([self._topics[name] for name in sorted(self._topics)])
 
-    def get(self, name: str) -> Topic | None:
+    def get(self, name: str) -> KafkaTopic | None:
         """Return the last reported state of a topic."""
         return self._topics.get(name)
 
@@ -135,13 +135,13 @@ class FollowedTopics:
                 self._metadata.topic_changed(topic)
             self._on_changed(topic)
 
-    async def _is_deleted(self, topic: Topic) -> bool:
+    async def _is_deleted(self, topic: KafkaTopic) -> bool:
         deleted = await is_deleted(self._scope.client, topic)
         if deleted and self._metadata is not None:
             self._metadata.topic_deleted(topic.topic_id.hex())
         return deleted
 
-    async def _finish_deletion(self, topic: Topic) -> None:
+    async def _finish_deletion(self, topic: KafkaTopic) -> None:
         """Take over if the deleting broker fails.  Creating the topic again does so too."""
         await asyncio.sleep(self._change_ns / NS_PER_S)
         with contextlib.suppress(ZookeeperUnavailable, ZookeeperRefused):
@@ -152,7 +152,7 @@ class FollowedTopics:
         """Whether every topic znode has been decoded; a malformed new topic makes this false."""
         return set(self.folder.znodes) <= {*self._topics, *self._deleting}
 
-    def _check_monotonic(self, topic: Topic) -> None:
+    def _check_monotonic(self, topic: KafkaTopic) -> None:
         known = self._topics.get(topic.name)
         if known is None or known.topic_id != topic.topic_id:
             return
@@ -174,7 +174,7 @@ class FollowedTopics:
         await self._scope.client.sync(TOPICS)
         await self.folder.read_names(*names)
 
-    async def create(self, topic: Topic) -> None:
+    async def create(self, topic: KafkaTopic) -> None:
         """Create a topic and its partitions atomically, and read it back before returning.
 
         Raises TopicRefused, LocalProtocolError (invalid or too large), ZookeeperUnavailable (the
@@ -198,16 +198,16 @@ class FollowedTopics:
         await self._scope.retry(attempt, self._change_ns)
         await self._read_back(topic)
 
-    def change(self, topic: Topic) -> Coroutine[Any, Any, None]:
+    def change(self, topic: KafkaTopic) -> Coroutine[Any, Any, None]:
         """Update a topic. `topic` must derive from the state last reported before this call.
 
         Raises as `create`; TopicRefused with BAD_VERSION after a conflicting concurrent change.
         """
         return self._change(self._topics.get(topic.name), topic)
 
-    async def _change(self, base: Topic | None, topic: Topic) -> None:
+    async def _change(self, base: KafkaTopic | None, topic: KafkaTopic) -> None:
         missing = TopicRefused(
-            Failure.NO_ZNODE, f"topic {topic.name!r} does not exist with this id"
+            ZkFailure.NO_ZNODE, f"topic {topic.name!r} does not exist with this id"
         )
         if base is None or base.topic_id != topic.topic_id:
             raise missing
@@ -243,25 +243,25 @@ class FollowedTopics:
                     await client.multi(*operations)
                     return
             message = f"topic {topic.name!r} was modified concurrently; try again"
-            raise TopicRefused(Failure.BAD_VERSION, message)
+            raise TopicRefused(ZkFailure.BAD_VERSION, message)
 
         await self._scope.retry(attempt, self._change_ns)
         await self._read_back(topic)
 
-    async def delete(self, topic: Topic) -> None:
+    async def delete(self, topic: KafkaTopic) -> None:
         """Delete the topic of this id with all its znodes.  Raises as `create`."""
         await self._scope.retry(lambda: record_deletion(self._scope.client, topic), self._change_ns)
         await self._scope.retry(lambda: remove_znodes(self._scope.client, topic), self._change_ns)
         await self._read_back(topic)
 
-    async def _read_back(self, topic: Topic) -> None:
+    async def _read_back(self, topic: KafkaTopic) -> None:
         """Report our own change before responding, so that the client can read its write."""
         with contextlib.suppress(ZookeeperUnavailable):  # Committed; the watch will report it.
             await self.folder.read(topic.name)
             if self._metadata is not None:
                 await self._metadata.save(self._scope.client)
 
-    async def _exists_unchanged(self, topic: Topic) -> bool:
+    async def _exists_unchanged(self, topic: KafkaTopic) -> bool:
         """Whether exactly this topic exists, as after an attempt whose response was lost."""
         path = topic_path(topic.name)
         try:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire.discovery.bootstrap import BootstrapServer, Holder
+from orderwire.discovery.bootstrap import BootstrapServer, LeaseHolder
 from orderwire.discovery.effects import Address, DiscoveryEffects
 from orderwire.discovery.messages import Count, Id, Message, Text
 from orderwire.kernel import Instant, RemoteProtocolError, parsed
@@ -47,9 +47,9 @@ def _boot() -> str:
         return ""
 
 
-def read_leases(path: Path, epoch: int) -> dict[int, Holder] | None:
+def read_leases(path: Path, epoch: int) -> dict[int, LeaseHolder] | None:
     """Return the leases of the server with this epoch, or `None` unless they are complete."""
-    holders: dict[int, Holder] = {}
+    holders: dict[int, LeaseHolder] = {}
     try:
         first, *lines = path.read_bytes().splitlines()
         header = parsed(msgspec.json.Decoder(_Header).decode, first, "lease file")
@@ -62,7 +62,7 @@ def read_leases(path: Path, epoch: int) -> dict[int, Holder] | None:
             identity, holder = parsed(decode, line, "lease")
             holders.pop(identity, None)
             if holder is not None:
-                holders[identity] = Holder(holder[0], holder[1], holder[2], until_ns=0)
+                holders[identity] = LeaseHolder(holder[0], holder[1], holder[2], until_ns=0)
     except (OSError, ValueError, RemoteProtocolError):
         return None
     return holders
@@ -120,7 +120,7 @@ class KeptServer:
                 )
 
 
-def _lines(holders: dict[int, Holder | None]) -> bytes:
+def _lines(holders: dict[int, LeaseHolder | None]) -> bytes:
     return msgspec.json.Encoder().encode_lines(
         [(key, each and (each.guid, each.inc, each.addr)) for key, each in holders.items()]
     )

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from orderwire.aio.discovery.bootstrap_leases import KeptServer, leases_path, read_leases
-from orderwire.aio.discovery.bootstrap_state import Keeper, must_recover, runtime_path
+from orderwire.aio.discovery.bootstrap_state import StateKeeper, must_recover, runtime_path
 from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.monitoring.families import Family, counter, gauge
@@ -32,7 +32,7 @@ class BootstrapService:
         self._transport, self._id_space = transport, settings.id_space
         path = state_path or runtime_path(domain, transport.address)
         lasting = state_path is not None or split_address(listen)[1] != 0
-        self.state = Keeper(path, lasting=lasting)
+        self.state = StateKeeper(path, lasting=lasting)
         before, leases = self.state.before, None
         self.recovering = must_recover(
             before, address=transport.address, listen=listen, first=first

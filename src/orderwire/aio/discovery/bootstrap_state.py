@@ -23,7 +23,7 @@ _READABLE_CHARACTERS = 60
 """Characters of a domain's name that a file name shows; the digest covers the whole name."""
 
 
-class State(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class BootstrapState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What must survive a restart."""
 
     epoch: int
@@ -32,7 +32,7 @@ class State(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Whether ids may be held: false only after a clean shutdown without leases."""
 
     @classmethod
-    def read(cls, path: Path) -> "State | None":
+    def read(cls, path: Path) -> "BootstrapState | None":
         """Return what was saved, or None when nothing was.  Raises LocalProtocolError."""
         try:
             data = path.read_bytes()
@@ -70,7 +70,7 @@ def runtime_path(domain: str, address: str) -> Path:
     return path
 
 
-def must_recover(before: State | None, *, address: str, listen: str, first: bool) -> bool:
+def must_recover(before: BootstrapState | None, *, address: str, listen: str, first: bool) -> bool:
     """Whether ids may be held that this server does not know of.
 
     `address` is the bound address and `listen` the requested one. Port 0 has no earlier clients.
@@ -82,23 +82,23 @@ def must_recover(before: State | None, *, address: str, listen: str, first: bool
     return not (first or is_loopback(split_address(address)[0]))
 
 
-class Keeper:
+class StateKeeper:
     """One server's state file."""
 
     def __init__(self, path: Path, *, lasting: bool) -> None:
         """`lasting`: a later server may use this file."""
         self.path = path
         self._lasting = lasting
-        self.before = State.read(path)
+        self.before = BootstrapState.read(path)
 
     def begin(self, epoch: int) -> None:
         """Record that a server is running. Raises OSError."""
-        State(epoch).save(self.path)
+        BootstrapState(epoch).save(self.path)
 
     def end(self, epoch: int, *, held: bool) -> None:
         """Record a clean shutdown. Raises OSError."""
         if held or self._lasting:
-            State(epoch, held).save(self.path)
+            BootstrapState(epoch, held).save(self.path)
         else:
             with contextlib.suppress(FileNotFoundError):
                 self.path.unlink()

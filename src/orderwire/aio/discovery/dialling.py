@@ -11,7 +11,7 @@ _EXTENSIONS_MAX = 3
 """How many times such a stall may restart the connect timeout."""
 
 
-class Session:
+class DialSession:
     """One link's attempts to connect, until it succeeds or times out."""
 
     def __init__(self) -> None:
@@ -23,7 +23,7 @@ class Session:
         """The attempts that have completed TCP's handshake. No further one starts after that."""
         self.ended = False
         self.timers: list[asyncio.TimerHandle] = []
-        self.queue: dict[Session, Caller] = {}
+        self.queue: dict[DialSession, DialledLink] = {}
         """The dialler's queue, if the session was put there."""
 
     @property
@@ -45,7 +45,7 @@ class Session:
         self.attempts.clear()
 
 
-class Caller(Protocol):
+class DialledLink(Protocol):
     """The part of a link that the dialler uses."""
 
     address: str
@@ -64,7 +64,7 @@ class Caller(Protocol):
         ...
 
 
-class Dialler:
+class DiscoveryDialler:
     """Runs the sessions of all links in parallel, so that one slow address delays no other.
 
     `connect(address, established)` opens one connection, and calls `established` after the TCP
@@ -89,7 +89,7 @@ class Dialler:
         self._waiting_max = waiting_max
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._queue: dict[Session, Caller] = {}
+        self._queue: dict[DialSession, DialledLink] = {}
         """Sessions that wait because of `half_open_max`, oldest first."""
 
     @property
@@ -102,7 +102,7 @@ class Dialler:
         """Number of queued sessions."""
         return len(self._queue)
 
-    def dial(self, link: Caller, session: Session) -> None:
+    def dial(self, link: DialledLink, session: DialSession) -> None:
         """Start a session, or queue it at the limit. The link fails if the queue is full too."""
         if len(self._tasks) < self._half_open_max:
             self._begin(link, session)
@@ -112,49 +112,53 @@ class Dialler:
         else:
             self._loop.call_soon(self._refuse, link, session)
 
-    def _refuse(self, link: Caller, session: Session) -> None:
+    def _refuse(self, link: DialledLink, session: DialSession) -> None:
         if not (session.ended or link.has_candidates):
             link.give_up(f"connection queue full: {self._waiting_max} other addresses are waiting")
 
-    def _begin(self, link: Caller, session: Session) -> None:
+    def _begin(self, link: DialledLink, session: DialSession) -> None:
         self._arm_timeout(link, session, _EXTENSIONS_MAX)
         if link.has_candidates:  # The peer connected first; dial only as a fallback.
             self._attempt_in(self._attempt_s, link, session)
         else:
             self._attempt(link, session)
 
-    def _arm_timeout(self, link: Caller, session: Session, extensions: int) -> None:
+    def _arm_timeout(self, link: DialledLink, session: DialSession, extensions: int) -> None:
         due = self._loop.time() + self._connect_s
         session.timers.append(
             self._loop.call_at(due, self._on_timeout, link, session, due, extensions)
         )
 
-    def _on_timeout(self, link: Caller, session: Session, due: float, extensions: int) -> None:
+    def _on_timeout(
+        self, link: DialledLink, session: DialSession, due: float, extensions: int
+    ) -> None:
         """Time out, unless our process stalled: a response may then be waiting to be read."""
         if extensions and self._loop.time() - due > self._connect_s * _STALL_RATIO:
             self._arm_timeout(link, session, extensions - 1)
         else:
             self._loop.call_soon(self._time_out, link, session)
 
-    def _time_out(self, link: Caller, session: Session) -> None:
+    def _time_out(self, link: DialledLink, session: DialSession) -> None:
         """Fail the link unless TCP has connected; the handshake has a timeout of its own."""
         if not (session.ended or session.established or link.has_candidates):
             link.give_up(f"connection timed out after {self._connect_s:g} s")
 
-    def _attempt_in(self, wait_s: float, link: Caller, session: Session) -> None:
+    def _attempt_in(self, wait_s: float, link: DialledLink, session: DialSession) -> None:
         due = self._loop.time() + wait_s
         session.timers.append(
             self._loop.call_at(due, self._on_retry_timer, link, session, due, wait_s)
         )
 
-    def _on_retry_timer(self, link: Caller, session: Session, due: float, wait_s: float) -> None:
+    def _on_retry_timer(
+        self, link: DialledLink, session: DialSession, due: float, wait_s: float
+    ) -> None:
         """Retry after the event loop's pending callbacks, which may include the response."""
         if self._loop.time() - due > wait_s * _STALL_RATIO:
             self._attempt_in(wait_s, link, session)  # Our process stalled.
         else:
             self._loop.call_soon(self._attempt, link, session)
 
-    def _attempt(self, link: Caller, session: Session) -> None:
+    def _attempt(self, link: DialledLink, session: DialSession) -> None:
         if session.ended or session.established:
             return
         if session.begun and len(self._tasks) >= self._half_open_max:
@@ -165,7 +169,7 @@ class Dialler:
         self._tasks.add(task)
         task.add_done_callback(self._done)
 
-    async def _try(self, link: Caller, session: Session) -> None:
+    async def _try(self, link: DialledLink, session: DialSession) -> None:
         why = ""
         if session.begun < self._attempts_max:
             self._attempt_in(self._attempt_s * 2 ** (session.begun - 1), link, session)

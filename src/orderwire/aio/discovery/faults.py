@@ -6,7 +6,7 @@ from orderwire.aio.security.tls_layer import printable
 from orderwire.kernel import RemoteProtocolError
 
 
-class Fault(StrEnum):
+class LinkFault(StrEnum):
     """Why a connection was refused or closed. The values are the keys of counters."""
 
     STRANGER = "stranger"
@@ -40,7 +40,7 @@ class Reason(IntEnum):
     """Use TLS. It is sent without a text, and is permanent."""
 
 
-class Refusal(ConnectionError):
+class LinkRefusal(ConnectionError):
     """Why a peer has closed our connection. The text reveals only what we had sent to it."""
 
     def __init__(self, reason: Reason, why: str) -> None:
@@ -52,7 +52,7 @@ class Refusal(ConnectionError):
         return bytes([self.reason]) + str(self).encode()[:512]
 
     @classmethod
-    def decode(cls, content: bytes | bytearray) -> "Refusal":
+    def decode(cls, content: bytes | bytearray) -> "LinkRefusal":
         """Parse what `encode` wrote. A reason of a later release counts as temporary."""
         if content[:1] == bytes([Reason.PLAINTEXT]):
             remedy = "pass credentials= (--tls-cert, --tls-key, --tls-ca)"
@@ -64,7 +64,7 @@ class Refusal(ConnectionError):
 class PeerFault(RemoteProtocolError):
     """A peer's protocol error, with its category."""
 
-    def __init__(self, fault: Fault, why: str, told: Refusal | None = None) -> None:
+    def __init__(self, fault: LinkFault, why: str, told: LinkRefusal | None = None) -> None:
         super().__init__(why)
         self.fault = fault
         self.told = told
@@ -74,10 +74,12 @@ class PeerFault(RemoteProtocolError):
 def other_domain(theirs: str, ours: str) -> PeerFault:
     """Return the fault of a peer in another discovery domain. It does not learn our name."""
     advice = "check domain= (--discovery-domain)"
-    told = Refusal(Reason.PERMANENT, f"it serves another domain than {theirs!r}; {advice}")
-    return PeerFault(Fault.STRANGER, f"the peer is in domain {theirs!r}, expected {ours!r}", told)
+    told = LinkRefusal(Reason.PERMANENT, f"it serves another domain than {theirs!r}; {advice}")
+    return PeerFault(
+        LinkFault.STRANGER, f"the peer is in domain {theirs!r}, expected {ours!r}", told
+    )
 
 
-def fault_of(error: RemoteProtocolError) -> Fault:
+def fault_of(error: RemoteProtocolError) -> LinkFault:
     """Return the category of any protocol error."""
-    return error.fault if isinstance(error, PeerFault) else Fault.MALFORMED
+    return error.fault if isinstance(error, PeerFault) else LinkFault.MALFORMED

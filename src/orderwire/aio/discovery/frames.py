@@ -2,7 +2,7 @@
 
     length u16 · kind u8
 
-    HELLO     the first frame of either side: a magic number and a MessagePack `Hello`
+    HELLO     the first frame of either side: a magic number and a MessagePack `DiscoveryHello`
     CHOSEN    selects this connection for the pair; messages may follow in both directions
     MESSAGE   one whole message
     FIRST     begins a message too long for a frame: its length (u32), then its first bytes
@@ -14,7 +14,7 @@
     ATTACH    instead of a HELLO: the first frame of either side of a rendezvous connection
     TUNNEL    a ticket, sent before any TLS; the bytes that follow belong to a tunnel
 
-Only urgent, unfragmented messages may come between the fragments of another; see `Outgoing`.
+Only urgent, unfragmented messages may come between the fragments of another; see `SendQueue`.
 """
 
 import struct
@@ -25,7 +25,7 @@ from typing import Annotated
 
 import msgspec
 
-from orderwire.aio.discovery.faults import Fault, PeerFault, Reason, Refusal
+from orderwire.aio.discovery.faults import LinkFault, LinkRefusal, PeerFault, Reason
 from orderwire.aio.net.framing import FrameBuffer
 from orderwire.aio.security.tls_layer import require_plaintext
 from orderwire.kernel import RemoteProtocolError, parsed
@@ -60,7 +60,7 @@ class FrameKind(IntEnum):
     BYE_ACK = 0xEB
 
 
-class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class DiscoveryHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The handshake, which identifies both ends of a connection."""
 
     version: _Number
@@ -81,7 +81,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return _MAGIC + _hello_encoder.encode(self)
 
     @classmethod
-    def decode(cls, content: bytes | memoryview) -> "Hello":
+    def decode(cls, content: bytes | memoryview) -> "DiscoveryHello":
         """Parse what `encode` wrote.  Raises RemoteProtocolError on anything else."""
         if bytes(content[: len(_MAGIC)]) != _MAGIC:
             raise RemoteProtocolError(
@@ -94,12 +94,12 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 f"it uses discovery protocol {VERSION}, not {hello.version}; upgrade the side that "
                 "runs the older release of Orderwire"
             )
-            raise PeerFault(Fault.MALFORMED, why, Refusal(Reason.PERMANENT, reason))
+            raise PeerFault(LinkFault.MALFORMED, why, LinkRefusal(Reason.PERMANENT, reason))
         return hello
 
 
 _hello_encoder = msgspec.msgpack.Encoder()
-_hello_decoder = msgspec.msgpack.Decoder(Hello)
+_hello_decoder = msgspec.msgpack.Decoder(DiscoveryHello)
 
 
 def frame(kind: FrameKind, content: bytes | memoryview = b"") -> bytes:
@@ -108,7 +108,7 @@ def frame(kind: FrameKind, content: bytes | memoryview = b"") -> bytes:
     return _HEAD.pack(len(content), kind) + content
 
 
-class FrameReader:
+class FrameSplitter:
     """Splits a stream into frames, and reassembles fragmented messages.
 
     It buffers only the bytes that have arrived, whatever length the peer has announced.
@@ -172,7 +172,7 @@ class FrameReader:
         (total,) = _TOTAL.unpack_from(content)
         if not len(content) - _TOTAL.size < total <= self._message_bytes_max:
             raise PeerFault(
-                Fault.OVERSIZED,
+                LinkFault.OVERSIZED,
                 f"invalid fragmented message: {total} bytes in total, "
                 f"{len(content) - _TOTAL.size} in the first fragment; the limit is "
                 f"{self._message_bytes_max}",
@@ -197,7 +197,7 @@ _FIRST = frozenset({FrameKind.HELLO, FrameKind.REFUSED, FrameKind.ATTACH})
 _EMPTY = frozenset({FrameKind.CHOSEN, FrameKind.BYE, FrameKind.END, FrameKind.BYE_ACK})
 
 
-class Outgoing:
+class SendQueue:
     """A link's send queue, in which urgent messages overtake the others.
 
     Urgent messages are sent even between the fragments of a large one, so that a JOIN_ACK does not

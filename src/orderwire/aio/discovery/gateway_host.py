@@ -18,7 +18,7 @@ Route = Callable[[str, GatewayEffects], DiscoveryEffects]
 
 
 class _Side:
-    """Presents the gateway as a `DiscoveryCore` to the host of one transport."""
+    """Presents the gateway as an `AddressedCore` to the host of one transport."""
 
     def __init__(self, gateway: Gateway, name: str, route: Route) -> None:
         self._gateway = gateway

@@ -6,7 +6,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar
 
-from orderwire.aio.discovery.listener import Tally
+from orderwire.aio.discovery.listener import BoundedCounter
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net.timer import DeadlineTimer
 from orderwire.discovery import messages
@@ -19,7 +19,7 @@ CommandT_contra = TypeVar("CommandT_contra", contravariant=True)
 IndicationT = TypeVar("IndicationT")
 
 
-class DiscoveryCore(Protocol[CommandT_contra]):
+class AddressedCore(Protocol[CommandT_contra]):
     """Like `orderwire.kernel.Core`, but peers are identified by address instead of id."""
 
     def submit(self, command: CommandT_contra, now: Instant) -> DiscoveryEffects:
@@ -39,7 +39,7 @@ class DiscoveryCore(Protocol[CommandT_contra]):
         ...
 
 
-class Record(Protocol):
+class MessageObserver(Protocol):
     """Observes every message, for a trace."""
 
     def posted(self, now: Instant, message: Any, size_bytes: int) -> None:
@@ -76,7 +76,7 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
 
     def __init__(
         self,
-        core: DiscoveryCore[CommandT],
+        core: AddressedCore[CommandT],
         transport: DiscoveryTransport,
         tell: Callable[[IndicationT], None],
         *,
@@ -91,14 +91,14 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
         self._unreachable_command = unreachable
         self._encode = encode
         self._decode = decode
-        self.record: Record | None = None
+        self.record: MessageObserver | None = None
         self._loop = asyncio.get_running_loop()
         self._pending: deque[DiscoveryEffects] = deque()
         self._applying = False
         self._timer = DeadlineTimer(core.next_deadline, lambda: self.now, self._wake)
         self._closed = False
         self._now = monotonic_now()
-        self.malformed = Tally()
+        self.malformed = BoundedCounter()
         """Invalid messages that were dropped, by source address."""
         self.received: Counter[str] = Counter()
         """Received messages, by type."""

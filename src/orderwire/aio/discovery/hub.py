@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from orderwire.aio.discovery.faults import Fault, PeerFault, Reason, Refusal, other_domain
+from orderwire.aio.discovery.faults import LinkFault, LinkRefusal, PeerFault, Reason, other_domain
 from orderwire.aio.discovery.frames import FrameKind
 from orderwire.aio.discovery.rendezvous import (
     SERVER,
@@ -21,12 +21,12 @@ from orderwire.aio.discovery.rendezvous import (
     TUNNEL_S,
     VERSION,
     Absent,
-    Attach,
-    Attached,
     Forward,
-    Meet,
     Message,
+    RendezvousAttach,
+    RendezvousAttached,
     Ticket,
+    TunnelRequest,
     decode,
     send,
 )
@@ -43,10 +43,10 @@ _LOG = logging.getLogger(__name__)
 
 TUNNELS_MAX = 4_096
 _CHUNK_BYTES = 128 << 10
-_decode_attach = msgspec.msgpack.Decoder(Attach).decode
+_decode_attach = msgspec.msgpack.Decoder(RendezvousAttach).decode
 
 
-class Hub:
+class RendezvousHub:
     """The members that are attached to one transport.
 
     Args:
@@ -62,7 +62,7 @@ class Hub:
         deliver: Callable[[Address, bytes], None],
         nonce_of: Callable[[Address], int | None],
     ) -> None:
-        self.members: dict[DiscoveryStream, Attach] = {}
+        self.members: dict[DiscoveryStream, RendezvousAttach] = {}
         self.tunnels: set[asyncio.Task[None]] = set()
         self.tunnelled_bytes = 0
         self._address, self._domain, self._settings = address, domain, settings
@@ -83,7 +83,7 @@ class Hub:
         try:
             is_there = split_address(member.address)[0] == stream.source
         except LocalProtocolError as error:
-            raise PeerFault(Fault.STRANGER, str(error)) from None
+            raise PeerFault(LinkFault.STRANGER, str(error)) from None
         old = self._streams.get((member.domain, member.address))
         if old is not None:
             is_free = secrets.compare_digest(self.members[old].secret, member.secret)
@@ -92,14 +92,17 @@ class Hub:
             is_free &= member.address != self._address or self._nonce_of(SERVER) == member.nonce
         if not (is_there or is_free):
             why = f"another member already has the address {member.address}"
-            raise PeerFault(Fault.STRANGER, why, Refusal(Reason.IN_USE, f"{why}; use another port"))
+            raise PeerFault(
+                LinkFault.STRANGER, why, LinkRefusal(Reason.IN_USE, f"{why}; use another port")
+            )
         if old is not None:
             self.detach(old)
             old.abort()
         self.members[stream] = member
         self._streams[member.domain, member.address] = stream
         stream.send(
-            FrameKind.ATTACH, msgspec.msgpack.encode(Attached(self._address, stream.source))
+            FrameKind.ATTACH,
+            msgspec.msgpack.encode(RendezvousAttached(self._address, stream.source)),
         )
 
     def detach(self, stream: DiscoveryStream) -> None:
@@ -127,7 +130,7 @@ class Hub:
                 target = self._streams.get((member.domain, peer))
                 if not self._send(target, Forward(member.address, data)):
                     self._send(stream, Absent(peer))
-            case Meet(peer, number):
+            case TunnelRequest(peer, number):
                 self._pair_tunnel_ends(stream, number, self._streams.get((member.domain, peer)))
             case other:
                 raise RemoteProtocolError(f"{type(other).__name__} is not for a server")

@@ -11,8 +11,8 @@ messages before it have arrived. A break while messages are unconfirmed is repor
 from collections.abc import Callable
 from typing import Protocol
 
-from orderwire.aio.discovery.dialling import Session
-from orderwire.aio.discovery.frames import FrameKind, Outgoing
+from orderwire.aio.discovery.dialling import DialSession
+from orderwire.aio.discovery.frames import FrameKind, SendQueue
 from orderwire.aio.discovery.stream import UNSENT_BYTES_MAX, DiscoveryStream
 from orderwire.kernel import RemoteProtocolError
 
@@ -26,31 +26,31 @@ class LinkOwner(Protocol):
         ...
 
     def next_turn(self) -> int:
-        """Return a value for `Hello.turn` that exceeds all earlier ones."""
+        """Return a value for `DiscoveryHello.turn` that exceeds all earlier ones."""
         ...
 
-    def greet(self, stream: DiscoveryStream, link: "Link") -> None:
+    def greet(self, stream: DiscoveryStream, link: "DiscoveryLink") -> None:
         """Send HELLO on this connection, unless it was sent already."""
         ...
 
-    def dial(self, link: "Link", session: Session) -> None:
+    def dial(self, link: "DiscoveryLink", session: DialSession) -> None:
         """Start connecting, or queue the session if too many attempts are in flight."""
         ...
 
-    def dirty(self, link: "Link") -> None:
+    def dirty(self, link: "DiscoveryLink") -> None:
         """Flush the link's send queue in the next event-loop iteration."""
         ...
 
-    def failed(self, link: "Link", why: str, dropped: int) -> None:
+    def failed(self, link: "DiscoveryLink", why: str, dropped: int) -> None:
         """Report an unreachable peer or a broken connection, and the number of messages dropped."""
         ...
 
-    def ended(self, link: "Link") -> None:
+    def ended(self, link: "DiscoveryLink") -> None:
         """Remove an idle link."""
         ...
 
 
-class Link:
+class DiscoveryLink:
     """The connections to one address, and their send queue."""
 
     def __init__(self, owner: LinkOwner, mine: str, address: str) -> None:
@@ -61,10 +61,10 @@ class Link:
         self.chosen: DiscoveryStream | None = None
         self.candidates: dict[DiscoveryStream, None] = {}
         """Connections that are not chosen yet, oldest first."""
-        self.outgoing = Outgoing()
-        self.session: Session | None = None
+        self.outgoing = SendQueue()
+        self.session: DialSession | None = None
         """Our attempts to connect, while they last."""
-        self.divert: Callable[[Link], bool] = lambda link: False
+        self.divert: Callable[[DiscoveryLink], bool] = lambda link: False
         """Moves the queue to a rendezvous server and ends the link. Returns whether it could."""
 
     def post(self, message: bytes, *, urgent: bool) -> None:
@@ -78,7 +78,7 @@ class Link:
     def _start_connecting(self) -> None:
         """Start connecting, unless the link is connecting or connected."""
         if self.session is None and self.chosen is None:
-            self.session = Session()
+            self.session = DialSession()
             self._owner.dial(self, self.session)
 
     # Connection events.

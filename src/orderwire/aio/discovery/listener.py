@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from orderwire.aio.discovery.faults import Fault, Reason
+from orderwire.aio.discovery.faults import LinkFault, Reason
 from orderwire.aio.discovery.frames import FrameKind, frame
 from orderwire.aio.discovery.rendezvous import TICKET_BYTES
 from orderwire.aio.discovery.securing import secure
@@ -31,7 +31,7 @@ _OTHERS = "others"
 _TUNNEL_HEAD = frame(FrameKind.TUNNEL, bytes(TICKET_BYTES))[:-TICKET_BYTES]
 
 
-class Tally(Counter[str]):
+class BoundedCounter(Counter[str]):
     """A counter with a bounded number of keys. Further keys are counted together as "others"."""
 
     def note(self, key: str, count: int = 1) -> int:
@@ -42,7 +42,7 @@ class Tally(Counter[str]):
         return self[key]
 
 
-class Listener:
+class DiscoveryListener:
     """A listening socket and its accepted connections."""
 
     def __init__(
@@ -52,10 +52,10 @@ class Listener:
         settings: TransportSettings,
         context: ssl.SSLContext | None,
     ) -> None:
-        self.refusals = Tally()
+        self.refusals = BoundedCounter()
         self.last_refusal = ""
         """The host and reason of the latest refusal. `refusals` counts them by host."""
-        self.faults: Counter[Fault] = Counter()
+        self.faults: Counter[LinkFault] = Counter()
         """Connections refused or closed because of a peer's error, by category."""
         self.enter_tunnel: Callable[[bytes, socket.socket], bool] = lambda ticket, accepted: False
         self._credentials = None if context is None else Credentials(context, context)
@@ -96,7 +96,7 @@ class Listener:
         self._unidentified.pop(stream, None)
         self._open -= 1
 
-    def refuse(self, host: str, fault: Fault, why: str) -> None:
+    def refuse(self, host: str, fault: LinkFault, why: str) -> None:
         """Count and log why a connection is closed."""
         self.faults[fault] += 1
         self.last_refusal = f"{host}: {why}"
@@ -119,7 +119,9 @@ class Listener:
         if self._open >= self._settings.inbound_max:
             accepted.close()
             self.refuse(
-                host, Fault.TOO_MANY, f"connection limit reached: {self._open} connections are open"
+                host,
+                LinkFault.TOO_MANY,
+                f"connection limit reached: {self._open} connections are open",
             )
             return
         self._open += 1
@@ -153,7 +155,9 @@ class Listener:
             if head == _TUNNEL_HEAD:
                 ticket = accepted.recv(len(head) + TICKET_BYTES)[len(head) :]
                 if not self.enter_tunnel(ticket, accepted):
-                    self.refuse(unmapped(accepted.getpeername()[0]), Fault.STRANGER, "wrong ticket")
+                    self.refuse(
+                        unmapped(accepted.getpeername()[0]), LinkFault.STRANGER, "wrong ticket"
+                    )
                 return True
             if self._is_secured and head[2:] == bytes([FrameKind.HELLO]):
                 accepted.send(frame(FrameKind.REFUSED, bytes([Reason.PLAINTEXT])))
@@ -165,7 +169,9 @@ class Listener:
         if self._loop.time() - since < _GRACE_S:
             return False
         del self._unidentified[oldest]
-        self.refuse(host, Fault.SILENT, "idle handshake evicted to make space for a new connection")
+        self.refuse(
+            host, LinkFault.SILENT, "idle handshake evicted to make space for a new connection"
+        )
         if isinstance(oldest, DiscoveryStream):
             oldest.abort()
         else:
@@ -182,10 +188,10 @@ class Listener:
         """Clean up if accepting produced no stream. A cancelled task may never have started."""
         if not task.cancelled() and (error := task.exception()) is not None:
             if isinstance(error, TimeoutError):
-                fault = Fault.UNPROTECTED if self._is_secured else Fault.SILENT
+                fault = LinkFault.UNPROTECTED if self._is_secured else LinkFault.SILENT
                 self.refuse(host, fault, "handshake timed out")
             else:
-                self.refuse(host, Fault.UNPROTECTED, f"handshake failed: {explain(error)}")
+                self.refuse(host, LinkFault.UNPROTECTED, f"handshake failed: {explain(error)}")
         self._unidentified.pop(task, None)
         if not stream.was_opened:
             self._open -= 1

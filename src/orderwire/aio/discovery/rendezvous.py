@@ -16,8 +16,8 @@ from typing import Annotated, Protocol, TypeAlias
 
 import msgspec
 
-from orderwire.aio.discovery.faults import Refusal
-from orderwire.aio.discovery.frames import FrameKind, Outgoing, frame
+from orderwire.aio.discovery.faults import LinkRefusal
+from orderwire.aio.discovery.frames import FrameKind, SendQueue, frame
 from orderwire.aio.discovery.settings import TransportSettings, seconds
 from orderwire.aio.discovery.stream import DiscoveryStream
 from orderwire.aio.net.addresses import split_address
@@ -39,7 +39,7 @@ _Text = Annotated[str, msgspec.Meta(max_length=255)]
 _Secret = Annotated[bytes, msgspec.Meta(max_length=TICKET_BYTES)]
 
 
-class Attach(msgspec.Struct, frozen=True, array_like=True):
+class RendezvousAttach(msgspec.Struct, frozen=True, array_like=True):
     """A member's first frame."""
 
     version: int
@@ -51,7 +51,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True):
     """Known only to the server, which lets its holder take over the address from anywhere."""
 
 
-class Attached(msgspec.Struct, frozen=True, array_like=True):
+class RendezvousAttached(msgspec.Struct, frozen=True, array_like=True):
     """The server's first frame."""
 
     address: _Text
@@ -73,7 +73,7 @@ class Absent(msgspec.Struct, frozen=True, array_like=True, tag=2):
     peer: _Text
 
 
-class Meet(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class TunnelRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Requests a tunnel to a member."""
 
     peer: _Text
@@ -87,9 +87,9 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True, tag=4):
     ticket: _Secret
 
 
-Message: TypeAlias = Forward | Absent | Meet | Ticket
+Message: TypeAlias = Forward | Absent | TunnelRequest | Ticket
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
-_decode_attached = msgspec.msgpack.Decoder(Attached).decode
+_decode_attached = msgspec.msgpack.Decoder(RendezvousAttached).decode
 
 
 def decode(kind: FrameKind, content: bytes | bytearray) -> Message:
@@ -104,7 +104,7 @@ def send(stream: DiscoveryStream, message: Message, waiting_bytes_max: int) -> b
     if stream.unsent_bytes > waiting_bytes_max:
         stream.abort()
     if stream.open:
-        outgoing = Outgoing()
+        outgoing = SendQueue()
         outgoing.add(msgspec.msgpack.encode(message))
         while outgoing:
             stream.write(outgoing.take(waiting_bytes_max))
@@ -134,7 +134,7 @@ class RendezvousOwner(Protocol):
     def is_absent(self, address: Address) -> None:
         """Note that a forwarded message had no destination."""
 
-    def was_refused(self, address: Address, refusal: Refusal) -> None:
+    def was_refused(self, address: Address, refusal: LinkRefusal) -> None:
         """Note why a server has closed the connection."""
 
 
@@ -174,7 +174,7 @@ class Rendezvous:
         response = self._requests[number] = self._loop.create_future()
         try:
             async with asyncio.timeout(TUNNEL_S):
-                if not (self._send(Meet(to, number)) and (ticket := await response)):
+                if not (self._send(TunnelRequest(to, number)) and (ticket := await response)):
                     raise ConnectionError(f"{self.contact} offers no tunnel to {to}")
                 return await self._enter(ticket)
         finally:
@@ -254,7 +254,7 @@ class Rendezvous:
     def stream_opened(self, stream: DiscoveryStream) -> None:
         """Request to be attached."""
         owner = self._owner
-        attach = Attach(VERSION, owner.domain, owner.address, owner.nonce, self._secret)
+        attach = RendezvousAttach(VERSION, owner.domain, owner.address, owner.nonce, self._secret)
         stream.send(FrameKind.ATTACH, msgspec.msgpack.encode(attach))
 
     def stream_frame(
@@ -262,7 +262,7 @@ class Rendezvous:
     ) -> None:
         """Take a frame of the server. Raises RemoteProtocolError."""
         if kind is FrameKind.REFUSED:
-            refusal = Refusal.decode(content)
+            refusal = LinkRefusal.decode(content)
             self.failure = str(refusal)
             self._owner.was_refused(self.contact, refusal)
             stream.abort()

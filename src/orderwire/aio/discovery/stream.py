@@ -6,8 +6,8 @@ import sys
 from collections.abc import Callable
 from typing import Protocol, cast
 
-from orderwire.aio.discovery.faults import PeerFault, Reason, Refusal
-from orderwire.aio.discovery.frames import FrameKind, FrameReader, Hello, frame
+from orderwire.aio.discovery.faults import LinkRefusal, PeerFault, Reason
+from orderwire.aio.discovery.frames import DiscoveryHello, FrameKind, FrameSplitter, frame
 from orderwire.aio.net.addresses import unmapped
 from orderwire.aio.net.keepalive import watch_silence
 from orderwire.aio.security.tls_layer import HandshakeError
@@ -24,7 +24,7 @@ _THIN_LINEAR_TIMEOUTS = 16 if sys.platform == "linux" else None
 """TCP_THIN_LINEAR_TIMEOUTS disables retransmission backoff while few packets are in flight."""
 
 
-class StreamOwner(Protocol):
+class DiscoveryStreamOwner(Protocol):
     """Callbacks for a stream's events."""
 
     def stream_opened(self, stream: "DiscoveryStream") -> None:
@@ -67,7 +67,7 @@ class DiscoveryStream(asyncio.Protocol):
 
     def __init__(
         self,
-        owner: StreamOwner,
+        owner: DiscoveryStreamOwner,
         now: Callable[[], float],
         *,
         dialled: str | None,
@@ -79,7 +79,7 @@ class DiscoveryStream(asyncio.Protocol):
         self._failure_timeout_s = silence_s
         self._transport: asyncio.Transport | None = None
         self._closing = False
-        self._reader = FrameReader(message_bytes_max)
+        self._reader = FrameSplitter(message_bytes_max)
         self.dialled = dialled
         """The address that we connected to; None for an inbound connection."""
         self.attempt: asyncio.Task[None] | None = None
@@ -90,7 +90,7 @@ class DiscoveryStream(asyncio.Protocol):
         self.source = ""
         """The socket's remote IP address."""
         self.local_host = ""
-        self.hello: Hello | None = None
+        self.hello: DiscoveryHello | None = None
         """The peer's HELLO, once it has arrived."""
         self.greeted = False
         """Whether we have sent our HELLO."""
@@ -159,7 +159,7 @@ class DiscoveryStream(asyncio.Protocol):
     def _send_refusal(self, error: RemoteProtocolError) -> None:
         refusal = error.told if isinstance(error, PeerFault) else None
         if isinstance(error, HandshakeError):  # any bytes show a TLS client that we have no TLS
-            refusal = Refusal(Reason.PERMANENT, "it does not use TLS")
+            refusal = LinkRefusal(Reason.PERMANENT, "it does not use TLS")
         if refusal is not None and self.dialled is None:
             self.send(FrameKind.REFUSED, refusal.encode())
 

@@ -13,12 +13,19 @@ from functools import lru_cache, partial
 from itertools import count
 from typing import Self
 
-from orderwire.aio.discovery.dialling import Dialler, Session
-from orderwire.aio.discovery.faults import Fault, PeerFault, Reason, Refusal, fault_of, other_domain
-from orderwire.aio.discovery.frames import VERSION, FrameKind, Hello
-from orderwire.aio.discovery.hub import Hub
-from orderwire.aio.discovery.link import Link
-from orderwire.aio.discovery.listener import Listener, Tally
+from orderwire.aio.discovery.dialling import DialSession, DiscoveryDialler
+from orderwire.aio.discovery.faults import (
+    LinkFault,
+    LinkRefusal,
+    PeerFault,
+    Reason,
+    fault_of,
+    other_domain,
+)
+from orderwire.aio.discovery.frames import VERSION, DiscoveryHello, FrameKind
+from orderwire.aio.discovery.hub import RendezvousHub
+from orderwire.aio.discovery.link import DiscoveryLink
+from orderwire.aio.discovery.listener import BoundedCounter, DiscoveryListener
 from orderwire.aio.discovery.rendezvous import SERVER, Rendezvous
 from orderwire.aio.discovery.securing import secure
 from orderwire.aio.discovery.settings import TransportSettings, seconds
@@ -38,7 +45,7 @@ from orderwire.aio.net.addresses import (
 from orderwire.aio.net.connecting import attach_connected, connect_socket
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.tls import Credentials
-from orderwire.aio.security.tls_layer import SAME_CA, Refusals, explain
+from orderwire.aio.security.tls_layer import SAME_CA, TlsRefusals, explain
 from orderwire.discovery.effects import Address
 from orderwire.kernel import LocalProtocolError, RemoteProtocolError
 from orderwire.kernel.caches import trim
@@ -83,30 +90,30 @@ class DiscoveryTransport:
         """The advertised address, which also identifies this process to its peers."""
         self.domain = domain
         self.settings = settings
-        self.dropped = Tally()
+        self.dropped = BoundedCounter()
         """Messages that were posted and never written, by address."""
         self.last_failure = ""
         """The address and reason of the latest failure."""
         self.closing = False
         context = None if credentials is None else credentials.server
-        self._listener = Listener(listener, lambda: self._stream(None), settings, context)
+        self._listener = DiscoveryListener(listener, lambda: self._stream(None), settings, context)
         self._credentials = credentials
-        self._untrusted = Refusals()
+        self._untrusted = TlsRefusals()
         self.nonce = secrets.randbits(64)
-        self.hub = Hub(address, domain, settings, self._from_attached, self._nonce_of)
+        self.hub = RendezvousHub(address, domain, settings, self._from_attached, self._nonce_of)
         self._listener.enter_tunnel = self.hub.enter
         self.rendezvous: list[Rendezvous] = []
         self.on_tunnel: Callable[[socket.socket], Awaitable[object]] | None = None
         """Takes our end of a tunnel that another member has requested."""
-        self.on_refused: Callable[[Address, Refusal], None] | None = None
+        self.on_refused: Callable[[Address, LinkRefusal], None] | None = None
         """Called when the bootstrap server or a seed refuses us."""
         self._contacts: Sequence[Address] = ()
         self._contacts_are_members = False
-        self._relayed: dict[Address, tuple[Hub | Rendezvous, float]] = {}
+        self._relayed: dict[Address, tuple[RendezvousHub | Rendezvous, float]] = {}
         """For each address that cannot be reached directly: its route, and its time of last use."""
         self.next_turn = count(1).__next__
         self._loop = asyncio.get_running_loop()
-        self._dialler = Dialler(
+        self._dialler = DiscoveryDialler(
             self._connect,
             connect_s=seconds(settings.connect_ns),
             attempt_s=seconds(settings.attempt_ns),
@@ -114,9 +121,9 @@ class DiscoveryTransport:
             half_open_max=settings.half_open_max,
             waiting_max=settings.dialling_max,
         )
-        self._links: dict[Address, Link] = {}
+        self._links: dict[Address, DiscoveryLink] = {}
         self._streams: set[DiscoveryStream] = set()
-        self._dirty: dict[Link, None] = {}
+        self._dirty: dict[DiscoveryLink, None] = {}
         self._held_bytes = 0
         self._waiting_bytes = 0
         """An upper bound on the bytes in all send queues."""
@@ -221,7 +228,7 @@ class DiscoveryTransport:
                 return await each.open_tunnel(to)
         raise ConnectionError(f"no rendezvous server leads to {to}")
 
-    def _route_to(self, to: Address) -> Hub | Rendezvous | None:
+    def _route_to(self, to: Address) -> RendezvousHub | Rendezvous | None:
         """Return an indirect route that may lead to an address."""
         attached = [each for each in self.rendezvous if each.stream is not None]
         for each in attached:
@@ -245,28 +252,28 @@ class DiscoveryTransport:
         self._relay(to, via)
         return True
 
-    def _relay(self, address: Address, via: Hub | Rendezvous) -> None:
+    def _relay(self, address: Address, via: RendezvousHub | Rendezvous) -> None:
         trim(self._relayed, _RELAYED_MAX - 1)
         self._relayed[address] = via, self._loop.time()
 
-    def _divert(self, link: Link) -> bool:
+    def _divert(self, link: DiscoveryLink) -> bool:
         if (via := self._route_to(link.address)) is None:
             return False
         self._move_queue(link, via)
         return True
 
-    def _move_queue(self, link: Link, via: Hub | Rendezvous) -> None:
+    def _move_queue(self, link: DiscoveryLink, via: RendezvousHub | Rendezvous) -> None:
         messages = link.outgoing.take_whole()
         link.abort()
         self._relay(link.address, via)
         for message in messages:
             via.forward(link.address, message)
 
-    def _divert_if_slow(self, link: Link, session: Session) -> None:
+    def _divert_if_slow(self, link: DiscoveryLink, session: DialSession) -> None:
         if not (session.ended or session.established or link.has_candidates):
             self._divert(link)
 
-    def forwarded(self, via: Hub | Rendezvous, source: Address, message: bytes) -> None:
+    def forwarded(self, via: RendezvousHub | Rendezvous, source: Address, message: bytes) -> None:
         """Receive a forwarded message, whose sender no longer tries to connect directly."""
         if (link := self._links.get(source)) is not None:
             was_connected = link.chosen is not None
@@ -292,7 +299,7 @@ class DiscoveryTransport:
         self.dropped.note(address)
         self._report_unreachable(address)
 
-    def was_refused(self, address: Address, refusal: Refusal) -> None:
+    def was_refused(self, address: Address, refusal: LinkRefusal) -> None:
         """React to a refusal by the bootstrap server or a seed."""
         if address in self._contacts:
             if refusal.reason is Reason.ADDRESS:
@@ -329,7 +336,7 @@ class DiscoveryTransport:
         ):
             self._trim_queues(link)
 
-    def _trim_queues(self, link: Link) -> None:
+    def _trim_queues(self, link: DiscoveryLink) -> None:
         settings = self.settings
         while link.outgoing.waiting_bytes > settings.waiting_bytes_max:
             if not link.outgoing.drop_oldest():
@@ -345,7 +352,7 @@ class DiscoveryTransport:
         self._waiting_bytes = sum(waiting.values())
 
     @property
-    def refusals(self) -> Tally:
+    def refusals(self) -> BoundedCounter:
         """Connections refused or closed because of a peer's error, by host."""
         return self._listener.refusals
 
@@ -355,7 +362,7 @@ class DiscoveryTransport:
         return [f"discovery connection failed {way} {why}" for way, why in failures.items() if why]
 
     @property
-    def faults(self) -> Counter[Fault]:
+    def faults(self) -> Counter[LinkFault]:
         """Connections refused or closed because of a peer's error, by category."""
         return self._listener.faults
 
@@ -406,10 +413,10 @@ class DiscoveryTransport:
 
     # Connecting and accepting.
 
-    def _link(self, address: Address) -> Link:
+    def _link(self, address: Address) -> DiscoveryLink:
         link = self._links.get(address)
         if link is None:
-            link = self._links[address] = Link(self, self.address, address)
+            link = self._links[address] = DiscoveryLink(self, self.address, address)
             link.divert = self._divert
         return link
 
@@ -455,7 +462,7 @@ class DiscoveryTransport:
         except ssl.SSLError as error:
             self._untrusted.add(address, explain(error))
             if error.errno == ssl.SSL_ERROR_SSL:
-                self.was_refused(address, Refusal(Reason.PERMANENT, explain(error)))
+                self.was_refused(address, LinkRefusal(Reason.PERMANENT, explain(error)))
             raise OSError(explain(error)) from error
         except ConnectionResetError as error:
             raise ConnectionResetError(explain(error)) from error
@@ -514,7 +521,7 @@ class DiscoveryTransport:
         self, stream: DiscoveryStream, kind: FrameKind, content: bytes | bytearray
     ) -> None:
         if kind is FrameKind.REFUSED and stream.dialled is not None:
-            refusal = Refusal.decode(content)
+            refusal = LinkRefusal.decode(content)
             self.was_refused(stream.dialled, refusal)
             self.stream_closed(stream, refusal)
             stream.abort()
@@ -522,32 +529,32 @@ class DiscoveryTransport:
             self.hub.attach(stream, content)
             self._listener.known(stream)
         else:
-            self._take_hello(stream, Hello.decode(bytes(content)))
+            self._take_hello(stream, DiscoveryHello.decode(bytes(content)))
 
-    def _take_hello(self, stream: DiscoveryStream, hello: Hello) -> None:
+    def _take_hello(self, stream: DiscoveryStream, hello: DiscoveryHello) -> None:
         if hello.domain != self.domain:
             raise other_domain(hello.domain, self.domain)
         if hello.to != self.address:
             why = f"the peer connected to {hello.to}, but the advertised address is {self.address}"
-            told = Refusal(Reason.ADDRESS, f"{hello.to} is not the address that it advertises")
-            raise PeerFault(Fault.STRANGER, why, told)
+            told = LinkRefusal(Reason.ADDRESS, f"{hello.to} is not the address that it advertises")
+            raise PeerFault(LinkFault.STRANGER, why, told)
         if hello.address == self.address or hello.nonce == self.nonce:
-            raise PeerFault(Fault.STRANGER, "the peer claims this participant's identity")
+            raise PeerFault(LinkFault.STRANGER, "the peer claims this participant's identity")
         if stream.dialled is not None:
             if hello.address != stream.dialled:
                 raise PeerFault(
-                    Fault.STRANGER,
+                    LinkFault.STRANGER,
                     f"the peer at {stream.dialled} advertises a different address, {hello.address}",
                 )
         else:
             try:
                 host, _ = _numeric(hello.address)
             except LocalProtocolError as error:
-                raise PeerFault(Fault.STRANGER, str(error)) from None
+                raise PeerFault(LinkFault.STRANGER, str(error)) from None
             if self.settings.same_host and host != stream.source:
                 why = f"advertises {hello.address} but connects from another host, {stream.source}"
-                told = Refusal(Reason.ADDRESS, f"this member {why}")
-                raise PeerFault(Fault.STRANGER, f"the peer {why}", told)
+                told = LinkRefusal(Reason.ADDRESS, f"this member {why}")
+                raise PeerFault(LinkFault.STRANGER, f"the peer {why}", told)
             self._listener.known(stream)
         stream.hello = hello
         self._relayed.pop(hello.address, None)
@@ -560,7 +567,7 @@ class DiscoveryTransport:
         stream.counted_bytes = held
         if self._held_bytes > self.settings.held_bytes_max:
             why = f"reassembly buffer full: {self._held_bytes} bytes of incomplete messages"
-            self._cut(stream, Fault.OVERSIZED, why)
+            self._cut(stream, LinkFault.OVERSIZED, why)
 
     def stream_ready(self, stream: DiscoveryStream) -> None:
         """Resume writing."""
@@ -586,34 +593,34 @@ class DiscoveryTransport:
         link = self._links.get(stream.peer or "")
         if link is not None:
             why = str(error or "") or "the other side closed the connection"
-            if stream.hello is None and not isinstance(error, RemoteProtocolError | Refusal):
+            if stream.hello is None and not isinstance(error, RemoteProtocolError | LinkRefusal):
                 why = f"{why}; check the domain name, and that {SAME_CA}"
                 if self._credentials is not None:
                     why = _CERTIFICATE_REFUSED
             link.lost(stream, why)
 
-    def _cut(self, stream: DiscoveryStream, fault: Fault, why: str) -> None:
+    def _cut(self, stream: DiscoveryStream, fault: LinkFault, why: str) -> None:
         """Close a connection because of a peer's error."""
         self.stream_closed(stream, PeerFault(fault, why))
         stream.abort()
 
     # Link callbacks.
 
-    def greet(self, stream: DiscoveryStream, link: Link) -> None:
+    def greet(self, stream: DiscoveryStream, link: DiscoveryLink) -> None:
         """Send HELLO on this connection, unless it was sent already."""
         if not stream.greeted:
             stream.greeted = True
             fields = VERSION, self.domain, self.address, link.address, self.nonce, link.turn
-            stream.send(FrameKind.HELLO, Hello(*fields, acknowledges_bye=True).encode())
+            stream.send(FrameKind.HELLO, DiscoveryHello(*fields, acknowledges_bye=True).encode())
 
-    def dial(self, link: Link, session: Session) -> None:
+    def dial(self, link: DiscoveryLink, session: DialSession) -> None:
         """Start connecting, or queue the session if too many attempts are in flight."""
         self._dialler.dial(link, session)
         if self.rendezvous or self.hub.members:  # `call_soon` lets a pending result go first
             check = partial(self._divert_if_slow, link, session)
             session.timers.append(self._loop.call_later(DIVERT_S, self._loop.call_soon, check))
 
-    def dirty(self, link: Link) -> None:
+    def dirty(self, link: DiscoveryLink) -> None:
         """Flush the link in the next event-loop iteration, so that its messages share a write."""
         if not self._dirty:
             self._loop.call_soon(self._flush)
@@ -625,14 +632,14 @@ class DiscoveryTransport:
         for link in dirty:
             link.pump()
 
-    def failed(self, link: Link, why: str, dropped: int) -> None:
+    def failed(self, link: DiscoveryLink, why: str, dropped: int) -> None:
         """Report that an address is unreachable."""
         self._count_dropped(link, dropped)
         self.last_failure = f"{link.address}: {why}"
         _LOG.debug("%s is unreachable: %s", link.address, why)
         self._report_unreachable(link.address)
 
-    def _count_dropped(self, link: Link, count: int) -> None:
+    def _count_dropped(self, link: DiscoveryLink, count: int) -> None:
         if count:
             self.dropped.note(link.address, count)
 
@@ -640,7 +647,7 @@ class DiscoveryTransport:
         if self._unreachable is not None and not self.closing:
             self._unreachable(address)
 
-    def ended(self, link: Link) -> None:
+    def ended(self, link: DiscoveryLink) -> None:
         """Remove an idle link."""
         if self._links.get(link.address) is link:
             del self._links[link.address]
@@ -676,19 +683,23 @@ class DiscoveryTransport:
         link = self._links.get(stream.peer or "")
         if stream not in self.hub.members and (link is None or link.chosen is not stream):
             if now - stream.opened > seconds(settings.hello_ns):
-                self._cut(stream, Fault.SILENT, "handshake timed out")
+                self._cut(stream, LinkFault.SILENT, "handshake timed out")
             return
         held = stream.held_bytes
         if held:
             granted_s = seconds(settings.frame_ns) + held / settings.frame_bytes_per_s_min
             if now - stream.begun > granted_s:
-                self._cut(stream, Fault.SLOW, f"receive timed out after {held} bytes of a message")
+                self._cut(
+                    stream, LinkFault.SLOW, f"receive timed out after {held} bytes of a message"
+                )
                 return
         if stream.stuck_s(now) > seconds(settings.stuck_ns):
-            self._cut(stream, Fault.SLOW, f"send timed out with {stream.unsent_bytes} bytes unsent")
+            self._cut(
+                stream, LinkFault.SLOW, f"send timed out with {stream.unsent_bytes} bytes unsent"
+            )
         elif stream.said_bye:
             if now - stream.used > seconds(settings.hello_ns):
-                self._cut(stream, Fault.SILENT, "timed out waiting for a response to BYE")
+                self._cut(stream, LinkFault.SILENT, "timed out waiting for a response to BYE")
         elif now - stream.used > seconds(settings.idle_ns) and link and not link.outgoing:
             link.leave()
 

@@ -18,14 +18,14 @@ import msgspec
 
 from orderwire.aio.discovery.zookeeper_entries import (
     DomainData,
-    Entry,
     Folder,
+    ZnodeEntry,
     domain_path,
     is_before,
 )
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.zookeeper.access import ZookeeperAccess
-from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
+from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
 from orderwire.aio.zookeeper.errors import (
     NoZnode,
     SessionExpired,
@@ -138,8 +138,8 @@ class ZookeeperBootstrap:
         self._held = None
         self._changed.set()
 
-    def _on_session(self, session: Session) -> None:
-        if session is Session.LOST:
+    def _on_session(self, session: ZkSession) -> None:
+        if session is ZkSession.LOST:
             self._known = self._name = None  # The ensemble may have lost its data.
         self._changed.set()
 
@@ -252,9 +252,9 @@ class ZookeeperBootstrap:
 
     async def _register(
         self, folder: Folder, identity: int | None, inc: int | None, lost: int
-    ) -> Entry:
+    ) -> ZnodeEntry:
         """Create our znode. Raises SessionExpired if `client.sessions_lost` is no longer `lost`."""
-        wish = Entry(self._address, self._nonce, identity, inc, 0)
+        wish = ZnodeEntry(self._address, self._nonce, identity, inc, 0)
         path = await self.client.create(
             f"{folder.participants}/{wish.prefix()}", ephemeral=True, sequence=True
         )
@@ -262,7 +262,7 @@ class ZookeeperBootstrap:
             raise SessionExpired("the session expired while the participant was registering")
         self.entered += 1
         self._name = path.rpartition("/")[2]
-        entry = Entry.parse(self._name)
+        entry = ZnodeEntry.parse(self._name)
         assert entry is not None, path
         return entry
 
@@ -326,11 +326,11 @@ class ZookeeperBootstrap:
 
     # -- the member list --------------------------------------------------------------------
 
-    async def _entries(self, folder: Folder) -> list[tuple[Entry, str]]:
+    async def _entries(self, folder: Folder) -> list[tuple[ZnodeEntry, str]]:
         """Read the participants' znodes, in no order."""
-        entries: list[tuple[Entry, str]] = []
+        entries: list[tuple[ZnodeEntry, str]] = []
         for name in await self.client.children(folder.participants):
-            entry = Entry.parse(name)
+            entry = ZnodeEntry.parse(name)
             if entry is None or folder.contact(entry) is None:
                 self.malformed += 1
             elif len(entries) < MEMBERS_MAX:
@@ -338,7 +338,7 @@ class ZookeeperBootstrap:
         return entries
 
     def _contacts(
-        self, folder: Folder, entries: list[tuple[Entry, str]], before: int | None
+        self, folder: Folder, entries: list[tuple[ZnodeEntry, str]], before: int | None
     ) -> tuple[Contact, ...]:
         """Return the other members in order of joining, with each address's newest incarnation."""
         newest: dict[Address, tuple[int, Contact]] = {}

@@ -36,7 +36,7 @@ class DomainData(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Exclusive upper bound of the ids, set by the participant that creates the domain."""
 
 
-class Entry(msgspec.Struct, frozen=True):
+class ZnodeEntry(msgspec.Struct, frozen=True):
     """One participant's znode, from its name."""
 
     address: Address
@@ -47,7 +47,7 @@ class Entry(msgspec.Struct, frozen=True):
     number: int
 
     @classmethod
-    def parse(cls, name: str) -> "Entry | None":
+    def parse(cls, name: str) -> "ZnodeEntry | None":
         """Parse a znode's name; return None if it is invalid."""
         fields = name.split(",")
         if len(name) > NAME_CHARS_MAX or len(fields) != _FIELDS:
@@ -105,7 +105,7 @@ class Folder(msgspec.Struct, frozen=True):
             return -1
         return identity if f"{identity:x}" == name and 0 <= identity < self.id_space else -1
 
-    def contact(self, entry: Entry) -> Contact | None:
+    def contact(self, entry: ZnodeEntry) -> Contact | None:
         """Return an entry's contact, or None if it has no valid id in this domain."""
         inc = entry.inc if entry.inc is not None else self.epoch << NUMBER_BITS | entry.number
         identity = entry.id

@@ -23,7 +23,7 @@ from orderwire.aio.launch.host_record import BROKERS_PER_HOST_MAX, REPLICATION, 
 from orderwire.aio.launch.host_rotation import Rotator, secrets_in_use
 from orderwire.aio.launch.local_cluster import await_peers
 from orderwire.aio.launch.restored import check_not_ahead, check_not_restored
-from orderwire.aio.launch.service import Service, start_together
+from orderwire.aio.launch.service import Supervised, start_together
 from orderwire.aio.launch.single_host import await_import
 from orderwire.aio.launch.supervisor import (
     Supervisor,
@@ -283,7 +283,9 @@ class HostSupervisor(Supervisor):
         self._internal_tls = Credentials.load(cert=cert, key=key, ca=ca)
         return member, options
 
-    def _member(self, position: int, node: int, ports: Ports, options: dict[str, str]) -> Service:
+    def _member(
+        self, position: int, node: int, ports: Ports, options: dict[str, str]
+    ) -> Supervised:
         internal = join_address(self._settings.host, self._settings.port + _INTERNAL + position)
         shares_hosts = self._exchange.record.brokers > len(self._hosts)
         return self._broker(
@@ -310,7 +312,7 @@ class HostSupervisor(Supervisor):
                 _LOG.warning("waiting for ZooKeeper to elect a leader; see %s", log)
             await asyncio.sleep(_POLL_S)
 
-    async def _await_brokers(self, brokers: list[Service]) -> None:
+    async def _await_brokers(self, brokers: list[Supervised]) -> None:
         """Wait for the brokers of the hosts that respond, so that new topics get all replicas."""
         tls = self._internal_tls
         roles = self._exchange.record.current_roles()

@@ -36,7 +36,7 @@ class _Sample(NamedTuple):
     free: int
 
 
-class Resource:
+class DiskResource:
     """The bytes or the inodes of one lake's file system."""
 
     def __init__(self, lake: str, name: str) -> None:
@@ -85,8 +85,8 @@ class Resource:
 
 class _Disk(NamedTuple):
     folder: Path
-    space: Resource
-    inodes: Resource
+    space: DiskResource
+    inodes: DiskResource
 
 
 class LakeDisks:
@@ -99,7 +99,9 @@ class LakeDisks:
                 folder = local_path(lake).absolute()
             except UnsupportedLocationError:  # an object store has no size
                 continue
-            self._disks[lake] = _Disk(folder, Resource(lake, "bytes"), Resource(lake, "inodes"))
+            self._disks[lake] = _Disk(
+                folder, DiskResource(lake, "bytes"), DiskResource(lake, "inodes")
+            )
 
     async def watch(self) -> None:
         """Measure until cancelled. A thread does that, because a mounted file system can hang."""

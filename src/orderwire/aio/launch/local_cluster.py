@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from orderwire.aio.cluster.status import ask_status
-from orderwire.aio.launch.service import ChildError, Service, hold_port, start_together
+from orderwire.aio.launch.service import ChildError, Supervised, hold_port, start_together
 from orderwire.aio.net.addresses import join_address, split_address
 from orderwire.aio.net.deployment import LOOPBACK
 from orderwire.aio.net.tls import Credentials
@@ -20,7 +20,7 @@ _POLL_S = 0.05
 class LocalCluster(NamedTuple):
     """Brokers 0 … n − 1, which keep their addresses over restarts."""
 
-    brokers: list[Service]
+    brokers: list[Supervised]
     bootstrap: str
     zookeeper: str
 
@@ -44,7 +44,7 @@ async def start_cluster(
     if zookeeper is None:
         port = hold_port(LOOPBACK, 0, stack)
         own = f"--data={folder / 'zookeeper'}", f"--port={port}", f"--heap-mib={zookeeper_heap_mib}"
-        await start_together([Service("zookeeper", ["zookeeper", *own], folder)], stack)
+        await start_together([Supervised("zookeeper", ["zookeeper", *own], folder)], stack)
         zookeeper = join_address(LOOPBACK, port)
     brokers = []
     for index, address in enumerate(listen or [f"{LOOPBACK}:0"] * replicas):
@@ -56,14 +56,14 @@ async def start_cluster(
             f"--listen={join_address(host, port or hold_port(host, 0, stack))}",
             f"--zookeeper={zookeeper}",
         ]
-        brokers.append(Service(f"broker-{index}", [*arguments, *options], folder))
+        brokers.append(Supervised(f"broker-{index}", [*arguments, *options], folder))
     existing = [index for index in range(replicas) if any(folder.glob(f"broker-{index}/topics/*"))]
     await start_brokers(brokers, existing, internal_tls(options), stack)
     return LocalCluster(brokers, ",".join(each.listening["listen"] for each in brokers), zookeeper)
 
 
 async def start_brokers(
-    brokers: Sequence[Service],
+    brokers: Sequence[Supervised],
     existing: Collection[int],
     tls: Credentials | None,
     stack: AsyncExitStack,

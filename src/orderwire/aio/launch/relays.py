@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from urllib.parse import unquote
 
-from orderwire.aio.launch.service import Service
+from orderwire.aio.launch.service import Supervised
 from orderwire.aio.total.views import ROOT
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import NoZnode, ZookeeperRefused, ZookeeperUnavailable
@@ -22,9 +22,9 @@ IDLE_S = 60.0
 RELAYS_MAX = 64
 
 
-async def run_relays(client: ZookeeperClient, relay_for: Callable[[str], Service]) -> None:
+async def run_relays(client: ZookeeperClient, relay_for: Callable[[str], Supervised]) -> None:
     """Start and stop relays until cancelled."""
-    relays: dict[str, Service] = {}
+    relays: dict[str, Supervised] = {}
     last_used: dict[str, float] = {}
     has_changed = asyncio.Event()
     try:

@@ -1,12 +1,12 @@
 """Child processes that speak JSON lines, and `orderwire` servers that are restarted.
 
 A `ChildProcess` is one process. It exits when its standard input closes, so it ends even if its
-parent is killed. A `Service` keeps a server running as a series of such processes, for `up`,
+parent is killed. A `Supervised` keeps a server running as a series of such processes, for `up`,
 `cluster up` and the demo.
 
-`Service.start` raises if the first launch fails, so that a bad configuration is reported at once.
-After that, every exit and failed launch is retried with exponential backoff, indefinitely. A server
-that hangs is not restarted.
+`Supervised.start` raises if the first launch fails, so that a bad configuration is reported at
+once. After that, every exit and failed launch is retried with exponential backoff, indefinitely. A
+server that hangs is not restarted.
 """
 
 import asyncio
@@ -157,7 +157,7 @@ class ChildProcess:
         return ChildError(message, self.process.returncode)
 
 
-class Service:
+class Supervised:
     """A supervised server. It also exits if this process is killed."""
 
     def __init__(
@@ -294,7 +294,7 @@ class Service:
             self._relaying.cancel()
 
 
-async def start_together(services: Sequence[Service], stack: AsyncExitStack) -> None:
+async def start_together(services: Sequence[Supervised], stack: AsyncExitStack) -> None:
     """Start services concurrently, and raise the first failure. Closing `stack` stops them."""
     stack.push_async_callback(lambda: asyncio.gather(*(each.stop() for each in services)))
     try:

@@ -1,7 +1,7 @@
 """All services of a deployment on one host, for `orderwire up`.
 
-Each server is a child process that `Service` restarts. Clients know only one address, at which they
-look up the other services' ports. Those ports are stored in `ports.json` and reused, so that
+Each server is a child process that `Supervised` restarts. Clients know only one address, at which
+they look up the other services' ports. Those ports are stored in `ports.json` and reused, so that
 running clients find the services again after a restart.
 
 The start is refused if another `up` holds the directory, if it belongs to a deployment on several
@@ -30,9 +30,9 @@ from orderwire.aio.launch.orphans import supervising
 from orderwire.aio.launch.relays import run_relays
 from orderwire.aio.launch.reserve import Reserve
 from orderwire.aio.launch.restored import check_not_restored
-from orderwire.aio.launch.service import ORDERWIRE, START_S, Service, hold_port, start_together
-from orderwire.aio.monitoring.children import CHILD_OPTION, Children
-from orderwire.aio.monitoring.families import Family, Source, by, counter
+from orderwire.aio.launch.service import ORDERWIRE, START_S, Supervised, hold_port, start_together
+from orderwire.aio.monitoring.children import CHILD_OPTION, ChildMonitor
+from orderwire.aio.monitoring.families import Family, MetricSource, by, counter
 from orderwire.aio.net.addresses import is_wildcard, join_address
 from orderwire.aio.net.deployment import DEFAULT_DOMAIN, LOOPBACK, PortResponder, Ports
 from orderwire.aio.net.tls import Credentials
@@ -84,10 +84,10 @@ class Supervisor:
         """Lock the data directory. Raises LocalProtocolError, OSError."""
         self._settings = settings
         self._stack = stack
-        self._services: dict[str, Service] = {}
+        self._services: dict[str, Supervised] = {}
         self._optional: set[str] = set()
         """The services that readiness ignores."""
-        self._brokers: list[Service] = []
+        self._brokers: list[Supervised] = []
         self._internal_tls: Credentials | None = None
         self._data = data = settings.data
         if (data / "broker.json").exists():
@@ -170,10 +170,10 @@ class Supervisor:
             await asyncio.sleep(_LEADER_POLL_S)
         return [f"{topic}-{index}" for topic, index in sorted(offline)]
 
-    def source(self, more_metrics: Callable[[], list[Family]] = list) -> Source:
+    def source(self, more_metrics: Callable[[], list[Family]] = list) -> MetricSource:
         """Return the metrics and readiness of all services."""
 
-        def running() -> dict[str, Service]:
+        def running() -> dict[str, Supervised]:
             return {name: one for name, one in self._services.items() if one.is_supervised}
 
         def addresses() -> dict[str, str | None]:
@@ -185,9 +185,9 @@ class Supervisor:
         async def metrics() -> list[Family]:
             starts = by("service", {name: one.starts for name, one in running().items()})
             started = counter("service_starts", "Starts of a supervised service.", starts)
-            return [started, *more_metrics(), *await Children(addresses).metrics()]
+            return [started, *more_metrics(), *await ChildMonitor(addresses).metrics()]
 
-        return Source(metrics, Children(required).unready)
+        return MetricSource(metrics, ChildMonitor(required).unready)
 
     async def add(self, command: str, *options: str) -> dict[str, object]:
         """Start a service that readiness ignores, and return its JSON output. Raises OSError."""
@@ -304,26 +304,28 @@ class Supervisor:
         """Keep a port free for a service, and return it. Port 0 selects a free one."""
         return hold_port(host, port, self._stack)
 
-    def _service(self, name: str, command: str, *options: str, has_http: bool = False) -> Service:
+    def _service(
+        self, name: str, command: str, *options: str, has_http: bool = False
+    ) -> Supervised:
         needs_http = self._settings.monitored and not has_http
         http = [CHILD_OPTION] if needs_http else []
         arguments = [*command.split(), *http, *options]
-        service = Service(name, arguments, self._data, self._lock, self.reserve.prepare_start)
+        service = Supervised(name, arguments, self._data, self._lock, self.reserve.prepare_start)
         self._services[name] = service
         return service
 
-    def _discovery(self, ports: Ports) -> Service:
+    def _discovery(self, ports: Ports) -> Supervised:
         state = f"--state={self._data / 'bootstrap.json'}"
         listen = f"--listen={join_address(self._settings.host, ports.bootstrap)}"
         return self._service("discovery", "bootstrap", listen, state, "--first", *self._secured)
 
-    def _zookeeper(self, name: str, port: int, *options: str) -> Service:
+    def _zookeeper(self, name: str, port: int, *options: str) -> Supervised:
         data = f"--data={self._data / name}"
         return self._service(name, "zookeeper", data, f"--port={port}", *options)
 
     def _broker(
         self, index: int, ports: Ports, *options: str, position: int | None = None
-    ) -> Service:
+    ) -> Supervised:
         """Create the service of the broker with the node id `index`.
 
         `position` locates its port in `ports`, if that differs from `index`.
@@ -373,7 +375,7 @@ class Supervisor:
         await start_brokers(brokers, self._cluster_members(), None, self._stack)
 
     async def _start_relays(self, zookeeper: str) -> None:
-        def relay_for(group: str) -> Service:
+        def relay_for(group: str) -> Supervised:
             return self._service(
                 f"relay-{quote(group, safe='')[:100]}",
                 "channel",

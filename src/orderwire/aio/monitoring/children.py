@@ -16,7 +16,7 @@ _TIMEOUT_S = 4.0
 """Less than the time that the supervisor has to respond."""
 
 
-class Children:
+class ChildMonitor:
     """Asks each child's own HTTP endpoint."""
 
     def __init__(self, addresses: Callable[[], Mapping[str, str | None]]) -> None:

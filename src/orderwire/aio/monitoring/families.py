@@ -22,7 +22,7 @@ class Family(msgspec.Struct, array_like=True):
     """Name suffix, labels and value."""
 
 
-class Source(msgspec.Struct, frozen=True):
+class MetricSource(msgspec.Struct, frozen=True):
     """What a component reports. The functions run on its event loop and may be coroutines."""
 
     metrics: Probe[Family]

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from orderwire.aio.monitoring.children import FAMILIES_PATH
-from orderwire.aio.monitoring.families import Family, Probe, Source, by, gauge
+from orderwire.aio.monitoring.families import Family, MetricSource, Probe, by, gauge
 from orderwire.aio.net.addresses import is_assigned, is_loopback, join_address, split_address
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.renewal import Watched
@@ -68,7 +68,7 @@ class Monitor:
         is_numeric = _check_host(self._host, address)
         self.address = address
         """Once it listens, this has the bound port."""
-        self._attached: tuple[asyncio.AbstractEventLoop, Source] | None = None
+        self._attached: tuple[asyncio.AbstractEventLoop, MetricSource] | None = None
         """The event loop and the component to report on; None while starting."""
         self._scraping = threading.Lock()
         self._process = ProcessCollector(registry=None)
@@ -131,7 +131,7 @@ class Monitor:
                 tried.set()
             self._closed.wait(RETRY_S)
 
-    def attach(self, source: Source) -> None:
+    def attach(self, source: MetricSource) -> None:
         """Report on a component of the running event loop."""
         self._attached = asyncio.get_running_loop(), source
 
@@ -209,7 +209,7 @@ class Monitor:
             ),
         ]
 
-    def _run_probe(self, choose: Callable[[Source], Probe[_T]]) -> Sequence[_T]:
+    def _run_probe(self, choose: Callable[[MetricSource], Probe[_T]]) -> Sequence[_T]:
         """Run a probe on the event loop, if there is one. Raises TimeoutError."""
         if self._attached is None or not self._attached[0].is_running():
             return ()

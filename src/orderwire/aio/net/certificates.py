@@ -39,7 +39,7 @@ _UNPARSED = (ValueError, x509.DuplicateExtension, x509.InvalidVersion)
 """OpenSSL parses more leniently. Peers still enforce such a certificate."""
 
 
-class Contents(NamedTuple):
+class TlsContents(NamedTuple):
     """What a set of TLS files states."""
 
     identity: Identity
@@ -65,17 +65,17 @@ def read_contents(
     cert: Path,
     ca: Path | None,
     crl: Path | None,
-    earlier: Contents | None = None,
+    earlier: TlsContents | None = None,
     *,
     dates: bool = True,
-) -> Contents:
+) -> TlsContents:
     """Read the files around a certificate that OpenSSL has loaded, to replace `earlier` if given.
 
     Raises OSError, and LocalProtocolError as `checked_identity` and `with_revocations` do.
     Without `dates`, files outside their validity period are accepted.
     """
     identity = Identity() if ca is None else checked_identity(cert, ca, dates=dates)
-    contents = Contents(identity, None, {})
+    contents = TlsContents(identity, None, {})
     with suppress(*_UNPARSED):
         contents = _describe(cert, ca)._replace(identity=contents.identity)
     if earlier is not None:
@@ -87,9 +87,9 @@ def read_contents(
     return contents if crl is None else with_revocations(contents, crl, earlier, dates=dates)
 
 
-def read_client_contents(cert: Path | None, ca: Path, earlier: Contents | None) -> Contents:
+def read_client_contents(cert: Path | None, ca: Path, earlier: TlsContents | None) -> TlsContents:
     """As `read_contents`, for a client whose CA file need not hold its own certificate's issuer."""
-    contents = Contents(Identity(), None, {})
+    contents = TlsContents(Identity(), None, {})
     with suppress(*_UNPARSED):
         if cert is not None:
             contents = _describe(cert, ca)
@@ -106,7 +106,7 @@ def _read(path: Path | None) -> list[x509.Certificate]:
     return [] if path is None else x509.load_pem_x509_certificates(path.read_bytes())
 
 
-def _describe(cert: Path, ca: Path | None) -> Contents:
+def _describe(cert: Path, ca: Path | None) -> TlsContents:
     chain = _read(cert)
     trusted = []
     with suppress(*_UNPARSED):
@@ -120,7 +120,7 @@ def _describe(cert: Path, ca: Path | None) -> Contents:
     ends = [each.not_valid_after_utc for each in trusted if each.subject in issuers]
     if ca is not None and ends:
         expiries[ca] = max(ends).timestamp()
-    return Contents(
+    return TlsContents(
         Identity(),
         _serial(chain[0].issuer, chain[0].serial_number),
         expiries,
@@ -131,7 +131,9 @@ def _describe(cert: Path, ca: Path | None) -> Contents:
     )
 
 
-def _require_still_issued(cert: Path | None, ca: Path | None, new: Contents, old: Contents) -> None:
+def _require_still_issued(
+    cert: Path | None, ca: Path | None, new: TlsContents, old: TlsContents
+) -> None:
     if old.is_issued and not new.is_issued:
         raise _not_issued(cert, ca)
 
@@ -144,8 +146,8 @@ def _not_issued(cert: Path | None, ca: Path | None) -> LocalProtocolError:
 
 
 def with_revocations(
-    contents: Contents, crl: Path, earlier: Contents | None, *, dates: bool = True
-) -> Contents:
+    contents: TlsContents, crl: Path, earlier: TlsContents | None, *, dates: bool = True
+) -> TlsContents:
     """Return `contents` with the lists in a file.
 
     Raises LocalProtocolError as `_check_lists` does, and if a list that was in use is missing.

@@ -18,7 +18,7 @@ from typing import cast
 from orderwire.aio.net.addresses import family_of, join_address, unmapped
 from orderwire.aio.net.addresses import is_assigned as is_assigned
 from orderwire.aio.net.fork import close_on_fork
-from orderwire.aio.net.turn import RECEIVE_NS, Turn, add_input
+from orderwire.aio.net.turn import RECEIVE_NS, LoopTurn, add_input
 from orderwire.kernel import Instant
 
 _LOG = logging.getLogger(__name__)
@@ -200,9 +200,9 @@ class DatagramSocket:
         drained: Callable[[], None],
         now: Callable[[], Instant],
         merged: Merged | None = None,
-        turn: Turn | None = None,
+        turn: LoopTurn | None = None,
     ) -> None:
-        self._turn = turn or Turn()
+        self._turn = turn or LoopTurn()
         self._merged = merged
         self._socket = udp
         self.offload = offload
@@ -227,11 +227,11 @@ class DatagramSocket:
         add_input(udp, self._on_readable)
 
     def shorten_drain(self, by_ns: int) -> None:
-        """See `Turn.shorten`."""
+        """See `LoopTurn.shorten`."""
         self._turn.shorten(by_ns)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """See `Turn.call_soon`."""
+        """See `LoopTurn.call_soon`."""
         self._turn.call_soon(callback)
 
     def close(self) -> None:

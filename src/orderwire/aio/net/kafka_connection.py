@@ -44,7 +44,7 @@ Settings = Mapping[str, Any]
 Address = tuple[str, int]
 
 
-class RequestError(OrderwireError):
+class KafkaRequestError(OrderwireError):
     """A request has failed. `code` is the broker's error code, if it has sent one."""
 
     def __init__(self, text: str, code: int | None = None) -> None:
@@ -52,19 +52,19 @@ class RequestError(OrderwireError):
         self.code = code
 
 
-class UnsupportedMechanismError(RequestError):
+class UnsupportedMechanismError(KafkaRequestError):
     """Only librdkafka can log in with these settings."""
 
 
-class LoginRefusedError(RequestError):
+class LoginRefusedError(KafkaRequestError):
     """The broker does not know this user with this password."""
 
 
 def check(code: int, what: str) -> None:
-    """Raise RequestError if a response has an error code."""
+    """Raise KafkaRequestError if a response has an error code."""
     if code:
         name = next((each.name for each in ErrorCode if each == code), f"error code {code}")
-        raise RequestError(f"{what}: {name}", code)
+        raise KafkaRequestError(f"{what}: {name}", code)
 
 
 def bootstrap_address(server: str) -> Address:
@@ -74,7 +74,7 @@ def bootstrap_address(server: str) -> Address:
     return split_address(address if has_port else f"{address}:{_DEFAULT_PORT}")
 
 
-class Connection:
+class KafkaConnection:
     """Every method blocks, and raises OrderwireError, OSError or ValueError."""
 
     def __init__(
@@ -146,7 +146,7 @@ class Connection:
         if not (
             fields.get("r", "").startswith(nonce) and ITERATIONS_MIN <= iterations <= ITERATIONS_MAX
         ):
-            raise RequestError("the broker's SCRAM challenge is invalid")
+            raise KafkaRequestError("the broker's SCRAM challenge is invalid")
         salt = b64decode(fields.get("s", ""))
         salted = hashlib.pbkdf2_hmac(digest, password.encode(), salt, iterations)
         key, final = hmac.digest(salted, b"Client Key", digest), f"c=biws,r={fields['r']}"
@@ -158,7 +158,7 @@ class Connection:
             self._step(f"{final},p={b64encode(proof).decode()}")
             != f"v={b64encode(expected).decode()}"
         ):
-            raise RequestError("the broker's SCRAM signature is invalid")
+            raise KafkaRequestError("the broker's SCRAM signature is invalid")
 
     def _step(self, text: str) -> str:
         response = self.request(ApiKey.SASL_AUTHENTICATE, 1, SaslAuthenticateRequest(text.encode()))
@@ -201,7 +201,7 @@ def _fetch_token(url: str, client: str, scope: str, trusted: tuple[Any, Any], _p
         with urlopen(request, timeout=TOKEN_TIMEOUT_S, context=_trusting(*trusted)) as response:
             return str(json.load(response)["access_token"])
     except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
-        raise RequestError(f"{url} has given no OAuth token: {error}") from None
+        raise KafkaRequestError(f"{url} has given no OAuth token: {error}") from None
 
 
 def _flag(settings: Settings, name: str) -> bool | None:

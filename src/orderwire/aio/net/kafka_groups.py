@@ -14,9 +14,9 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from orderwire.aio.net.kafka_connection import (
     Address,
-    Connection,
+    KafkaConnection,
+    KafkaRequestError,
     LoginRefusedError,
-    RequestError,
     Settings,
     bootstrap_address,
     check,
@@ -47,14 +47,14 @@ Response = tuple[str, int, T]
 """A group, its error code, and its result."""
 
 
-class Commit(NamedTuple):
+class GroupOffset(NamedTuple):
     """A group's position in one partition."""
 
     offset: int
     metadata: str | None
 
 
-class Member(NamedTuple):
+class GroupConsumer(NamedTuple):
     """A consumer, and the partitions that are assigned to it."""
 
     client_id: str
@@ -62,30 +62,30 @@ class Member(NamedTuple):
     partitions: list[Partition]
 
 
-class Description(NamedTuple):
+class GroupRoster(NamedTuple):
     """A group's members."""
 
     state: str
     protocol: str
     """`classic` or `consumer`."""
-    members: list[Member]
+    members: list[GroupConsumer]
 
 
 @dataclass
-class Outcome(Generic[T]):
+class GroupResults(Generic[T]):
     """The results by group, and the reasons why others are missing."""
 
     found: dict[str, T] = field(default_factory=dict)
-    errors: list[RequestError] = field(default_factory=list)
+    errors: list[KafkaRequestError] = field(default_factory=list)
 
     def complete(self) -> dict[str, T]:
-        """Return the results. Raises RequestError if any is missing."""
+        """Return the results. Raises KafkaRequestError if any is missing."""
         if self.errors:
             raise self.errors[0]
         return self.found
 
 
-class Groups:
+class GroupClient:
     """Sends requests to the groups' coordinators. Its methods block, and are for one thread."""
 
     def __init__(self, settings: Settings, patience_s: float = 0.0) -> None:
@@ -97,17 +97,17 @@ class Groups:
         """The broker whose connection failed last. It is tried after the others."""
         self._coordinators: dict[str, Address] = {}
         """By group. A request that fails removes its entry."""
-        self._open: dict[Address, Connection] = {}
+        self._open: dict[Address, KafkaConnection] = {}
         weakref.finalize(self, _close_all, self._open)
 
     def close(self) -> None:
         """Close the connections. A later request opens new ones."""
         _close_all(self._open)
 
-    def list_all(self) -> Outcome[Address]:
+    def list_all(self) -> GroupResults[Address]:
         """Return the coordinator of each group that the user may describe."""
         for _ in self._attempts():
-            outcome = Outcome[Address]()
+            outcome = GroupResults[Address]()
             with _collecting(outcome):
                 self._list_into(outcome)
             if not any(map(_is_temporary, outcome.errors)):
@@ -115,18 +115,20 @@ class Groups:
         self._coordinators = dict(outcome.found)
         return outcome
 
-    def describe(self, names: Iterable[str]) -> Outcome[Description]:
+    def describe(self, names: Iterable[str]) -> GroupResults[GroupRoster]:
         """Return the members of groups."""
         return self.ask(names, _describe)
 
-    def commits(self, names: Iterable[str]) -> Outcome[dict[Partition, Commit]]:
+    def commits(self, names: Iterable[str]) -> GroupResults[dict[Partition, GroupOffset]]:
         """Return the offsets of groups."""
         return self.ask(names, fetch_commits)
 
-    def commit(self, commits: Mapping[str, Mapping[Partition, tuple[int, str]]]) -> Outcome[None]:
+    def commit(
+        self, commits: Mapping[str, Mapping[Partition, tuple[int, str]]]
+    ) -> GroupResults[None]:
         """Set offsets and their metadata, for groups that have no members."""
 
-        def send(connection: Connection, names: Sequence[str]) -> Iterator[Response[None]]:
+        def send(connection: KafkaConnection, names: Sequence[str]) -> Iterator[Response[None]]:
             requests = [_commit_request(name, commits[name]) for name in names]
             responses = connection.pipeline(ApiKey.OFFSET_COMMIT, 5, requests)
             for name, response in zip(names, responses, strict=True):
@@ -134,11 +136,11 @@ class Groups:
 
         return self.ask(commits, send)
 
-    def delete(self, names: Iterable[str]) -> Outcome[bool]:
+    def delete(self, names: Iterable[str]) -> GroupResults[bool]:
         """Delete groups, and return whether each has existed."""
         sent: set[str] = set()
 
-        def send(connection: Connection, own: Sequence[str]) -> Iterator[Response[bool]]:
+        def send(connection: KafkaConnection, own: Sequence[str]) -> Iterator[Response[bool]]:
             in_doubt = set(sent)  # an earlier attempt may have deleted these
             sent.update(own)
             response = connection.request(ApiKey.DELETE_GROUPS, 1, DeleteGroupsRequest(own))
@@ -154,17 +156,17 @@ class Groups:
         """Return whether the brokers keep their metadata as Apache Kafka does, or do not say."""
         try:
             (response,) = self._request_any(ApiKey.API_VERSIONS, 0, [ApiVersionsRequest()])
-        except RequestError:
+        except KafkaRequestError:
             return True
         return any(each.api_key == _DESCRIBE_QUORUM for each in response.api_keys)
 
     def ask(
         self,
         names: Iterable[str],
-        send: Callable[[Connection, Sequence[str]], Iterable[Response[T]]],
-    ) -> Outcome[T]:
+        send: Callable[[KafkaConnection, Sequence[str]], Iterable[Response[T]]],
+    ) -> GroupResults[T]:
         """Call `send` with each coordinator and its groups."""
-        outcome = Outcome[T]()
+        outcome = GroupResults[T]()
         left = list(names)
         for _ in self._attempts():
             outcome.errors = []
@@ -192,7 +194,7 @@ class Groups:
             time.sleep(RETRY_S)
             yield
 
-    def _list_into(self, outcome: Outcome[Address]) -> None:
+    def _list_into(self, outcome: GroupResults[Address]) -> None:
         """A group is in no broker's list while its partition has no leader, or changes it."""
         before = self._leaders()
         for address in self._brokers:
@@ -200,7 +202,7 @@ class Groups:
                 groups = connection.request(ApiKey.LIST_GROUPS, 2, ListGroupsRequest()).groups
                 outcome.found |= {each.group_id: address for each in groups if each.group_id}
         if None in before.values() or self._leaders() != before:
-            raise RequestError("a coordinator is offline or has moved")
+            raise KafkaRequestError("a coordinator is offline or has moved")
 
     def _leaders(self) -> dict[int, Address | None]:
         """Update the list of brokers, and return those that lead the partitions of offsets."""
@@ -208,12 +210,12 @@ class Groups:
         (response,) = self._request_any(ApiKey.METADATA, 4, [request])
         brokers = {each.node_id: (each.host, each.port) for each in response.brokers}
         if not brokers:
-            raise RequestError("the brokers are starting")
+            raise KafkaRequestError("the brokers are starting")
         self._brokers = list(brokers.values())
         partitions = (each for topic in response.topics for each in topic.partitions)
         return {each.partition_index: brokers.get(each.leader_id) for each in partitions}
 
-    def _find(self, names: Sequence[str], outcome: Outcome[Any]) -> None:
+    def _find(self, names: Sequence[str], outcome: GroupResults[Any]) -> None:
         requests = [FindCoordinatorRequest(name) for name in names]
         responses = self._request_any(ApiKey.FIND_COORDINATOR, 1, requests) if names else []
         for name, response in zip(names, responses, strict=True):
@@ -228,22 +230,22 @@ class Groups:
         servers = self._settings["bootstrap.servers"].split(",")
         given = [bootstrap_address(each) for each in servers if each.strip()]
         known = dict.fromkeys([*self._open, *self._brokers, *given])
-        failure = RequestError("bootstrap.servers names no broker")
+        failure = KafkaRequestError("bootstrap.servers names no broker")
         for address in sorted(known, key=lambda each: each == self._failed):
             try:
                 with self._connected(address) as connection:
                     return list(connection.pipeline(key, version, requests))
-            except RequestError as error:
+            except KafkaRequestError as error:
                 if _is_temporary(failure):
                     failure = error
         raise failure
 
     @contextmanager
-    def _connected(self, address: Address) -> Iterator[Connection]:
-        """Yield a connection, and close it if its use fails. Raises only RequestError."""
+    def _connected(self, address: Address) -> Iterator[KafkaConnection]:
+        """Yield a connection, and close it if its use fails. Raises only KafkaRequestError."""
         try:
             if address not in self._open:
-                self._open[address] = Connection(self._settings, *address, REQUEST_S)
+                self._open[address] = KafkaConnection(self._settings, *address, REQUEST_S)
             yield self._open[address]
         except (OrderwireError, OSError, ValueError) as error:
             self._failed = address
@@ -251,27 +253,27 @@ class Groups:
                 connection.close()
             # Once a broker has accepted the login, one that refuses it may be restarting.
             is_restart = isinstance(error, LoginRefusedError) and self._brokers
-            if isinstance(error, RequestError) and not is_restart:
+            if isinstance(error, KafkaRequestError) and not is_restart:
                 raise
-            raise RequestError(f"broker {address[0]}:{address[1]}: {error}") from None
+            raise KafkaRequestError(f"broker {address[0]}:{address[1]}: {error}") from None
 
 
-def _close_all(connections: dict[Address, Connection]) -> None:
+def _close_all(connections: dict[Address, KafkaConnection]) -> None:
     while connections:
         connections.popitem()[1].close()
 
 
 @contextmanager
-def _collecting(outcome: Outcome[Any]) -> Iterator[None]:
+def _collecting(outcome: GroupResults[Any]) -> Iterator[None]:
     try:
         yield
-    except RequestError as error:
+    except KafkaRequestError as error:
         outcome.errors.append(error.with_traceback(None))
 
 
-def _is_temporary(error: RequestError) -> bool:
+def _is_temporary(error: KafkaRequestError) -> bool:
     """The subclasses are failures of the login."""
-    return type(error) is RequestError and error.code in _TEMPORARY
+    return type(error) is KafkaRequestError and error.code in _TEMPORARY
 
 
 def _partition_error(response: Any) -> int:
@@ -280,15 +282,15 @@ def _partition_error(response: Any) -> int:
 
 
 def fetch_commits(
-    connection: Connection, names: Sequence[str]
-) -> Iterator[Response[dict[Partition, Commit]]]:
+    connection: KafkaConnection, names: Sequence[str]
+) -> Iterator[Response[dict[Partition, GroupOffset]]]:
     """Request the offsets of groups from one broker."""
     requests = [OffsetFetchRequest(name, None) for name in names]
     responses = connection.pipeline(ApiKey.OFFSET_FETCH, 2, requests)
     for name, response in zip(names, responses, strict=True):
         commits = {
             # Some versions of confluent-kafka append a NUL to the metadata.
-            (topic.name, each.partition_index): Commit(
+            (topic.name, each.partition_index): GroupOffset(
                 each.committed_offset, each.metadata and each.metadata.removesuffix("\0")
             )
             for topic in response.topics
@@ -307,31 +309,31 @@ def _commit_request(name: str, commits: Mapping[Partition, tuple[int, str]]) -> 
     return offset_commit.OffsetCommitRequest(name, topics=listed)
 
 
-def _describe(connection: Connection, names: Sequence[str]) -> Iterator[Response[Description]]:
+def _describe(connection: KafkaConnection, names: Sequence[str]) -> Iterator[Response[GroupRoster]]:
     classic = set(names)
     if connection.serves(key := ApiKey.CONSUMER_GROUP_DESCRIBE):
         for group in connection.request(key, 0, ConsumerGroupDescribeRequest(names)).groups:
             if not group.error_code:
                 classic.discard(group.group_id)
                 members = [_member(each) for each in group.members]
-                yield group.group_id, 0, Description(group.group_state, "consumer", members)
+                yield group.group_id, 0, GroupRoster(group.group_state, "consumer", members)
     request = DescribeGroupsRequest(sorted(classic))
     for group in connection.request(ApiKey.DESCRIBE_GROUPS, 2, request).groups:
         members = [_classic_member(each, group.protocol_type) for each in group.members]
-        yield group.group_id, group.error_code, Description(group.group_state, "classic", members)
+        yield group.group_id, group.error_code, GroupRoster(group.group_state, "classic", members)
 
 
-def _member(member: Any) -> Member:
+def _member(member: Any) -> GroupConsumer:
     topics = member.assignment.topic_partitions
     partitions = [(each.topic_name, index) for each in topics for index in each.partitions]
-    return Member(member.client_id, member.client_host, partitions)
+    return GroupConsumer(member.client_id, member.client_host, partitions)
 
 
-def _classic_member(member: Any, protocol_type: str) -> Member:
+def _classic_member(member: Any, protocol_type: str) -> GroupConsumer:
     topics: Sequence[Any] = ()
     if protocol_type == "consumer":
         with suppress(OrderwireError, ValueError):  # it is empty during a rebalance
             data = memoryview(member.member_assignment)
             topics = decode_consumer_protocol_assignment(data, 2, 0)[0].assigned_partitions
     partitions = [(each.topic, index) for each in topics for index in each.partitions]
-    return Member(member.client_id, member.client_host, partitions)
+    return GroupConsumer(member.client_id, member.client_host, partitions)

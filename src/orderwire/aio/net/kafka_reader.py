@@ -2,7 +2,7 @@
 
 librdkafka returns records and events in one queue: the end of a partition, an error of one
 partition, or an error of the whole client. A range's last offset may have no record, because of
-compaction or a transaction marker. A `Scan` hides this, and returns only records:
+compaction or a transaction marker. A `RangeScan` hides this, and returns only records:
 
     with closing(KafkaReader(settings)) as reader:
         with reader.scan({("pose", 0): range(100, 200)}, stalled_s=10) as scan:
@@ -71,8 +71,8 @@ class KafkaReader:
         self.consumer = _kafka().Consumer(
             with_read_limits({**_DEFAULTS, **settings, **_FIXED, **reset})
         )
-        """For requests of metadata and offsets. Only a `Scan` assigns partitions to it."""
-        self._scan: Scan | None = None
+        """For requests of metadata and offsets. Only a `RangeScan` assigns partitions to it."""
+        self._scan: RangeScan | None = None
         """The scan that the consumer's assignment belongs to."""
 
     def scan(
@@ -82,7 +82,7 @@ class KafkaReader:
         waits: bool = False,
         stalled_s: float = math.inf,
         on_error: Callable[[Any], object] | None = None,
-    ) -> "Scan":
+    ) -> "RangeScan":
         """Start to fetch these ranges.
 
         Args:
@@ -91,10 +91,10 @@ class KafkaReader:
                 Otherwise it is finished there.
             stalled_s: The scan raises TimeoutError after this long without progress.
             on_error: Receives each error event, after the records that precede it. It may raise,
-                call `Scan.finish`, or leave the retry to librdkafka. By default, the scan raises
-                KafkaException.
+                call `RangeScan.finish`, or leave the retry to librdkafka. By default, the scan
+                raises KafkaException.
         """
-        self._scan = Scan(self, ranges, waits, stalled_s, on_error or raise_error)
+        self._scan = RangeScan(self, ranges, waits, stalled_s, on_error or raise_error)
         return self._scan
 
     def close(self) -> None:
@@ -103,7 +103,7 @@ class KafkaReader:
         self.consumer.close()
 
 
-class Scan:
+class RangeScan:
     """One pass over some ranges. Each partition's records are in order.
 
     Leave it as a context manager if the reader stays open, or the consumer continues to fetch.

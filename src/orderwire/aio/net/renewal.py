@@ -20,7 +20,7 @@ from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.errors import ValidityPeriodError
 
 if TYPE_CHECKING:
-    from orderwire.aio.net.certificates import Contents, PeerRenewals, Serial
+    from orderwire.aio.net.certificates import PeerRenewals, Serial, TlsContents
 
 _LOG = logging.getLogger(__name__)
 
@@ -263,8 +263,8 @@ class TlsFiles:
             notify()
 
     def _load(
-        self, password: Callable[[], str] | None, earlier: "Contents | None"
-    ) -> tuple[RenewingContext, RenewingContext, "Contents"]:
+        self, password: Callable[[], str] | None, earlier: "TlsContents | None"
+    ) -> tuple[RenewingContext, RenewingContext, "TlsContents"]:
         from orderwire.aio.net.certificates import read_contents  # imports cryptography
 
         crl = self.crl if self.crl is not None and self.crl.exists() else None
@@ -304,8 +304,8 @@ class TlsFiles:
         self,
         server: ssl.SSLContext,
         client: ssl.SSLContext,
-        contents: "Contents",
-        earlier: "Contents | None",
+        contents: "TlsContents",
+        earlier: "TlsContents | None",
     ) -> bool:
         """Return whether the contexts accept each other. Raises LocalProtocolError if they must.
 

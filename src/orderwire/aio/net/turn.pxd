@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport int64_t
 
 @cython.final
-cdef class Turn:
+cdef class LoopTurn:
     cdef public int64_t left_ns
     cdef readonly bint called_back
     cdef object _loop, _callbacks

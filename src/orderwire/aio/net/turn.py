@@ -37,7 +37,7 @@ def add_input(readable: socket.socket, receive: Callable[[], bool]) -> None:
     getattr(loop, "add_shared_reader", loop.add_reader)(readable, receive)
 
 
-class Turn:
+class LoopTurn:
     """The receive budget of the current iteration, and the callbacks that its input has caused."""
 
     def __init__(self) -> None:

@@ -23,7 +23,7 @@ def is_heartbeat(data: bytes | memoryview) -> bool:
     return data[0] == DATA and not HEAD.unpack_from(data)[4]
 
 
-class Backlog:
+class ReceiveBacklog:
     """Datagrams and stream frames in the order of their arrival."""
 
     __slots__ = ("_entries", "size")

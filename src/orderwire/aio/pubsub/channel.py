@@ -9,7 +9,7 @@ from orderwire.aio.net.datagram import SEGMENTED_BYTES_MAX, SEGMENTS_MAX
 from orderwire.aio.pubsub import frames, segments
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.frames import COUNT_MAX, LENGTH_BYTES, Range, Way
-from orderwire.aio.pubsub.link import Counters, Lane, Link
+from orderwire.aio.pubsub.link import Lane, LaneCounters, Link
 from orderwire.aio.pubsub.outbound import WAITING_BYTES_MAX
 from orderwire.aio.pubsub.packet import LARGE_BYTES, Gathered, Packet
 from orderwire.aio.pubsub.prediction.sending import SendPredictor
@@ -376,7 +376,7 @@ class Channel:
             or lane.outbound.unsettled
         ]
 
-    def counters(self, peer: ProcessId) -> Counters:
+    def counters(self, peer: ProcessId) -> LaneCounters:
         """Return the up-to-date counters of a peer's lane."""
         lane = self._lane(peer)
         out = lane.outbound
@@ -510,7 +510,7 @@ class Channel:
     # For the endpoint and its links.
 
     def join(self, link: Link, fit: int) -> None:
-        """Add a peer's lane. `fit` is its `Outbound.payload_bytes_max`."""
+        """Add a peer's lane. `fit` is its `LaneOutbound.payload_bytes_max`."""
         lane = link.lane(self.number, self.lifetime_ns, self)
         lane.lead_max = self._lead_max
         lane.paused, lane.flags = bool(self.paused >> link.peer & 1), self._flags

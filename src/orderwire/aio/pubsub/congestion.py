@@ -79,7 +79,7 @@ class _Drain:
     """Of the latest send."""
 
 
-class Flow(FlowState):
+class LaneFlow(FlowState):
     """The datagrams, or the streamed messages, of one lane. Sizes are in bytes."""
 
     def __init__(self, lifetime_ns: int | None) -> None:

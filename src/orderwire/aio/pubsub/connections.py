@@ -15,11 +15,11 @@ from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.renewal import TlsFiles, files_of
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub import version
-from orderwire.aio.pubsub.dialling import Dialler
+from orderwire.aio.pubsub.dialling import MemberDialler
 from orderwire.aio.pubsub.handshake import Handshakes
-from orderwire.aio.pubsub.stream import FrameKind, Hello, Stream
+from orderwire.aio.pubsub.stream import PeerStream, StreamHello, StreamKind
 from orderwire.aio.security.peer_keys import PeerKeys
-from orderwire.aio.security.tls_layer import HandshakeError, Refusals, TlsLayer, printable
+from orderwire.aio.security.tls_layer import HandshakeError, TlsLayer, TlsRefusals, printable
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
 
 _LOG = logging.getLogger(__name__)
@@ -51,9 +51,9 @@ _UNREACHABLE = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EA
 class Connections:
     """The streams of one endpoint.
 
-    `known(peer)` returns `Hello.known`, and `is_over(peer, session)` whether an incarnation has
-    been replaced. `welcome(peer, hello)` follows each handshake, and `parted(peer)` the end of that
-    stream. `data(peer, content)` gets streamed datagrams, and `settled()` follows each read.
+    `known(peer)` returns `StreamHello.known`, and `is_over(peer, session)` whether an incarnation
+    has been replaced. `welcome(peer, hello)` follows each handshake, and `parted(peer)` the end of
+    that stream. `data(peer, content)` gets streamed datagrams, and `settled()` follows each read.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class Connections:
         silence_s: float,
         known: Callable[[ProcessId], int],
         is_over: Callable[[ProcessId, int], bool],
-        welcome: Callable[[ProcessId, Hello], None],
+        welcome: Callable[[ProcessId, StreamHello], None],
         parted: Callable[[ProcessId], None],
         data: Callable[[ProcessId, memoryview], None],
         settled: Callable[[], None],
@@ -78,7 +78,7 @@ class Connections:
         self.on_connected: Callable[[ProcessId], None] | None = None
         self.on_disconnected: Callable[[ProcessId], None] | None = None
         self.on_statistics: Callable[[Identity | None, bytes], bytes] | None = None
-        self.screen: Callable[[Stream, int, memoryview], bool] | None = None
+        self.screen: Callable[[PeerStream, int, memoryview], bool] | None = None
         """Gets the first frame of each stream, and returns whether it has handled it."""
         self.name_of: Callable[[ProcessId], str] = str
         self._credentials: Credentials | None = None
@@ -86,15 +86,15 @@ class Connections:
         self.keys = PeerKeys()
         self.identities: dict[ProcessId, Identity] = {}
         """From the certificate that last authenticated under each id."""
-        self.refusals = Refusals()
+        self.refusals = TlsRefusals()
         self._me = me
         self._lost_host = ""
         """The address that this host lost last."""
-        self.locate: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
+        self.locate: Callable[[ProcessId, PeerStream], None] = lambda peer, stream: None
         """Called in each handshake, to choose the address for the member's datagrams."""
-        self.on_read: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
+        self.on_read: Callable[[ProcessId, PeerStream], None] = lambda peer, stream: None
         """Called after each read from a member's stream."""
-        self.invite: Callable[[ProcessId, Stream, str], None] = lambda peer, stream, host: None
+        self.invite: Callable[[ProcessId, PeerStream, str], None] = lambda peer, stream, host: None
         self.on_invited: Callable[[ProcessId, memoryview], None] = lambda peer, invitation: None
         """The two sides of pairing for a local link. The lower id invites."""
         self.silence_s = silence_s
@@ -106,10 +106,12 @@ class Connections:
         self._end_batch = settled
         self._loop = asyncio.get_running_loop()
         self._addresses: dict[ProcessId, Address] = {}
-        self._streams: dict[ProcessId, Stream] = {}
-        self._handshaking: dict[Stream, asyncio.TimerHandle] = {}
+        self._streams: dict[ProcessId, PeerStream] = {}
+        self._handshaking: dict[PeerStream, asyncio.TimerHandle] = {}
         self._queued_control: dict[ProcessId, deque[bytes]] = {}
-        self.dialler = Dialler(me, local_host, self._addresses, self._is_wanted, self.protocol)
+        self.dialler = MemberDialler(
+            me, local_host, self._addresses, self._is_wanted, self.protocol
+        )
         self._connected_at: dict[ProcessId, float] = {}
         self.handshakes = Handshakes(
             me, session, self._addresses, known, lambda peer: self.name_of(peer)
@@ -142,7 +144,7 @@ class Connections:
         if self._files is not None and self._files.server.renewed is not None:
             for peer in peers:
                 if self.handshakes.shared_features[peer] & version.RENEWAL:
-                    self._streams[peer].send(FrameKind.CERTIFICATE, self._files.contents.pem)
+                    self._streams[peer].send(StreamKind.CERTIFICATE, self._files.contents.pem)
 
     def renumber(self, me: ProcessId) -> None:
         """Take another member id, before there is any peer."""
@@ -204,7 +206,7 @@ class Connections:
     def send_data(self, to: ProcessId, data: bytes, body: bytes | memoryview = b"") -> bool:
         """Send a datagram over the stream; return False if there is none."""
         stream = self._streams.get(to)
-        return stream is not None and stream.send(FrameKind.DATA, data, body)
+        return stream is not None and stream.send(StreamKind.DATA, data, body)
 
     def compete(self, to: ProcessId, competes: bool) -> None:
         """Let the stream to a peer compete with other traffic for the path, or stop that."""
@@ -224,7 +226,7 @@ class Connections:
                 f"CONTROL_BYTES_MAX = {CONTROL_BYTES_MAX}"
             )
         if (stream := self._streams.get(to)) is not None:
-            stream.send(FrameKind.CONTROL, data)
+            stream.send(StreamKind.CONTROL, data)
             return
         waiting = self._queued_control.setdefault(to, deque())
         if len(waiting) >= CONTROL_WAITING_MAX:
@@ -250,7 +252,7 @@ class Connections:
         self, dialled: ProcessId | None = None, tunnelled: bool = False
     ) -> asyncio.BaseProtocol:
         """Return the protocol of a new connection."""
-        stream = Stream(self, dialled=dialled, silence_s=self.silence_s)
+        stream = PeerStream(self, dialled=dialled, silence_s=self.silence_s)
         stream.tunnelled = tunnelled
         if self.credentials is None:
             return stream
@@ -265,7 +267,7 @@ class Connections:
         """Whether an outgoing connection to this member is in its handshake."""
         return any(stream.dialled == peer for stream in self._handshaking)
 
-    def stream_opened(self, stream: Stream) -> None:
+    def stream_opened(self, stream: PeerStream) -> None:
         """Start the handshake timeout. The side that dialled sends its HELLO first."""
         peer = stream.dialled
         superfluous = peer is not None and (
@@ -282,13 +284,13 @@ class Connections:
         if peer is not None:
             self.handshakes.send_hello(stream, peer)
 
-    def stream_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
+    def stream_frame(self, stream: PeerStream, kind: int, content: memoryview) -> None:
         """Dispatch a frame. The first must be a HELLO or a one-off request."""
         if stream.peer is None:
             self._on_first_frame(stream, kind, content)
             return
         peer = ProcessId(stream.peer)
-        if kind == FrameKind.CONTROL:
+        if kind == StreamKind.CONTROL:
             if self.on_control is not None:
                 try:
                     self.on_control(peer, content)
@@ -296,13 +298,13 @@ class Connections:
                     self._loop.call_exception_handler(
                         {"message": "a control callback failed", "exception": error}
                     )
-        elif kind == FrameKind.DATA:
+        elif kind == StreamKind.DATA:
             self._on_data(peer, content)
-        elif kind == FrameKind.KEY and self.keys.keyring is not None:
+        elif kind == StreamKind.KEY and self.keys.keyring is not None:
             self.keys.add_key(peer, content)
-        elif kind == FrameKind.CERTIFICATE and self._files is not None:
+        elif kind == StreamKind.CERTIFICATE and self._files is not None:
             self._files.add_peer_renewal(bytes(content))
-        elif kind == FrameKind.LOCAL and self._may_pair(peer):
+        elif kind == StreamKind.LOCAL and self._may_pair(peer):
             if self._streams.get(peer) is stream and stream.open:
                 self.on_invited(peer, content)
         else:
@@ -311,18 +313,18 @@ class Connections:
     def _may_pair(self, peer: ProcessId) -> bool:
         return bool(self.handshakes.shared_features[peer] & version.LOCAL_LINK)
 
-    def _on_first_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
+    def _on_first_frame(self, stream: PeerStream, kind: int, content: memoryview) -> None:
         if self.screen is not None and self.screen(stream, kind, content):
             return
-        if kind == FrameKind.STATISTICS and self.on_statistics is not None:
+        if kind == StreamKind.STATISTICS and self.on_statistics is not None:
             if stream.open:
                 response = self.on_statistics(stream.identity, bytes(content))
-                stream.send(FrameKind.STATISTICS, response)
+                stream.send(StreamKind.STATISTICS, response)
                 stream.close()
             return
-        if kind == FrameKind.REFUSED and stream.dialled is not None:
+        if kind == StreamKind.REFUSED and stream.dialled is not None:
             raise HandshakeError(f"it refused this participant: {printable(content)}")
-        if kind != FrameKind.HELLO:
+        if kind != StreamKind.HELLO:
             raise RemoteProtocolError(f"first frame is of kind {kind}, expected HELLO")
         hello = self.handshakes.read_hello(stream, content)
         peer = ProcessId(hello.source)
@@ -348,17 +350,17 @@ class Connections:
         if self.keys.keyring is not None:
             assert identity is not None
             self.identities[peer] = identity
-            self.keys.connect(peer, identity, partial(stream.send, FrameKind.KEY))
+            self.keys.connect(peer, identity, partial(stream.send, StreamKind.KEY))
             self._send_certificate([peer])
         self._on_handshake(peer, hello)
         if self._may_pair(peer) and self._me < peer:
             self.invite(peer, stream, self._addresses[peer][0])
         for data in self._queued_control.pop(peer, ()):
-            stream.send(FrameKind.CONTROL, data)
+            stream.send(StreamKind.CONTROL, data)
         if self.on_connected is not None:
             self.on_connected(peer)
 
-    def _admit(self, stream: Stream, peer: ProcessId, hello: Hello) -> None:
+    def _admit(self, stream: PeerStream, peer: ProcessId, hello: StreamHello) -> None:
         """Raise RemoteProtocolError unless this handshake may become the member's stream."""
         try:
             self.handshakes.verify(stream, peer, hello)
@@ -368,7 +370,7 @@ class Connections:
         name, identity = self.name_of(peer), stream.identity
         if identity is not None and not identity.allows_name(name):
             why = f"its certificate is for {identity.name!r}"
-            stream.send(FrameKind.REFUSED, f"its id is that of {name!r}, but {why}".encode())
+            stream.send(StreamKind.REFUSED, f"its id is that of {name!r}, but {why}".encode())
             raise HandshakeError(f"the peer claims to be {name!r}, but {why}")
         if self._is_superseded(peer, hello.session):
             raise RemoteProtocolError(f"handshake from a stale incarnation of process {peer}")
@@ -390,13 +392,13 @@ class Connections:
                         self._unreachable.add(peer)
                         stream.abort()
 
-    def stream_batch(self, stream: Stream) -> None:
+    def stream_batch(self, stream: PeerStream) -> None:
         """End the batch of frames from one read."""
         if stream.peer is not None:
             self.on_read(ProcessId(stream.peer), stream)
         self._end_batch()
 
-    def stream_closed(self, stream: Stream, error: Exception | None) -> None:
+    def stream_closed(self, stream: PeerStream, error: Exception | None) -> None:
         """Reconnect, unless the endpoint is closing or the stream was replaced."""
         timer = self._handshaking.pop(stream, None)
         if timer is not None:
@@ -423,7 +425,7 @@ class Connections:
                 self._notify_disconnected(peer)
             self._connect(peer)
 
-    def _report_handshake(self, stream: Stream, error: Exception | None) -> None:
+    def _report_handshake(self, stream: PeerStream, error: Exception | None) -> None:
         if not isinstance(error, HandshakeError) or self._closing:
             return
         peer = stream.dialled

@@ -31,7 +31,7 @@ _CONNECT_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 _CONNECT_WAIT_S = 3.0
 
 
-class Dialler:
+class MemberDialler:
     """Connects to each member that `wanted(peer)`, until `stop`.
 
     `protocol(peer, tunnelled)` returns the protocol of a new connection.

@@ -24,22 +24,22 @@ from orderwire.aio.net.datagram import (
 )
 from orderwire.aio.net.impairment import DrawnFates, Fates, Impairer, Impairment
 from orderwire.aio.net.tls import Credentials
-from orderwire.aio.net.turn import Turn
+from orderwire.aio.net.turn import LoopTurn
 from orderwire.aio.pubsub import frames, local_pairing
 from orderwire.aio.pubsub.binding import EndpointSettings, bind, predicts
 from orderwire.aio.pubsub.channel import Channel
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.connections import Connections
-from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, Kind, Way
+from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, DatagramKind, Way
 from orderwire.aio.pubsub.link import WINDOW_BYTES_MAX, Lane, Link
-from orderwire.aio.pubsub.liveness import Liveness
+from orderwire.aio.pubsub.liveness import LivenessTimer
 from orderwire.aio.pubsub.local_links import LocalLinks
 from orderwire.aio.pubsub.path import Path
 from orderwire.aio.pubsub.pausing import Pausing
 from orderwire.aio.pubsub.prediction.receiving import ReceivePredictor
-from orderwire.aio.pubsub.presence import Presence
-from orderwire.aio.pubsub.segments import Run
-from orderwire.aio.pubsub.stream import TOKEN_BYTES, Hello, Stream
+from orderwire.aio.pubsub.presence import LinkPresence
+from orderwire.aio.pubsub.segments import SegmentRun
+from orderwire.aio.pubsub.stream import TOKEN_BYTES, PeerStream, StreamHello
 from orderwire.kernel import NS_PER_S, Instant, LocalProtocolError, ProcessId, RemoteProtocolError
 
 __all__ = ["Address", "Channel", "Endpoint", "EndpointSettings"]
@@ -49,13 +49,13 @@ TAIL_PROBE_S = 0.003
 """Delay of `Link.probe_tails`, so that probes do not compete with the messages and replies."""
 KEEPALIVE_S = 15.0
 """Interval of the datagrams that keep a NAT's mapping or a firewall's state alive."""
-_FIRST_SIGNAL = int(Kind.PROBE)
+_FIRST_SIGNAL = int(DatagramKind.PROBE)
 _LIVENESS_MARK = 0
 """A MARK with this number is a liveness probe."""
 _NOT_LOCAL = False
 """The predictor's `is_local` argument."""
 _KEEPALIVE = struct.Struct(f"<4sH{TOKEN_BYTES}s")
-"""Member id and `Hello.token`, which identify the sending port. Shorter than any other header."""
+"""Member id and `StreamHello.token`, which identify the sending port. The shortest header."""
 _KEEPALIVE_MAGIC = b"\xffOWH"
 
 
@@ -108,7 +108,7 @@ class Endpoint:
             data=self._over_stream,
             settled=self._end_batch,
         )
-        self._turn = Turn()
+        self._turn = LoopTurn()
         self._udp = DatagramSocket(
             udp,
             offload=offload,
@@ -146,7 +146,7 @@ class Endpoint:
             touched=self._touch,
             drained=self._end_batch,
         )
-        self._presence = Presence(
+        self._presence = LinkPresence(
             self.session,
             clock,
             self._links,
@@ -175,7 +175,7 @@ class Endpoint:
         self.pool = self._local.pool
         self._static: set[ProcessId] = set()
         """Members from a list, whose liveness neither discovery nor a relay watches."""
-        self._liveness = Liveness(
+        self._liveness = LivenessTimer(
             settings.silence_ns, clock.now, self._probe_liveness, self._on_unresponsive
         )
         self.connections.on_read = self._on_stream_read
@@ -305,7 +305,7 @@ class Endpoint:
         if peer in self._paths:
             self._paths[peer].moved(has_udp=address[1] != 0)
 
-    def _choose_address(self, peer: ProcessId, stream: Stream) -> None:
+    def _choose_address(self, peer: ProcessId, stream: PeerStream) -> None:
         """Send datagrams only to a host that has completed a handshake."""
         listed = self._listed[peer]
         direct = stream.host == listed[0] and not stream.tunnelled
@@ -446,7 +446,7 @@ class Endpoint:
         """Send a path probe. It tests the real network, so it bypasses any impairment."""
         if self._closing or not self.is_connected(link.peer):
             return
-        probe = frames.signal(Kind.PROBE, self._way(link), check, size)
+        probe = frames.signal(DatagramKind.PROBE, self._way(link), check, size)
         if size:
             self._send_keepalive(link.peer)
             self._send_now(link.peer, [probe.ljust(size, b"\0")])
@@ -456,7 +456,7 @@ class Endpoint:
     def _way(self, link: Link, channel: int = 0) -> Way:
         return Way(self.me, self.session, link.peer_session, channel)
 
-    def _on_handshake(self, peer: ProcessId, hello: Hello) -> None:
+    def _on_handshake(self, peer: ProcessId, hello: StreamHello) -> None:
         self.on_authenticated(peer)
         self._presence.on_handshake(peer, hello)
         self._paths[peer].reset()
@@ -464,17 +464,21 @@ class Endpoint:
         if peer in self._static:
             self._liveness.watch(self._links[peer])
 
-    def _on_stream_read(self, peer: ProcessId, stream: Stream) -> None:
+    def _on_stream_read(self, peer: ProcessId, stream: PeerStream) -> None:
         self._links[peer].last_received_at = self.clock.now()
         if self._turn.left_ns < 0:
             self._turn.throttle(stream)
 
     def _probe_liveness(self, link: Link, again: bool) -> None:
         if again:  # TCP may be backing off after an outage
-            ping = frames.ping_datagram(Kind.PING, self.me, self.session, self.clock.monotonic_ns())
+            ping = frames.ping_datagram(
+                DatagramKind.PING, self.me, self.session, self.clock.monotonic_ns()
+            )
             self.datagrams(link.peer, [ping])
         else:
-            self.over_stream(link.peer, frames.signal(Kind.MARK, self._way(link), _LIVENESS_MARK))
+            self.over_stream(
+                link.peer, frames.signal(DatagramKind.MARK, self._way(link), _LIVENESS_MARK)
+            )
 
     def _on_unresponsive(self, link: Link) -> None:
         self.connections.report_unreachable(link.peer)
@@ -688,7 +692,7 @@ class Endpoint:
         self, link: Link, buffer: bytes | bytearray, at: int, end: int, stride: int, now: Instant
     ) -> int:
         """Process the consecutive segments of one PDU, and return their number."""
-        run = Run(buffer, at, end, stride)
+        run = SegmentRun(buffer, at, end, stride)
         _, flags, source, number, _, session, target, first, last = HEAD.unpack_from(buffer, at)
         if source != link.peer:
             raise RemoteProtocolError(f"process {source} at the address of {link.peer}")
@@ -726,21 +730,23 @@ class Endpoint:
         if kind == frames.SEGMENT:
             self._segments(link, bytes(data), 0, len(data), len(data), arrived)
             return
-        if kind == Kind.PING:
+        if kind == DatagramKind.PING:
             link.on_ping(first)
             self.connections.dial_now(link.peer)
             return
-        if kind == Kind.PONG:
+        if kind == DatagramKind.PONG:
             link.on_pong(first)
             return
-        if session != link.peer_session or (target != self.session and kind != Kind.MULTICAST):
+        if session != link.peer_session or (
+            target != self.session and kind != DatagramKind.MULTICAST
+        ):
             link.stale += 1
             return
         lane = link.lanes.get(number)
         if lane is None:
             link.unclaimed += 1
             return
-        if kind == Kind.REPORT:
+        if kind == DatagramKind.REPORT:
             report = frames.parse_report(data, count, first, last)
             link.on_report(lane, report, arrived)
             self.watch(link, arrived)
@@ -748,14 +754,14 @@ class Endpoint:
         if not self._channels[number].attached:
             link.unclaimed += 1
             return
-        if kind == Kind.MULTICAST:
+        if kind == DatagramKind.MULTICAST:
             if lane.paused and self._pausing.defer(lane, data, arrived):
                 return
             mine, at = frames.multicast_first(data, first, self.me, self.session)
             if mine is None:
                 return
             first = mine
-        elif kind == Kind.GONE:
+        elif kind == DatagramKind.GONE:
             link.on_gone(lane, frames.parse_gone(data, count))
             self._touched[lane] = None
             return
@@ -777,22 +783,22 @@ class Endpoint:
         """Process a datagram that concerns the path, the stream or skipped samples."""
         peer = link.peer
         lane = link.lanes.get(number)
-        streamed = kind == Kind.FRAGMENT or (kind == Kind.MARK and first)
+        streamed = kind == DatagramKind.FRAGMENT or (kind == DatagramKind.MARK and first)
         if streamed and lane is not None and lane.paused and self._pausing.defer(lane, data, now):
             return
-        if kind in (Kind.PROBE, Kind.MARK):
-            response = Kind.PROBED if kind == Kind.PROBE else Kind.ECHO
+        if kind in (DatagramKind.PROBE, DatagramKind.MARK):
+            response = DatagramKind.PROBED if kind == DatagramKind.PROBE else DatagramKind.ECHO
             self.over_stream(peer, frames.signal(response, self._way(link, number), first, last))
-        elif kind == Kind.PROBED:
+        elif kind == DatagramKind.PROBED:
             if peer in self._paths:
                 self._paths[peer].acknowledged(first, last)
-        elif kind > Kind.SKIPPED:
+        elif kind > DatagramKind.SKIPPED:
             raise RemoteProtocolError(f"unknown datagram kind {kind:#x}")
-        elif kind == Kind.ECHO and not first:
+        elif kind == DatagramKind.ECHO and not first:
             pass  # it answers a liveness probe, and does not show that datagrams arrive
         elif lane is None:
             link.unclaimed += 1
-        elif kind == Kind.ECHO:
+        elif kind == DatagramKind.ECHO:
             link.trip.unanswered = 0
             lane.outbound.stream.acknowledge(first, now)
             flows = (each.outbound.stream.flow for each in link.lanes.values())
@@ -801,11 +807,11 @@ class Endpoint:
             link.pump(lane, now)
             lane.receiver.has_room()
             self.watch(link, now)
-        elif kind == Kind.SKIPPED:
+        elif kind == DatagramKind.SKIPPED:
             (stamp,) = frames.STAMP.unpack_from(data, HEAD_BYTES)
             self._channels[number].on_skipped(peer, first, last, stamp)
         elif whole := lane.reassembly.add(first, last, data[HEAD_BYTES:]):
-            if whole[0] != Kind.DATA:
+            if whole[0] != DatagramKind.DATA:
                 raise RemoteProtocolError(f"fragmented datagram of kind {whole[0]:#x}")
             self._dispatch(link, whole, now)
 
@@ -870,7 +876,7 @@ class Endpoint:
 
     def _over_stream(self, peer: ProcessId, content: memoryview) -> None:
         link = self._links[peer]
-        if content and content[0] == Kind.PROBE:
+        if content and content[0] == DatagramKind.PROBE:
             # Earlier probes may wait in the socket of a busy process.
             probe = memoryview(bytes(content))
             self._udp.after_backlog(peer, lambda: self._dispatch_streamed(link, probe))

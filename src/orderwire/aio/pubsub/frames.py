@@ -86,7 +86,7 @@ _ENTRY = struct.Struct("<HQQ")
 _LENGTHS: dict[int, struct.Struct] = {}
 
 
-class Kind(IntEnum):
+class DatagramKind(IntEnum):
     """A datagram's first byte. The values are unlikely to begin another protocol's datagram."""
 
     SEGMENT = 0xD0
@@ -104,7 +104,7 @@ class Kind(IntEnum):
     SKIPPED = 0xDC
 
 
-DATA, SEGMENT = Kind.DATA.value, Kind.SEGMENT.value
+DATA, SEGMENT = DatagramKind.DATA.value, DatagramKind.SEGMENT.value
 """Plain integers for the hot path, where reading an enum member is slow."""
 
 
@@ -178,7 +178,7 @@ def data_head(
     return head + COUNTS.pack(before, extra_samples) if flags & COUNTED else head
 
 
-def signal(kind: Kind, way: Way, first: int, last: int = 0) -> bytes:
+def signal(kind: DatagramKind, way: Way, first: int, last: int = 0) -> bytes:
     """Return a bare header that carries two numbers."""
     source, session, target, channel = way
     return HEAD.pack(kind, 0, source, channel, 0, session, target, first, last)
@@ -220,7 +220,7 @@ def notice_datagrams(
     head, merged, size, end = b"", list[bytes](), 0, 0
     for data, body in packets:
         kind, flags, source, channel, count, session, target, first, last = HEAD.unpack_from(data)
-        if kind != Kind.DATA or not count:
+        if kind != DatagramKind.DATA or not count:
             continue
         at, extra_samples = HEAD_BYTES, 0
         if flags & COUNTED:
@@ -244,7 +244,7 @@ def notice_datagrams(
         yield data_body(merged, head)
 
 
-def ping_datagram(kind: Kind, source: int, session: int, first: int) -> bytes:
+def ping_datagram(kind: DatagramKind, source: int, session: int, first: int) -> bytes:
     """Return a PING or a PONG."""
     return HEAD.pack(kind, 0, source, 0, 0, session, 0, first, 0)
 
@@ -259,7 +259,7 @@ def multicast_datagram(
 ) -> bytes:
     """Return a MULTICAST datagram; `firsts` is (member, its incarnation, its first number)."""
     source, session, target, channel = way
-    kind, count, entries = Kind.MULTICAST, len(pdus), len(firsts)
+    kind, count, entries = DatagramKind.MULTICAST, len(pdus), len(firsts)
     head = HEAD.pack(kind, 0, source, channel, count, session, target, entries, deadline)
     table = [_ENTRY.pack(*entry) for entry in firsts]
     return b"".join((head, *table, data_body(pdus)))
@@ -305,7 +305,7 @@ def split(data: memoryview, at: int, count: int, flags: int) -> list[memoryview]
     return pdus
 
 
-class Report(NamedTuple):
+class AckReport(NamedTuple):
     """An acknowledgement of one lane, like a QUIC ACK frame that lists gaps instead of ranges."""
 
     settled: int
@@ -320,7 +320,7 @@ class Report(NamedTuple):
     flags: int = 0
 
 
-def report_datagram(way: Way, report: Report) -> bytes:
+def report_datagram(way: Way, report: AckReport) -> bytes:
     """Return a REPORT datagram; missing ranges that do not fit are left for the next one."""
     seen, size = report.seen, 0
     ranges: list[bytes] = []
@@ -332,7 +332,7 @@ def report_datagram(way: Way, report: Report) -> bytes:
             break
         ranges.append(packed)
     source, session, target, channel = way
-    kind, count, settled = Kind.REPORT, len(ranges), report.settled
+    kind, count, settled = DatagramKind.REPORT, len(ranges), report.settled
     head = HEAD.pack(kind, report.flags, source, channel, count, session, target, settled, seen)
     return b"".join((head, _REPORT.pack(report.window, report.received), *ranges))
 
@@ -342,7 +342,7 @@ def _pack_range(each: Range) -> bytes:
     return _RANGE.pack(each.first, each.last, size) + each.asked.to_bytes(size, "little")
 
 
-def parse_report(data: memoryview, count: int, settled: int, seen: int) -> Report:
+def parse_report(data: memoryview, count: int, settled: int, seen: int) -> AckReport:
     """Parse the body of a REPORT. Raises RemoteProtocolError."""
     at = HEAD_BYTES + _REPORT.size
     ranges = _parse_ranges(data, at, count)
@@ -352,14 +352,14 @@ def parse_report(data: memoryview, count: int, settled: int, seen: int) -> Repor
         if not below <= each.first <= each.last < seen:
             raise RemoteProtocolError(f"missing range {each} is outside {below} to {seen - 1}")
         below = each.last + 1
-    return Report(settled, seen, window, ranges, received, data[1])
+    return AckReport(settled, seen, window, ranges, received, data[1])
 
 
 def gone_datagram(way: Way, ranges: list[Range]) -> bytes:
     """Return a GONE datagram."""
     assert len(ranges) <= RANGES_MAX, f"{len(ranges)} ranges, at most {RANGES_MAX}"
     source, session, target, channel = way
-    head = HEAD.pack(Kind.GONE, 0, source, channel, len(ranges), session, target, 0, 0)
+    head = HEAD.pack(DatagramKind.GONE, 0, source, channel, len(ranges), session, target, 0, 0)
     return b"".join((head, *map(_pack_range, ranges)))
 
 

@@ -6,14 +6,14 @@ from collections.abc import Callable, Mapping
 
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.pubsub import version
-from orderwire.aio.pubsub.stream import NO_TOKEN, TOKEN_BYTES, FrameKind, Hello, Stream
+from orderwire.aio.pubsub.stream import NO_TOKEN, TOKEN_BYTES, PeerStream, StreamHello, StreamKind
 from orderwire.kernel import ProcessId, RemoteProtocolError
 
 _LOG = logging.getLogger("orderwire.aio.pubsub.connections")
 
 
 class Handshakes:
-    """One endpoint's handshake state. `known(peer)` returns the value of `Hello.known`."""
+    """One endpoint's handshake state. `known(peer)` returns the value of `StreamHello.known`."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Handshakes:
         self.tickets: dict[ProcessId, bytes] = {}
         self.issued: dict[ProcessId, bytes] = {}
         self.tokens: dict[ProcessId, bytes] = {}
-        """The `Hello.token` sent to each member, and the one received from it."""
+        """The `StreamHello.token` sent to each member, and the one received from it."""
         self._me, self._session, self._addresses = me, session, addresses
         self._known, self._name_of = known, name_of
         self._warned: set[ProcessId] = set()
@@ -53,17 +53,17 @@ class Handshakes:
         for each in (self.incompatible, self.tickets, self.tokens):
             each.pop(peer, None)
 
-    def send_hello(self, stream: Stream, to: ProcessId) -> None:
+    def send_hello(self, stream: PeerStream, to: ProcessId) -> None:
         """Send this member's HELLO."""
         tokens = self.issued[to], self.tokens.get(to, NO_TOKEN), self.tickets.get(to, NO_TOKEN)
-        hello = Hello(self._me, self._session, self._known(to), self.features, *tokens)
-        stream.send(FrameKind.HELLO, hello.encode())
+        hello = StreamHello(self._me, self._session, self._known(to), self.features, *tokens)
+        stream.send(StreamKind.HELLO, hello.encode())
 
-    def read_hello(self, stream: Stream, content: memoryview) -> Hello:
+    def read_hello(self, stream: PeerStream, content: memoryview) -> StreamHello:
         """Parse a HELLO. Raises RemoteProtocolError; both sides log a difference in versions."""
         other = version.other_version(content)
         if other is None:
-            return Hello.decode(content)
+            return StreamHello.decode(content)
         peer, theirs = other
         known = self._addresses.get(peer)
         if known is not None and (stream.dialled == peer or stream.host == known[0]):
@@ -78,7 +78,7 @@ class Handshakes:
             self.incompatible[peer] = version.refusal(self._name_of(peer), theirs)
             _LOG.error("%s", self.incompatible[peer])
 
-    def verify(self, stream: Stream, peer: ProcessId, hello: Hello) -> None:
+    def verify(self, stream: PeerStream, peer: ProcessId, hello: StreamHello) -> None:
         """Raise RemoteProtocolError unless a ticket, a token or its address identifies `peer`."""
         known, ticket = self._addresses.get(peer), self.tickets.get(peer, NO_TOKEN)
         if NO_TOKEN in (ticket, hello.ticket):
@@ -94,10 +94,10 @@ class Handshakes:
                 name = self._name_of(peer)
                 _LOG.warning("refusing member %s, which %s (%s)", name, why, known[0])
             advice = "correct the list, or use discovery, which works through NAT"
-            stream.send(FrameKind.REFUSED, f"it {why}; {advice}".encode())
+            stream.send(StreamKind.REFUSED, f"it {why}; {advice}".encode())
             raise RemoteProtocolError(f"process {peer} {why}")
 
-    def complete(self, peer: ProcessId, hello: Hello) -> None:
+    def complete(self, peer: ProcessId, hello: StreamHello) -> None:
         """Record a successful handshake."""
         self.shared_features[peer] = self.features & hello.features
         self.tokens[peer] = hello.token

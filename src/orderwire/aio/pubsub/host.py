@@ -29,7 +29,7 @@ from orderwire.kernel import (
     Woken,
     submitted,
 )
-from orderwire.ordering.pdu import ClockStepped, Codec, Lost, Noticing
+from orderwire.ordering.pdu import ClockStepped, Lost, Noticing, PduCodec
 
 CommandT = TypeVar("CommandT")
 PduT = TypeVar("PduT")
@@ -48,7 +48,7 @@ def _with_payload(pdu: Any, shared: bytes | memoryview) -> Any:
     return replace(pdu, payload=shared)
 
 
-class Host(HostState, Generic[CommandT, PduT, IndicationT]):
+class ChannelHost(HostState, Generic[CommandT, PduT, IndicationT]):
     """Runs one core on one channel.
 
     `tell` gets the core's indications. It may call `submit`, whose effects then follow those being
@@ -63,7 +63,7 @@ class Host(HostState, Generic[CommandT, PduT, IndicationT]):
     def __init__(
         self,
         core: Core[CommandT, PduT],
-        codec: Codec[PduT],
+        codec: PduCodec[PduT],
         channel: Channel,
         clock: GroupClock,
         tell: Callable[[IndicationT], None],

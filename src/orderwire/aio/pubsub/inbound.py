@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 
 from orderwire.aio.pubsub.frames import Range
 from orderwire.aio.pubsub.prediction.state import InboundState
-from orderwire.aio.pubsub.segments import Assembly, Run
+from orderwire.aio.pubsub.segments import Assembly, SegmentRun
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 GAPS_MAX = 1_024
 """Open gaps per lane. A datagram that would open another is dropped, and retransmitted later."""
 
 GIVEN_UP_MAX = 64
-"""The length of `Inbound.declared_lost`."""
+"""The length of `LaneInbound.declared_lost`."""
 
 JUMP_MAX = 1 << 32
 """The most numbers that one datagram may skip. More indicates a faulty peer."""
@@ -51,7 +51,7 @@ class _Remainder:
         self.extra_samples = 0
 
 
-class Gap:
+class PduGap:
     """The missing PDUs `first` to `last`, inclusive."""
 
     __slots__ = (
@@ -79,21 +79,21 @@ class Gap:
         self.repair_due_at = 0
         """When the retransmission for the latest NACK should have arrived."""
 
-    def part(self, first: int, last: int) -> "Gap":
+    def part(self, first: int, last: int) -> "PduGap":
         """Return a subrange with the same timers."""
-        rest = Gap(first, last, self.deadline, self.opened_at, self.nack_at)
+        rest = PduGap(first, last, self.deadline, self.opened_at, self.nack_at)
         rest.nacks, rest.first_nack_at = self.nacks, self.first_nack_at
         rest.repair_due_at, rest.remainder = self.repair_due_at, self.remainder
         return rest
 
 
 @dataclass(slots=True, eq=False, repr=False, kw_only=True)
-class Inbound(InboundState):
+class LaneInbound(InboundState):
     """A lane's receive state. For PDUs in sequence, the link advances `expected` directly."""
 
     expected: int = 0
     """One more than the highest number known to be sent, not counting an incomplete last PDU."""
-    gaps: list[Gap] = field(default_factory=list)
+    gaps: list[PduGap] = field(default_factory=list)
     """Ascending and disjoint, all below `expected`."""
     assemblies: dict[int, Assembly] = field(default_factory=dict)
     """Incomplete PDUs by number. Each number is in a gap or equals `expected`."""
@@ -124,7 +124,7 @@ class Inbound(InboundState):
         """Open a gap from `expected` to `first - 1`; return False if that exceeds a limit."""
         if first - self.expected > JUMP_MAX or len(self.gaps) >= GAPS_MAX:
             return False
-        self.gaps.append(Gap(self.expected, first - 1, deadline, now, now + grace_ns))
+        self.gaps.append(PduGap(self.expected, first - 1, deadline, now, now + grace_ns))
         self.gaps[-1].remainder.extra_samples = extra_samples - self.extra_samples
         self.expected, self.extra_samples = first, extra_samples
         return True
@@ -134,7 +134,7 @@ class Inbound(InboundState):
         return number >= self.expected or self._gap_of(number) is not None
 
     def assemble(
-        self, number: int, run: Run, deadline: int, now: Instant, fastest_ns: int
+        self, number: int, run: SegmentRun, deadline: int, now: Instant, fastest_ns: int
     ) -> bytes | None:
         """Add segments of a missing PDU, and return the PDU once it is complete.
 
@@ -169,7 +169,7 @@ class Inbound(InboundState):
             if 0 < assembly.deadline < now or not self.is_missing(number):
                 self.discard(number)
 
-    def _detect_reordering(self, gap: Gap, now: Instant, fastest_ns: int) -> None:
+    def _detect_reordering(self, gap: PduGap, now: Instant, fastest_ns: int) -> None:
         """A PDU that arrives before a NACK could have brought it was reordered, not lost."""
         if not gap.nacks or now - gap.first_nack_at < fastest_ns * 3 // 4:
             self.reordered_at = now
@@ -287,7 +287,7 @@ class Inbound(InboundState):
                 found.append(notice)
         return ranges, found
 
-    def _unrepairable_at(self, gap: Gap, fastest_ns: int) -> int | None:
+    def _unrepairable_at(self, gap: PduGap, fastest_ns: int) -> int | None:
         """Return when no repair is pending or possible in time; None to wait for the deadline.
 
         On a path that reorders, the original may arrive until then.
@@ -297,7 +297,7 @@ class Inbound(InboundState):
         too_late_at = gap.deadline - fastest_ns + 1
         return max(too_late_at, gap.opened_at + REORDER_WINDOW_NS, gap.repair_due_at)
 
-    def _gap_of(self, number: int) -> Gap | None:
+    def _gap_of(self, number: int) -> PduGap | None:
         at = bisect_right(self.gaps, number, key=_first_of) - 1
         return self.gaps[at] if at >= 0 and number <= self.gaps[at].last else None
 
@@ -362,5 +362,5 @@ class Inbound(InboundState):
         return due
 
 
-def _first_of(gap: Gap) -> int:
+def _first_of(gap: PduGap) -> int:
     return gap.first

@@ -1,7 +1,7 @@
 """The transport state for one peer: its lanes, their shared flow-control window and one timer.
 
-That window protects the peer's socket buffer; each lane's `Flow` protects the network. A link does
-no I/O: it sends through a `Wire`, and the caller passes input and the time.
+That window protects the peer's socket buffer; each lane's `LaneFlow` protects the network. A link
+does no I/O: it sends through a `Wire`, and the caller passes input and the time.
 """
 
 from collections import deque
@@ -14,16 +14,16 @@ from typing import Protocol
 import msgspec
 
 from orderwire.aio.pubsub import frames, segments
-from orderwire.aio.pubsub.backlog import Backlog
+from orderwire.aio.pubsub.backlog import ReceiveBacklog
 from orderwire.aio.pubsub.congestion import NEVER
-from orderwire.aio.pubsub.frames import Kind, Range, Report, Way
-from orderwire.aio.pubsub.inbound import Inbound
+from orderwire.aio.pubsub.frames import AckReport, DatagramKind, Range, Way
+from orderwire.aio.pubsub.inbound import LaneInbound
 from orderwire.aio.pubsub.local_link import LocalLink
-from orderwire.aio.pubsub.outbound import HEARTBEAT_PAUSE_MAX_NS, LOSSY_NS, Outbound
+from orderwire.aio.pubsub.outbound import HEARTBEAT_PAUSE_MAX_NS, LOSSY_NS, LaneOutbound
 from orderwire.aio.pubsub.packet import LARGE_BYTES, Packet
-from orderwire.aio.pubsub.prediction.state import LaneState, LinkState
+from orderwire.aio.pubsub.prediction.state import LaneBase, LinkState
 from orderwire.aio.pubsub.roundtrip import RoundTrip
-from orderwire.aio.pubsub.segments import Run
+from orderwire.aio.pubsub.segments import SegmentRun
 from orderwire.aio.pubsub.streaming import QUEUED_MAX, Reassembly
 from orderwire.kernel import NS_PER_S, Instant, ProcessId
 
@@ -52,7 +52,7 @@ SILENCE_NS = 10 * NS_PER_S
 """The default failure-detection timeout."""
 
 
-class Counters(msgspec.Struct):
+class LaneCounters(msgspec.Struct):
     """One lane's totals, in PDUs unless stated otherwise."""
 
     sent: int = 0
@@ -83,7 +83,7 @@ class Counters(msgspec.Struct):
     """Samples that the peer did not receive in time, or never acknowledged, for any reason."""
 
 
-class Receiver(Protocol):
+class LaneReceiver(Protocol):
     """The part of a channel that its lanes call."""
 
     def take(self, source: ProcessId, pdus: list[memoryview], arrived: Instant) -> None:
@@ -116,20 +116,20 @@ class Wire(Protocol):
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Lane(LaneState):
+class Lane(LaneBase):
     """One channel to and from one peer."""
 
     link: "Link" = field()  # otherwise the base's descriptor would be its default
     way: Way
     lifetime_ns: InitVar[int | None]
-    receiver: Receiver = field()
+    receiver: LaneReceiver = field()
     _: KW_ONLY
     encoded_way: bytes = field(init=False)
     """`frames.encode_way` of `way`."""
-    outbound: Outbound = field(init=False)
-    inbound: Inbound = field(default_factory=Inbound)
+    outbound: LaneOutbound = field(init=False)
+    inbound: LaneInbound = field(default_factory=LaneInbound)
     reassembly: Reassembly = field(default_factory=Reassembly)
-    counters: Counters = field(default_factory=Counters)
+    counters: LaneCounters = field(default_factory=LaneCounters)
     report_now: bool = False
     header_only: Callable[[memoryview], bytes] | None = None
     """Makes a PDU's loss notice; None if the ordering protocol does not use notices."""
@@ -150,7 +150,7 @@ class Lane(LaneState):
     """Whether the lane is kept, without sending, for a peer that may reconnect."""
     paused: bool = False
     """Whether input goes to `backlog`. Gaps are not NACKed meanwhile."""
-    backlog: Backlog = field(default_factory=Backlog)
+    backlog: ReceiveBacklog = field(default_factory=ReceiveBacklog)
     delayed: bool = False
     """Whether the next report has the flag DELAYED."""
     flags: int = 0
@@ -158,7 +158,7 @@ class Lane(LaneState):
     """The other flags of this side's reports, and all those of the peer's last one."""
 
     def __post_init__(self, lifetime_ns: int | None) -> None:
-        self.outbound = Outbound(lifetime_ns)
+        self.outbound = LaneOutbound(lifetime_ns)
         self._set_target(self.way.target)
 
     def _set_target(self, session: int) -> None:
@@ -187,7 +187,7 @@ class Lane(LaneState):
         """Reset both directions for a new incarnation; return the old one's gaps, now lost."""
         missing = self.inbound.unrequested()
         self.inbound.gone(missing)
-        before, self.inbound = self.inbound, Inbound()
+        before, self.inbound = self.inbound, LaneInbound()
         self.inbound.lost_extra_samples = before.lost_extra_samples
         self.peer_flags = 0
         self.sent_before += self.outbound.next_number
@@ -223,7 +223,7 @@ class Link(LinkState):
         self.peer_session = 0
         """The peer's incarnation; 0 until a handshake, and no data is sent meanwhile."""
         self.first_session = 0
-        """The first incarnation that completed a handshake, for `Hello.known`."""
+        """The first incarnation that completed a handshake, for `StreamHello.known`."""
         self.former: deque[int] = deque(maxlen=FORMER_MAX)
         """Its ended incarnations, whose late handshakes are refused."""
         self.lanes: dict[int, Lane] = {}
@@ -265,7 +265,7 @@ class Link(LinkState):
         self._delayed: set[Lane] = set()
         """Lanes whose datagrams in flight are in the peer's backlog, and so not in its socket."""
 
-    def lane(self, channel: int, lifetime_ns: int | None, receiver: Receiver) -> Lane:
+    def lane(self, channel: int, lifetime_ns: int | None, receiver: LaneReceiver) -> Lane:
         """Add a channel."""
         assert channel not in self.lanes, f"channel {channel} is open already"
         way = Way(self.me, self.session, self.peer_session, channel)
@@ -373,7 +373,7 @@ class Link(LinkState):
             pause_ns = 0 if queue else out.steady_pause_ns
             self.wake_at = now + max(pause_ns, out.heartbeat_pause_ns, 2 * self.trip.rtt_ns)
 
-    def _prefers_stream(self, out: Outbound, packet: Packet, now: Instant) -> bool:
+    def _prefers_stream(self, out: LaneOutbound, packet: Packet, now: Instant) -> bool:
         """Whether segments would flood a slow path. TCP sends them at the path's pace."""
         size = len(packet.body)
         return (
@@ -424,7 +424,9 @@ class Link(LinkState):
 
     def send_skipped(self, lane: Lane, topic: int, total: int, stamp: int) -> None:
         """Send a SKIPPED: as a datagram to precede the next data, and reliably over the stream."""
-        data = frames.signal(Kind.SKIPPED, lane.way, topic, total) + frames.STAMP.pack(stamp)
+        data = frames.signal(DatagramKind.SKIPPED, lane.way, topic, total) + frames.STAMP.pack(
+            stamp
+        )
         self._wire.datagrams(self.peer, [data])
         self._wire.over_stream(self.peer, data)
 
@@ -456,7 +458,7 @@ class Link(LinkState):
     def ping(self, now: Instant) -> None:
         """Measure the round-trip time."""
         self.trip.on_ping_sent(now)
-        ping = frames.ping_datagram(Kind.PING, self.me, self.session, self._monotonic_ns())
+        ping = frames.ping_datagram(DatagramKind.PING, self.me, self.session, self._monotonic_ns())
         self._wire.datagrams(self.peer, [ping])
 
     # Receiving. `data` begins with the header, which the caller has parsed.
@@ -522,7 +524,7 @@ class Link(LinkState):
             self._accept(lane, first, deadline, pdus, before, extra_samples, len(data), arrived)
 
     def on_segments(
-        self, lane: Lane, flags: int, number: int, deadline: int, run: Run, arrived: Instant
+        self, lane: Lane, flags: int, number: int, deadline: int, run: SegmentRun, arrived: Instant
     ) -> None:
         """Process consecutive SEGMENT datagrams of one PDU. Raises RemoteProtocolError."""
         inbound = lane.inbound
@@ -644,7 +646,7 @@ class Link(LinkState):
         if notices:
             lane.receiver.take(self.peer, notices, now)
 
-    def on_report(self, lane: Lane, report: Report, now: Instant) -> None:
+    def on_report(self, lane: Lane, report: AckReport, now: Instant) -> None:
         """Process a REPORT: free the window, retransmit, answer with GONE and send more."""
         if report.missing:
             lane.outbound.lossy_until = now + LOSSY_NS
@@ -721,7 +723,7 @@ class Link(LinkState):
             return True
         # This NACK may predate the stream's acknowledgement, so wait for another.
         packet.sent_at, stream.acknowledged_at_nack = now, stream.acknowledged
-        self._write(frames.signal(Kind.MARK, lane.way, stream.sent), b"")
+        self._write(frames.signal(DatagramKind.MARK, lane.way, stream.sent), b"")
         return False
 
     def _grow_window(self, freed: int) -> None:
@@ -766,7 +768,7 @@ class Link(LinkState):
 
     def on_ping(self, echoed: int) -> None:
         """Respond to a PING."""
-        pong = frames.ping_datagram(Kind.PONG, self.me, self.session, echoed)
+        pong = frames.ping_datagram(DatagramKind.PONG, self.me, self.session, echoed)
         self._wire.datagrams(self.peer, [pong])
 
     def on_pong(self, echoed: int) -> None:
@@ -814,7 +816,9 @@ class Link(LinkState):
         inbound = lane.inbound
         window = self._receive_window
         flags, lane.delayed = lane.flags | (frames.DELAYED if lane.delayed else 0), False
-        report = Report(inbound.settled, inbound.expected, window, missing, inbound.received, flags)
+        report = AckReport(
+            inbound.settled, inbound.expected, window, missing, inbound.received, flags
+        )
         return frames.report_datagram(lane.way, report)
 
     def acknowledge(self, now: Instant) -> None:
@@ -918,7 +922,7 @@ class Link(LinkState):
         return due
 
 
-def _expiry(out: Outbound, now: Instant) -> int | None:
+def _expiry(out: LaneOutbound, now: Instant) -> int | None:
     """Return when the oldest packet expires, or when to retry a queue that has no deadline."""
     if not out.queue and not out.sent_packets:
         return now + HEARTBEAT_PAUSE_MAX_NS if out.stream.queued else None

@@ -17,7 +17,7 @@ PROBES_MIN = 3
 """Unanswered probes before a failure. Time alone would blame peers for this process's pause."""
 
 
-class Liveness:
+class LivenessTimer:
     """One timer for all watched links. It probes only those on which nothing has arrived lately.
 
     `probe(link, is_repeated)` requests a response, and `unresponsive(link)` disconnects a member.

@@ -17,12 +17,12 @@ import struct
 from collections.abc import Callable
 from typing import Any
 
-from orderwire.aio.net.turn import Turn
+from orderwire.aio.net.turn import LoopTurn
 from orderwire.aio.pubsub import frames
 from orderwire.aio.pubsub.local_socket import DATA, HEADER, LocalSocket
-from orderwire.aio.pubsub.outbound import Outbound
+from orderwire.aio.pubsub.outbound import LaneOutbound
 from orderwire.aio.pubsub.packet import LARGE_BYTES, OVERHEAD_BYTES, Gathered, Packet
-from orderwire.aio.pubsub.shared_memory import Mappings, Pool, Slot
+from orderwire.aio.pubsub.shared_memory import Mappings, MemorySlot, Pool
 from orderwire.kernel import NS_PER_MS, Instant, RemoteProtocolError
 
 SLOT, SHARED, RELEASE, RETIRE = range(1, 5)
@@ -69,7 +69,7 @@ class LocalLink:
         self,
         connected: socket.socket,
         pool: Pool,
-        turn: Turn,
+        turn: LoopTurn,
         *,
         received: Callable[[memoryview], bool | None],
         drained: Callable[[], None],
@@ -77,7 +77,7 @@ class LocalLink:
         unblocked: Callable[[], None],
         closed: Callable[[RemoteProtocolError | None], None],
     ) -> None:
-        self.borrowed: dict[int, Slot] = {}
+        self.borrowed: dict[int, MemorySlot] = {}
         """This endpoint's slots that the member has not released, by number."""
         self.unblocked = unblocked
         self.take_data, self._drained, self._closed = received, drained, closed
@@ -95,11 +95,11 @@ class LocalLink:
 
     # Sending.
 
-    def has_room(self, out: Outbound) -> bool:
+    def has_room(self, out: LaneOutbound) -> bool:
         """Whether this lane may send a packet."""
         return out.flight_cost < WINDOW_BYTES and not self.socket.unsent
 
-    def send(self, out: Outbound, packet: Packet, now: Instant) -> int:
+    def send(self, out: LaneOutbound, packet: Packet, now: Instant) -> int:
         """Send a packet for the first time; return its cost."""
         packet.streamed, packet.segments = False, 1
         cost = packet.cost = packet.size + OVERHEAD_BYTES * (packet.last - packet.first + 1)
@@ -122,7 +122,7 @@ class LocalLink:
     def _send_shared(self, head: bytes, body: bytes | memoryview) -> bool:
         """Send a body by reference, if it is in a slot that this member may map."""
         slot = body.obj if type(body) is memoryview else None
-        if not isinstance(slot, Slot) or self not in slot.addressees:
+        if not isinstance(slot, MemorySlot) or self not in slot.addressees:
             return False
         if self not in slot.audience:
             if not self.socket.send_descriptor(SLOT, _NUMBER.pack(slot.number), slot.descriptor):
@@ -150,7 +150,7 @@ class LocalLink:
             for datagram in datagrams:
                 self.socket.send(DATA, datagram)
 
-    def retire(self, slot: Slot) -> None:
+    def retire(self, slot: MemorySlot) -> None:
         """Tell the member to unmap a slot once it has no views of it."""
         self.borrowed.pop(slot.number, None)
         self.socket.send(RETIRE, _NUMBER.pack(slot.number))

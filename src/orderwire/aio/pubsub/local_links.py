@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from operator import attrgetter
 
-from orderwire.aio.net.turn import Turn
+from orderwire.aio.net.turn import LoopTurn
 from orderwire.aio.pubsub import version
 from orderwire.aio.pubsub.connections import Connections
 from orderwire.aio.pubsub.link import Link
@@ -28,7 +28,7 @@ class LocalLinks:
         self,
         connections: Connections,
         links: Mapping[ProcessId, Link],
-        turn: Turn,
+        turn: LoopTurn,
         now: Callable[[], Instant],
         *,
         dispatch: Callable[[Link, memoryview], bool | None],

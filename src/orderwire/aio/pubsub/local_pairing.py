@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 from orderwire.aio.net.addresses import is_assigned
 from orderwire.aio.net.fork import close_on_fork
-from orderwire.aio.pubsub.stream import TOKEN_BYTES, FrameKind, Stream
+from orderwire.aio.pubsub.stream import TOKEN_BYTES, PeerStream, StreamKind
 from orderwire.kernel import ProcessId, RemoteProtocolError
 
 _LOG = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class Pairing:
         self._listeners: dict[ProcessId, socket.socket] = {}
         self._closed = False
 
-    def invite(self, peer: ProcessId, stream: Stream, listed_host: str) -> None:
+    def invite(self, peer: ProcessId, stream: PeerStream, listed_host: str) -> None:
         """Offer a socket to a member whose address is one of this host's.
 
         On a busy host, a tunnel can complete before the direct connection. Its stream then ends at
@@ -88,7 +88,7 @@ class Pairing:
             return
         self._loop.add_reader(listener, self._accept, peer, listener, _address(theirs))
         self._listeners[peer] = listener
-        stream.send(FrameKind.LOCAL, mine, theirs)
+        stream.send(StreamKind.LOCAL, mine, theirs)
 
     def _accept(self, peer: ProcessId, listener: socket.socket, expected: bytes) -> None:
         try:

@@ -1,6 +1,6 @@
 cimport cython
 
-from orderwire.aio.net.turn cimport Turn
+from orderwire.aio.net.turn cimport LoopTurn
 from orderwire.ordering.prediction.base cimport Encoder
 
 cdef object _ANCILLARY_BYTES, _NO_SIGNAL, _CLOSE_ON_EXEC
@@ -17,7 +17,7 @@ cdef bint _has_whole_frames(bytearray memory, Py_ssize_t size) except -1
 cdef class LocalSocket:
     cdef readonly object unsent, descriptors, _socket
     cdef object _owner, _buffer, _empty, _loop, _take_frame, _send, _receive_into, _read_once
-    cdef Turn _turn
+    cdef LoopTurn _turn
     cdef Encoder _encoder
     cdef bint _open, _reading, _watched, _is_done, _on_uvloop
 

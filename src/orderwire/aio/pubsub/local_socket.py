@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from orderwire.aio.net.connecting import is_uvloop
 from orderwire.aio.net.datagram import enlarge_buffers
 from orderwire.aio.net.framing import FrameBuffer
-from orderwire.aio.net.turn import Turn, add_input
+from orderwire.aio.net.turn import LoopTurn, add_input
 from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.aio.pubsub.streaming import DATAGRAM_BYTES_MAX
 from orderwire.kernel import RemoteProtocolError
@@ -82,7 +82,7 @@ class SocketOwner(Protocol):
 class LocalSocket:
     """A connected Unix stream socket on the event loop."""
 
-    def __init__(self, connected: socket.socket, owner: SocketOwner, turn: Turn) -> None:
+    def __init__(self, connected: socket.socket, owner: SocketOwner, turn: LoopTurn) -> None:
         connected.setblocking(False)
         enlarge_buffers(connected)
         self.unsent: deque[bytes | memoryview] = deque()

@@ -8,13 +8,13 @@ serves as the probe timeout: it reveals tail loss and elicits a report. The call
 from collections import deque
 from dataclasses import KW_ONLY, dataclass, field
 
-from orderwire.aio.pubsub.congestion import Flow
+from orderwire.aio.pubsub.congestion import LaneFlow
 from orderwire.aio.pubsub.frames import (
     COUNT_MAX,
     HEAD_BYTES,
     RANGES_MAX,
+    AckReport,
     Range,
-    Report,
     Way,
     data_datagram,
     pdus_of,
@@ -26,7 +26,7 @@ from orderwire.aio.pubsub.segments import HEADER_BYTES as SEGMENT_HEADER_BYTES
 from orderwire.aio.pubsub.streaming import StreamSender
 from orderwire.kernel import NS_PER_MS, Instant
 
-__all__ = ["OVERHEAD_BYTES", "Outbound", "Packet"]
+__all__ = ["OVERHEAD_BYTES", "LaneOutbound", "Packet"]
 
 WAITING_BYTES_MAX = 16 << 20
 """A lane's send buffer. Overflow drops the oldest packets, or raises if there is no lifetime."""
@@ -52,17 +52,17 @@ HEARTBEATS_AWAITED = 10
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Outbound(OutboundState):
+class LaneOutbound(OutboundState):
     """A lane's send state. Invariant: `settled <= next_to_send <= next_number`."""
 
     lifetime_ns: int | None = None
     _: KW_ONLY
     payload_bytes_max: int = 0
     """Space for PDUs and their lengths in one datagram. It follows the path MTU."""
-    flow: Flow = field(init=False)
+    flow: LaneFlow = field(init=False)
     """The congestion controller of the datagrams. `stream` has its own."""
     stream: StreamSender = field(init=False)
-    bulk_flow: Flow = field(init=False)
+    bulk_flow: LaneFlow = field(init=False)
     """The flow of the latest PDU that exceeded a datagram, whose rate is the most recent."""
 
     open: list[bytes] = field(default_factory=list)
@@ -122,7 +122,7 @@ class Outbound(OutboundState):
 
     def __post_init__(self) -> None:
         lifetime_ns = self.lifetime_ns
-        self.flow = self.bulk_flow = Flow(lifetime_ns)
+        self.flow = self.bulk_flow = LaneFlow(lifetime_ns)
         self.stream = StreamSender(lifetime_ns)
         if lifetime_ns is not None:
             pause_ns = min(HEARTBEAT_PAUSE_NS, lifetime_ns // 8)
@@ -329,10 +329,10 @@ class Outbound(OutboundState):
             self.missed += max(0, unacked - self._samples_unacked)
             self._samples_unacked = unacked
 
-    def for_new_incarnation(self) -> "Outbound":
+    def for_new_incarnation(self) -> "LaneOutbound":
         """Return empty state for a restarted peer, with the loss counters. Call `abandon` first."""
         assert not self.open, "abandoned with PDUs that are not packed"
-        fresh = Outbound(self.lifetime_ns)
+        fresh = LaneOutbound(self.lifetime_ns)
         fresh.resize(self.payload_bytes_max)
         fresh.dropped, fresh.unconfirmed = self.dropped, self.unconfirmed
         fresh.missed = self.missed
@@ -343,7 +343,7 @@ class Outbound(OutboundState):
         self.heartbeats = self.expired_heartbeats = 0
 
     def on_report(
-        self, report: Report, now: Instant, fastest_ns: int
+        self, report: AckReport, now: Instant, fastest_ns: int
     ) -> tuple[int, list[tuple[Packet, int]], list[Range]]:
         """Discard acknowledged packets, and missing ones that have expired.
 

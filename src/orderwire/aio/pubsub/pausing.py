@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from orderwire.aio.pubsub import backlog
 from orderwire.aio.pubsub.channel import Channel
-from orderwire.aio.pubsub.frames import Kind
+from orderwire.aio.pubsub.frames import DatagramKind
 from orderwire.aio.pubsub.link import Lane, Link
 from orderwire.aio.pubsub.packet import Gathered
 from orderwire.kernel import Instant
@@ -45,7 +45,7 @@ class Pausing:
         whole = memoryview(data).obj
         kept = whole if isinstance(whole, Gathered) else bytes(data)
         # A MARK is sent only once, so it is answered at once if it does not fit.
-        return lane.backlog.add(kept, arrived) or data[0] != Kind.MARK
+        return lane.backlog.add(kept, arrived) or data[0] != DatagramKind.MARK
 
     def replay(self, lanes: list[Lane]) -> None:
         """Process the backlogs round-robin, until each is empty or its lane is paused again."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.pubsub.channel import Channel
 from orderwire.aio.pubsub.link import Link
-from orderwire.aio.pubsub.stream import Hello
+from orderwire.aio.pubsub.stream import StreamHello
 from orderwire.aio.pubsub.streaming import Reassembly
 from orderwire.kernel import NS_PER_S, Instant, ProcessId
 
@@ -24,7 +24,7 @@ AWAIT_STEPS = 10
 several steps, so that a pause of this process uses up only one."""
 
 
-class Presence:
+class LinkPresence:
     """Applies the stream's events to the link. Decision 0008.
 
     `read_all()` processes pending datagrams, `watch(link, now)` arms the link's timer, and
@@ -60,7 +60,7 @@ class Presence:
         self._failed: set[ProcessId] = set()
         """Members that were removed or declared unresponsive since their last handshake."""
 
-    def on_handshake(self, peer: ProcessId, hello: Hello) -> None:
+    def on_handshake(self, peer: ProcessId, hello: StreamHello) -> None:
         """Start or resume sending to a member, and reset its lanes if it has restarted."""
         link = self._links[peer]
         if hello.known not in (0, self._session):

@@ -8,32 +8,32 @@ from orderwire.aio.net.connecting import connect
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
-from orderwire.aio.pubsub.stream import FrameKind, Stream
+from orderwire.aio.pubsub.stream import PeerStream, StreamKind
 from orderwire.aio.security.tls_layer import TlsLayer
 from orderwire.kernel import RemoteProtocolError
 
 
 class _Query:
-    def __init__(self, kind: FrameKind, request: bytes) -> None:
+    def __init__(self, kind: StreamKind, request: bytes) -> None:
         self._kind = kind
         self._request = request
         self.response: asyncio.Future[tuple[bytes, Identity | None] | Exception] = (
             asyncio.get_running_loop().create_future()
         )
 
-    def stream_opened(self, stream: Stream) -> None:
+    def stream_opened(self, stream: PeerStream) -> None:
         stream.send(self._kind, self._request)
 
-    def stream_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
+    def stream_frame(self, stream: PeerStream, kind: int, content: memoryview) -> None:
         if kind != self._kind:
             raise RemoteProtocolError(f"response of kind {kind}, expected {self._kind.name}")
         if not self.response.done():
             self.response.set_result((bytes(content), stream.identity))
 
-    def stream_batch(self, stream: Stream) -> None:
+    def stream_batch(self, stream: PeerStream) -> None:
         pass
 
-    def stream_closed(self, stream: Stream, error: Exception | None) -> None:
+    def stream_closed(self, stream: PeerStream, error: Exception | None) -> None:
         if not self.response.done():
             closed = "it closed the connection; it may be stopping"
             self.response.set_result(error or ConnectionError(closed))
@@ -42,13 +42,13 @@ class _Query:
 async def query(
     address: Address,
     credentials: Credentials | None,
-    kind: FrameKind = FrameKind.STATISTICS,
+    kind: StreamKind = StreamKind.STATISTICS,
     request: bytes = b"",
     local_host: str | None = None,
 ) -> tuple[bytes, Identity | None]:
     """Return the response, and with TLS its sender. Raises OSError, RemoteProtocolError."""
     owner = _Query(kind, request)
-    stream = Stream(owner)
+    stream = PeerStream(owner)
     protocol = stream if credentials is None else TlsLayer(stream, credentials, server=False)
     source = None if local_host is None else source_for(local_host, address[0])
     with closing(stream):

@@ -7,7 +7,7 @@ cdef list _INDICES
 cpdef list cut(bytes header, bytes pdu, Py_ssize_t count, bint poll=*)
 
 @cython.final
-cdef class Run:
+cdef class SegmentRun:
     cdef readonly object before, extra_samples
     cdef readonly Py_ssize_t size, count, first
     cdef readonly list parts

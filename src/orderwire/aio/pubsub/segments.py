@@ -38,7 +38,7 @@ def cut(header: bytes, pdu: bytes, count: int, poll: bool = False) -> list[bytes
     return segments
 
 
-class Run:
+class SegmentRun:
     """Consecutive segments of one PDU, read from datagrams of `stride` bytes in a buffer.
 
     Raises RemoteProtocolError if the datagram at `at` is no valid segment.
@@ -79,13 +79,13 @@ class Run:
 class Assembly:
     """The segments of an incomplete PDU. It is discarded after `deadline`, unless that is 0."""
 
-    def __init__(self, run: Run, deadline: int) -> None:
+    def __init__(self, run: SegmentRun, deadline: int) -> None:
         self.size = run.size
         self.deadline = deadline
         self.missing = _mask(0, run.count)
         self._parts: list[bytes | bytearray] = [b""] * run.count
 
-    def add(self, run: Run) -> bytes | None:
+    def add(self, run: SegmentRun) -> bytes | None:
         """Return the PDU once it is complete. Raises RemoteProtocolError."""
         if run.size != self.size or run.count != len(self._parts):
             raise RemoteProtocolError(

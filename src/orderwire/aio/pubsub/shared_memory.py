@@ -40,7 +40,7 @@ _SEALS = 1 | _SEAL_SHRINK | 4 | 16
 """No more seals, no shrinking, no growing, and no writing except through the existing mapping."""
 
 
-class Slot(mmap.mmap):
+class MemorySlot(mmap.mmap):
     """The writer's mapping of a slot."""
 
     __slots__ = ("addressees", "audience", "borrowers", "descriptor", "number", "offset", "used")
@@ -60,13 +60,15 @@ class Slot(mmap.mmap):
 class Borrower(Protocol):
     """The link to a member that maps slots."""
 
-    borrowed: dict[int, Slot]
+    borrowed: dict[int, MemorySlot]
 
-    def retire(self, slot: Slot) -> None:
+    def retire(self, slot: MemorySlot) -> None:
         """Tell the member to unmap a slot once it has no views of it."""
 
 
-def is_viewed(mappings: dict[int, Slot] | dict[int, mmap.mmap], number: int, owners: int) -> bool:
+def is_viewed(
+    mappings: dict[int, MemorySlot] | dict[int, mmap.mmap], number: int, owners: int
+) -> bool:
     """Whether a `memoryview` of a mapping exists, given the number of other references to it."""
     return sys.getrefcount(mappings[number]) > owners + 1
 
@@ -75,7 +77,7 @@ class Pool:
     """The slots that one endpoint writes to."""
 
     def __init__(self) -> None:
-        self._slots: dict[int, Slot] = {}
+        self._slots: dict[int, MemorySlot] = {}
         """Apart from `borrowed` and views, nothing else may refer to a slot."""
         self._numbers = itertools.count()
         self._loop = asyncio.get_running_loop()
@@ -113,7 +115,7 @@ class Pool:
     def _is_free(self, number: int) -> bool:
         return not self._slots[number].borrowers and not is_viewed(self._slots, number, 1)
 
-    def _reuse(self, size: int, addressees: frozenset[Borrower]) -> Slot | None:
+    def _reuse(self, size: int, addressees: frozenset[Borrower]) -> MemorySlot | None:
         slots = self._slots
         for number in slots:
             if (
@@ -124,7 +126,7 @@ class Pool:
                 return slots[number]
         return None
 
-    def _create(self, size: int) -> Slot | None:
+    def _create(self, size: int) -> MemorySlot | None:
         step = 1 << size.bit_length() - 4
         size += step - size % step  # so that a slightly larger payload fits too
         free = [number for number in self._slots if self._is_free(number)]
@@ -176,7 +178,7 @@ def _space_for(front: bytes, data: bytes | memoryview) -> int:
 
 
 def _fill(
-    slot: Slot, front: bytes, data: bytes | memoryview, addressees: frozenset[Borrower]
+    slot: MemorySlot, front: bytes, data: bytes | memoryview, addressees: frozenset[Borrower]
 ) -> memoryview:
     end = _space_for(front, data)
     start = end - len(data)
@@ -203,11 +205,11 @@ def _memfd() -> int:
     return descriptor
 
 
-def _new_slot(size: int) -> Slot:
+def _new_slot(size: int) -> MemorySlot:
     descriptor = _memfd()
     try:
         os.posix_fallocate(descriptor, 0, size)  # type: ignore[attr-defined,unused-ignore]
-        slot = Slot(descriptor, size, mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
+        slot = MemorySlot(descriptor, size, mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
         fcntl.fcntl(descriptor, _ADD_SEALS, _SEALS)
     except BaseException:
         os.close(descriptor)

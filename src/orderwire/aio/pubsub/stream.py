@@ -44,11 +44,11 @@ NO_TOKEN = bytes(TOKEN_BYTES)
 _TOKENS = struct.Struct("<" + 3 * f"{TOKEN_BYTES}s")
 
 
-class FrameKind(IntEnum):
+class StreamKind(IntEnum):
     """The content type of a frame."""
 
     HELLO = 0
-    """The first frame of either side: a `Hello`."""
+    """The first frame of either side: a `StreamHello`."""
     CONTROL = 1
     DATA = 2
     """The same bytes as a datagram."""
@@ -66,7 +66,7 @@ class FrameKind(IntEnum):
     """The sender's renewed certificate in PEM format. Only if both members have that feature."""
 
 
-class Hello(msgspec.Struct, frozen=True):
+class StreamHello(msgspec.Struct, frozen=True):
     """The handshake message."""
 
     source: int
@@ -92,7 +92,7 @@ class Hello(msgspec.Struct, frozen=True):
         return head + tokens if any(tokens) else head
 
     @classmethod
-    def decode(cls, data: memoryview) -> "Hello":
+    def decode(cls, data: memoryview) -> "StreamHello":
         """Parse what `encode` wrote, ignoring fields that later releases append.
 
         Raises RemoteProtocolError on anything else.
@@ -111,20 +111,20 @@ class Hello(msgspec.Struct, frozen=True):
 class StreamOwner(Protocol):
     """The callbacks of a stream."""
 
-    def stream_opened(self, stream: "Stream") -> None:
+    def stream_opened(self, stream: "PeerStream") -> None:
         """Handle a new connection, before any input."""
 
-    def stream_frame(self, stream: "Stream", kind: int, content: memoryview) -> None:
+    def stream_frame(self, stream: "PeerStream", kind: int, content: memoryview) -> None:
         """Process a frame, valid until this returns. RemoteProtocolError aborts the stream."""
 
-    def stream_batch(self, stream: "Stream") -> None:
+    def stream_batch(self, stream: "PeerStream") -> None:
         """End the batch of frames from one read."""
 
-    def stream_closed(self, stream: "Stream", error: Exception | None) -> None:
+    def stream_closed(self, stream: "PeerStream", error: Exception | None) -> None:
         """Handle the end of the connection."""
 
 
-class Stream(asyncio.BufferedProtocol):
+class PeerStream(asyncio.BufferedProtocol):
     """One connection. Its read buffer grows no larger than the largest frame."""
 
     def __init__(
@@ -190,7 +190,7 @@ class Stream(asyncio.BufferedProtocol):
         """Bytes written here that the kernel has not taken."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
-    def send(self, kind: FrameKind, *parts: bytes | bytearray | memoryview) -> bool:
+    def send(self, kind: StreamKind, *parts: bytes | bytearray | memoryview) -> bool:
         """Send one frame; return False if the stream is closed, or is aborted for a full buffer."""
         transport = self._transport
         if transport is None or transport.is_closing():

@@ -9,8 +9,8 @@ import sys
 from collections import deque
 from collections.abc import Callable
 
-from orderwire.aio.pubsub.congestion import Flow
-from orderwire.aio.pubsub.frames import Kind, Way, signal
+from orderwire.aio.pubsub.congestion import LaneFlow
+from orderwire.aio.pubsub.frames import DatagramKind, Way, signal
 from orderwire.aio.pubsub.packet import Packet
 from orderwire.kernel import RemoteProtocolError
 
@@ -38,7 +38,7 @@ class StreamSender:
     """The streamed messages of one lane that have not been sent completely."""
 
     def __init__(self, lifetime_ns: int | None) -> None:
-        self.flow = Flow(lifetime_ns)
+        self.flow = LaneFlow(lifetime_ns)
         self.small: deque[Packet] = deque()
         self.large: deque[Packet] = deque()
         self.queued = 0
@@ -129,9 +129,9 @@ class StreamSender:
         if packet.large and (offset or len(body) > most):
             body = body[offset : offset + most]
             if offset:
-                header = signal(Kind.FRAGMENT, way, len(header) + offset, packet.size)
+                header = signal(DatagramKind.FRAGMENT, way, len(header) + offset, packet.size)
             else:
-                header = signal(Kind.FRAGMENT, way, 0, packet.size) + header
+                header = signal(DatagramKind.FRAGMENT, way, 0, packet.size) + header
         if not write(header, body):
             return False
         size = len(header) + len(body)
@@ -147,7 +147,7 @@ class StreamSender:
 
     def _mark(self, way: Way, write: Write) -> None:
         self._marked = self.sent
-        write(signal(Kind.MARK, way, self.sent), b"")
+        write(signal(DatagramKind.MARK, way, self.sent), b"")
 
 
 class Reassembly:

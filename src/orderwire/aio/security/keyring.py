@@ -36,7 +36,7 @@ EARLY_S = 0.25
 """A datagram can overtake its key. This many wait this long before they count as foreign."""
 
 
-class Session:
+class SessionKeys:
     """The keys shared with an authenticated peer. `send_key` writes to the peer's TLS stream."""
 
     def __init__(self, identity: Identity, send_key: Callable[[bytes], object]) -> None:
@@ -71,7 +71,7 @@ class Keyring:
         group: Address | None = None,
     ) -> None:
         """`rejected` counts "altered", "replayed" and "foreign"; `group` is for multicast."""
-        self.sessions: dict[Address, Session] = {}
+        self.sessions: dict[Address, SessionKeys] = {}
         self.on_plaintext: Callable[[memoryview, Address, Instant], bool] | None = None
         """Sees unencrypted datagrams, and returns whether it accepted one."""
         self._restricted = identity.restricted
@@ -93,7 +93,7 @@ class Keyring:
         self, address: Address, identity: Identity, send_key: Callable[[bytes], object]
     ) -> None:
         """Start a session with a peer whose address is known."""
-        old, session = self.sessions.get(address), Session(identity, send_key)
+        old, session = self.sessions.get(address), SessionKeys(identity, send_key)
         if old is not None and old.identity == identity:
             session.openers = old.openers
         self.sessions[address] = session
@@ -116,7 +116,7 @@ class Keyring:
         for session in self.sessions.values():
             session.rekey()
 
-    def add_key(self, session: Session, message: memoryview) -> None:
+    def add_key(self, session: SessionKeys, message: memoryview) -> None:
         """Take what the peer passed to its `send_key`. Raises RemoteProtocolError."""
         opener = Opener(message[1:])
         openers = session.openers[MULTICAST if message[0] == MULTICAST else UNICAST]

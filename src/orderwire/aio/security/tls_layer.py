@@ -43,7 +43,7 @@ class UnansweredHandshakeError(HandshakeError):
     """The server closed the connection during the handshake, as one without TLS does."""
 
 
-class Refusals:
+class TlsRefusals:
     """Logs failed handshakes. Peers retry, so each distinct failure is logged only once."""
 
     def __init__(self) -> None:

@@ -18,14 +18,20 @@ import msgspec
 
 from orderwire.aio.server.history_options import HistoryOptions
 from orderwire.aio.server.history_publisher import HistoryPublisher, Job, RowSink, topic_sink
-from orderwire.aio.server.history_spool import Advanced, HistorySpool, Row, Told
+from orderwire.aio.server.history_spool import Advanced, HistoryRow, HistorySpool, Told
 from orderwire.broker.log import LogDamaged, Refused, StorageError
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication import effects
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import walk
-from orderwire.trace.replication_events import Elected, LogStart, Lost, Missing, Republished
+from orderwire.trace.replication_events import (
+    ElectionEvent,
+    LogStart,
+    LossEvent,
+    Missing,
+    RepublishEvent,
+)
 
 _LOG = logging.getLogger(__name__)
 SPOOL = "history"
@@ -65,8 +71,8 @@ class ClusterHistory:
         self._starts: dict[tuple[str, int], int] = {}
         self._dropped: Counter[tuple[str, int]] = Counter()
         self._spool = HistorySpool(data / SPOOL)
-        self._waiting: deque[Row] = deque(self._spool.recover())
-        self._absent: list[tuple[Row, int]] = []
+        self._waiting: deque[HistoryRow] = deque(self._spool.recover())
+        self._absent: list[tuple[HistoryRow, int]] = []
         """Rows whose batches could not be read yet, and how often that was tried."""
         self._submitted = 0
         self._broker: Finds | None = None
@@ -100,12 +106,12 @@ class ClusterHistory:
         """Record a replica's event, if the audit needs it."""
         match event:
             case effects.Elected(epoch):
-                self._record(topic, index, Elected(epoch, self._me))
+                self._record(topic, index, ElectionEvent(epoch, self._me))
             case effects.LostRange(epoch, start, end, unclean):
-                self._record(topic, index, Lost(epoch, self._me, start, end, unclean=unclean))
+                self._record(topic, index, LossEvent(epoch, self._me, start, end, unclean=unclean))
             case effects.Republished(_, new_offset, duplicate):
                 if not duplicate:
-                    self._record(topic, index, Republished(new_offset))
+                    self._record(topic, index, RepublishEvent(new_offset))
 
     def advanced(self, partition: Partition, high_watermark: int) -> None:
         """Record a new high watermark, before the partition adopts it."""
@@ -153,7 +159,7 @@ class ClusterHistory:
     def _add(self, key: tuple[str, int], event: Told) -> None:
         position = self._positions[key]
         self._positions[key] = position + 1
-        row = Row(self._writer, *key, position, time.time_ns(), event)
+        row = HistoryRow(self._writer, *key, position, time.time_ns(), event)
         self._spool.add(row)
         self._waiting.append(row)
 
@@ -209,7 +215,7 @@ class ClusterHistory:
             self._submitted += len(jobs)
             self._publisher.put(jobs)
 
-    def _prepare(self, row: Row, attempts: int, jobs: list[Job]) -> int:
+    def _prepare(self, row: HistoryRow, attempts: int, jobs: list[Job]) -> int:
         """Add a row and its batches to `jobs`, or postpone it. Return the bytes read."""
         data: bytes | None = b""
         if isinstance(row.event, Advanced):
@@ -223,7 +229,7 @@ class ClusterHistory:
         jobs.append((row, data))
         return len(data)
 
-    def _batches(self, row: Row, advance: Advanced) -> bytes | None:
+    def _batches(self, row: HistoryRow, advance: Advanced) -> bytes | None:
         """The batches between two high watermarks; None when they cannot be read now."""
         assert self._broker is not None
         partition = self._broker.partition(row.topic, row.partition)

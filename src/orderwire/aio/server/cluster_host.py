@@ -15,8 +15,14 @@ import msgspec
 
 from orderwire.aio.cluster.advertising import without_wildcard
 from orderwire.aio.cluster.dynamic_config import SharedConfig
-from orderwire.aio.cluster.frames import MESSAGE_KINDS, Codec, FrameKind, PeerRequest, PeerResponse
-from orderwire.aio.cluster.links import ClusterLinks, Peer
+from orderwire.aio.cluster.frames import (
+    MESSAGE_KINDS,
+    LinkFrameKind,
+    PeerRequest,
+    PeerResponse,
+    ReplicationCodec,
+)
+from orderwire.aio.cluster.links import BrokerPeer, ClusterLinks
 from orderwire.aio.cluster.links import peer_of as peer_of
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.net.clock import GroupClock
@@ -33,7 +39,7 @@ from orderwire.broker.metadata.cluster import (
 )
 from orderwire.broker.metadata.cluster import Told as Answered
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.node import Broker
 from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.replica_manager.leases import read_claims
@@ -43,7 +49,7 @@ from orderwire.broker.replication.effects import (
     Effect,
     Event,
     LostRange,
-    Note,
+    ReportEvent,
     RoundOpened,
     Sealed,
     Tell,
@@ -111,7 +117,7 @@ class Driver(Protocol):
         """As `Cluster.brokers`."""
         ...
 
-    def peers(self) -> Mapping[BrokerId, Peer]:
+    def peers(self) -> Mapping[BrokerId, BrokerPeer]:
         """Return the other brokers' internal listeners."""
         ...
 
@@ -127,19 +133,19 @@ class Driver(Protocol):
         """Report that a broker's process has exited, although its session may not have expired."""
         ...
 
-    def view(self, topic: Topic, index: int) -> PartitionView | None:
+    def view(self, topic: KafkaTopic, index: int) -> PartitionView | None:
         """As `Cluster.view`."""
         ...
 
-    def create(self, topic: Topic, done: Done) -> None:
+    def create(self, topic: KafkaTopic, done: Done) -> None:
         """As `Cluster.create`."""
         ...
 
-    def delete(self, topic: Topic, done: Done) -> None:
+    def delete(self, topic: KafkaTopic, done: Done) -> None:
         """As `Cluster.delete`."""
         ...
 
-    def change(self, topic: Topic, done: Done) -> None:
+    def change(self, topic: KafkaTopic, done: Done) -> None:
         """As `Cluster.change`."""
         ...
 
@@ -151,7 +157,7 @@ class Driver(Protocol):
         """As `Cluster.producer_id`."""
         ...
 
-    def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
+    def carry_out(self, topic: KafkaTopic, index: int, effect: Effect) -> None:
         """Apply a ZooKeeper effect, such as Elect, Resign, ChangeIsr, SetSync, Lock or Unlock."""
         ...
 
@@ -182,7 +188,7 @@ class ClusterHost:
         me: BrokerId,
         driver: Driver,
         incarnation: str,
-        codec: Codec,
+        codec: ReplicationCodec,
         *,
         tls: Credentials | None = None,
         advertised: tuple[str, int] | None = None,
@@ -198,7 +204,7 @@ class ClusterHost:
         self._me = me
         self._advertised = advertised
         self._history = history
-        self._kinds: dict[bytes, FrameKind] = {}
+        self._kinds: dict[bytes, LinkFrameKind] = {}
         self._requests: dict[int, tuple[BrokerId, Answered]] = {}
         self._next_number = count(1).__next__
         self._breaking = False
@@ -308,19 +314,19 @@ class ClusterHost:
         """Whether another broker's process has exited, or is suspected to have."""
         return self.links.may_have_ended(broker)
 
-    def view(self, topic: Topic, index: int) -> PartitionView | None:
+    def view(self, topic: KafkaTopic, index: int) -> PartitionView | None:
         """The newest view of a partition."""
         return self.driver.view(topic, index)
 
-    def create(self, topic: Topic, done: Done) -> None:
+    def create(self, topic: KafkaTopic, done: Done) -> None:
         """Create a topic."""
         self.driver.create(topic, self._then(done))
 
-    def delete(self, topic: Topic, done: Done) -> None:
+    def delete(self, topic: KafkaTopic, done: Done) -> None:
         """Delete a topic."""
         self.driver.delete(topic, self._then(done))
 
-    def change(self, topic: Topic, done: Done) -> None:
+    def change(self, topic: KafkaTopic, done: Done) -> None:
         """Change a topic."""
         self.driver.change(topic, self._then(done))
 
@@ -341,7 +347,7 @@ class ClusterHost:
         self,
         to: BrokerId,
         question: Question,
-        topic: Topic,
+        topic: KafkaTopic,
         index: int,
         value: int,
         done: Answered,
@@ -355,7 +361,7 @@ class ClusterHost:
             return
         number = self._next_number()
         request = PeerRequest(number, question, topic.topic_id, index, value, detail)
-        if self.links.send_control(to, FrameKind.REQUEST, request):
+        if self.links.send_control(to, LinkFrameKind.REQUEST, request):
             self._requests[number] = (to, done)
         else:
             done(UNREACHABLE)
@@ -384,7 +390,7 @@ class ClusterHost:
                 )
             else:
                 response = PeerResponse(number, result, ErrorCode.NONE, message="")
-            self.links.send_control(source, FrameKind.RESPONSE, response)
+            self.links.send_control(source, LinkFrameKind.RESPONSE, response)
 
         def serve(replicas: Any, now: Instant) -> None:
             question = message.question
@@ -407,7 +413,7 @@ class ClusterHost:
 
         self._work(serve)
 
-    def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
+    def carry_out(self, topic: KafkaTopic, index: int, effect: Effect) -> None:
         """Apply a replica's effect: send a message, log an event, or pass it to the driver."""
         kind = type(effect)
         if kind is Tell:
@@ -418,8 +424,8 @@ class ClusterHost:
                 self._kinds[topic.topic_id] = frame_kind
             assert isinstance(effect, Tell)
             self.links.send_message(effect.to, frame_kind, topic.topic_id, index, effect.message)
-        elif kind is Note:
-            assert isinstance(effect, Note)
+        elif kind is ReportEvent:
+            assert isinstance(effect, ReportEvent)
             self._log_event(topic, index, effect.event)
         else:
             self.driver.carry_out(topic, index, effect)
@@ -436,7 +442,7 @@ class ClusterHost:
         self.links.restart("a replica is restarting")
         self._step(lambda replicas, now: replicas.lost.links_broken(now))
 
-    def _log_event(self, topic: Topic, index: int, event: Event) -> None:
+    def _log_event(self, topic: KafkaTopic, index: int, event: Event) -> None:
         self.events[type(event).__name__] += 1
         if isinstance(event, LostRange):
             certain = event.unclean or event.end > event.start
@@ -479,7 +485,7 @@ class ClusterHost:
             return False
         return True
 
-    def topic_changed(self, topic: Topic) -> None:
+    def topic_changed(self, topic: KafkaTopic) -> None:
         """A topic was created or changed."""
         self._step(lambda replicas, now: self._broker.topic_changed(topic, now))
 

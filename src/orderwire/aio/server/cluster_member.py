@@ -8,7 +8,7 @@ import msgspec
 
 from orderwire.aio.cluster.driver import ZookeeperDriver
 from orderwire.aio.cluster.dynamic_config import SharedConfig
-from orderwire.aio.cluster.frames import Codec
+from orderwire.aio.cluster.frames import ReplicationCodec
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.cluster.replicas import MESSAGES, open_replica
 from orderwire.aio.cluster.session import SessionKeyFile
@@ -20,7 +20,7 @@ from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ClientSettings
 from orderwire.broker.log import Storage
 from orderwire.broker.replica_manager.replicas import ReplicaOf
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_S, Instant, LocalProtocolError
 
@@ -86,7 +86,7 @@ class ClusterJoining:
             self._me,
             driver,
             incarnation,
-            Codec(MESSAGES),
+            ReplicationCodec(MESSAGES),
             tls=options.internal_tls,
             advertised=options.internal_advertised,
             history=self._history(data, incarnation),
@@ -103,6 +103,6 @@ class ClusterJoining:
 
         return ClusterHistory(self._options.history, data, self._me, incarnation)
 
-    def open_replica(self, of: ReplicaOf, storage: Storage, now: Instant) -> Replica:
+    def open_replica(self, of: ReplicaOf, storage: Storage, now: Instant) -> BrokerReplica:
         """Open this broker's replica of a partition.  Raises StorageError."""
         return open_replica(of, storage, self._me, now)

@@ -9,7 +9,7 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.deployment import TCP_REQUEST
 from orderwire.aio.server.limits import BrokerLimits
 from orderwire.aio.server.listener import Listener
-from orderwire.aio.server.outbox import Outbox
+from orderwire.aio.server.outbox import ServerOutbox
 from orderwire.aio.server.request_latency import (
     SAMPLE_INTERVAL_NS,
     UNSPACED_REQUESTS,
@@ -18,7 +18,7 @@ from orderwire.aio.server.request_latency import (
 from orderwire.aio.server.tls_outbox import TlsOutbox
 from orderwire.broker.log import StorageError
 from orderwire.broker.node import Broker
-from orderwire.broker.quotas import Meter
+from orderwire.broker.quotas import QuotaMeter
 from orderwire.broker.replies import Client, Outcome, Reply
 from orderwire.broker.requests.produce_run import produce_run
 from orderwire.broker.security.login import Login
@@ -45,7 +45,7 @@ _JOIN_BYTES_MAX = 64 << 10
 """Replies up to this total size are joined, which is cheaper than writing many small buffers."""
 
 
-class Slot:
+class ReplySlot:
     """Reserves a reply's position in the request order of its connection."""
 
     __slots__ = (
@@ -60,7 +60,7 @@ class Slot:
     )
 
     def __init__(
-        self, connection: "Connection", token: int, *, parks: bool, requests: int = 1
+        self, connection: "ClientConnection", token: int, *, parks: bool, requests: int = 1
     ) -> None:
         self.connection = connection
         self.token = token
@@ -72,7 +72,7 @@ class Slot:
         """Whether the connection takes no more requests until this one is answered."""
         self.busy = False
         """Whether the request is completed even after the client has stopped sending."""
-        self.meter: Meter | None = None
+        self.meter: QuotaMeter | None = None
         self.reply: Reply | None = None
 
     def fill(self, reply: Reply) -> None:
@@ -101,35 +101,35 @@ class ConnectionOwner(Protocol):
     def advertised_to(self, host: str, port: int) -> tuple[str, int]:
         """Return the address advertised to clients of this socket address."""
 
-    def admit(self, connection: "Connection") -> bool:
+    def admit(self, connection: "ClientConnection") -> bool:
         """Register a connection unless a limit is reached."""
 
-    def dismiss(self, connection: "Connection") -> None:
+    def dismiss(self, connection: "ClientConnection") -> None:
         """Unregister a connection."""
 
-    def refused(self, connection: "Connection", error: OrderwireError) -> None:
+    def refused(self, connection: "ClientConnection", error: OrderwireError) -> None:
         """Record why a connection is being closed."""
 
     def reserve(self, more: int) -> None:
         """Account for a resized buffer. Raises RemoteProtocolError over the limit."""
 
-    def park(self, slot: Slot) -> None:
+    def park(self, slot: ReplySlot) -> None:
         """Keep a slot until the broker answers its request."""
 
-    def forget(self, slot: Slot) -> None:
+    def forget(self, slot: ReplySlot) -> None:
         """Drop a parked request."""
 
-    def fill_later(self, slot: Slot, reply: Reply) -> None:
+    def fill_later(self, slot: ReplySlot, reply: Reply) -> None:
         """Send a reply after its delay."""
 
-    def fill_when_durable(self, slot: Slot, reply: Reply) -> None:
+    def fill_when_durable(self, slot: ReplySlot, reply: Reply) -> None:
         """Send a reply once all earlier writes are on disk."""
 
     def after_turn(self) -> None:
         """Send the replies that are ready and rearm the timer."""
 
 
-class Connection(BufferedProtocol):
+class ClientConnection(BufferedProtocol):
     """Parses every complete frame of a read, and sends the replies of a read together."""
 
     def __init__(self, server: ConnectionOwner, listener: Listener | None = None) -> None:
@@ -143,7 +143,7 @@ class Connection(BufferedProtocol):
         """Size of the frame at `_head`, or of its length field until that has arrived."""
         self._starved = True
         """Whether the buffer is known to hold no complete frame."""
-        self._slots: deque[Slot] = deque()
+        self._slots: deque[ReplySlot] = deque()
         self._waiting = 0
         """Number of requests that the slots cover."""
         self._shape: ProduceShape | None = None
@@ -166,7 +166,7 @@ class Connection(BufferedProtocol):
         """The broker is stopping: only requests that were already accepted get a response."""
         self._transport: Transport | None = None
         self.descriptor = -1
-        self._outbox: Outbox | TlsOutbox | None = None
+        self._outbox: ServerOutbox | TlsOutbox | None = None
         self.client = Client(host="", advertised_host="", advertised_port=0)
         self.opened = Instant(0)
         self.frame_since = Instant(0)
@@ -208,7 +208,7 @@ class Connection(BufferedProtocol):
             )
         else:
             try:
-                self._outbox = Outbox(
+                self._outbox = ServerOutbox(
                     loop, self.descriptor, sent=self._sent, broken=self._send_failed
                 )
             except OSError as error:  # a burst of connections took the last descriptor
@@ -405,8 +405,8 @@ class Connection(BufferedProtocol):
             self._server.park(self._slot(token, parks=False, requests=run.requests))
         return True
 
-    def _slot(self, token: int, *, parks: bool, requests: int = 1) -> Slot:
-        slot = Slot(self, token, parks=parks, requests=requests)
+    def _slot(self, token: int, *, parks: bool, requests: int = 1) -> ReplySlot:
+        slot = ReplySlot(self, token, parks=parks, requests=requests)
         self._slots.append(slot)
         self._waiting += requests
         return slot
@@ -425,12 +425,12 @@ class Connection(BufferedProtocol):
             self._out.append(reply)
             self._held_bytes += reply.length
 
-    def filled(self, slot: Slot) -> None:
+    def filled(self, slot: ReplySlot) -> None:
         """Send the replies that are now next in order, and resume parsing."""
         self.take_filled(slot)
         self.send_filled()
 
-    def take_filled(self, slot: Slot) -> None:
+    def take_filled(self, slot: ReplySlot) -> None:
         """Collect the replies that are now next in order. Call `send_filled` afterwards."""
         assert slot.reply is not None
         if self._outbox is None or self._closing:
@@ -627,7 +627,7 @@ class Connection(BufferedProtocol):
             self._transport.abort()
 
     def _forget_parked(self) -> None:
-        kept: deque[Slot] = deque()
+        kept: deque[ReplySlot] = deque()
         for slot in self._slots:
             if slot.parks and not slot.busy:
                 self._server.forget(slot)

@@ -13,11 +13,11 @@ import pyarrow as pa
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
 
-from orderwire.aio.server.history_spool import Advanced, Row
+from orderwire.aio.server.history_spool import Advanced, HistoryRow
 from orderwire.trace.errors import TraceError
 from orderwire.trace.kafka_batches import batches_of
 from orderwire.trace.publish import TopicSink
-from orderwire.trace.replication_events import Committed, Event
+from orderwire.trace.replication_events import CommitEvent, Event
 from orderwire.trace.replication_rows import noted_batches
 
 _LOG = logging.getLogger(__name__)
@@ -28,7 +28,7 @@ _WAIT_S = 600.0
 FAILURES_MAX = 3
 """Pending rows are dropped after this many consecutive sink failures."""
 
-Job = tuple[Row, bytes]
+Job = tuple[HistoryRow, bytes]
 """A row and, for an `Advanced` event, its batches from the log."""
 Lost = Callable[[Mapping[tuple[str, int], int]], None]
 """Called in the publisher's thread with the number of lost rows by partition."""
@@ -53,7 +53,7 @@ class RowSink(Protocol):
         ...
 
 
-def event_of(row: Row, data: bytes) -> Event:
+def event_of(row: HistoryRow, data: bytes) -> Event:
     """Convert a row to the event that the audit checks."""
     told = row.event
     if not isinstance(told, Advanced):
@@ -61,7 +61,7 @@ def event_of(row: Row, data: bytes) -> Event:
     batches = tuple(
         batch for _, _, batch, _ in batches_of(data) if told.start <= batch.last < told.end
     )
-    return Committed(told.broker, told.life, told.start, told.end, batches)
+    return CommitEvent(told.broker, told.life, told.start, told.end, batches)
 
 
 def topic_sink(servers: str, topic: str, client: Mapping[str, str]) -> TopicSink:

@@ -14,7 +14,13 @@ import msgspec
 
 from orderwire.kernel.files import write_atomically
 from orderwire.kernel.parsing import UNREADABLE
-from orderwire.trace.replication_events import Elected, LogStart, Lost, Missing, Republished
+from orderwire.trace.replication_events import (
+    ElectionEvent,
+    LogStart,
+    LossEvent,
+    Missing,
+    RepublishEvent,
+)
 
 _LENGTH_BYTES = 4
 
@@ -31,10 +37,10 @@ class Advanced(msgspec.Struct, frozen=True, tag=True):
     end: int
 
 
-Told: TypeAlias = Elected | Republished | LogStart | Lost | Missing | Advanced
+Told: TypeAlias = ElectionEvent | RepublishEvent | LogStart | LossEvent | Missing | Advanced
 
 
-class Row(msgspec.Struct, frozen=True, array_like=True):
+class HistoryRow(msgspec.Struct, frozen=True, array_like=True):
     """An event, with its position among one writer's events of a partition."""
 
     writer: str
@@ -55,11 +61,11 @@ class HistorySpool:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
         self.size_bytes = 0
 
-    def recover(self) -> list[Row]:
+    def recover(self) -> list[HistoryRow]:
         """Return the previous process's rows, and truncate the file at the first invalid one."""
         data = self._path.read_bytes()
-        rows: list[Row] = []
-        decoder = msgspec.msgpack.Decoder(Row)
+        rows: list[HistoryRow] = []
+        decoder = msgspec.msgpack.Decoder(HistoryRow)
         end = 0
         for frame in _frames(data):
             try:
@@ -71,7 +77,7 @@ class HistorySpool:
         self.size_bytes = end
         return rows
 
-    def add(self, row: Row) -> None:
+    def add(self, row: HistoryRow) -> None:
         """Buffer a row until `flush`."""
         self._unwritten += self._framed(row)
 
@@ -82,7 +88,7 @@ class HistorySpool:
             self.size_bytes += written
             del self._unwritten[:written]
 
-    def replace(self, rows: Iterable[Row]) -> None:
+    def replace(self, rows: Iterable[HistoryRow]) -> None:
         """Rewrite the file with only these rows."""
         self._unwritten.clear()
         data = b"".join(self._framed(row) for row in rows)
@@ -97,7 +103,7 @@ class HistorySpool:
             self.flush()
         os.close(self._file)
 
-    def _framed(self, row: Row) -> bytes:
+    def _framed(self, row: HistoryRow) -> bytes:
         body = self._encoder.encode(row)
         return len(body).to_bytes(_LENGTH_BYTES, "big") + body
 

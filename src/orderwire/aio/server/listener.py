@@ -8,7 +8,7 @@ import msgspec
 
 from orderwire.aio.cluster.advertising import without_wildcard
 from orderwire.aio.net.tls_listener import TlsListener
-from orderwire.broker.replies import Endpoint
+from orderwire.broker.replies import ClientEndpoint
 from orderwire.broker.security.credentials import Mechanism
 
 _HANDSHAKE_S = 10.0
@@ -32,10 +32,10 @@ class Listener(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """Return the address advertised to clients of this socket address."""
         return without_wildcard(self.advertise, host) or (host, port)
 
-    def endpoint(self, bound: tuple[str, int], *, has_login: bool) -> Endpoint:
+    def endpoint(self, bound: tuple[str, int], *, has_login: bool) -> ClientEndpoint:
         """Describe it, once it is bound."""
         protocol = "SASL_" * has_login + ("PLAINTEXT" if self.tls is None else "SSL")
-        return Endpoint(self.name, protocol, bound, self.advertised_to(*bound))
+        return ClientEndpoint(self.name, protocol, bound, self.advertised_to(*bound))
 
     async def bind(
         self, connection: Callable[[], asyncio.BufferedProtocol], may_enter: Callable[[str], bool]

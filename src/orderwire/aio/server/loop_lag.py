@@ -3,7 +3,7 @@
 import asyncio
 
 from orderwire.aio.monitoring.families import Family
-from orderwire.aio.server.request_latency import Histogram
+from orderwire.aio.server.request_latency import DurationHistogram
 from orderwire.kernel import NS_PER_S
 
 _INTERVAL_S = 0.05
@@ -13,7 +13,7 @@ class LoopLag:
     """A histogram of a periodic timer's delays. Any request waits as long at that moment."""
 
     def __init__(self) -> None:
-        self._delays = Histogram()
+        self._delays = DurationHistogram()
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:

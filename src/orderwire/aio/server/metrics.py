@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 from orderwire.aio.monitoring.families import Family, Labels, by, counter, gauge
 from orderwire.aio.server.disk_watch import HUNG_S, SLOW_S
 from orderwire.aio.server.server import BrokerServer
-from orderwire.broker.disk_usage import Level
+from orderwire.broker.disk_usage import DiskLevel
 from orderwire.broker.health import lagging_replicas, live_brokers, offline_partitions
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Question
@@ -141,7 +141,9 @@ class BrokerMetrics:
         scrub = self._broker.scrub
         level = self._broker.disk_usage.level
         full = self._broker.disk_usage.refuses_records
-        yield gauge("disk_low", "Whether the disk will soon be full.", full or level >= Level.LOW)
+        yield gauge(
+            "disk_low", "Whether the disk will soon be full.", full or level >= DiskLevel.LOW
+        )
         yield gauge("disk_full", "Whether new records of any topic are refused.", full)
         corrupt = sum(not one.log.is_readable for one in self._broker.all_partitions())
         yield gauge("corrupt_partitions", "Logs with offsets that consumers cannot pass.", corrupt)

@@ -28,7 +28,7 @@ class FileCut(OSError):
     """A file was truncated while a slice of it was queued for sending."""
 
 
-class Outbox:
+class ServerOutbox:
     """An unbounded queue whose owner watches `backlog_bytes`."""
 
     def __init__(

@@ -15,7 +15,7 @@ UNSPACED_REQUESTS = 16
 _BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0)
 
 
-class Histogram:
+class DurationHistogram:
     """Durations in buckets."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class RequestLatency:
     """The sampled requests of one broker, by API key."""
 
     def __init__(self) -> None:
-        self._by_key: defaultdict[int, Histogram] = defaultdict(Histogram)
+        self._by_key: defaultdict[int, DurationHistogram] = defaultdict(DurationHistogram)
 
     def observe(self, key: int, elapsed_ns: int) -> None:
         """Add a sample."""

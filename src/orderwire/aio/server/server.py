@@ -25,7 +25,7 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.timer import DeadlineTimer
 from orderwire.aio.net.tls_listener import TlsListener
 from orderwire.aio.server.cluster_host import ClusterHost
-from orderwire.aio.server.connection import Connection, Slot
+from orderwire.aio.server.connection import ClientConnection, ReplySlot
 from orderwire.aio.server.disk_watch import SLOW_S, DiskWatch, disconnect_clients
 from orderwire.aio.server.limits import BrokerFailed as BrokerFailed
 from orderwire.aio.server.limits import BrokerLimits as BrokerLimits
@@ -41,15 +41,15 @@ from orderwire.aio.storage.restores import StoredUptime
 from orderwire.broker.coordination.directory import MetadataMismatch
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Storage, StorageError, StorageFull, descriptors
-from orderwire.broker.log.checking import Checked
-from orderwire.broker.metadata.topics import Topic
-from orderwire.broker.node import Broker, Commit
+from orderwire.broker.log.checking import CheckedRange
+from orderwire.broker.metadata.topics import KafkaTopic
+from orderwire.broker.node import Broker, GroupCommit
 from orderwire.broker.parked import Aside
 from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.replica_manager.replicas import OpenReplica, ReplicaOf
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replies import Reply
-from orderwire.broker.scrub import Piece
+from orderwire.broker.scrub import ScrubPiece
 from orderwire.broker.security.guard import FileSecurityStore, Guard, SecuritySettings
 from orderwire.broker.security.login import Login
 from orderwire.broker.settings import BrokerSettings
@@ -77,18 +77,18 @@ _POLL_S = 0.002
 """Polling interval while a broker recovers its logs or stops."""
 
 
-ReplicaOpener: TypeAlias = Callable[[ReplicaOf, Storage, Instant], Replica]
+ReplicaOpener: TypeAlias = Callable[[ReplicaOf, Storage, Instant], BrokerReplica]
 """Opens a replica in its partition's directory.  Raises StorageError."""
 
 
-class Joining(Protocol):
+class JoinSettings(Protocol):
     """How a broker becomes a member of a cluster."""
 
     async def join(self, data: Path) -> ClusterHost:
         """Create the cluster host and open the internal listener. The caller has locked `data`."""
         ...
 
-    def open_replica(self, of: ReplicaOf, storage: Storage, now: Instant) -> Replica:
+    def open_replica(self, of: ReplicaOf, storage: Storage, now: Instant) -> BrokerReplica:
         """Open a replica in this storage; see `ReplicaOpener`."""
         ...
 
@@ -141,21 +141,21 @@ class BrokerServer:
         self.security_warnings: list[str] = []
         """Each is logged once."""
         self._tls = tls
-        self._connections: set[Connection] = set()
+        self._connections: set[ClientConnection] = set()
         self._by_address: Counter[str] = Counter()
         self._received_bytes = 0
         """The size of all connections' receive buffers."""
-        self._parked: dict[int, Slot] = {}
+        self._parked: dict[int, ReplySlot] = {}
         """By token, the slots of the requests that the broker answers later."""
-        self._unsynced: list[tuple[Slot, Reply]] = []
+        self._unsynced: list[tuple[ReplySlot, Reply]] = []
         """The replies that wait for a commit that has not been taken yet."""
-        self._commits: list[tuple[Commit, list[tuple[Slot, Reply]]]] = []
+        self._commits: list[tuple[GroupCommit, list[tuple[ReplySlot, Reply]]]] = []
         """The commits that are taken but not started, each with the replies that wait for it."""
         self._committing = False
         """Whether a commit is scheduled or running. They run one at a time."""
-        self._current: list[tuple[Slot, Reply]] | None = None
+        self._current: list[tuple[ReplySlot, Reply]] | None = None
         """The replies that wait for the running commit."""
-        self._running: Commit | None = None
+        self._running: GroupCommit | None = None
         self._listening: list[int] = []
         """The descriptors of the listeners."""
         self._disconnected_clients = False
@@ -295,7 +295,7 @@ class BrokerServer:
         settings: BrokerSettings | None = None,
         limits: BrokerLimits | None = None,
         advertise: tuple[str, int] | None = None,
-        cluster: Joining | None = None,
+        cluster: JoinSettings | None = None,
         security: SecuritySettings | None = None,
         tls: SSLContext | None = None,
         listeners: Sequence[Listener] = (),
@@ -381,12 +381,12 @@ class BrokerServer:
 
     async def _listen(self, host: str, port: int, listeners: Sequence[Listener]) -> None:
         main = Listener(name="", host=host, port=port, advertise=self._advertise, tls=self._tls)
-        server, self.address = await main.bind(partial(Connection, self), self._may_enter)
+        server, self.address = await main.bind(partial(ClientConnection, self), self._may_enter)
         self._servers.append(server)
         self.broker.endpoints = [main.endpoint(self.address, has_login=self.login() is not None)]
         advertised = {}
         for listener in listeners:
-            accept = partial(Connection, self, listener)
+            accept = partial(ClientConnection, self, listener)
             server, self.addresses[listener.name] = await listener.bind(accept, self._may_enter)
             self._servers.append(server)
             bound = self.addresses[listener.name]
@@ -555,7 +555,7 @@ class BrokerServer:
             return False
         return True
 
-    def admit(self, connection: Connection) -> bool:
+    def admit(self, connection: ClientConnection) -> bool:
         """Register a connection, or return False if a limit is reached."""
         host = connection.client.host
         if not self._may_accept(host, Counter()):
@@ -565,7 +565,7 @@ class BrokerServer:
         self._received_bytes += connection.buffer_bytes
         return True
 
-    def dismiss(self, connection: Connection) -> None:
+    def dismiss(self, connection: ClientConnection) -> None:
         """Unregister a connection."""
         host = connection.client.host
         self._connections.discard(connection)
@@ -587,7 +587,7 @@ class BrokerServer:
             )
         self._received_bytes += more
 
-    def refused(self, connection: Connection, error: OrderwireError) -> None:
+    def refused(self, connection: ClientConnection, error: OrderwireError) -> None:
         """Count and log the protocol or disk error for which a connection is being closed."""
         self._refuse(connection.client.host, str(error))
 
@@ -600,20 +600,20 @@ class BrokerServer:
 
     # -- replies that come later ------------------------------------------------------------
 
-    def park(self, slot: Slot) -> None:
+    def park(self, slot: ReplySlot) -> None:
         """Keep the slot of a parked request until the broker answers it."""
         self._parked[slot.token] = slot
 
-    def forget(self, slot: Slot) -> None:
+    def forget(self, slot: ReplySlot) -> None:
         """Drop a parked request whose connection is gone."""
         if self._parked.pop(slot.token, None) is not None:
             self.broker.parked.forget(slot.token)
 
-    def fill_later(self, slot: Slot, reply: Reply) -> None:
+    def fill_later(self, slot: ReplySlot, reply: Reply) -> None:
         """Send a reply that is held back, so that its client does not spin."""
         self.loop.call_later(reply.delay_ns / NS_PER_S, self._fill, slot, reply)
 
-    def _fill(self, slot: Slot, reply: Reply) -> None:
+    def _fill(self, slot: ReplySlot, reply: Reply) -> None:
         if reply.durable:
             self.fill_when_durable(slot, reply)
         else:
@@ -622,7 +622,7 @@ class BrokerServer:
     def after_turn(self) -> None:
         """Send the replies that are ready, start background work and re-arm the timer."""
         broker = self.broker
-        filled: dict[Connection, None] = {}
+        filled: dict[ClientConnection, None] = {}
         while broker.parked.has_ready:
             for token, reply in broker.parked.ready():
                 slot = self._parked.pop(token)
@@ -671,13 +671,13 @@ class BrokerServer:
 
         future.add_done_callback(found)
 
-    def _scrub_piece(self, piece: Piece) -> None:
+    def _scrub_piece(self, piece: ScrubPiece) -> None:
         """Scrub part of a log in a separate thread, so that it delays no commit."""
         if self._scrub_worker is None:
             self._scrub_worker = ThreadPoolExecutor(1, thread_name_prefix="orderwire-scrub")
         future = self.loop.run_in_executor(self._scrub_worker, piece.run)
 
-        def read(done: "asyncio.Future[Checked]") -> None:
+        def read(done: "asyncio.Future[CheckedRange]") -> None:
             if done.cancelled() or not self._servers or self.failed.done():
                 return
             if done.exception() is None:
@@ -739,7 +739,7 @@ class BrokerServer:
 
     # -- group commit -----------------------------------------------------------------------
 
-    def fill_when_durable(self, slot: Slot, reply: Reply) -> None:
+    def fill_when_durable(self, slot: ReplySlot, reply: Reply) -> None:
         """Send a reply when everything written so far is on disk."""
         self._unsynced.append((slot, reply))
         if self._one_by_one:
@@ -780,8 +780,8 @@ class BrokerServer:
     def _end_commit(
         self,
         done: "asyncio.Future[None]",
-        commit: Commit,
-        waiting: list[tuple[Slot, Reply]],
+        commit: GroupCommit,
+        waiting: list[tuple[ReplySlot, Reply]],
     ) -> None:
         error = done.exception()
         self._running = None
@@ -801,7 +801,7 @@ class BrokerServer:
             self._commit_soon()
         self.after_turn()
 
-    def _remove_topic(self, topic: Topic) -> None:
+    def _remove_topic(self, topic: KafkaTopic) -> None:
         metadata = None if self.host is None else self.host.metadata
         if metadata is not None and topic.topic_id.hex() not in metadata.record.deleted:
             return

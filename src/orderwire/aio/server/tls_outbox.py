@@ -1,4 +1,4 @@
-"""The send queue of a TLS connection. Unlike `Outbox`, it writes through asyncio's transport."""
+"""The send queue of a TLS connection. Unlike `ServerOutbox`, it uses asyncio's transport."""
 
 import errno
 from asyncio import AbstractEventLoop, TimerHandle, Transport

@@ -7,7 +7,7 @@ A topic is stored before its logs are created, and a crash can come between the 
 from contextlib import suppress
 from pathlib import Path
 
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 
 
 class CreatedLogs:
@@ -19,7 +19,7 @@ class CreatedLogs:
         self._is_recorded = self._folder.is_dir()
         """False after release 0.4.0, whose stored partitions all count as created."""
 
-    def _file(self, topic: Topic, index: int) -> Path:
+    def _file(self, topic: KafkaTopic, index: int) -> Path:
         return self._folder / f"{topic.topic_id.hex()}-{index}"
 
     def begin(self) -> None:
@@ -27,19 +27,19 @@ class CreatedLogs:
         with suppress(OSError):
             self._folder.mkdir(exist_ok=True)
 
-    def add(self, topic: Topic, index: int) -> None:
+    def add(self, topic: KafkaTopic, index: int) -> None:
         """Record a log. If the disk is full, the next start does so."""
         self.begin()
         with suppress(OSError):
             self._file(topic, index).touch()
 
-    def remove(self, topic: Topic) -> None:
+    def remove(self, topic: KafkaTopic) -> None:
         """Forget a deleted topic."""
         for index in range(topic.partitions):
             with suppress(OSError):
                 self._file(topic, index).unlink()
 
-    def missing(self, topic: Topic) -> dict[int, Path]:
+    def missing(self, topic: KafkaTopic) -> dict[int, Path]:
         """Return a stored topic's partitions whose directory is gone or was emptied."""
         found = {}
         for index in range(topic.partitions):

@@ -36,12 +36,12 @@ from orderwire.broker.log import (
 )
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.producer_ids import REMEDY
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.repair.opening import open_log
 from orderwire.broker.replication.active.orphans import Orphans
 from orderwire.broker.replication.active.pending_journal import PendingJournal
 from orderwire.broker.replication.lanes.cuts import CutHistory
-from orderwire.broker.replication.lanes.lane import Lane
+from orderwire.broker.replication.lanes.lane import LaneFiles
 from orderwire.broker.replication.settings import Mode
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.errors import OrderwireError
@@ -120,7 +120,7 @@ def _has_unreplicated_batches(partition: Path, node_id: int) -> bool:
             return bool(len(Orphans(storage)) or len(PendingJournal(storage, 0, log.end)))
         cuts = CutHistory(storage, log.end).records
         committed = [cut.end_of(node_id) for cut in cuts if cut.end_offset <= log.committed]
-        return Lane(storage, max(committed, default=0)).uncommitted_bytes > 0
+        return LaneFiles(storage, max(committed, default=0)).uncommitted_bytes > 0
     return True
 
 
@@ -174,15 +174,17 @@ class BrokerFiles:
         for left in self._topics.glob("*" + _DELETED):
             self.discard(left)
 
-    def path_of(self, topic: Topic, index: int) -> Path:
+    def path_of(self, topic: KafkaTopic, index: int) -> Path:
         """Return the path of one partition's directory."""
         return self._topics / topic.topic_id.hex() / str(index)
 
-    def storage_of(self, topic: Topic, index: int) -> DiskStorage:
+    def storage_of(self, topic: KafkaTopic, index: int) -> DiskStorage:
         """Return one partition's directory, creating it if necessary."""
         return _PartitionStorage(self.path_of(topic, index), self.space)
 
-    def open_log(self, topic: Topic, index: int, config: LogConfig, now: Instant) -> PartitionLog:
+    def open_log(
+        self, topic: KafkaTopic, index: int, config: LogConfig, now: Instant
+    ) -> PartitionLog:
         """Open, repair or create one partition's log. Raises StorageError."""
         if self.path_of(topic, index) in self._missing:
             raise LogDamaged("its files are missing")
@@ -205,12 +207,12 @@ class BrokerFiles:
             )
         return log
 
-    def set_aside(self, topic: Topic) -> Path | None:
+    def set_aside(self, topic: KafkaTopic) -> Path | None:
         """Rename a deleted topic's directory; returns what `discard` may delete."""
         self._created.remove(topic)
         return self._rename_as_deleted(self._topics / topic.topic_id.hex())
 
-    def remove_replica(self, topic: Topic, index: int, node_id: int) -> None:
+    def remove_replica(self, topic: KafkaTopic, index: int, node_id: int) -> None:
         """Delete a partition's directory, if it exists. Blocks. Raises StorageError."""
         path = self.path_of(topic, index)
         if _has_unreplicated_batches(path, node_id):
@@ -260,7 +262,7 @@ class BrokerFiles:
         for path in self._strays(topics):
             _LOG.warning("ignoring %s: it belongs to no topic", path)
 
-    def report_missing(self, topic: Topic) -> None:
+    def report_missing(self, topic: KafkaTopic) -> None:
         """Log the lost partitions of a standalone broker's stored topic; they will not open."""
         for index, path in self._created.missing(topic).items():
             self._missing.add(path)

@@ -17,7 +17,7 @@ from orderwire.aio.storage.files import lock_directory, partition_directories, r
 from orderwire.aio.storage.ownership import keeping_owner
 from orderwire.broker.log import DiskStorage, LogConfig, StorageError
 from orderwire.broker.log.epochs import EpochHistory
-from orderwire.broker.log.holes import Holes, Outcome, clipped
+from orderwire.broker.log.holes import Holes, TxnOutcome, clipped
 from orderwire.broker.log.model import DAMAGED, UNLIMITED
 from orderwire.broker.log.segment import LOG
 from orderwire.broker.metadata.topics import TopicsDamaged, TopicSettings, TopicStore
@@ -35,7 +35,7 @@ from orderwire.broker.repair.quarantine import (
     compare_quarantined,
     quarantined_end,
 )
-from orderwire.broker.repair.salvage import Survey, salvage, unreadable_state
+from orderwire.broker.repair.salvage import LogSurvey, salvage, unreadable_state
 from orderwire.broker.repair.snapshots import bases_of
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.transactions.doubts import read_doubts, write_doubts
@@ -44,7 +44,7 @@ from orderwire.broker.wire.records import read_records
 from orderwire.kernel import NS_PER_MS, RemoteProtocolError
 
 
-class Report(msgspec.Struct):
+class RepairReport(msgspec.Struct):
     """The result for one partition."""
 
     topic: str
@@ -78,7 +78,7 @@ def repair_directory(
     apply: bool,
     aside: bool,
     decisions: Decisions | None = None,
-) -> Iterator[Report]:
+) -> Iterator[RepairReport]:
     """Yield a report for each partition. Raises OrderwireError, OSError."""
     with keeping_owner(directory, writes=apply):
         lock = lock_directory(directory)
@@ -90,7 +90,7 @@ def repair_directory(
 
 def _repair(
     directory: Path, topic: str | None, decisions: Decisions, *, apply: bool, aside: bool
-) -> Iterator[Report]:
+) -> Iterator[RepairReport]:
     record = read_record(directory)
     topics = {} if record is None else record.topics
     directories = partition_directories(directory)
@@ -113,7 +113,7 @@ def _repair(
             only_copy = record is None or [len(each) for each in replicas] == [1]
             state = None if record is None else record.partitions.get(topic_id, {}).get(index)
             lost_epoch = state.losses[-1].epoch if state and state.losses else -1
-            report = Report(name, index, str(path))
+            report = RepairReport(name, index, str(path))
             try:
                 if path not in missing or _recreate(report, decisions, apply=apply):
                     log = _Log(report, decisions, only_copy=only_copy, apply=apply)
@@ -126,7 +126,7 @@ def _repair(
             yield report
 
 
-def _recreate(report: Report, decisions: Decisions, *, apply: bool) -> bool:
+def _recreate(report: RepairReport, decisions: Decisions, *, apply: bool) -> bool:
     """Recreate a missing partition if the operator wants that; return whether it exists now."""
     name = f"{report.topic}-{report.partition}"
     report.needs_repair = True
@@ -161,7 +161,7 @@ class _Log:
     """One partition's directory."""
 
     def __init__(
-        self, report: Report, decisions: Decisions, *, only_copy: bool, apply: bool
+        self, report: RepairReport, decisions: Decisions, *, only_copy: bool, apply: bool
     ) -> None:
         self.report = report
         self._name = f"{report.topic}-{report.partition}"
@@ -179,9 +179,9 @@ class _Log:
             return
         if self._apply and marked.startswith(RESTORE):
             restore_log(storage, LogConfig(), self._now_ms)
-        survey = Survey(storage)
+        survey = LogSurvey(storage)
         if self._restore(survey, lost_epoch, wanted=aside):
-            survey = Survey(storage)
+            survey = LogSurvey(storage)
         if survey.is_interrupted and not self._apply:
             report.notes.append("not checked: a crash has interrupted a truncation or compaction")
             report.needs_repair = True
@@ -197,7 +197,7 @@ class _Log:
             self._decide(survey, " ".join(corrupt))
         elif corrupt or holes or marked or survey.is_interrupted:
             salvage(storage, LogConfig(), self._now_ms, " ".join(corrupt))
-            outcomes = self._decide(Survey(storage, ""), "")
+            outcomes = self._decide(LogSurvey(storage, ""), "")
             accept_losses(storage, LogConfig(), self._now_ms, outcomes, only_copy=self._only_copy)
             holes = clipped(Holes(storage).all, survey.start, 1 << 63)
         report.damaged = [
@@ -226,7 +226,7 @@ class _Log:
         if self._apply and decided != doubts:
             write_doubts(self._storage, decided)
 
-    def _decide(self, survey: Survey, suspects: str) -> list[Outcome]:
+    def _decide(self, survey: LogSurvey, suspects: str) -> list[TxnOutcome]:
         """Return the operator's decisions for this log, and report the markers and what is open."""
         report, plan, outcomes = self.report, survey.transactions, []
         for fragment in plan.undecided:
@@ -235,7 +235,7 @@ class _Log:
                 outcomes.append(fragment.ended(commit=self._decisions.commits[key]))
                 self._decisions.used.add(key)
         if outcomes:
-            decided = Survey(self._storage, suspects, outcomes).transactions
+            decided = LogSurvey(self._storage, suspects, outcomes).transactions
             if decided.lacks_room:
                 report.error = (
                     "these decisions need more markers than offsets are lost. If a transaction is"
@@ -262,7 +262,7 @@ class _Log:
         name = f"{self._name}:{start}"
         return {"name": name, "producer_id": producer_id, "from": start, "to": end}
 
-    def _restore(self, survey: Survey, lost_epoch: int, *, wanted: bool) -> bool:
+    def _restore(self, survey: LogSurvey, lost_epoch: int, *, wanted: bool) -> bool:
         """Bring back a quarantined log that has not been copied again."""
         storage, report = self._storage, self.report
         quarantined = quarantined_end(storage)
@@ -295,7 +295,7 @@ class _Log:
         report.notes.append(f"restored the quarantined offsets below {end}")
         if self._only_copy:
             state = DurableState(storage)
-            state.apply_loss(lost_epoch, Survey(storage, "").end)
+            state.apply_loss(lost_epoch, LogSurvey(storage, "").end)
             state.clear_blank()
         for name in storage.names() if reused else ():  # their offsets are no longer valid
             if name.endswith(REPLACED):

@@ -37,7 +37,7 @@ Users = Mapping[str, Mapping[str, str]]
 """The stored entries by user name."""
 
 
-class Change(Enum):
+class LoginChange(Enum):
     """How a login differs from its state before the restore."""
 
     REVOKED = "revoked"
@@ -47,12 +47,14 @@ class Change(Enum):
 
 
 ADVICE = {
-    Change.REVOKED: "revoked since the backup and valid again; run `orderwire fleet revoke NAME`",
-    Change.ENROLLED: "created since the backup and now unknown; run `orderwire fleet enrol` again",
-    Change.REPLACED: "given a new password since the backup, and now only the old one is valid; "
-    "run `orderwire fleet revoke NAME`, then `enrol`",
-    Change.REFUSED: "refused since the restore; any client can send any name, so enrol only those "
-    "that you know",
+    LoginChange.REVOKED: "revoked since the backup and valid again; "
+    "run `orderwire fleet revoke NAME`",
+    LoginChange.ENROLLED: "created since the backup and now unknown; "
+    "run `orderwire fleet enrol` again",
+    LoginChange.REPLACED: "given a new password since the backup, and now only the old one is "
+    "valid; run `orderwire fleet revoke NAME`, then `enrol`",
+    LoginChange.REFUSED: "refused since the restore; any client can send any name, so enrol only "
+    "those that you know",
 }
 
 
@@ -103,7 +105,7 @@ def _digest(entry: Mapping[str, str] | None) -> str | None:
     return hashlib.sha256("\n".join(texts).encode()).hexdigest()[:16] if any(texts) else None
 
 
-def describe(change: Change, names: list[str]) -> str:
+def describe(change: LoginChange, names: list[str]) -> str:
     """Return one line about some logins."""
     shown = ", ".join(map(repr, names[:_NAMES_SHOWN]))
     more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
@@ -159,7 +161,7 @@ class RestoredLogins:
         self._refused.add(name)
         self._contents.refused = [*self._contents.refused, name]
         self.is_unsaved = True
-        _LOG.warning("%s", describe(Change.REFUSED, [name]))
+        _LOG.warning("%s", describe(LoginChange.REFUSED, [name]))
 
     def save(self) -> None:
         """Write the file, from any thread."""
@@ -185,11 +187,11 @@ class RestoredLogins:
                     replaced.append(path)
         return replaced
 
-    def changes(self, current: Users, replaced: Iterable[Users]) -> dict[Change, list[str]]:
+    def changes(self, current: Users, replaced: Iterable[Users]) -> dict[LoginChange, list[str]]:
         """Return the logins that still need attention."""
         backup = self._contents.digests
         found = {
-            name: Change.REFUSED
+            name: LoginChange.REFUSED
             for name in self._refused
             if _digest(current.get(name)) == backup.get(name)
         }
@@ -199,11 +201,13 @@ class RestoredLogins:
                 if now == before:
                     continue
                 if now == backup.get(name):
-                    kind = Change.REPLACED if now else Change.ENROLLED
-                    found[name] = kind if before else Change.REVOKED
+                    kind = LoginChange.REPLACED if now else LoginChange.ENROLLED
+                    found[name] = kind if before else LoginChange.REVOKED
                 elif not before and REVOKED in users.get(name, ()) and LISTED in current[name]:
-                    found[name] = Change.REVOKED  # --users has created it again
-        names = {kind: sorted(name for name in found if found[name] is kind) for kind in Change}
+                    found[name] = LoginChange.REVOKED  # --users has created it again
+        names = {
+            kind: sorted(name for name in found if found[name] is kind) for kind in LoginChange
+        }
         return {kind: listed for kind, listed in names.items() if listed}
 
     def warnings(self, current: Users) -> list[str]:

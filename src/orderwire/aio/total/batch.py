@@ -12,7 +12,7 @@ from orderwire.kernel import NS_PER_S
 BATCH_PDUS_MAX = 4_096
 
 
-class Batch:
+class PduBatch:
     """Collects PDUs and makes datagrams of them.
 
     `head(first)` returns the header of a datagram whose first PDU has that number; `send(data)`

@@ -54,7 +54,7 @@ WHY_BYTES_MAX = 500
 _KINDS = [MAGIC + bytes((kind,)) for kind in range(6)]
 
 
-class Call(msgspec.Struct, frozen=True):
+class RelayCall(msgspec.Struct, frozen=True):
     """The fields by which a HELLO names its sender and the relay."""
 
     relay: int
@@ -62,7 +62,7 @@ class Call(msgspec.Struct, frozen=True):
     incarnation: int
 
 
-class Welcome(msgspec.Struct, frozen=True):
+class RelayWelcome(msgspec.Struct, frozen=True):
     """A relay's response to an accepted HELLO."""
 
     relay: int
@@ -75,7 +75,7 @@ class Welcome(msgspec.Struct, frozen=True):
     """Bit mask of the connected members."""
 
 
-class Refused(msgspec.Struct, frozen=True):
+class RelayRefusal(msgspec.Struct, frozen=True):
     """A relay's reason for rejecting a member."""
 
     relay: int
@@ -91,7 +91,7 @@ class Up(msgspec.Struct, frozen=True, gc=False):
     first: int
 
 
-class Roster(msgspec.Struct, frozen=True, array_like=True):
+class RelayRoster(msgspec.Struct, frozen=True, array_like=True):
     """The members at the relay: all for a new connection, then each change in a PDU."""
 
     csn: int
@@ -102,27 +102,27 @@ class Roster(msgspec.Struct, frozen=True, array_like=True):
     """Member id, incarnation and certificate."""
 
 
-_roster = msgspec.msgpack.Decoder(Roster)
+_roster = msgspec.msgpack.Decoder(RelayRoster)
 
 
-def decode_roster(data: bytes | memoryview) -> Roster:
+def decode_roster(data: bytes | memoryview) -> RelayRoster:
     """Parse a roster.  Raises RemoteProtocolError."""
-    roster: Roster = parsed(_roster.decode, data, "roster")
+    roster: RelayRoster = parsed(_roster.decode, data, "roster")
     for member, _, _ in roster.holders:
         _check_member(member)
     return roster
 
 
-def encode_join(call: Call, port: int) -> bytes:
+def encode_join(call: RelayCall, port: int) -> bytes:
     """Return the HELLO of a member with this UDP port."""
     return _KINDS[HELLO] + _JOIN.pack(call.relay, call.member, call.incarnation, VERSION, port)
 
 
-def decode_join(data: bytes | memoryview) -> tuple[Call, int, int]:
+def decode_join(data: bytes | memoryview) -> tuple[RelayCall, int, int]:
     """Return the call, version and UDP port of a HELLO.  Raises RemoteProtocolError."""
     relay, member, incarnation, version, port = _unpack(_JOIN, data)
     _check_member(member)
-    return Call(relay, member, incarnation), version, port
+    return RelayCall(relay, member, incarnation), version, port
 
 
 def kind_of(data: bytes | memoryview) -> int:
@@ -132,7 +132,7 @@ def kind_of(data: bytes | memoryview) -> int:
     return data[2]
 
 
-def encode_welcome(welcome: Welcome) -> bytes:
+def encode_welcome(welcome: RelayWelcome) -> bytes:
     """Return a WELCOME."""
     group, port = welcome.multicast or ("0.0.0.0", 0)
     mask = welcome.present.to_bytes((welcome.present.bit_length() + 7) // 8, "little")
@@ -140,27 +140,27 @@ def encode_welcome(welcome: Welcome) -> bytes:
     return _KINDS[WELCOME] + head + mask
 
 
-def decode_welcome(data: bytes | memoryview) -> Welcome:
+def decode_welcome(data: bytes | memoryview) -> RelayWelcome:
     """Parse a WELCOME.  Raises RemoteProtocolError."""
     relay, group, port, loss, seed = _unpack(_WELCOME, data)
     mask = data[_HEAD_BYTES + _WELCOME.size :]
     if len(mask) > GROUP_SIZE_MAX // 8 or not 0.0 <= loss < 1.0:
         raise RemoteProtocolError(f"a welcome with loss {loss} and {len(mask)} bytes of members")
     multicast = (socket.inet_ntoa(group), port) if port else None
-    return Welcome(relay, multicast, loss, seed, int.from_bytes(mask, "little"))
+    return RelayWelcome(relay, multicast, loss, seed, int.from_bytes(mask, "little"))
 
 
-def encode_refused(refused: Refused) -> bytes:
+def encode_refused(refused: RelayRefusal) -> bytes:
     """Return a REFUSED."""
     why = refused.why.encode()[:WHY_BYTES_MAX]
     return _KINDS[REFUSED] + _RELAY.pack(refused.relay) + why
 
 
-def decode_refused(data: bytes | memoryview) -> Refused:
+def decode_refused(data: bytes | memoryview) -> RelayRefusal:
     """Parse a REFUSED.  Raises RemoteProtocolError."""
     (relay,) = _unpack(_RELAY, data)
     why = bytes(data[_HEAD_BYTES + _RELAY.size :][:WHY_BYTES_MAX])
-    return Refused(relay, why.decode("utf-8", "replace"))
+    return RelayRefusal(relay, why.decode("utf-8", "replace"))
 
 
 def encode_up(up: Up) -> bytes:

@@ -17,20 +17,20 @@ from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.endpoint import EndpointSettings
 from orderwire.aio.total.admission import (
     TIMEOUT_S,
-    RefusedError,
+    RelayRefusedError,
     join,
 )
-from orderwire.aio.total.batch import Batch, Repeater
+from orderwire.aio.total.batch import PduBatch, Repeater
 from orderwire.aio.total.frames import (
     DOWN_HEAD_BYTES,
     DROPPED,
     PDU_BYTES_MAX,
     RELAY_ID,
     UP_HEAD_BYTES,
-    Call,
-    Roster,
+    RelayCall,
+    RelayRoster,
+    RelayWelcome,
     Up,
-    Welcome,
     decode_down,
     decode_pdus,
     decode_roster,
@@ -94,7 +94,7 @@ class PortSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 class _Connection:
     """The state that ends with a connection. What was in flight is lost, and ST recovers it."""
 
-    def __init__(self, port: "ChannelPort", endpoint: RelayEndpoint, welcome: Welcome) -> None:
+    def __init__(self, port: "ChannelPort", endpoint: RelayEndpoint, welcome: RelayWelcome) -> None:
         settings = port.settings
         loop = asyncio.get_running_loop()
         self.endpoint = endpoint
@@ -102,7 +102,7 @@ class _Connection:
         self.started = asyncio.Event()
         self.ended = asyncio.Event()
         self.down = Resequencer(port.counters, None)
-        self.up = Batch(
+        self.up = PduBatch(
             lambda first: encode_up(Up(welcome.relay, port.me, port.incarnation, first)),
             self._send,
             head_bytes=UP_HEAD_BYTES,
@@ -331,7 +331,7 @@ class ChannelPort:
             try:
                 if await self._connect(relay):
                     backoff.reset()
-            except RefusedError as error:
+            except RelayRefusedError as error:
                 self._refuse(str(error))
             except (OSError, RemoteProtocolError) as error:
                 _LOG.debug("no connection with the relay at %s: %r", relay, error)
@@ -345,7 +345,7 @@ class ChannelPort:
 
     async def _connect(self, relay: Address) -> bool:
         """Join the relay and use one connection until it ends; return whether it connected."""
-        call = Call(self._wanted or 0, self.me, self.incarnation)
+        call = RelayCall(self._wanted or 0, self.me, self.incarnation)
         credentials = self.settings.credentials
         welcome, identity = await join(relay, self.address, call, credentials)
         if self._wanted not in (None, welcome.relay):
@@ -368,7 +368,9 @@ class ChannelPort:
         except OSError as error:
             if welcome.multicast is None:
                 raise
-            raise RefusedError(f"cannot receive the relay's multicast datagrams: {error}") from None
+            raise RelayRefusedError(
+                f"cannot receive the relay's multicast datagrams: {error}"
+            ) from None
         connection = self._connection = _Connection(self, endpoint, welcome)
 
         def on_control(_: ProcessId, data: memoryview) -> None:
@@ -416,7 +418,7 @@ class ChannelPort:
             self._reset(connection, error)
         self._drained()
 
-    def _update(self, roster: Roster) -> None:
+    def _update(self, roster: RelayRoster) -> None:
         for member, incarnation, identity in roster.holders:
             holders = self._holders.setdefault(member, {})
             holders.setdefault(incarnation, identity)

@@ -24,10 +24,10 @@ from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.binding import listen_on
 from orderwire.aio.pubsub.endpoint import EndpointSettings
-from orderwire.aio.pubsub.stream import FrameKind, Stream
+from orderwire.aio.pubsub.stream import PeerStream, StreamKind
 from orderwire.aio.total.acknowledgements import Acknowledgements
 from orderwire.aio.total.admission import PING, why_no_member
-from orderwire.aio.total.batch import Batch, Repeater
+from orderwire.aio.total.batch import PduBatch, Repeater
 from orderwire.aio.total.frames import (
     DOWN_HEAD_BYTES,
     DROPPED,
@@ -36,10 +36,10 @@ from orderwire.aio.total.frames import (
     RELAY_ID,
     UP_HEAD_BYTES,
     VERSION,
-    Call,
-    Refused,
-    Roster,
-    Welcome,
+    RelayCall,
+    RelayRefusal,
+    RelayRoster,
+    RelayWelcome,
     decode_join,
     decode_up,
     encode_down,
@@ -124,7 +124,7 @@ class _Member:
     """One admission of a member, which lasts for one connection."""
 
     def __init__(
-        self, call: Call, identity: Identity, settings: RelaySettings, counters: Counter[str]
+        self, call: RelayCall, identity: Identity, settings: RelaySettings, counters: Counter[str]
     ) -> None:
         self.holder = (call.member, call.incarnation, identity)
         self.admitted_ns = time.monotonic_ns()
@@ -186,9 +186,9 @@ class ChannelRelay:
         self._listening = self._loop.create_task(endpoint.listen(self._listener))
         self._sweep()
 
-    def _new_batch(self) -> Batch:
+    def _new_batch(self) -> PduBatch:
         incarnation = self.incarnation
-        return Batch(
+        return PduBatch(
             lambda first: encode_down(incarnation, first),
             self._send_all,
             head_bytes=DOWN_HEAD_BYTES,
@@ -269,26 +269,26 @@ class ChannelRelay:
 
     # ------------------------------------------------------------------ admitting
 
-    def _screen(self, connection: Stream, kind: int, content: memoryview) -> bool:
+    def _screen(self, connection: PeerStream, kind: int, content: memoryview) -> bool:
         """Respond to a connection that begins with a ping or a request for admission."""
-        if kind != FrameKind.JOIN:
+        if kind != StreamKind.JOIN:
             return False
         if content == PING:
-            connection.send(FrameKind.JOIN, PING)
+            connection.send(StreamKind.JOIN, PING)
             return True
         if connection.open:
-            connection.send(FrameKind.JOIN, self._admit(connection, content))
+            connection.send(StreamKind.JOIN, self._admit(connection, content))
         connection.close()
         return True
 
-    def _admit(self, connection: Stream, hello: memoryview) -> bytes:
+    def _admit(self, connection: PeerStream, hello: memoryview) -> bytes:
         """Return the response to a HELLO.  Raises RemoteProtocolError."""
         call, version, port = decode_join(hello)
         identity = connection.identity or Identity()
         if why := self._objection(call, version, identity):
             self.counters["refused"] += 1
             self._endpoint.connections.refusals.add(f"a member at {connection.host}", why)
-            return encode_refused(Refused(self.incarnation, why))
+            return encode_refused(RelayRefusal(self.incarnation, why))
         settings = self.settings
         endpoint = self._endpoint
         peer = ProcessId(call.member)
@@ -301,12 +301,12 @@ class ChannelRelay:
                 endpoint.remove_peer(peer)
             endpoint.add_peer_at(peer, (connection.host, port))
         return encode_welcome(
-            Welcome(
+            RelayWelcome(
                 self.incarnation, settings.multicast, settings.loss, settings.seed, self.present
             )
         )
 
-    def _objection(self, call: Call, version: int, identity: Identity) -> str:
+    def _objection(self, call: RelayCall, version: int, identity: Identity) -> str:
         _, newest, holder = self._holders.get(call.member, (0, call.incarnation, identity))
         others = (self._members.keys() | self._admitted.keys()) - {call.member}
         if version != VERSION:
@@ -355,7 +355,7 @@ class ChannelRelay:
     def _roster(self, holders: list[tuple[int, int, Identity]]) -> bytes:
         present = self.present
         mask = present.to_bytes((present.bit_length() + 7) // 8, "little")
-        return msgspec.msgpack.encode(Roster(self.next_csn, mask, holders))
+        return msgspec.msgpack.encode(RelayRoster(self.next_csn, mask, holders))
 
     def _announce(self, holders: list[tuple[int, int, Identity]]) -> None:
         """Send a roster in the channel's order, so that it precedes the PDUs of a new member."""

@@ -9,7 +9,7 @@ from orderwire.aio.net.connecting import connect
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.connections import HELLO_WAIT_S
-from orderwire.aio.pubsub.stream import FrameKind, Stream
+from orderwire.aio.pubsub.stream import PeerStream, StreamKind
 from orderwire.aio.security.tls_layer import TlsLayer
 from orderwire.aio.total.admission import PING
 from orderwire.kernel import RemoteProtocolError
@@ -33,7 +33,7 @@ class RelayProbe:
         self._host = host
         self._credentials = credentials
         self._on_response = on_response
-        self._streams: set[Stream] = set()
+        self._streams: set[PeerStream] = set()
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:
@@ -43,7 +43,7 @@ class RelayProbe:
                 await asyncio.sleep(PING_S)
 
     async def _ping(self) -> None:
-        stream = Stream(self)
+        stream = PeerStream(self)
         credentials = self._credentials
         protocol = stream if credentials is None else TlsLayer(stream, credentials, server=False)
         self._streams.add(stream)
@@ -53,21 +53,21 @@ class RelayProbe:
                 await connect(lambda: protocol, *self.relay, local_addr=source)
                 while stream in self._streams:
                     await asyncio.sleep(PING_S)
-                    stream.send(FrameKind.JOIN, PING)
+                    stream.send(StreamKind.JOIN, PING)
         self._streams.discard(stream)
 
-    def stream_opened(self, stream: Stream) -> None:
+    def stream_opened(self, stream: PeerStream) -> None:
         """See `StreamOwner`."""
-        stream.send(FrameKind.JOIN, PING)
+        stream.send(StreamKind.JOIN, PING)
 
-    def stream_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
+    def stream_frame(self, stream: PeerStream, kind: int, content: memoryview) -> None:
         """See `StreamOwner`."""
-        if kind == FrameKind.JOIN and content == PING:
+        if kind == StreamKind.JOIN and content == PING:
             self._on_response()
 
-    def stream_batch(self, stream: Stream) -> None:
+    def stream_batch(self, stream: PeerStream) -> None:
         """See `StreamOwner`."""
 
-    def stream_closed(self, stream: Stream, error: Exception | None) -> None:
+    def stream_closed(self, stream: PeerStream, error: Exception | None) -> None:
         """See `StreamOwner`."""
         self._streams.discard(stream)

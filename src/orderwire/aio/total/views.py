@@ -22,7 +22,7 @@ import msgspec
 
 from orderwire.aio.net.addresses import looked_up, split_address
 from orderwire.aio.zookeeper.access import GROUP_SESSION_MS, ZookeeperAccess
-from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
+from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
 from orderwire.aio.zookeeper.errors import (
     BadVersion,
     NoZnode,
@@ -115,7 +115,7 @@ class _Registered:
         while True:
             interval_s = client.session_ns / NS_PER_S / _PROBES_PER_SESSION
             await asyncio.sleep(interval_s)
-            if client.session is Session.CONNECTED:
+            if client.session is ZkSession.CONNECTED:
                 try:
                     async with asyncio.timeout(interval_s):
                         with contextlib.suppress(*_FAILED):
@@ -137,7 +137,7 @@ class _Registered:
             self._probing.cancel()
         await self.client.close()
 
-    def _on_session(self, session: Session) -> None:
+    def _on_session(self, session: ZkSession) -> None:
         raise NotImplementedError
 
 
@@ -293,13 +293,13 @@ class GroupViews(_Registered):
             return f"only {alive} of {self._least} required members have joined {where}"
         return f"could not form a view of {where} that includes this member"
 
-    def _on_session(self, session: Session) -> None:
+    def _on_session(self, session: ZkSession) -> None:
         if not self.scope.live:
             return
-        if session is Session.LOST:
+        if session is ZkSession.LOST:
             self.scope.cancel()
             self.on_blocked("its ZooKeeper session has ended")
-        elif session is Session.CONNECTED:
+        elif session is ZkSession.CONNECTED:
             for folder in (self._state, self._relays, self._members):
                 folder.again()
 
@@ -447,8 +447,8 @@ class RelayPlace(_Registered):
         )
         self._renewed((await self.client.get(path)).created_zxid)
 
-    def _on_session(self, session: Session) -> None:
-        if session is Session.LOST and self.scope.live:
+    def _on_session(self, session: ZkSession) -> None:
+        if session is ZkSession.LOST and self.scope.live:
             self.scope.spawn(self._register_relay_again())
 
     async def _register_relay_again(self) -> None:

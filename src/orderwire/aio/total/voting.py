@@ -30,19 +30,25 @@ from orderwire.kernel import (
 from orderwire.ordering.total.pdu import Member
 from orderwire.ordering.total.view_rules import RelayAt, StoredView
 from orderwire.ordering.total.voting.diagnosis import diagnosis
-from orderwire.ordering.total.voting.messages import Founding, Heartbeat, Message, Node, VotedView
+from orderwire.ordering.total.voting.messages import (
+    Founding,
+    Message,
+    Node,
+    VotedView,
+    VoterHeartbeat,
+)
 from orderwire.ordering.total.voting.service import (
     QUARANTINE_SESSIONS,
     Command,
     Fence,
-    Fenced,
     HasInstalled,
-    Join,
-    Leave,
     Outrank,
     Reached,
     Removed,
+    RequestJoin,
+    RequestLeave,
     Unresponsive,
+    VoterFenced,
     VotingService,
     VotingSettings,
 )
@@ -55,7 +61,7 @@ UNRESPONSIVE_SESSIONS = 3
 """A member that sends heartbeats may ignore the channel for this many session timeouts."""
 
 
-class Links(Protocol):
+class VoterLinks(Protocol):
     """A node's authenticated connections. Messages to a peer that is not connected are lost."""
 
     host: str
@@ -90,7 +96,7 @@ class VotingNode:
         self,
         group: str,
         settings: VotingSettings,
-        links: Links,
+        links: VoterLinks,
         relay: ChannelRelay,
         file: VoterFile | None,
     ) -> None:
@@ -118,7 +124,7 @@ class VotingNode:
         self._live_names: set[str] = set()
         """The voters that were not suspected at the last tick."""
         self._probes: dict[int, RelayProbe] = {}
-        """By `Heartbeat.run`."""
+        """By `VoterHeartbeat.run`."""
         self._changed = asyncio.Event()
         self._has_warned = self._is_closed = False
         self._loop = asyncio.get_running_loop()
@@ -149,7 +155,7 @@ class VotingNode:
             return
         effects = self.core.receive(peer, message, _now())
         host = self._hosts[message.sender] = self.links.host_of(peer)
-        if isinstance(message, Heartbeat):
+        if isinstance(message, VoterHeartbeat):
             self._probe(message.run, (host, split_address(message.relay)[1]))
         self._apply(effects)
 
@@ -229,7 +235,7 @@ class VotingNode:
             match self._indications.popleft():
                 case VotedView() as view:
                     self._use(view)
-                case Fenced(why):
+                case VoterFenced(why):
                     _LOG.error("%s is fenced in group %r: %s", self.settings.name, self.group, why)
                     self.on_fenced(why)
                 case Removed(why) if self.membership is not None:
@@ -288,7 +294,7 @@ class VoterViews:
         node = self._node
         await node.until(lambda: not node.disk_failure)
         node.membership = self
-        node.submit(Join())
+        node.submit(RequestJoin())
         await node.until(lambda: node.core.member in node.view.members or self._removed)
         if self._removed:
             raise MembershipLostError(f"not a member: {self._removed}")
@@ -324,7 +330,7 @@ class VoterViews:
         if node.membership is not self:
             return
         node.membership = None
-        node.submit(Leave())
+        node.submit(RequestLeave())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_S):
                 await node.until(lambda: node.membership or not node.core.is_handing_over())

@@ -42,7 +42,7 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.znodes import (
     ANY_VERSION,
-    Check,
+    CheckVersion,
     Create,
     Delete,
     Made,
@@ -84,7 +84,7 @@ SessionKey: TypeAlias = tuple[int, bytes]
 """A session's id and password, with which any client can resume or close it."""
 
 
-class Session(Enum):
+class ZkSession(Enum):
     """The state of a session."""
 
     CONNECTED = "connected"
@@ -96,9 +96,9 @@ class Session(Enum):
 
 
 _SESSIONS = {
-    KazooState.CONNECTED: Session.CONNECTED,
-    KazooState.SUSPENDED: Session.SUSPENDED,
-    KazooState.LOST: Session.LOST,
+    KazooState.CONNECTED: ZkSession.CONNECTED,
+    KazooState.SUSPENDED: ZkSession.SUSPENDED,
+    KazooState.LOST: ZkSession.LOST,
 }
 
 
@@ -166,7 +166,7 @@ class ZookeeperClient:
         settings: ClientSettings | None = None,
         *,
         access: ZookeeperAccess | None = None,
-        on_session: Callable[[Session], None] | None = None,
+        on_session: Callable[[ZkSession], None] | None = None,
         key: SessionKey | None = None,
     ) -> None:
         """With `key`, resume that session if it has not expired; `close` then ends it.
@@ -175,7 +175,7 @@ class ZookeeperClient:
         """
         self.ensemble = ensemble
         self.settings = settings or ClientSettings()
-        self.session = Session.LOST
+        self.session = ZkSession.LOST
         self.sessions_lost = 0
         """Number of sessions that have ended, each with its ephemeral znodes."""
         self.heard_ns = 0
@@ -262,7 +262,7 @@ class ZookeeperClient:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self.settings.close_ns / NS_PER_S):
                     await closed.wait()
-        self._set_session_state(Session.LOST)
+        self._set_session_state(ZkSession.LOST)
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -383,7 +383,7 @@ class ZookeeperClient:
                         work.set_data(path, data, version)
                     case Delete(_, version):
                         work.delete(path, version)
-                    case Check(_, version):
+                    case CheckVersion(_, version):
                         work.check(path, version)
             return work.commit_async()
 
@@ -490,7 +490,7 @@ class ZookeeperClient:
         with contextlib.suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(self._on_state, kazoo, _SESSIONS[state])
 
-    def _on_state(self, kazoo: Any, session: Session) -> None:
+    def _on_state(self, kazoo: Any, session: ZkSession) -> None:
         if kazoo is self._kazoo:
             self._set_session_state(session)
 
@@ -515,21 +515,21 @@ class ZookeeperClient:
         _LOG.warning("abandoning the ZooKeeper session at %s: %s", self.ensemble, why)
         _in_thread(_stop, kazoo, loop, lambda: None)
         self._begin()
-        self._set_session_state(Session.LOST)
+        self._set_session_state(ZkSession.LOST)
 
-    def _set_session_state(self, session: Session) -> None:
+    def _set_session_state(self, session: ZkSession) -> None:
         self.session = session
         if self._abandon_timer is not None:
             self._abandon_timer.cancel()
             self._abandon_timer = None
-        if session is Session.SUSPENDED and self._loop is not None:
+        if session is ZkSession.SUSPENDED and self._loop is not None:
             wait_s = self.settings.give_up_ns / NS_PER_S
             self._abandon_timer = self._loop.call_later(wait_s, self._timed_out)
-        if session is Session.CONNECTED:
+        if session is ZkSession.CONNECTED:
             self._connected.set()
         else:
             self._connected.clear()
-        if session is Session.LOST:
+        if session is ZkSession.LOST:
             self.sessions_lost += 1
             self.heard_ns = 0
         if self._on_session is not None:

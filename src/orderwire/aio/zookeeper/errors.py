@@ -1,7 +1,7 @@
 """The errors of ZooKeeper requests."""
 
 from orderwire.kernel import OrderwireError
-from orderwire.kernel.znodes import Failure, Operation
+from orderwire.kernel.znodes import Operation, ZkFailure
 
 
 class ZookeeperUnavailable(ConnectionError):
@@ -23,43 +23,43 @@ class RequestTooLarge(ZookeeperRefused):
 class ZnodeFailure(OrderwireError):
     """The state of the znodes does not allow the operation."""
 
-    failure: Failure
+    failure: ZkFailure
 
 
 class NoZnode(ZnodeFailure):
     """There is no znode of that name."""
 
-    failure = Failure.NO_ZNODE
+    failure = ZkFailure.NO_ZNODE
 
 
 class ZnodeExists(ZnodeFailure):
     """There is a znode of that name already."""
 
-    failure = Failure.ZNODE_EXISTS
+    failure = ZkFailure.ZNODE_EXISTS
 
 
 class BadVersion(ZnodeFailure):
     """The znode's version differs from the expected one."""
 
-    failure = Failure.BAD_VERSION
+    failure = ZkFailure.BAD_VERSION
 
 
 class ZnodeNotEmpty(ZnodeFailure):
     """A znode with children cannot be deleted."""
 
-    failure = Failure.NOT_EMPTY
+    failure = ZkFailure.NOT_EMPTY
 
 
 class NoChildrenHere(ZnodeFailure):
     """An ephemeral znode cannot have children."""
 
-    failure = Failure.NO_CHILDREN
+    failure = ZkFailure.NO_CHILDREN
 
 
 class MultiRefused(OrderwireError):
     """A transaction was rolled back, because `operation` at `index` failed."""
 
-    def __init__(self, index: int, operation: Operation, failure: Failure) -> None:
+    def __init__(self, index: int, operation: Operation, failure: ZkFailure) -> None:
         super().__init__(f"{type(operation).__name__} {operation.path}: {failure.value}")
         self.index = index
         self.operation = operation

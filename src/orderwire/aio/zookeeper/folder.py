@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Callable
 
 from orderwire.aio.zookeeper.errors import NoZnode, ZnodeExists
-from orderwire.aio.zookeeper.scope import SessionScope, Worker
+from orderwire.aio.zookeeper.scope import ScopeWorker, SessionScope
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.znodes import ANY_VERSION, Znode
 
@@ -14,7 +14,7 @@ READ_AT_ONCE = 256
 """Limit on concurrent reads."""
 
 
-class ZnodeFolder(Worker):
+class ZnodeFolder(ScopeWorker):
     """Mirrors the children of a persistent znode.
 
     `told(names)` and `listeners` are called on the event loop after children were created, changed

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from orderwire.aio.zookeeper.client import Session, ZookeeperClient
+from orderwire.aio.zookeeper.client import ZkSession, ZookeeperClient
 from orderwire.aio.zookeeper.errors import (
     ZnodeFailure,
     ZookeeperRefused,
@@ -56,7 +56,7 @@ class SessionScope:
     @property
     def usable(self) -> bool:
         """Whether the session is live and connected."""
-        return self.live and self.client.session is Session.CONNECTED
+        return self.live and self.client.session is ZkSession.CONNECTED
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Start a task that is cancelled with the session."""
@@ -109,7 +109,7 @@ class SessionScope:
             task.get_loop().call_exception_handler(context)
 
 
-class Worker:
+class ScopeWorker:
     """Runs pending work one step at a time, while its scope is usable."""
 
     def __init__(self, scope: SessionScope) -> None:

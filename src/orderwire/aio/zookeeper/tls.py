@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from orderwire.aio.net import certificates
-from orderwire.aio.net.certificates import Contents
+from orderwire.aio.net.certificates import TlsContents
 from orderwire.aio.net.renewal import RenewingContext, TlsFiles
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.kernel import LocalProtocolError
@@ -25,8 +25,8 @@ class ClientTlsFiles(TlsFiles):
         return [self.cert, self.key, self._trusted]
 
     def _load(
-        self, password: Callable[[], str] | None, earlier: Contents | None
-    ) -> tuple[RenewingContext, RenewingContext, Contents]:
+        self, password: Callable[[], str] | None, earlier: TlsContents | None
+    ) -> tuple[RenewingContext, RenewingContext, TlsContents]:
         cert = None if self._access.cert is None else self.cert
         context = RenewingContext(ssl.PROTOCOL_TLS_CLIENT)
         context.files = self

@@ -16,7 +16,7 @@ from functools import lru_cache
 from typing import cast
 
 from orderwire.aio.net.accepting import accept_no_more, turns
-from orderwire.aio.net.certificates import Contents
+from orderwire.aio.net.certificates import TlsContents
 from orderwire.aio.net.deployment import LOOPBACK
 from orderwire.aio.net.forwarding import copy_stream
 from orderwire.aio.net.renewal import RenewingContext, TlsFiles, watch_peer
@@ -39,8 +39,8 @@ class ServerTlsFiles(TlsFiles):
     """Also accepts TLS 1.2, the default of older ZooKeeper clients."""
 
     def _load(
-        self, password: Callable[[], str] | None, earlier: Contents | None
-    ) -> tuple[RenewingContext, RenewingContext, Contents]:
+        self, password: Callable[[], str] | None, earlier: TlsContents | None
+    ) -> tuple[RenewingContext, RenewingContext, TlsContents]:
         server, client, contents = super()._load(password, earlier)
         server.minimum_version = ssl.TLSVersion.TLSv1_2
         return server, client, contents

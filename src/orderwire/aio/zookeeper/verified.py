@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any
 
-from orderwire.aio.zookeeper.client import Session, ZookeeperClient
+from orderwire.aio.zookeeper.client import ZkSession, ZookeeperClient
 
 _VERIFYING = ContextVar("verifying", default=False)
 
@@ -20,7 +20,7 @@ class VerifiedClient(ZookeeperClient):
     """Its exception is raised to the waiting requests, and the next request tries again."""
     _check: asyncio.Task[None] | None = None
 
-    def _set_session_state(self, session: Session) -> None:
+    def _set_session_state(self, session: ZkSession) -> None:
         self._check = None
         super()._set_session_state(session)
 

@@ -5,9 +5,9 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from orderwire.bridges.dds.progress import Moment
+from orderwire.bridges.dds.progress import PortableTime
 from orderwire.bridges.report import Report
-from orderwire.bridges.state_files import Checked, StateFile
+from orderwire.bridges.state_files import CheckedFile, StateFile
 
 FILE = "dds-absent.json"
 
@@ -19,13 +19,13 @@ class Absence(NamedTuple):
     since_s: float
 
 
-class Saved(Checked, frozen=True):
+class SavedAbsences(CheckedFile, frozen=True):
     """The content of the file."""
 
     version: Literal[1]
     interfaces: list[str]
     """The names of those that are down."""
-    participants: dict[str, tuple[list[str], Moment]]
+    participants: dict[str, tuple[list[str], PortableTime]]
     """By their GUID's prefix."""
 
 
@@ -35,7 +35,7 @@ class AbsenceFile:
     def __init__(self, directory: Path | None, report: Report) -> None:
         """Read what the previous run has left. Without a directory, nothing is remembered."""
         self._file = StateFile(
-            Saved,
+            SavedAbsences,
             report.warn,
             unread="cannot tell which DDS nodes were out of reach",
             unwritten="a restart may not list the DDS nodes out of reach",
@@ -57,12 +57,12 @@ class AbsenceFile:
         self.absences = dict(absences)
         self._file.save(self._content)
 
-    def _content(self) -> Saved:
+    def _content(self) -> SavedAbsences:
         participants = {
-            prefix: (sorted(topics), Moment.of(since_s))
+            prefix: (sorted(topics), PortableTime.of(since_s))
             for prefix, (topics, since_s) in self.absences.items()
         }
-        return Saved(version=1, interfaces=self.interfaces, participants=participants)
+        return SavedAbsences(version=1, interfaces=self.interfaces, participants=participants)
 
     def close(self) -> None:
         """Wait for the last write."""

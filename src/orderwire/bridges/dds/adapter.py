@@ -12,18 +12,18 @@ from concurrent.futures import ThreadPoolExecutor
 
 from orderwire.bridges.adapter import Adapter, Selection
 from orderwire.bridges.dds.absences import AbsenceFile
-from orderwire.bridges.dds.cyclone import MATCH_S, Node
+from orderwire.bridges.dds.cyclone import MATCH_S, DdsNode
 from orderwire.bridges.dds.incoming import TIMESTAMP, Incoming
 from orderwire.bridges.dds.known_topics import KnownTopics, default_directory
 from orderwire.bridges.dds.naming import Naming
 from orderwire.bridges.dds.origins import SCHEME, Origins
-from orderwire.bridges.dds.outgoing import Outgoing
+from orderwire.bridges.dds.outgoing import DdsOutgoing
 from orderwire.bridges.dds.peers import report_peers
-from orderwire.bridges.dds.progress import SAVE_S, Progress, Writers
+from orderwire.bridges.dds.progress import SAVE_S, WriterProgress, Writers
 from orderwire.bridges.dds.receive_buffer import small_buffer
-from orderwire.bridges.dds.receiver import Receiver
-from orderwire.bridges.dds.rejoining import Rejoining
-from orderwire.bridges.dds.settings import Settings
+from orderwire.bridges.dds.receiver import DdsReceiver
+from orderwire.bridges.dds.rejoining import DdsRejoining
+from orderwire.bridges.dds.settings import CycloneSettings
 from orderwire.bridges.dds.silence import Silence
 from orderwire.bridges.dds.unreceived import Unreceived
 from orderwire.bridges.inbound import Inbound
@@ -90,20 +90,20 @@ class DdsAdapter(Adapter):
         self._domain_id = domain_id
         self._merge_s = merge_s
         may_write_keys = bool(topics_out) and not ros
-        self._settings = Settings(domain_id, key_hashes=not may_write_keys)
+        self._settings = CycloneSettings(domain_id, key_hashes=not may_write_keys)
         self._naming = Naming(types, self.report, ros=ros)
         self._incoming: Incoming | None = None
-        self._outgoing: Outgoing | None = None
+        self._outgoing: DdsOutgoing | None = None
         self._from_log = from_log
         self._discovered_at = 0.0
         """When the initial discovery counts as complete, even if it has found nothing."""
         reads = (position, *topics_out.patterns) if position else ()
         self._origins = Origins(domain_id, origin, reads)
-        self._receiver = Receiver()
-        self._progress = Progress(self.report)
+        self._receiver = DdsReceiver()
+        self._progress = WriterProgress(self.report)
         self._receiver.on_forget = self._progress.forget
         self._known = KnownTopics(self.report)
-        self._rejoining = Rejoining(self._settings, self.report)
+        self._rejoining = DdsRejoining(self._settings, self.report)
         self._max_age_s = max_age_s
         self.holds_writers = not max_age_s
         self._held: deque[Sample] = deque()
@@ -163,7 +163,7 @@ class DdsAdapter(Adapter):
     def _writers(self) -> Writers:
         return {} if self._incoming is None else self._incoming.writers()
 
-    def _finish_rejoin(self, node: Node, incoming: Incoming, outgoing: Outgoing) -> None:
+    def _finish_rejoin(self, node: DdsNode, incoming: Incoming, outgoing: DdsOutgoing) -> None:
         """Change to the node's new participant, and continue each writer after its last sample."""
         text = "samples were not acknowledged when the bridge had to join again"
         self.report.drop("out", "stopped", text, outgoing.count_unacknowledged(MATCH_S))
@@ -193,7 +193,7 @@ class DdsAdapter(Adapter):
         if self.topics_in and (small := small_buffer(self._domain_id)):
             report.warn(f"{small.problem}; {small.remedy}")
         self._node = node = self._rejoining.join(
-            lambda network: Node(
+            lambda network: DdsNode(
                 self._domain_id,
                 member.name,
                 origins,
@@ -214,7 +214,7 @@ class DdsAdapter(Adapter):
             self._progress,
             self._known,
         )
-        self._outgoing = Outgoing(
+        self._outgoing = DdsOutgoing(
             node,
             self.topics_out,
             naming,
@@ -259,10 +259,10 @@ class DdsAdapter(Adapter):
 
     async def _serve(
         self,
-        node: Node,
+        node: DdsNode,
         inbound: Inbound,
         incoming: Incoming,
-        outgoing: Outgoing,
+        outgoing: DdsOutgoing,
         waiter: ThreadPoolExecutor,
     ) -> None:
         """Read the domain, until cancelled."""
@@ -301,7 +301,7 @@ class DdsAdapter(Adapter):
             await self._draining
         await loop.create_future()
 
-    def _check(self, node: Node, incoming: Incoming, *, is_stopping: bool) -> None:
+    def _check(self, node: DdsNode, incoming: Incoming, *, is_stopping: bool) -> None:
         """Count what is missing, and follow the network."""
         now_s = time.monotonic()
         node.presence.refresh()
@@ -332,7 +332,7 @@ class DdsAdapter(Adapter):
             self._draining = asyncio.create_task(inbound.drain())
         return self._draining
 
-    def _discover(self, node: Node, incoming: Incoming, outgoing: Outgoing) -> None:
+    def _discover(self, node: DdsNode, incoming: Incoming, outgoing: DdsOutgoing) -> None:
         """Follow the domain's changes. The bridge is not ready before it has found a peer."""
         slice_s = math.inf if self._stopping else SLICE_S
         incoming.discover(time.monotonic() + slice_s)
@@ -354,7 +354,7 @@ class DdsAdapter(Adapter):
                 self._peers_seen_s = time.monotonic()
             self.report.set_connected("dds", True)
 
-    def _take(self, node: Node, incoming: Incoming, outgoing: Outgoing) -> int:
+    def _take(self, node: DdsNode, incoming: Incoming, outgoing: DdsOutgoing) -> int:
         node.receiver.yield_if_busy()
         ready = node.ready(0)
         if not node.discovery.isdisjoint(ready):
@@ -397,7 +397,7 @@ class DdsAdapter(Adapter):
         else:
             await outgoing.send(sample)
 
-    async def _send_held(self, outgoing: Outgoing) -> None:
+    async def _send_held(self, outgoing: DdsOutgoing) -> None:
         """Send other bridges' samples once discovery has shown which bridges are in this domain."""
         await asyncio.sleep(DISCOVERY_S)
         while self._held:

@@ -12,7 +12,7 @@ _SAMPLE_BYTES = 512
 """Charged per sample, so that the limit also bounds the memory of many small ones."""
 
 
-class Shares:
+class BacklogShares:
     """Tracks each topic's share of the backlog's memory.
 
     A topic may hold as many bytes as are still free, so a busy one leaves space for the others.

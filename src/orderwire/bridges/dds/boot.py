@@ -7,14 +7,14 @@ sample number 1. The run itself reports what it misses of the writers that it fi
 import math
 import time
 
-from orderwire.bridges.dds.source import Source
-from orderwire.bridges.recording import Recording
+from orderwire.bridges.dds.source import DdsSource
+from orderwire.bridges.recording import BridgeRecording
 
 
 class BootEvidence:
     """Decides whether the bridge has missed nothing since the boot. It lasts for the process."""
 
-    def __init__(self, recording: Recording) -> None:
+    def __init__(self, recording: BridgeRecording) -> None:
         self._recording = recording
         self._joined_s = math.inf
         self._unconfirmed: set[str] = set()
@@ -25,7 +25,7 @@ class BootEvidence:
         """Record that writers can discover the bridge from now on."""
         self._joined_s = min(self._joined_s, time.monotonic())
 
-    def add_writer(self, source: Source) -> None:
+    def add_writer(self, source: DdsSource) -> None:
         """Record a new writer, which may have published before the bridge joined.
 
         If a durable writer has published, it sends a sample at once.
@@ -35,7 +35,7 @@ class BootEvidence:
             self._unconfirmed.add(source.endpoint.guid)
         self._report()
 
-    def add_first_sample(self, source: Source, unlisted: int, *, is_startup: bool) -> None:
+    def add_first_sample(self, source: DdsSource, unlisted: int, *, is_startup: bool) -> None:
         """Record a writer's first sample, and the number of earlier ones that the run omits.
 
         `is_startup`: no subscriber that was older than the writer could have received them.
@@ -45,7 +45,7 @@ class BootEvidence:
             self._has_missed = True
         self._report()
 
-    def _is_older(self, source: Source) -> bool:
+    def _is_older(self, source: DdsSource) -> bool:
         return source.created_s(0) < self._joined_s
 
     def _report(self) -> None:

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from orderwire.bridges.dds.cyclone import Endpoint
+from orderwire.bridges.dds.cyclone import DdsEndpoint
 from orderwire.bridges.inbound import Inbound, InboundChannel
 from orderwire.persistence.durability import TransientLocal, Volatile
 from orderwire.schemas import Schema
@@ -13,7 +13,7 @@ IDLE_MAX = 1_024
 """Channels that stay open without a writer, so that a restarted node continues their streams."""
 
 
-def history_depth(writer: Endpoint) -> int:
+def history_depth(writer: DdsEndpoint) -> int:
     """Return how many samples per key a latched writer has for late readers."""
     return DEPTH_MAX if writer.depth < 1 else min(writer.depth, DEPTH_MAX)
 
@@ -35,7 +35,7 @@ class Channels:
         self._replaced: set[InboundChannel] = set()
         """These are closed when their last writer goes."""
 
-    def acquire(self, name: str, writer: Endpoint, schema: Schema) -> InboundChannel:
+    def acquire(self, name: str, writer: DdsEndpoint, schema: Schema) -> InboundChannel:
         """Return the channel for a writer of the topic with this name in Orderwire."""
         if writer.profile.durable and not self._inbound.persistent:
             return self._inbound.channel(name, TransientLocal(history_depth(writer)), schema)

@@ -14,21 +14,21 @@ from orderwire.bridges.dds.domain import (
     PARTICIPANTS,
     READERS,
     WRITERS,
-    Domain,
-    Identity,
-    Plan,
+    BridgeIdentity,
+    DdsDomain,
+    EndpointPlan,
     array,
 )
 from orderwire.bridges.dds.endpoints import BRIDGE as BRIDGE
 from orderwire.bridges.dds.endpoints import INFINITE_NS, ORIGINS
 from orderwire.bridges.dds.endpoints import TYPE_HASH as TYPE_HASH
-from orderwire.bridges.dds.endpoints import Endpoint as Endpoint
+from orderwire.bridges.dds.endpoints import DdsEndpoint as DdsEndpoint
 from orderwire.bridges.dds.endpoints import Profile as Profile
-from orderwire.bridges.dds.interfaces import Network
+from orderwire.bridges.dds.interfaces import DdsNetwork
 from orderwire.bridges.dds.internals import Lease
-from orderwire.bridges.dds.presence import Presence
-from orderwire.bridges.dds.receiver import ANY_STATE, TRAILER, Receiver, Taken
-from orderwire.bridges.dds.settings import Settings
+from orderwire.bridges.dds.presence import DdsPresence
+from orderwire.bridges.dds.receiver import ANY_STATE, TRAILER, DdsReceiver, Taken
+from orderwire.bridges.dds.settings import CycloneSettings
 from orderwire.bridges.dds.settings import configuration as configuration
 from orderwire.bridges.dds.successor import Successor
 from orderwire.persistence.node_graph import participant_of
@@ -55,7 +55,7 @@ _POLICIES = {
 
 
 class Local:
-    """A reader or writer of a `Node`. It outlasts a change of the participant."""
+    """A reader or writer of a `DdsNode`. It outlasts a change of the participant."""
 
     def __init__(self, number: int, entity: Any) -> None:
         self.id = number
@@ -84,7 +84,7 @@ class Local:
         self._rejected_before += rejected - self.rejected()
 
 
-class Node:
+class DdsNode:
     """The bridge's place in a DDS domain. Its methods raise OSError if Cyclone refuses.
 
     It has one participant, and for a while a `Successor` too. The ids of its own endpoints and the
@@ -96,29 +96,31 @@ class Node:
         domain_id: int,
         name: str,
         origins: tuple[bytes, ...] = (),
-        receiver: Receiver | None = None,
+        receiver: DdsReceiver | None = None,
         *,
-        settings: Settings | None = None,
-        network: Network | None = None,
+        settings: CycloneSettings | None = None,
+        network: DdsNetwork | None = None,
     ) -> None:
         """Join the domain. Without a `network`, Cyclone chooses one interface."""
         from cyclonedds import _clayer
 
-        self.receiver = receiver or Receiver()
-        self._settings = settings or Settings(domain_id)
+        self.receiver = receiver or DdsReceiver()
+        self._settings = settings or CycloneSettings(domain_id)
         name = name.replace(";", "_")
         user_data = f"{BRIDGE}={name};{ORIGINS}={b' '.join(origins).decode()};"
-        self._identity = Identity(name, user_data.encode())
+        self._identity = BridgeIdentity(name, user_data.encode())
         self._take = _clayer.ddspy_take
         self._write = _clayer.ddspy_write
-        self._domain = Domain(self._settings, network or Network(), self._identity, self.receiver)
+        self._domain = DdsDomain(
+            self._settings, network or DdsNetwork(), self._identity, self.receiver
+        )
         self._library = self._domain.library
         self.successor: Successor | None = None
         """Set from `begin_rejoin` until `finish_rejoin` or `cancel_rejoin`."""
         self._closing: threading.Thread | None = None
         """The thread that deletes the last participant which was replaced or closed."""
         self._numbers = itertools.count(max(BUILTIN_IDS) + 1)
-        self._plans: dict[int, Plan] = {}
+        self._plans: dict[int, EndpointPlan] = {}
         """By `Local.id`, as are the next three fields."""
         self._locals: dict[int, Local] = {}
         self._last_values: dict[int, bytes] = {}
@@ -127,10 +129,10 @@ class Node:
         """What the participant had received before it took over, by reader."""
         self.peers: set[int] = set()
         """The present participants that are not bridges. `participants` updates it."""
-        self.presence = Presence(self._leases)
+        self.presence = DdsPresence(self._leases)
         self.discovery = set(BUILTIN_IDS)
         """What `ready` returns when endpoints or participants have changed."""
-        self.on_endpoint: Callable[[int, Endpoint | None, bool], None] = lambda *_: None
+        self.on_endpoint: Callable[[int, DdsEndpoint | None, bool], None] = lambda *_: None
         """Also receives each result of `discovered`, and whether that is a writer."""
         self.on_ros_process: Callable[[str, float], None] = lambda *_: None
         """Receives the prefix of a ROS 2 process's participant, and when it was discovered."""
@@ -145,18 +147,18 @@ class Node:
         self._closing.join()
         self.receiver.retire_all()
 
-    def _close_later(self, domain: Domain) -> None:
+    def _close_later(self, domain: DdsDomain) -> None:
         """Delete a participant in a thread, because that waits for Cyclone's threads."""
         if self._closing is not None:
             self._closing.join()
         self._closing = threading.Thread(target=domain.close, name="orderwire-dds-closing")
         self._closing.start()
 
-    def begin_rejoin(self, network: Network) -> None:
+    def begin_rejoin(self, network: DdsNetwork) -> None:
         """Create a successor on this network."""
         self.cancel_rejoin()
         gc.collect()  # each earlier participant has left about 1 MiB in reference cycles
-        domain = Domain(self._settings, network, self._identity, self.receiver, self._domain)
+        domain = DdsDomain(self._settings, network, self._identity, self.receiver, self._domain)
         self.successor = Successor(domain, self._domain)
 
     def cancel_rejoin(self) -> None:
@@ -287,7 +289,7 @@ class Node:
 
     def discovered(
         self, *, writers: bool, until_s: float = math.inf
-    ) -> Iterator[tuple[int, Endpoint | None]]:
+    ) -> Iterator[tuple[int, DdsEndpoint | None]]:
         """Yield each endpoint of another participant that has appeared, or None if it has left.
 
         Once `time.monotonic()` has passed `until_s`, the rest is left for the next call.
@@ -319,14 +321,16 @@ class Node:
 
         limit = Policy.ResourceLimits(max_samples=samples_max)
         policies = Policy.History.KeepAll, limit, _any_representation()
-        return self._create(Plan(profile, is_writer=False, policies=policies, is_watched=True))
+        return self._create(
+            EndpointPlan(profile, is_writer=False, policies=policies, is_watched=True)
+        )
 
     def late_reader(self, profile: Profile, samples_max: int) -> Local:
         """Return a reader that keeps its last samples, blocks no writer and never wakes `ready`."""
         from cyclonedds.qos import Policy
 
         policies = Policy.History.KeepLast(samples_max), _any_representation()
-        return self._create(Plan(profile, is_writer=False, policies=policies))
+        return self._create(EndpointPlan(profile, is_writer=False, policies=policies))
 
     def writer(
         self, profile: Profile, depth: int | None = None, lifespan_s: float | None = None
@@ -343,9 +347,9 @@ class Node:
             Policy.History.KeepAll if depth is None else Policy.History.KeepLast(depth),
             Policy.Lifespan(INFINITE_NS if lifespan_s is None else int(lifespan_s * 1e9)),
         )
-        return self._create(Plan(profile, is_writer=True, policies=policies))
+        return self._create(EndpointPlan(profile, is_writer=True, policies=policies))
 
-    def _create(self, plan: Plan) -> Local:
+    def _create(self, plan: EndpointPlan) -> Local:
         number = next(self._numbers)
         self._domain.create(number, plan)
         self._plans[number] = plan

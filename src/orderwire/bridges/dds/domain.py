@@ -10,19 +10,19 @@ from typing import Any, NamedTuple
 
 from orderwire.bridges.dds.endpoints import BRIDGE, INFINITE_NS, TYPE_HASH, BuiltinReader, Profile
 from orderwire.bridges.dds.heartbeats import Heartbeats
-from orderwire.bridges.dds.interfaces import Network
+from orderwire.bridges.dds.interfaces import DdsNetwork
 from orderwire.bridges.dds.internals import Internals
 from orderwire.bridges.dds.lost_addresses import Loopback, lost_addresses
-from orderwire.bridges.dds.receiver import ANY_STATE, Counters, Receiver, writer_id
+from orderwire.bridges.dds.receiver import ANY_STATE, DdsReceiver, WriterCounters, writer_id
 from orderwire.bridges.dds.sertypes import Sertypes, domain_address
-from orderwire.bridges.dds.settings import Settings
+from orderwire.bridges.dds.settings import CycloneSettings
 from orderwire.bridges.dds.versions import VERSION
 from orderwire.persistence.node_graph import participant_of
 
 _LOG = logging.getLogger(__name__)
 
 WRITERS, READERS, PARTICIPANTS = BUILTIN_IDS = 1, 2, 3
-"""What `Domain.ready` returns for the built-in topics."""
+"""What `DdsDomain.ready` returns for the built-in topics."""
 _WARNINGS = 4
 """DDS_LC_WARNING."""
 _BUILTIN_TOPICS = "writers", "readers", "participants"
@@ -33,33 +33,33 @@ _LOCAL_IDS = itertools.cycle(range(1 << 16, 2 << 16))
 _CUT_OFF = "<Internal><ControlTopic><Deaf>true</Deaf><Mute>true</Mute></ControlTopic></Internal>"
 
 
-class Plan(NamedTuple):
+class EndpointPlan(NamedTuple):
     """What is needed to create a reader or a writer."""
 
     profile: Profile
     is_writer: bool
     policies: tuple[Any, ...]
     is_watched: bool = False
-    """Whether its samples wake `Domain.ready`."""
+    """Whether its samples wake `DdsDomain.ready`."""
 
 
-class Identity(NamedTuple):
+class BridgeIdentity(NamedTuple):
     """How a bridge appears to other bridges."""
 
     name: str
     user_data: bytes
 
 
-class Domain:
+class DdsDomain:
     """A participant with its readers and writers. Its methods raise OSError if Cyclone refuses."""
 
     def __init__(
         self,
-        settings: Settings,
-        network: Network,
-        identity: Identity,
-        receiver: Receiver,
-        earlier: "Domain | None" = None,
+        settings: CycloneSettings,
+        network: DdsNetwork,
+        identity: BridgeIdentity,
+        receiver: DdsReceiver,
+        earlier: "DdsDomain | None" = None,
     ) -> None:
         """Join. Until it is closed, `earlier` ignores this participant, and is ignored by it."""
         from cyclonedds.domain import DomainParticipant
@@ -96,7 +96,7 @@ class Domain:
         else:
             self._participant = DomainParticipant(local_id, qos)
             self.internals = _internals(with_gil, self._participant)
-        self.counters = Counters() if earlier else receiver.counters
+        self.counters = WriterCounters() if earlier else receiver.counters
         self._sertypes = Sertypes(library, self._participant, receiver, self.counters)
         self.entities: dict[int, Any] = {}
         """The package's readers and writers, by the ids that `create` was given."""
@@ -156,7 +156,7 @@ class Domain:
         """Set whether `ready` returns at once."""
         self.library.dds_waitset_set_trigger(self._waitset, is_interrupted)
 
-    def create(self, number: int, plan: Plan) -> None:
+    def create(self, number: int, plan: EndpointPlan) -> None:
         """Add a reader or a writer to `entities`."""
         from cyclonedds.core import DDSException
         from cyclonedds.pub import DataWriter, Publisher

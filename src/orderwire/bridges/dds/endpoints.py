@@ -54,7 +54,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     type_hash: str = ""
 
 
-class Endpoint(msgspec.Struct, frozen=True):
+class DdsEndpoint(msgspec.Struct, frozen=True):
     """A discovered reader or writer."""
 
     handle: int
@@ -74,7 +74,7 @@ class Endpoint(msgspec.Struct, frozen=True):
         return self.lifespan_ns < INFINITE_NS
 
 
-class Change(NamedTuple):
+class EndpointChange(NamedTuple):
     """A sample of a built-in topic. One sample can report both an arrival and its departure."""
 
     handle: int
@@ -82,7 +82,7 @@ class Change(NamedTuple):
     is_alive: bool
     user_data: dict[str, str] | None = None
     """Of a participant that has appeared."""
-    endpoint: Endpoint | None = None
+    endpoint: DdsEndpoint | None = None
     """One of another participant that has appeared."""
     is_unreachable: bool = False
     """Whether it has left only in that a new participant has not found it."""
@@ -147,7 +147,7 @@ class BuiltinReader:
         """Cyclone's instance handle → the bridge's handle, for the present entities."""
         self.present: dict[int, str] = {}
         """The GUID of each present entity that is not ignored, by its handle."""
-        self.queue: deque[Change] = deque()
+        self.queue: deque[EndpointChange] = deque()
         """Changes that have been read, but not taken."""
         self._known: set[int] | None = None
         """The entities that have been present since `begin_overlap`; `None` before it."""
@@ -155,14 +155,14 @@ class BuiltinReader:
         """Those of the predecessor that have not been found yet."""
         self._confirm_by_s = 0.0
         """When the `_unconfirmed` entities are reported as unreachable."""
-        self.on_read: Callable[[Change], None] = lambda _: None
+        self.on_read: Callable[[EndpointChange], None] = lambda _: None
         """Receives each change that this participant has found itself, before it is taken."""
 
-    def take(self) -> Change | None:
+    def take(self) -> EndpointChange | None:
         """Remove and return the next change, if there is one."""
         if self._unconfirmed and time.monotonic() > self._confirm_by_s:
             for handle, guid in self._unconfirmed.items():
-                self.queue.append(Change(handle, guid, is_alive=False, is_unreachable=True))
+                self.queue.append(EndpointChange(handle, guid, is_alive=False, is_unreachable=True))
             self._unconfirmed = {}
         change = self.queue.popleft() if self.queue else self._read()
         self.was_empty = change is None
@@ -195,7 +195,7 @@ class BuiltinReader:
                 self._unconfirmed[handle] = guid
         self._confirm_by_s = time.monotonic() + REDISCOVERY_S
 
-    def _read(self) -> Change | None:
+    def _read(self) -> EndpointChange | None:
         loan = c_void_p()
         info = _SampleInfo()
         count_max = 1
@@ -223,11 +223,11 @@ class BuiltinReader:
         self.on_read(change)
         return change
 
-    def _change(self, address: int, info: _SampleInfo) -> Change:
+    def _change(self, address: int, info: _SampleInfo) -> EndpointChange:
         layout = _ParticipantSample if self._topic == "participants" else _EndpointSample
         sample = layout.from_address(address)
         guid = bytes(sample.key).hex()
-        change = Change(handle_of(writer_id(guid)), guid, info.instance_state == _ALIVE)
+        change = EndpointChange(handle_of(writer_id(guid)), guid, info.instance_state == _ALIVE)
         if not info.valid_data:
             return change
         qos = _Qos(self._library, sample.qos)
@@ -247,7 +247,7 @@ class BuiltinReader:
             xcdr2=self._topic == "readers" and not qos.accepts_xcdr1(),
             type_hash=user_data.get(TYPE_HASH, ""),
         )
-        endpoint = Endpoint(
+        endpoint = DdsEndpoint(
             change.handle,
             guid,
             profile,

@@ -21,7 +21,7 @@ def from_ser_address() -> int:
 def take(
     receiver: Any, take_at: int, free_at: int, serdata_at: int, infos_at: int, reader: int
 ) -> Any:
-    """Do what `Receiver._take` does, given the addresses of its functions and arrays."""
+    """Do what `DdsReceiver._take` does, given the addresses of its functions and arrays."""
     count = _take(take_at, reader, serdata_at, infos_at)  # type: ignore[name-defined]  # noqa: F821
     if receiver.layout_problem:
         raise OSError(receiver.layout_problem)

@@ -14,8 +14,8 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from orderwire.bridges.dds.cyclone import Endpoint, Profile
-from orderwire.bridges.dds.graph_edges import IGNORED, Edges, Member, Origin
+from orderwire.bridges.dds.cyclone import DdsEndpoint, Profile
+from orderwire.bridges.dds.graph_edges import IGNORED, GraphEdges, GraphMember, WriterOrigin
 from orderwire.bridges.dds.graph_edges import TopicRole as TopicRole
 from orderwire.bridges.report import Report
 from orderwire.kernel.caches import trim
@@ -67,16 +67,16 @@ class NodeGraph:
         """
         self._role_of = role_of
         self._report = report
-        self._members: dict[str, Member] = {}
-        self._present: dict[int, Member] = {}
+        self._members: dict[str, GraphMember] = {}
+        self._present: dict[int, GraphMember] = {}
         self._departed_s: OrderedDict[str, float] = OrderedDict()
         self._names: OrderedDict[str, str] = OrderedDict()
-        self._edges = Edges(has_rows)
+        self._edges = GraphEdges(has_rows)
         self._by_writer: dict[str, _Header] = {}
-        self._by_origin: WeakValueDictionary[Origin, _Header] = WeakValueDictionary()
+        self._by_origin: WeakValueDictionary[WriterOrigin, _Header] = WeakValueDictionary()
 
-    def update(self, handle: int, endpoint: Endpoint | None, writes: bool) -> None:
-        """Apply a result of `Node.discovered`."""
+    def update(self, handle: int, endpoint: DdsEndpoint | None, writes: bool) -> None:
+        """Apply a result of `DdsNode.discovered`."""
         if endpoint is None:
             if member := self._present.pop(handle, None):
                 self._edges.discard(member)
@@ -88,7 +88,7 @@ class NodeGraph:
         if is_relevant and (role := self._role_of(endpoint.profile)):
             self._present[handle] = self._add(endpoint, writes, role)
 
-    def _add(self, endpoint: Endpoint, writes: bool, role: TopicRole) -> Member:
+    def _add(self, endpoint: DdsEndpoint, writes: bool, role: TopicRole) -> GraphMember:
         guid = endpoint.guid
         if member := self._members.get(guid):  # it is back, or has changed its QoS
             self._detach(member)
@@ -99,12 +99,12 @@ class NodeGraph:
         else:
             now_ns = time.time_ns()
             created_ns = endpoint.created_ns if 0 < endpoint.created_ns < now_ns else now_ns
-            member = Member(endpoint, writes, role, self._names.pop(guid, ""), created_ns)
+            member = GraphMember(endpoint, writes, role, self._names.pop(guid, ""), created_ns)
             self._members[guid] = member
         self._edges.add(member)
         return member
 
-    def _detach(self, member: Member) -> None:
+    def _detach(self, member: GraphMember) -> None:
         self._edges.discard(member)
         self._by_writer.pop(member.endpoint.guid, None)
 
@@ -150,7 +150,7 @@ class NodeGraph:
                 self._build(header, self._members[writer].origin)
         return header.value
 
-    def _build(self, header: _Header, origin: Origin) -> None:
+    def _build(self, header: _Header, origin: WriterOrigin) -> None:
         nodes, items = self._upstream(origin)
         value = None
         if items <= ITEMS_MAX:
@@ -160,7 +160,7 @@ class NodeGraph:
         if items > SMALL_ITEMS_MAX:
             header.held_until_s = time.monotonic() + min(items * HOLD_PER_ITEM_S, HOLD_MAX_S)
 
-    def _upstream(self, first: Origin) -> tuple[dict[Origin, GraphNode], int]:
+    def _upstream(self, first: WriterOrigin) -> tuple[dict[WriterOrigin, GraphNode], int]:
         """Return a node and the nodes that reach it through topics without rows, and a count.
 
         The count is that of the header's items, which are inputs and writers. The result is
@@ -187,7 +187,7 @@ class NodeGraph:
                 break
         return nodes, items
 
-    def _encode_alone(self, origin: Origin) -> bytes:
+    def _encode_alone(self, origin: WriterOrigin) -> bytes:
         node = GraphNode(origin.node_name, tuple(edge.input for edge in self._edges.of(origin)))
         value = encode_graph(Graph((node,), REVISION))
         if value is None:

@@ -10,9 +10,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from orderwire.bridges.dds import ros_nodes
-from orderwire.bridges.dds.cyclone import Endpoint, Profile
+from orderwire.bridges.dds.cyclone import DdsEndpoint, Profile
 from orderwire.persistence.heartbeats import is_heartbeat
-from orderwire.persistence.node_graph import Input, LatchedWriter, participant_of
+from orderwire.persistence.node_graph import LatchedWriter, NodeInput, participant_of
 
 DEPARTED_READERS_MAX = 64
 """Per node."""
@@ -33,7 +33,7 @@ class TopicRole(NamedTuple):
     is_recorded: bool
 
 
-class Origin(NamedTuple):
+class WriterOrigin(NamedTuple):
     """Identifies a group of writers that have the same inputs."""
 
     participant: str
@@ -42,16 +42,16 @@ class Origin(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Member:
+class GraphMember:
     """A reader or writer."""
 
-    endpoint: Endpoint
+    endpoint: DdsEndpoint
     writes: bool
     role: TopicRole
     node_name: str
     created_ns: int
     left_ns: int | None = None
-    departed_latched: tuple["Member", ...] = ()
+    departed_latched: tuple["GraphMember", ...] = ()
     """Of a reader: the latched writers that have left while it was reading them."""
 
     @property
@@ -60,37 +60,37 @@ class Member:
         return participant_of(self.endpoint.guid)
 
     @property
-    def origin(self) -> Origin:
+    def origin(self) -> WriterOrigin:
         """The origin of a member that is a writer."""
-        return Origin(self.participant, self.node_name, self.endpoint.profile.durable)
+        return WriterOrigin(self.participant, self.node_name, self.endpoint.profile.durable)
 
 
-class Edge(NamedTuple):
+class GraphEdge(NamedTuple):
     """An input, and those of its writers whose samples reach no table, by GUID."""
 
-    input: Input
-    without_rows: dict[str, Origin]
+    input: NodeInput
+    without_rows: dict[str, WriterOrigin]
 
 
 class _Groups:
     """Members by a name, in the order of their last change."""
 
     def __init__(self) -> None:
-        self.by_name: dict[str, dict[Member, None]] = {}
+        self.by_name: dict[str, dict[GraphMember, None]] = {}
 
-    def of(self, name: str) -> Iterator[Member]:
+    def of(self, name: str) -> Iterator[GraphMember]:
         return iter(self.by_name.get(name, ()))
 
-    def add(self, name: str, member: Member) -> None:
+    def add(self, name: str, member: GraphMember) -> None:
         self.by_name.setdefault(name, {})[member] = None
 
-    def discard(self, name: str, member: Member) -> None:
+    def discard(self, name: str, member: GraphMember) -> None:
         group = self.by_name.get(name, {})
         group.pop(member, None)
         if not group:
             self.by_name.pop(name, None)
 
-    def surplus(self, name: str, limit: int) -> list[Member]:
+    def surplus(self, name: str, limit: int) -> list[GraphMember]:
         return list(self.of(name))[:-limit]
 
 
@@ -100,12 +100,12 @@ class _Process:
 
     readers: _Groups = field(default_factory=_Groups)
     departed: _Groups = field(default_factory=_Groups)
-    edges: dict[tuple[str, str], Edge] = field(default_factory=dict)
+    edges: dict[tuple[str, str], GraphEdge] = field(default_factory=dict)
     """By node name and topic, until they change."""
     revision: int = 0
 
 
-class Edges:
+class GraphEdges:
     """Indexes the readers and writers. To change a member, discard it and add it again."""
 
     def __init__(self, has_rows: Callable[[Profile], bool]) -> None:
@@ -117,7 +117,7 @@ class Edges:
         self._writers = _Groups()
         self._departed_writers = _Groups()
 
-    def add(self, member: Member) -> None:
+    def add(self, member: GraphMember) -> None:
         """Add a member. One that has left may displace the one that left first."""
         topic = member.role.name
         surplus = []
@@ -138,7 +138,7 @@ class Edges:
         for each in surplus:
             self.discard(each)
 
-    def discard(self, member: Member) -> None:
+    def discard(self, member: GraphMember) -> None:
         """Remove a member, if it is here."""
         self._touch(member)
         for by_topic in self._readers, self._writers, self._departed_writers:
@@ -161,7 +161,7 @@ class Edges:
         process = self._processes.get(participant)
         return process.revision if process else 0
 
-    def of(self, origin: Origin) -> list[Edge]:
+    def of(self, origin: WriterOrigin) -> list[GraphEdge]:
         """Return the inputs of the writers with this origin, sorted by topic."""
         process = self._processes.get(origin.participant)
         if process is None:
@@ -171,7 +171,7 @@ class Edges:
             edges = edges + self._listener_edges(process, origin, edges)
         return sorted(edges, key=lambda edge: edge.input.topic)
 
-    def _touch(self, member: Member) -> None:
+    def _touch(self, member: GraphMember) -> None:
         for reader in self._readers.of(member.role.name) if member.writes else [member]:
             if process := self._processes.get(reader.participant):
                 self.revision += 1
@@ -179,7 +179,7 @@ class Edges:
                 process.edges.pop((reader.node_name, reader.role.name), None)
                 process.edges.pop(("", reader.role.name), None)
 
-    def _keep_if_latched(self, writer: Member) -> None:
+    def _keep_if_latched(self, writer: GraphMember) -> None:
         offered = writer.endpoint.profile
         if not offered.durable:
             return
@@ -188,7 +188,7 @@ class Edges:
             if is_reading and writer not in reader.departed_latched:
                 reader.departed_latched = (*reader.departed_latched, writer)[-DEPARTED_LATCHED_MAX:]
 
-    def _own_edges(self, process: _Process, node_name: str) -> list[Edge]:
+    def _own_edges(self, process: _Process, node_name: str) -> list[GraphEdge]:
         by_topic = defaultdict(list)
         for name in [node_name] if node_name else process.readers.by_name:
             for reader in process.readers.of(name):
@@ -198,7 +198,9 @@ class Edges:
                 process.edges[node_name, topic] = self._edge(readers)
         return [process.edges[node_name, topic] for topic in by_topic]
 
-    def _listener_edges(self, process: _Process, origin: Origin, own: list[Edge]) -> list[Edge]:
+    def _listener_edges(
+        self, process: _Process, origin: WriterOrigin, own: list[GraphEdge]
+    ) -> list[GraphEdge]:
         """Return the inputs that the process's tf listeners add to a node's own.
 
         Discovery does not show which nodes own the listeners.
@@ -214,19 +216,21 @@ class Edges:
             for each, without_rows in self._own_edges(process, listener):
                 if each.topic not in added or each.until_ns is None:
                     marked = replace(each, is_from_listener=is_shared)
-                    added[each.topic] = Edge(marked, without_rows)
+                    added[each.topic] = GraphEdge(marked, without_rows)
         for edge in own:
             added.pop(edge.input.topic, None)
         return list(added.values())
 
-    def _edge(self, readers: list[Member]) -> Edge:
+    def _edge(self, readers: list[GraphMember]) -> GraphEdge:
         """Describe one node's readers of a topic."""
         role = readers[0].role
         left_ns = [reader.left_ns for reader in readers if reader.left_ns is not None]
         until_ns = max(left_ns) if len(left_ns) == len(readers) else None
         writers = sorted(self._writers.of(role.name), key=lambda each: each.endpoint.guid)
         if _reads_heartbeats(readers[0], writers):
-            return Edge(Input(role.name, role.is_recorded, until_ns, is_heartbeat=True), {})
+            return GraphEdge(
+                NodeInput(role.name, role.is_recorded, until_ns, is_heartbeat=True), {}
+            )
 
         requests = {reader.endpoint.profile for reader in readers}
         matched = []
@@ -237,15 +241,17 @@ class Edges:
             else:
                 unmatched.append(writer.endpoint.guid)
         latched = _latched_writers(readers, matched)
-        described = Input(role.name, role.is_recorded, until_ns, tuple(unmatched), latched=latched)
+        described = NodeInput(
+            role.name, role.is_recorded, until_ns, tuple(unmatched), latched=latched
+        )
         if latched and not any(each.durable for each in requests):
             since_ns = min(reader.endpoint.created_ns for reader in readers)
             described = replace(described, since_ns=max(0, since_ns))
         without_rows = [each for each in matched if not self._has_rows(each.endpoint.profile)]
-        return Edge(described, {each.endpoint.guid: each.origin for each in without_rows})
+        return GraphEdge(described, {each.endpoint.guid: each.origin for each in without_rows})
 
 
-def _reads_heartbeats(reader: Member, writers: list[Member]) -> bool:
+def _reads_heartbeats(reader: GraphMember, writers: list[GraphMember]) -> bool:
     also_writes = any(
         each.node_name == reader.node_name and each.participant == reader.participant
         for each in writers
@@ -254,7 +260,9 @@ def _reads_heartbeats(reader: Member, writers: list[Member]) -> bool:
     return is_heartbeat(reader.role.name, type_name, also_writes=also_writes)
 
 
-def _latched_writers(readers: list[Member], matched: list[Member]) -> tuple[LatchedWriter, ...]:
+def _latched_writers(
+    readers: list[GraphMember], matched: list[GraphMember]
+) -> tuple[LatchedWriter, ...]:
     writers = {each for each in matched if each.endpoint.profile.durable and each.left_ns is None}
     for reader in readers:
         writers.update(reader.departed_latched)

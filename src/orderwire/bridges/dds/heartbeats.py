@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv4Address
 
-from orderwire.bridges.dds.endpoints import FAST_DDS, Change, Profile
+from orderwire.bridges.dds.endpoints import FAST_DDS, EndpointChange, Profile
 from orderwire.persistence.node_graph import participant_of
 
 DELAYS_S = (0.0, 0.3, 1.0, 2.0)
@@ -62,7 +62,7 @@ class Heartbeats:
         if not self._readers[profile.topic]:
             del self._readers[profile.topic]
 
-    def follow_participant(self, change: Change) -> None:
+    def follow_participant(self, change: EndpointChange) -> None:
         """Learn or forget a participant's addresses."""
         prefix = participant_of(change.guid)
         if not change.is_alive:
@@ -70,7 +70,7 @@ class Heartbeats:
         elif change.addresses:
             self._addresses[prefix] = list(_data_addresses(change.addresses))
 
-    def follow_writer(self, change: Change) -> None:
+    def follow_writer(self, change: EndpointChange) -> None:
         """Schedule the requests for a writer that has appeared."""
         writer = change.endpoint
         if writer is None or not (writer.profile.reliable and writer.guid.startswith(FAST_DDS)):

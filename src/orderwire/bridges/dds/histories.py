@@ -15,9 +15,9 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from orderwire.bridges.dds.cyclone import Local, Node, Profile
+from orderwire.bridges.dds.cyclone import DdsNode, Local, Profile
 from orderwire.bridges.dds.endpoints import FAST_DDS
-from orderwire.bridges.dds.source import Source
+from orderwire.bridges.dds.source import DdsSource
 from orderwire.persistence.bridged import LATCHED_DEPTH_MAX
 from orderwire.persistence.node_graph import participant_of
 
@@ -69,7 +69,7 @@ class _Probe:
 
     reader: Local
     opened_at: float
-    awaited: set[Source]
+    awaited: set[DdsSource]
     numbers: dict[bytes, set[int]] = field(default_factory=dict)
     """By the id of each awaited writer, the sequence numbers that have arrived."""
 
@@ -77,24 +77,24 @@ class _Probe:
 class Histories:
     """The depths of a bridge's durable writers, and which of them are gone despite their lease."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: DdsNode) -> None:
         self._node = node
-        self._writers: dict[Source, _Writer] = {}
+        self._writers: dict[DdsSource, _Writer] = {}
         self._probes: dict[Profile, _Probe] = {}
 
-    def depth(self, source: Source) -> int:
+    def depth(self, source: DdsSource) -> int:
         """Return how many of a writer's last samples a window may need."""
         return min(self._writers[source].depth, LATCHED_DEPTH_MAX)
 
-    def replaced_at(self, source: Source) -> float | None:
+    def replaced_at(self, source: DdsSource) -> float | None:
         """Return when a writer's successor appeared, if the writer has not responded since."""
         writer = self._writers[source]
         return writer.successor_at if writer.is_unresponsive else None
 
-    def update(self, sources: Sequence[Source]) -> None:
+    def update(self, sources: Sequence[DdsSource]) -> None:
         """Examine these writers, and forget all others."""
         now_s = time.monotonic()
-        new: dict[str, list[Source]] = defaultdict(list)
+        new: dict[str, list[DdsSource]] = defaultdict(list)
         for source in sources:
             if source not in self._writers:
                 new[source.name].append(source)
@@ -103,7 +103,7 @@ class Histories:
             self._take_responses(probe, now_s)
             if not probe.awaited or now_s > probe.opened_at + PATIENCE_S:
                 self._node.delete(self._probes.pop(profile).reader)
-        due: dict[Profile, set[Source]] = defaultdict(set)
+        due: dict[Profile, set[DdsSource]] = defaultdict(set)
         for source, writer in self._writers.items():
             is_back = writer.has_left and source.left_at is None
             writer.has_left = source.left_at is not None
@@ -116,7 +116,7 @@ class Histories:
         for profile, awaited in due.items():
             self._probe(profile, awaited, now_s)
 
-    def _probe(self, profile: Profile, sources: set[Source], now_s: float) -> None:
+    def _probe(self, profile: Profile, sources: set[DdsSource], now_s: float) -> None:
         if (earlier := self._probes.get(profile)) is not None:
             if now_s < earlier.opened_at + _RENEWAL_S:
                 return
@@ -161,7 +161,7 @@ class Histories:
                 del probe.numbers[source.writer]
 
 
-def _advertised(source: Source) -> _Writer:
+def _advertised(source: DdsSource) -> _Writer:
     """Any earlier message of transforms may have a further child frame, whatever the depth is."""
     endpoint = source.endpoint
     if endpoint.depth < 1 or endpoint.profile.type_name == _TRANSFORMS:
@@ -169,20 +169,20 @@ def _advertised(source: Source) -> _Writer:
     return _Writer(endpoint.depth, count_at=2 if _hides_depth(source) else math.inf)
 
 
-def _hides_depth(source: Source) -> bool:
+def _hides_depth(source: DdsSource) -> bool:
     endpoint = source.endpoint
     is_fast_dds = endpoint.depth == 1 and endpoint.guid.startswith(FAST_DDS)
     return is_fast_dds and endpoint.profile.type_name != _TRANSFORMS
 
 
-def _must_respond(source: Source) -> bool:
+def _must_respond(source: DdsSource) -> bool:
     """Return whether a writer is certain to send a new reader something while it lives."""
     profile = source.endpoint.profile
     may_lack_samples = profile.keyed or profile.exclusive or source.endpoint.has_lifespan
     return source.sequence > 0 and profile.reliable and not may_lack_samples
 
 
-def _notice_successors(source: Source, writer: _Writer, new: Sequence[Source]) -> None:
+def _notice_successors(source: DdsSource, writer: _Writer, new: Sequence[DdsSource]) -> None:
     participant = participant_of(source.endpoint.guid)
     times_s = [
         each.found_at

@@ -1,7 +1,7 @@
 """Carries the samples of DDS writers to Orderwire.
 
-Each discovered writer of a selected topic becomes a `Source`. Its samples pass from a DDS reader
-through the `Merge` to `Inbound`. Several readers can match one writer, so its sequence numbers
+Each discovered writer of a selected topic becomes a `DdsSource`. Its samples pass from a DDS reader
+through the `DelayMerge` to `Inbound`. Several readers can match one writer, so its sequence numbers
 serve both to skip copies and to count the samples that never arrived.
 
 Under backpressure the bridge stops reading only if every writer would wait (`can_pause`). Otherwise
@@ -17,27 +17,27 @@ from operator import attrgetter, length_hint
 from msgspec.structs import replace
 
 from orderwire.bridges.adapter import Selection
-from orderwire.bridges.dds.backlog import Shares
+from orderwire.bridges.dds.backlog import BacklogShares
 from orderwire.bridges.dds.channels import DEPTH_MAX as DEPTH_MAX
 from orderwire.bridges.dds.channels import Channels, history_depth
-from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint, Node, Profile, policy_name
-from orderwire.bridges.dds.definitions.last_values import LastValues
-from orderwire.bridges.dds.definitions.lookups import Lookups
+from orderwire.bridges.dds.cyclone import MATCH_S, DdsEndpoint, DdsNode, Profile, policy_name
+from orderwire.bridges.dds.definitions.last_values import PendingValues
+from orderwire.bridges.dds.definitions.lookups import TypeLookups
 from orderwire.bridges.dds.graph import NodeGraph, TopicRole
 from orderwire.bridges.dds.known_topics import KnownTopics
 from orderwire.bridges.dds.latched import LatchedWriters
-from orderwire.bridges.dds.losses import Losses
-from orderwire.bridges.dds.merge import Merge
+from orderwire.bridges.dds.losses import DdsLosses
+from orderwire.bridges.dds.merge import DelayMerge
 from orderwire.bridges.dds.naming import Naming
 from orderwire.bridges.dds.node_starts import DISCOVERY_S, NodeStarts
 from orderwire.bridges.dds.origins import participant_origin
-from orderwire.bridges.dds.progress import Progress, Writers
+from orderwire.bridges.dds.progress import WriterProgress, Writers
 from orderwire.bridges.dds.readers import READER_LARGE_SAMPLES_MAX as READER_LARGE_SAMPLES_MAX
 from orderwire.bridges.dds.readers import READER_SAMPLES_MAX as READER_SAMPLES_MAX
 from orderwire.bridges.dds.readers import Readers
 from orderwire.bridges.dds.receiver import Taken, sequence_of
 from orderwire.bridges.dds.ros_nodes import RosNodes
-from orderwire.bridges.dds.source import Merged, Source
+from orderwire.bridges.dds.source import DdsSource, Merged
 from orderwire.bridges.dds.topic_limit import TopicLimit
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
@@ -63,25 +63,25 @@ class Incoming:
 
     def __init__(
         self,
-        node: Node,
+        node: DdsNode,
         inbound: Inbound,
         topics: Selection,
         naming: Naming,
         report: Report,
         delay_s: float,
         origins: tuple[bytes, ...] = (),
-        progress: Progress | None = None,
+        progress: WriterProgress | None = None,
         known: KnownTopics | None = None,
     ) -> None:
         """Subscribe ahead to the selected topics that `known` remembers.
 
         `origins` name the DDS domain in each sample's headers.
         """
-        self.merge: Merge[Merged] = Merge(delay_s)
-        progress = progress or Progress(report)
-        self.losses = Losses(node.receiver, progress, report, is_recording=inbound.persistent)
+        self.merge: DelayMerge[Merged] = DelayMerge(delay_s)
+        progress = progress or WriterProgress(report)
+        self.losses = DdsLosses(node.receiver, progress, report, is_recording=inbound.persistent)
         self._origins = origins
-        self._shares = Shares()
+        self._shares = BacklogShares()
         self._node = node
         self._inbound = inbound
         self._topics = topics
@@ -89,13 +89,13 @@ class Incoming:
         self._report = report
         known = known or KnownTopics(report)
         self._readers = Readers(node, known, report)
-        self._sources: dict[int, Source] = {}
+        self._sources: dict[int, DdsSource] = {}
         """By the writer's handle. One that has left stays for `FORGET_S`, for its last samples."""
         self._channels = Channels(inbound)
         self._limit = TopicLimit(report)
         self._starts = NodeStarts()
-        self.lookups = Lookups(node, naming, report)
-        self._last_values = LastValues()
+        self.lookups = TypeLookups(node, naming, report)
+        self._last_values = PendingValues()
         if known.directory is not None:
             naming.learned.open(known.directory)
         self._latched = LatchedWriters(node, report.recording)
@@ -135,7 +135,7 @@ class Incoming:
     def _has_rows(self, writer: Profile) -> bool:
         return self._channels.has_rows(self._naming.topic(writer.topic) or "")
 
-    def _notice(self, handle: int, endpoint: Endpoint | None, writes: bool) -> None:
+    def _notice(self, handle: int, endpoint: DdsEndpoint | None, writes: bool) -> None:
         """Pass a discovery event to the type service, the graph and the record of node starts.
 
         This applies to any reader or writer, whether or not its topic is selected.
@@ -153,7 +153,7 @@ class Incoming:
         if arrived_s is not None and self._topics:
             self.losses.list_undiscovered(arrived_s)
 
-    def expect(self, subscriber: Endpoint) -> None:
+    def expect(self, subscriber: DdsEndpoint) -> None:
         """Subscribe to a topic that an application reads, before its first writer appears."""
         profile = subscriber.profile
         if not subscriber.bridge and self._selected(profile.topic):
@@ -162,7 +162,7 @@ class Incoming:
                 self._readers.open_ahead(replace(profile, xcdr2=False))
 
     def discover(self, until_s: float = math.inf) -> None:
-        """Follow the writers that have appeared or left. See `Node.discovered` for `until_s`."""
+        """Follow the writers that have appeared or left. See `DdsNode.discovered` for `until_s`."""
         self._readers.open_postponed()
         for handle, endpoint in self._node.discovered(writers=True, until_s=until_s):
             if endpoint is None:
@@ -177,7 +177,7 @@ class Incoming:
         self._graph.expire(time.monotonic())
         self._latched.update(self._sources.values())
 
-    def _follow(self, endpoint: Endpoint) -> None:
+    def _follow(self, endpoint: DdsEndpoint) -> None:
         source = self._sources.get(endpoint.handle)
         if source is not None:  # it is back after a network outage, or has changed its QoS
             source.left_at = None
@@ -194,10 +194,10 @@ class Incoming:
             except OSError as error:
                 self._report.mismatch(str(error))
 
-    def _is_own_bridge(self, endpoint: Endpoint) -> bool:
+    def _is_own_bridge(self, endpoint: DdsEndpoint) -> bool:
         return bool(endpoint.bridge) and endpoint.bridge in self._inbound.participant.members
 
-    def _add(self, endpoint: Endpoint) -> None:
+    def _add(self, endpoint: DdsEndpoint) -> None:
         profile = endpoint.profile
         name = self._naming.topic(profile.topic)
         assert name
@@ -206,7 +206,7 @@ class Incoming:
         definition = self._naming.writer_type(profile.topic, profile.type_name, profile.type_hash)
         channel = self._channels.acquire(name, endpoint, definition.schema)
         via = b" ".join([*self._origins, participant_origin(endpoint.guid)])
-        source = Source(name, endpoint, reader, definition, channel, via)
+        source = DdsSource(name, endpoint, reader, definition, channel, via)
         source.shortcut = self._inbound.shortcut(channel, {})
         source.instances = profile.keyed and profile.durable and not self._inbound.persistent
         source.was_found_late = not self._report.recording.is_starting
@@ -220,19 +220,19 @@ class Incoming:
             if source.key and definition.header and channel.kept is None:
                 self._last_values.open(source)
 
-    def _change_channel(self, source: Source, *, is_replaced: bool = False) -> None:
+    def _change_channel(self, source: DdsSource, *, is_replaced: bool = False) -> None:
         """Give a writer's further samples the present schema of its `definition`."""
         before = source.channel
         self._acquire_channel(source)
         self._channels.release(before, is_replaced=is_replaced)
 
-    def _acquire_channel(self, source: Source) -> None:
+    def _acquire_channel(self, source: DdsSource) -> None:
         schema = source.definition.schema
         source.channel = self._channels.acquire(source.name, source.endpoint, schema)
         source.shortcut = self._inbound.shortcut(source.channel, {})
 
     @property
-    def sources(self) -> Collection[Source]:
+    def sources(self) -> Collection[DdsSource]:
         """The writers that are read, and those that have just left."""
         return self._sources.values()
 
@@ -296,7 +296,7 @@ class Incoming:
             )
         return sorted(samples, key=sequence_of)
 
-    def _admit(self, reader_id: int, sample: Taken) -> Source | None:
+    def _admit(self, reader_id: int, sample: Taken) -> DdsSource | None:
         """Return the sample's writer, unless the sample is a duplicate or a bridge's."""
         data, handle, _, (_, _, sequence, _, _) = sample
         while handle not in self._sources:
@@ -347,7 +347,7 @@ class Incoming:
         for source in defined:
             self._apply_definition(source)
 
-    def _apply_definition(self, source: Source) -> None:
+    def _apply_definition(self, source: DdsSource) -> None:
         """Give a writer's further samples its new definition, and deliver its last values again."""
         definition = source.definition
         values = self._last_values.take(source)
@@ -400,7 +400,7 @@ class Incoming:
             raise
 
     def _note_last_value(
-        self, source: Source, data: bytes, key: bytes, headers: dict[str, bytes]
+        self, source: DdsSource, data: bytes, key: bytes, headers: dict[str, bytes]
     ) -> None:
         self._close_live_copy(source)
         for each in self._last_values.add(source, data, key, headers):
@@ -411,7 +411,7 @@ class Incoming:
             if not self._inbound.persistent:
                 self.lookups.remove(each)  # another channel would lack its last values
 
-    def _close_live_copy(self, source: Source) -> None:
+    def _close_live_copy(self, source: DdsSource) -> None:
         if source.live_copy is not None:
             self._inbound.close(source.live_copy)
             source.live_copy = None
@@ -476,7 +476,7 @@ class Incoming:
             self._follow(endpoint)
         self.trim()
 
-    def _check_match(self, source: Source) -> None:
+    def _check_match(self, source: DdsSource) -> None:
         """Report a writer that two checks find unmatched. At the first, it may just have left."""
         if source.endpoint.handle in self._node.matched_writers(source.reader_id):
             source.check_at = math.inf
@@ -497,7 +497,7 @@ class Incoming:
         waiting = {each.reader.profile.topic for each in self._sources.values() if not each.started}
         self.is_trimming = not self._readers.trim(topics - waiting)
 
-    def _count_expired(self, source: Source, now_s: float) -> None:
+    def _count_expired(self, source: DdsSource, now_s: float) -> None:
         """Count the expired samples that no later sample has revealed."""
         writer = self._node.receiver.writer(source.writer)
         if writer is None:
@@ -509,7 +509,7 @@ class Incoming:
             writer.accounted = source.arrived
         source.arrived = writer.arrived
 
-    def _account_for_end(self, source: Source, life_s: float, now_s: float) -> None:
+    def _account_for_end(self, source: DdsSource, life_s: float, now_s: float) -> None:
         """Forward or report the last samples of a writer that has left."""
         source.is_accounted = True
         profile = source.endpoint.profile
@@ -531,7 +531,7 @@ class Incoming:
                 source.sequence = writer.with_data
                 writer.accounted = writer.arrived
 
-    def _forget(self, handle: int, source: Source) -> None:
+    def _forget(self, handle: int, source: DdsSource) -> None:
         del self._sources[handle]
         self.losses.forget(source)
         self.lookups.remove(source)

@@ -36,7 +36,7 @@ class Interface(NamedTuple):
     address: str
 
 
-class Network(NamedTuple):
+class DdsNetwork(NamedTuple):
     """What a participant joins with. Without interfaces, everything is left to Cyclone."""
 
     interfaces: tuple[Interface, ...] = ()
@@ -74,11 +74,11 @@ class Interfaces:
         self.omitted = [each.name for each in others if present[each] and not each.lacks_multicast]
         return tuple(chosen)
 
-    def is_complete(self, network: Network) -> bool:
+    def is_complete(self, network: DdsNetwork) -> bool:
         """Return whether all static peers are known, as far as its interfaces allow."""
         return len(network.peers) == len(self._peers) or not _has_outer(network.interfaces)
 
-    def resolve(self, interfaces: tuple[Interface, ...]) -> Network:
+    def resolve(self, interfaces: tuple[Interface, ...]) -> DdsNetwork:
         """Look up the static peers, which may block. Cyclone would refuse an unknown name."""
         peers = {}
         for peer in self._peers:
@@ -86,7 +86,7 @@ class Interfaces:
             if host == "localhost" or host.startswith("127.") or _has_outer(interfaces):
                 with suppress(OSError, UnicodeError):
                     peers[peer] = socket.gethostbyname(host) + colon + port
-        return Network(interfaces, peers)
+        return DdsNetwork(interfaces, peers)
 
 
 def _has_outer(interfaces: tuple[Interface, ...]) -> bool:

@@ -16,7 +16,7 @@ import msgspec
 
 from orderwire.bridges.dds.cyclone import Profile
 from orderwire.bridges.report import Report
-from orderwire.bridges.state_files import Checked, StateFile
+from orderwire.bridges.state_files import CheckedFile, StateFile
 from orderwire.kernel.caches import remember
 from orderwire.kernel.state import state_directories
 
@@ -27,7 +27,7 @@ SAVED_TOPICS_PER_S = 20
 """A larger file is saved less often, so that changing topics do not wear out the disk."""
 
 
-class Saved(Checked, frozen=True):
+class SavedTopics(CheckedFile, frozen=True):
     """The content of the file of known topics."""
 
     version: Literal[1]
@@ -53,7 +53,7 @@ class KnownTopics:
 
     def __init__(self, report: Report) -> None:
         self._file = StateFile(
-            Saved,
+            SavedTopics,
             report.warn,
             unread="cannot subscribe ahead to earlier topics",
             unwritten="a restart cannot subscribe ahead",
@@ -96,7 +96,7 @@ class KnownTopics:
 
     def save(self) -> None:
         """Write the file in a worker thread, if the topics have changed."""
-        self._file.save(lambda: Saved(version=1, topics=self.profiles))
+        self._file.save(lambda: SavedTopics(version=1, topics=self.profiles))
 
 
 def _key(profile: Profile) -> Profile:

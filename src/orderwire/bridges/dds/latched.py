@@ -7,13 +7,13 @@ without a successor counts as present until its lease expires, because it may ha
 import time
 from collections.abc import Iterable
 
-from orderwire.bridges.dds.cyclone import Node
+from orderwire.bridges.dds.cyclone import DdsNode
 from orderwire.bridges.dds.histories import Histories
-from orderwire.bridges.dds.source import Source
-from orderwire.bridges.recording import Recording
+from orderwire.bridges.dds.source import DdsSource
+from orderwire.bridges.recording import BridgeRecording
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.bridged import is_expiring
-from orderwire.recorder.status.writers import Seen
+from orderwire.recorder.status.writers import SeenWriter
 
 UPDATE_S = 0.1
 """The least time between two updates, because each looks at all writers."""
@@ -22,12 +22,12 @@ UPDATE_S = 0.1
 class LatchedWriters:
     """Reports the durable ones among a bridge's writers."""
 
-    def __init__(self, node: Node, recording: Recording) -> None:
+    def __init__(self, node: DdsNode, recording: BridgeRecording) -> None:
         self._recording = recording
         self._histories = Histories(node)
         self._due_at = 0.0
 
-    def update(self, sources: Iterable[Source]) -> None:
+    def update(self, sources: Iterable[DdsSource]) -> None:
         """Report the writers that are present or have just left. All others have left."""
         if (run := self._recording.run) is None or time.monotonic() < self._due_at:
             return
@@ -43,7 +43,7 @@ class LatchedWriters:
         writers = {}
         for source in latched:
             left_s = self._histories.replaced_at(source) or source.left_at
-            writers[source.endpoint.guid] = Seen(
+            writers[source.endpoint.guid] = SeenWriter(
                 depth=self._histories.depth(source),
                 found_ns=run_time_ns(source.found_at),
                 left_ns=None if left_s is None else run_time_ns(left_s),

@@ -9,9 +9,9 @@ import time
 from collections import OrderedDict, deque
 
 from orderwire.bridges.dds.node_starts import DISCOVERY_S, is_discovery_delay
-from orderwire.bridges.dds.progress import Progress
-from orderwire.bridges.dds.receiver import DEPARTED_MAX, Receiver, Taken
-from orderwire.bridges.dds.source import Source
+from orderwire.bridges.dds.progress import WriterProgress
+from orderwire.bridges.dds.receiver import DEPARTED_MAX, DdsReceiver, Taken
+from orderwire.bridges.dds.source import DdsSource
 from orderwire.bridges.report import Report
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.caches import remember
@@ -29,11 +29,11 @@ _STARTUP_NOTE = (
 )
 
 
-class Losses:
+class DdsLosses:
     """Counts the samples that DDS writers' sequence numbers show as missing, for the `Report`."""
 
     def __init__(
-        self, receiver: Receiver, progress: Progress, report: Report, *, is_recording: bool
+        self, receiver: DdsReceiver, progress: WriterProgress, report: Report, *, is_recording: bool
     ) -> None:
         self._receiver = receiver
         self._progress = progress
@@ -44,12 +44,12 @@ class Losses:
         self.checked_s = deque([time.monotonic()], maxlen=2)
         """The times of the last two checks. It takes two to find that a sample has expired."""
 
-    def add_writer(self, source: Source) -> None:
+    def add_writer(self, source: DdsSource) -> None:
         """Add a writer that the bridge has begun to read to the boot evidence, if it is new."""
         if not self._progress.has_seen(source.endpoint.guid):
             self._progress.boot.add_writer(source)
 
-    def count_skipped(self, source: Source, sample: Taken) -> None:
+    def count_skipped(self, source: DdsSource, sample: Taken) -> None:
         """Account for the writer's samples between the last one that was forwarded and this one."""
         _, _, timestamp, label = sample
         writer_id, _, sequence, arrived, missing = label
@@ -68,12 +68,14 @@ class Losses:
         if not source.sequence:
             self._count_earlier(source, sequence - not_taken, timestamp, time.monotonic())
 
-    def begin_at(self, source: Source, first: int) -> None:
+    def begin_at(self, source: DdsSource, first: int) -> None:
         """Account for the samples before the first one of which a fragment has arrived."""
         self._count_earlier(source, first, 0, time.monotonic())
         self._receiver.settle(source.writer, first - 1)
 
-    def count_unreceived(self, source: Source, first_known: int, sent: int, known_s: float) -> None:
+    def count_unreceived(
+        self, source: DdsSource, first_known: int, sent: int, known_s: float
+    ) -> None:
         """Account for a writer's missing samples up to number `sent`, known since `known_s`.
 
         If it has no sample, `first_known` is the first number that the bridge has learned of.
@@ -96,7 +98,7 @@ class Losses:
         source.plain = False
         source.released = max(source.released, sent)
 
-    def _count_earlier(self, source: Source, first: int, timestamp: int, known_s: float) -> None:
+    def _count_earlier(self, source: DdsSource, first: int, timestamp: int, known_s: float) -> None:
         """Account for the samples before the first one that the bridge knows of a writer."""
         endpoint = source.endpoint
         name = source.channel.name
@@ -135,7 +137,7 @@ class Losses:
             known_s=known_s,
         )
 
-    def count_lost(self, source: Source, count: int, why: str, timestamp: int = 0) -> None:
+    def count_lost(self, source: DdsSource, count: int, why: str, timestamp: int = 0) -> None:
         """Report that `count` samples of a writer did not reach the bridge.
 
         `timestamp` is that of the sample after the lost ones, if there is one.
@@ -150,17 +152,17 @@ class Losses:
         name = source.channel.name
         self._report.lose(name, "lost", text, count, since_s, is_lower_bound=not timestamp)
 
-    def _last_sample_s(self, source: Source, timestamp: int) -> float:
+    def _last_sample_s(self, source: DdsSource, timestamp: int) -> float:
         """Either clock may be wrong, so the greater age counts."""
         age_s = (max(timestamp, time.time_ns()) - source.timestamp) / NS_PER_S
         return max(source.found_at, min(time.monotonic() - age_s, self.checked_s[-1]))
 
-    def forget(self, source: Source) -> None:
+    def forget(self, source: DdsSource) -> None:
         """Keep the time of a departed writer's last sample, in case it comes back."""
         if source.sequence:
             remember(self._departed_s, source.writer, self._last_sample_s(source, 0), DEPARTED_MAX)
 
-    def check_start(self, source: Source, now_s: float) -> None:
+    def check_start(self, source: DdsSource, now_s: float) -> None:
         """List a starting node's volatile writer if no sample shows what it has published."""
         if source.start_ends_at is None or now_s < source.start_ends_at:
             return
@@ -170,7 +172,7 @@ class Losses:
         if self._report.recording.had_started(source.created_s(0)):
             self._list_start(source)
 
-    def report_without_samples(self, source: Source, life_s: float) -> None:
+    def report_without_samples(self, source: DdsSource, life_s: float) -> None:
         """Account for a writer that has left, and of which no sample has arrived."""
         if self._receiver.last_number(source.writer):  # its counters are only settled
             return
@@ -192,6 +194,6 @@ class Losses:
         """List all topics for a ROS 2 process that has ended before its writers were known."""
         self._report.miss("", STARTUP, _STARTUP_NOTE, count=None, since_s=since_s)
 
-    def _list_start(self, source: Source) -> None:
+    def _list_start(self, source: DdsSource) -> None:
         since_s = max(source.created_s(0), source.found_at - DISCOVERY_S)
         self._report.miss(source.channel.name, STARTUP, _STARTUP_NOTE, count=None, since_s=since_s)

@@ -15,7 +15,7 @@ HELD_SAMPLES_MAX = 65_536
 HELD_BYTES_MAX = 128 << 20
 
 
-class Merge(Generic[_T]):
+class DelayMerge(Generic[_T]):
     """Releases a sample when it has waited `delay_s`, together with all that have an earlier time.
 
     A sample is therefore late only if one with a later timestamp arrived more than `delay_s`

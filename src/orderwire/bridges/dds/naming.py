@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from orderwire.bridges.dds.definitions.learned import Learned
+from orderwire.bridges.dds.definitions.learned import LearnedTypes
 from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.names import topic_name
 from orderwire.bridges.report import Report
@@ -109,7 +109,7 @@ class Naming:
         self.types.schema("std_msgs/msg/Header")  # loads the standard types before samples arrive
         self._verified: dict[TypeId, Schema] = {}
         """The definitions whose type hash has been confirmed, oldest first."""
-        self.learned = Learned(report)
+        self.learned = LearnedTypes(report)
         self.missing: dict[TypeId, None] = {}
         """The type hashes that writers have had, and that have no definition yet. Oldest first."""
 

@@ -12,7 +12,7 @@ may have published on any topic.
 
 from collections import OrderedDict
 
-from orderwire.bridges.dds.cyclone import Endpoint
+from orderwire.bridges.dds.cyclone import DdsEndpoint
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.caches import remember
 from orderwire.persistence.node_graph import participant_of
@@ -45,14 +45,14 @@ class NodeStarts:
             return None
         return arrived_s if seen_s <= arrived_s + DISCOVERY_S else None
 
-    def notice(self, writer: Endpoint) -> None:
+    def notice(self, writer: DdsEndpoint) -> None:
         """Record the start of a node, if a new writer is one that every node creates."""
         if writer.profile.topic in CREATED_BY_EVERY_NODE:
             participant = participant_of(writer.guid)
             started_ns = max(self._started_ns.get(participant, 0), writer.created_ns)
             remember(self._started_ns, participant, started_ns, PARTICIPANTS_MAX)
 
-    def includes(self, writer: Endpoint) -> bool:
+    def includes(self, writer: DdsEndpoint) -> bool:
         """Return whether a writer that has just appeared was created by a starting node."""
         if writer.profile.topic in CREATED_BY_EVERY_NODE:
             return True

@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from orderwire.bridges.adapter import Selection, is_last_value, is_transient_local
-from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint, Node, Profile, policy_name
+from orderwire.bridges.dds.cyclone import MATCH_S, DdsEndpoint, DdsNode, Profile, policy_name
 from orderwire.bridges.dds.freshness import Freshness
 from orderwire.bridges.dds.naming import Naming, schema_name
 from orderwire.bridges.dds.origins import Origins, participant_origin
-from orderwire.bridges.dds.sending import RETRY_S, LosslessSender, Sender, TimelySender
+from orderwire.bridges.dds.sending import RETRY_S, DdsSender, LosslessSender, TimelySender
 from orderwire.bridges.report import Report
 from orderwire.participant import Sample
 
@@ -38,12 +38,12 @@ class _Target:
         self.name = name
         self.profile = profile
         self.schema_name = schema_name(profile.type_name)
-        self.writers: dict[bytes | None, Sender] = {}
+        self.writers: dict[bytes | None, DdsSender] = {}
         """By the key of a last value, or `None`. It is empty until the topic is opened."""
         self.readers = 0
 
 
-class Outgoing:
+class DdsOutgoing:
     """Publishes the samples of the `--out` topics to DDS.
 
     It opens a topic's writer as soon as a reader appears, so that the reader misses no first
@@ -52,7 +52,7 @@ class Outgoing:
 
     def __init__(
         self,
-        node: Node,
+        node: DdsNode,
         topics: Selection,
         naming: Naming,
         report: Report,
@@ -60,7 +60,7 @@ class Outgoing:
         *,
         max_age_s: float | None = None,
         now_ns: Callable[[], int] = time.time_ns,
-        on_reader: Callable[[Endpoint], None] | None = None,
+        on_reader: Callable[[DdsEndpoint], None] | None = None,
     ) -> None:
         """`origins` learns the participants that are discovered, and `on_reader` gets the readers.
 
@@ -91,7 +91,7 @@ class Outgoing:
         """The bridges that read this DDS domain. What they write is here already."""
 
     def discover(self, until_s: float = math.inf) -> None:
-        """Serve the readers that have appeared. See `Node.discovered` for `until_s`."""
+        """Serve the readers that have appeared. See `DdsNode.discovered` for `until_s`."""
         for guid, bridge, origins in self._node.participants():
             if bridge:
                 self.bridges.add(bridge)
@@ -126,7 +126,7 @@ class Outgoing:
             self._node.delete(sender.entity)
             self._report.events["out", "unread"] += len(sender.waiting)
 
-    def _serve(self, name: str, reader: Endpoint) -> None:
+    def _serve(self, name: str, reader: DdsEndpoint) -> None:
         wanted = reader.profile
         target = self._targets.get(name, {}).get(wanted.type_name)
         old = wanted if target is None else target.profile
@@ -177,7 +177,7 @@ class Outgoing:
                 self._write(sample, target, kept=True)
         return target
 
-    def _sender(self, target: _Target, key: bytes | None) -> Sender:
+    def _sender(self, target: _Target, key: bytes | None) -> DdsSender:
         if key not in target.writers:
             common = self._node, target.profile, self._report, self._threads
             if self._max_age_s:
@@ -287,7 +287,7 @@ class Outgoing:
             else:
                 self._unchecked[handle] = target, time.monotonic() + MATCH_S, True
 
-    def _senders(self, *names: str) -> Iterator[Sender]:
+    def _senders(self, *names: str) -> Iterator[DdsSender]:
         for name in names:
             for target in self._targets.get(name, {}).values():
                 yield from target.writers.values()

@@ -14,7 +14,7 @@ _EARLY_S = 0.05
 """The tolerance for the end of a lease."""
 
 
-class Presence:
+class DdsPresence:
     """Follows the leases of the other participants, which it knows by their GUID's prefix."""
 
     def __init__(self, read: Callable[[Collection[bytes]], dict[bytes, Lease]]) -> None:

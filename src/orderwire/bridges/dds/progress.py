@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from orderwire.aio.net.clock import GroupClock
 from orderwire.bridges.dds.boot import BootEvidence
 from orderwire.bridges.report import Report
-from orderwire.bridges.state_files import Checked, read_state, write_state
+from orderwire.bridges.state_files import CheckedFile, read_state, write_state
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.parsing import UNREADABLE
 
@@ -31,7 +31,7 @@ Writers: TypeAlias = dict[str, tuple[str, int]]
 """GUID → DDS topic and sequence number."""
 
 
-class Moment(NamedTuple):
+class PortableTime(NamedTuple):
     """A time that another process can interpret, even after the wall clock was set."""
 
     boot: str
@@ -55,7 +55,7 @@ class Moment(NamedTuple):
         return time.monotonic() - age_ns / NS_PER_S
 
 
-class Saved(Checked, frozen=True):
+class SavedProgress(CheckedFile, frozen=True):
     """The content of the progress file."""
 
     version: Literal[1]
@@ -63,11 +63,11 @@ class Saved(Checked, frozen=True):
     """Whether the run has reported its totals."""
     dropped: int
     writers: Writers
-    exact_since: dict[str, Moment] = field(default_factory=dict)
+    exact_since: dict[str, PortableTime] = field(default_factory=dict)
     """The writers of which no later sample is stored or counted, and when reading them ended."""
 
 
-class Progress:
+class WriterProgress:
     """Tracks and saves each writer's last stored sequence number. It lasts for the process."""
 
     def __init__(self, report: Report) -> None:
@@ -80,8 +80,8 @@ class Progress:
         self._stored: Writers = {}
         self._inherited: set[str] = set()
         """Writers of the previous run from which no sample has come."""
-        self._exact_since: dict[str, Moment] = {}
-        """`Saved.exact_since` of the previous run."""
+        self._exact_since: dict[str, PortableTime] = {}
+        """`SavedProgress.exact_since` of the previous run."""
         self._unconfirmed: set[str] = set()
         """The previous run's writers that have not continued exactly where it stopped."""
         self._has_missed = False
@@ -93,7 +93,7 @@ class Progress:
         """If so, the earlier samples of a writer may well have been stored."""
         self._gone_at = 0.0
         """When the inherited writers that have not been discovered count as gone."""
-        self._saved: Saved | None = None
+        self._saved: SavedProgress | None = None
         """The content of the last write; `None` before the first."""
         self._disk = ThreadPoolExecutor(1, "orderwire-dds-progress")
 
@@ -104,7 +104,7 @@ class Progress:
         self._path = directory / FILE
         self._gone_at = time.monotonic() + GONE_S
         try:
-            saved = read_state(self._path, Saved)
+            saved = read_state(self._path, SavedProgress)
         except FileNotFoundError:
             return
         except (OSError, *UNREADABLE) as error:
@@ -209,7 +209,7 @@ class Progress:
         if self._path is None:
             return
         self._report_absent(present)
-        ended = Moment.of(self._report.recording.ended_s or time.monotonic())
+        ended = PortableTime.of(self._report.recording.ended_s or time.monotonic())
         since = {guid: at for guid, at in self._exact_since.items() if guid in self._inherited}
         for guid in present:
             if guid not in self._inherited and guid not in inexact:
@@ -226,15 +226,15 @@ class Progress:
                 reason=None,
             )
 
-    def _update(self, present: Writers, *, stopped: bool) -> Saved:
+    def _update(self, present: Writers, *, stopped: bool) -> SavedProgress:
         before = self._stored
         self._stored = {guid: before[guid] for guid in self._inherited} | {
             guid: max(now, before.get(guid, now)) for guid, now in present.items()
         }
         dropped = sum(count for (way, _), count in self._report.dropped.items() if way == "in")
-        return Saved(version=1, stopped=stopped, dropped=dropped, writers=self._stored)
+        return SavedProgress(version=1, stopped=stopped, dropped=dropped, writers=self._stored)
 
-    def _write(self, saved: Saved) -> None:
+    def _write(self, saved: SavedProgress) -> None:
         assert self._path is not None
         if saved != self._saved:
             try:  # the first sync shows a later run that there was a power cut

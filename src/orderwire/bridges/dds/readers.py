@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from orderwire.bridges.dds.cyclone import Local, Node, Profile
+from orderwire.bridges.dds.cyclone import DdsNode, Local, Profile
 from orderwire.bridges.dds.known_topics import TOPICS_MAX, KnownTopics
 from orderwire.bridges.report import Report
 from orderwire.persistence.node_graph import participant_of
@@ -22,7 +22,7 @@ WRITERS_S = 2.5
 _LARGE_TYPES = re.compile("Image|PointCloud|OccupancyGrid|Costmap|Octomap")
 
 
-class Reader:
+class DdsReader:
     """A DDS reader for the writers with one profile. Other writers may match it too."""
 
     def __init__(self, local: Local, profile: Profile, number: int, samples_max: int) -> None:
@@ -76,14 +76,14 @@ class Reader:
 class Readers:
     """The pool of DDS readers, with one reader per profile."""
 
-    def __init__(self, node: Node, known: KnownTopics, report: Report) -> None:
+    def __init__(self, node: DdsNode, known: KnownTopics, report: Report) -> None:
         self._node = node
         self._known = known
         self._report = report
-        self.by_id: dict[int, Reader] = {}
+        self.by_id: dict[int, DdsReader] = {}
         self._numbers = itertools.count()
-        self._by_topic: dict[str, dict[Profile, Reader]] = {}
-        self._idle: dict[Reader, None] = {}
+        self._by_topic: dict[str, dict[Profile, DdsReader]] = {}
+        self._idle: dict[DdsReader, None] = {}
         """Those without a writer, longest first."""
         self._began_s = time.monotonic()
         self._expected: dict[str, set[str]] = {}
@@ -112,7 +112,7 @@ class Readers:
         for profile in postponed:
             self.open_ahead(profile)
 
-    def acquire(self, profile: Profile) -> Reader:
+    def acquire(self, profile: Profile) -> DdsReader:
         """Return the reader for a new writer. Raises OSError."""
         reader = self._open(profile)
         reader.writers += 1
@@ -120,7 +120,7 @@ class Readers:
         self._known.add(profile)
         return reader
 
-    def release(self, reader: Reader) -> None:
+    def release(self, reader: DdsReader) -> None:
         """Record that a writer has left."""
         reader.writers -= 1
         if not reader.writers:
@@ -160,7 +160,7 @@ class Readers:
                     return False
         return True
 
-    def _delete(self, reader: Reader) -> None:
+    def _delete(self, reader: DdsReader) -> None:
         profile = reader.profile
         del self._idle[reader], self.by_id[reader.id]
         del self._by_topic[profile.topic][profile]
@@ -168,14 +168,14 @@ class Readers:
             del self._by_topic[profile.topic]
         self._node.delete(reader.local)
 
-    def _open(self, profile: Profile) -> Reader:
+    def _open(self, profile: Profile) -> DdsReader:
         if reader := self._by_topic.get(profile.topic, {}).get(profile):
             return reader
         is_large = _LARGE_TYPES.search(profile.type_name)
         limit = READER_LARGE_SAMPLES_MAX if is_large else READER_SAMPLES_MAX
         if not profile.reliable:  # it also receives what the topic's reliable reader holds
             limit *= 2
-        reader = Reader(self._node.reader(profile, limit), profile, next(self._numbers), limit)
+        reader = DdsReader(self._node.reader(profile, limit), profile, next(self._numbers), limit)
         self._by_topic.setdefault(profile.topic, {})[profile] = reader
         self.by_id[reader.id] = reader
         self._idle[reader] = None

@@ -134,7 +134,7 @@ class RemoteWriter(ctypes.Structure):
         self.accounted = arrived - 1
 
 
-class Counters:
+class WriterCounters:
     """The remote writers of one participant. Only its own receive threads may update them."""
 
     def __init__(self) -> None:
@@ -192,8 +192,8 @@ class Disposals:
             self._unused[profile.type_name].append(counter)
 
 
-class Receiver:
-    """Follows each writer's sequence numbers, also from one `Node` to the next."""
+class DdsReceiver:
+    """Follows each writer's sequence numbers, also from one `DdsNode` to the next."""
 
     def __init__(self) -> None:
         """Allocate the tables. Raises OSError if Cyclone's structures may have another layout."""
@@ -203,7 +203,7 @@ class Receiver:
         self.disposals = Disposals()
         self.on_forget: Callable[[str], None] = lambda _: None
         """Receives the GUID of a departed writer whose numbers are no longer remembered."""
-        self.counters = Counters()
+        self.counters = WriterCounters()
         """Those of the present participant."""
         self._settled: dict[bytes, int] = {}
         """For writers whose counters do not show it: the last number that is accounted for."""
@@ -226,7 +226,7 @@ class Receiver:
         self,
         library: Any,
         operations: Any,
-        counters: Counters,
+        counters: WriterCounters,
         disposals: c_int64,
         *,
         instances: bool,
@@ -316,7 +316,7 @@ class Receiver:
             operations[_FROM_SER] = fast_path.from_ser_address()
         return tuple(callbacks.values())
 
-    def take_over(self, counters: Counters) -> None:
+    def take_over(self, counters: WriterCounters) -> None:
         """Continue with the counters of a new participant. `settle` the writers that are read."""
         for guid in self._departed:
             if number := self.last_number(writer_id(guid)):

@@ -1,4 +1,4 @@
-"""Keeps a `Node` on the host's present network."""
+"""Keeps a `DdsNode` on the host's present network."""
 
 import asyncio
 import logging
@@ -6,9 +6,9 @@ import math
 import time
 from collections.abc import Callable
 
-from orderwire.bridges.dds.cyclone import Node
-from orderwire.bridges.dds.interfaces import Interface, Interfaces, Network
-from orderwire.bridges.dds.settings import Settings
+from orderwire.bridges.dds.cyclone import DdsNode
+from orderwire.bridges.dds.interfaces import DdsNetwork, Interface, Interfaces
+from orderwire.bridges.dds.settings import CycloneSettings
 from orderwire.bridges.report import Report
 
 _LOG = logging.getLogger(__name__)
@@ -18,7 +18,7 @@ RETRY_S = 10.0
 _PROBLEM = "rejoin"
 
 
-class Rejoining:
+class DdsRejoining:
     """Decides when the node needs a new participant. It lasts for the process.
 
     A rejoin passes through these states. `check` begins one, and `advance` does the rest.
@@ -27,20 +27,20 @@ class Rejoining:
     2. *Resolving* (`_resolving`): a thread looks up the static peers. If the network is the same as
        before, and no renewal was requested, the state is Idle again.
     3. *Requested* (`_is_renewing`): the next step creates the node's successor.
-    4. *Overlapping* (`Node.successor`): both participants run, until `Node.finish_rejoin`.
+    4. *Overlapping* (`DdsNode.successor`): both participants run, until `DdsNode.finish_rejoin`.
 
     An `OSError` in any step leads to Idle, with a retry after `RETRY_S`.
     """
 
-    def __init__(self, settings: Settings, report: Report) -> None:
+    def __init__(self, settings: CycloneSettings, report: Report) -> None:
         self._report = report
         self._interfaces = settings.interfaces()
         """`None` if the network is not followed, as with another transport than UDP over IPv4."""
-        self._network = Network()
+        self._network = DdsNetwork()
         """That of the node's latest participant."""
         self._seen = self._network.interfaces
         """The interfaces that were chosen at the last check."""
-        self._resolving: asyncio.Task[Network] | None = None
+        self._resolving: asyncio.Task[DdsNetwork] | None = None
         self._retry_at = math.inf
         """When to try again, by `time.monotonic()`; infinite if nothing has failed."""
         self._is_renewing = False
@@ -51,7 +51,7 @@ class Rejoining:
         """See `Interfaces.linked`."""
         return frozenset() if self._interfaces is None else self._interfaces.linked
 
-    def join(self, create: Callable[[Network], Node]) -> Node:
+    def join(self, create: Callable[[DdsNetwork], DdsNode]) -> DdsNode:
         """Create the node. If Cyclone refuses the bridge's additions, join without them."""
         self._resolving = None
         if self._interfaces is not None:
@@ -60,16 +60,16 @@ class Rejoining:
             try:
                 return create(self._network)
             except OSError:
-                node = create(Network())
+                node = create(DdsNetwork())
                 self._interfaces = None
-                self._network = Network()
+                self._network = DdsNetwork()
                 self._retry_at = math.inf
                 self._report.warn(
                     "cannot add the loopback interface to CYCLONEDDS_URI, so the bridge depends "
                     "on the host's present address; list the interfaces in General/Interfaces"
                 )
                 return node
-        return create(Network())
+        return create(DdsNetwork())
 
     def _choose(self, interfaces: Interfaces) -> tuple[Interface, ...]:
         chosen = interfaces.choose()
@@ -80,7 +80,7 @@ class Rejoining:
             )
         return chosen
 
-    def _adopt(self, network: Network) -> None:
+    def _adopt(self, network: DdsNetwork) -> None:
         assert self._interfaces is not None
         self._network = network
         is_complete = self._interfaces.is_complete(network)
@@ -110,12 +110,12 @@ class Rejoining:
         """Begin a rejoin on the same network, so that every peer discovers the bridge again."""
         self._is_renewing = True
 
-    def is_busy(self, node: Node) -> bool:
+    def is_busy(self, node: DdsNode) -> bool:
         """Return whether `advance` has work."""
         return self._is_renewing or self._resolving is not None or node.successor is not None
 
-    def advance(self, node: Node, until_s: float) -> bool:
-        """Do the next step of a rejoin, and return whether `Node.finish_rejoin` is due."""
+    def advance(self, node: DdsNode, until_s: float) -> bool:
+        """Do the next step of a rejoin, and return whether `DdsNode.finish_rejoin` is due."""
         try:
             if self._resolving is not None and self._resolving.done():
                 network, self._resolving = self._resolving.result(), None
@@ -127,7 +127,7 @@ class Rejoining:
             is_due = node.successor is not None and node.continue_rejoin(until_s)
         except OSError as error:
             node.cancel_rejoin()
-            self._network = Network()
+            self._network = DdsNetwork()
             self._retry_at = time.monotonic() + RETRY_S
             text = f"cannot join DDS again, so nodes may be missing: {error}"
             self._report.set_problem(_PROBLEM, text)

@@ -4,7 +4,7 @@ import contextlib
 import struct
 from collections.abc import Iterator
 
-from orderwire.bridges.dds.cyclone import Local, Node, Profile
+from orderwire.bridges.dds.cyclone import DdsNode, Local, Profile
 from orderwire.bridges.dds.readers import READER_SAMPLES_MAX
 from orderwire.bridges.report import Report
 
@@ -20,7 +20,7 @@ _CONSEQUENCE = "`orderwire lake causes` will take a whole process for one node"
 class RosNodes:
     """Subscribes once the topic has a writer, so that the reader has that release's type hash."""
 
-    def __init__(self, node: Node, report: Report) -> None:
+    def __init__(self, node: DdsNode, report: Report) -> None:
         self._node, self._report = node, report
         self._reader: Local | None = None
 

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from concurrent.futures import Executor
 
-from orderwire.bridges.dds.cyclone import TIMEOUT, Local, Node, Profile
+from orderwire.bridges.dds.cyclone import TIMEOUT, DdsNode, Local, Profile
 from orderwire.bridges.report import Report
 
 RETRY_S, STALLED_RETRY_S = 0.001, 0.05
@@ -22,10 +22,10 @@ HISTORY_SAMPLES = 16_384
 WAITING_SAMPLES_MAX, WAITING_BYTES_MAX = 65_536, 64 << 20
 
 
-class Sender(ABC):
+class DdsSender(ABC):
     """A DDS writer."""
 
-    def __init__(self, node: Node, entity: Local, threads: Executor) -> None:
+    def __init__(self, node: DdsNode, entity: Local, threads: Executor) -> None:
         self._node, self.entity, self._threads = node, entity, threads
         self._task: asyncio.Task[None] | None = None
         self._recovery: asyncio.Task[None] | None = None
@@ -79,7 +79,7 @@ class Sender(ABC):
                 task.cancel()
 
 
-class LosslessSender(Sender):
+class LosslessSender(DdsSender):
     """Follows the pace of a slow reliable reader, and queues samples for an unresponsive one.
 
     - *Direct:* `waiting` is empty. A write that times out leads to Slow.
@@ -89,7 +89,7 @@ class LosslessSender(Sender):
     The state is Direct again as soon as the queue is empty.
     """
 
-    def __init__(self, node: Node, profile: Profile, report: Report, threads: Executor) -> None:
+    def __init__(self, node: DdsNode, profile: Profile, report: Report, threads: Executor) -> None:
         super().__init__(node, node.writer(profile), threads)
         self._topic, self._report = profile.topic, report
         self._bytes = 0
@@ -98,7 +98,7 @@ class LosslessSender(Sender):
         """When the reader counts as unresponsive, unless DDS accepts a sample before then."""
 
     def write(self, data: bytes) -> bool:
-        """See `Sender.write`."""
+        """See `DdsSender.write`."""
         if not self.waiting:
             status: int = self._node.write(self.entity.id, data)
             if status != TIMEOUT:
@@ -111,7 +111,7 @@ class LosslessSender(Sender):
 
     @property
     def is_full(self) -> bool:
-        """See `Sender.is_full`."""
+        """See `DdsSender.is_full`."""
         if self._task is None or self._task.done():
             return False
         if time.monotonic() < self._stalls_at:
@@ -133,14 +133,14 @@ class LosslessSender(Sender):
                 await asyncio.sleep(0)
 
 
-class TimelySender(Sender):
+class TimelySender(DdsSender):
     """Retransmits a sample only until it is too old, and then counts it as dropped.
 
     A durable topic's last value never expires, and is the only one that is retransmitted.
     """
 
     def __init__(
-        self, node: Node, profile: Profile, report: Report, threads: Executor, max_age_s: float
+        self, node: DdsNode, profile: Profile, report: Report, threads: Executor, max_age_s: float
     ) -> None:
         self._lifespan_s = max(max_age_s, STALLED_S)
         if profile.durable:
@@ -152,7 +152,7 @@ class TimelySender(Sender):
         """Of the samples that may be unacknowledged. The waiting thread removes them."""
 
     def write(self, data: bytes) -> bool:
-        """See `Sender.write`."""
+        """See `DdsSender.write`."""
         if self._node.write(self.entity.id, data) < 0:
             return False
         self._expiries.append(time.monotonic() + self._lifespan_s)

@@ -21,7 +21,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from orderwire.bridges.dds.endpoints import Profile
-from orderwire.bridges.dds.receiver import CONTEXT, OPERATIONS, Counters, Receiver
+from orderwire.bridges.dds.receiver import CONTEXT, OPERATIONS, DdsReceiver, WriterCounters
 
 _CONTAINS_KEY = 1 << 12
 _REQUEST_KEY_HASH = 2
@@ -53,7 +53,7 @@ class _Sertype(ctypes.Structure):
 
 
 class _Variant(NamedTuple):
-    """What the topics of one sertype have in common. See `Receiver.install`."""
+    """What the topics of one sertype have in common. See `DdsReceiver.install`."""
 
     type_name: str
     keyed: bool
@@ -66,7 +66,7 @@ class Sertypes:
     """Creates one participant's topics. It must stay alive until the domain is deleted."""
 
     def __init__(
-        self, library: Any, participant: Any, receiver: Receiver, counters: Counters
+        self, library: Any, participant: Any, receiver: DdsReceiver, counters: WriterCounters
     ) -> None:
         self._library = library
         self._participant = participant

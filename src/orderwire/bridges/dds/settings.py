@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from xml.sax.saxutils import quoteattr
 
-from orderwire.bridges.dds.interfaces import Interfaces, Network
+from orderwire.bridges.dds.interfaces import DdsNetwork, Interfaces
 from orderwire.kernel.text import encoding_of
 
 _LOG = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ _UNICAST_DISCOVERY = re.compile(r"<Peer\s|<AllowMulticast>\s*false", re.IGNORECA
 _FIXED_INDEX = re.compile(r"(<ParticipantIndex>\s*)\d+", re.IGNORECASE)
 
 
-class Settings:
+class CycloneSettings:
     """Cyclone's settings: our own, ROS 2's discovery variables, then CYCLONEDDS_URI."""
 
     def __init__(self, domain_id: int = 0, *, key_hashes: bool = True) -> None:
@@ -91,13 +91,13 @@ class Settings:
         peers = {match[2] for match in _PEER.finditer(self._text)}
         return Interfaces(peers, watches_all=bool(_INTERFACE.search(self._text)))
 
-    def absent_interfaces(self, network: Network) -> list[str]:
+    def absent_interfaces(self, network: DdsNetwork) -> list[str]:
         """Return the selected names and addresses that are missing. A subnet is not checked."""
         present = {value for each in network.interfaces for value in (each.name, each.address)}
         selected = _SELECTED.findall(self._following(network)) if network.interfaces else []
         return [each for each in selected if each not in present and not each.endswith(".0")]
 
-    def _following(self, network: Network) -> str:
+    def _following(self, network: DdsNetwork) -> str:
         """Return the settings, in which a selected address that is gone names its interface."""
         names = {each.address: each.name for each in network.interfaces}
 
@@ -111,7 +111,7 @@ class Settings:
 
         return _BY_ADDRESS.sub(selection, self._text)
 
-    def text(self, network: Network, *, is_rejoining: bool = False) -> str:
+    def text(self, network: DdsNetwork, *, is_rejoining: bool = False) -> str:
         """Return the XML for a participant on this network, and on the loopback interface.
 
         `is_rejoining`: an earlier participant still has its ports.
@@ -130,7 +130,7 @@ class Settings:
 
 def configuration(*, key_hashes: bool = True) -> str:
     """Return the settings for domain 0, without a choice of interfaces."""
-    return Settings(key_hashes=key_hashes).text(Network())
+    return CycloneSettings(key_hashes=key_hashes).text(DdsNetwork())
 
 
 def given_settings(domain_id: int) -> str:
@@ -161,12 +161,12 @@ def _interface_list(match: re.Match[str]) -> str:
     return f"<Interfaces><NetworkInterface {attribute}={quoteattr(value)}/></Interfaces>"
 
 
-def _resolved_peer(match: re.Match[str], network: Network) -> str:
+def _resolved_peer(match: re.Match[str], network: DdsNetwork) -> str:
     address = network.peers.get(match[2])
     return f"{match[1]}{address}{match[3]}" if address else ""
 
 
-def _selection(network: Network, settings: str) -> str:
+def _selection(network: DdsNetwork, settings: str) -> str:
     """Return the XML that adds the interfaces which `settings` do not select.
 
     Multicast works on Linux's loopback interface, although it lacks the flag. Cyclone contacts

@@ -16,9 +16,9 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from orderwire.bridges.dds.absences import Absence, AbsenceFile
-from orderwire.bridges.dds.cyclone import Node
+from orderwire.bridges.dds.cyclone import DdsNode
 from orderwire.bridges.dds.node_starts import CREATED_BY_EVERY_NODE
-from orderwire.bridges.dds.source import Source
+from orderwire.bridges.dds.source import DdsSource
 from orderwire.bridges.report import Report
 from orderwire.kernel.caches import trim
 from orderwire.persistence.node_graph import participant_of
@@ -57,7 +57,7 @@ class Silence:
 
     - *Present.* If the network changes, it is Doubted until its next packet.
     - *Doubted* (`_doubted`), which applies only if it has writers. The run covers no time after its
-      last packet. It has Vanished when `Presence` reports that, or when the bridge stops.
+      last packet. It has Vanished when `DdsPresence` reports that, or when the bridge stops.
     - *Vanished* (`_absent`). Its topics have been listed once. It is also Cut off if it had
       published, and has sent nothing since an interface went down.
     - *Cut off* (`_cut_off`). Each check lists its topics again, except those with a newer writer.
@@ -71,8 +71,8 @@ class Silence:
 
     def __init__(
         self,
-        node: Node,
-        sources: Callable[[], Collection[Source]],
+        node: DdsNode,
+        sources: Callable[[], Collection[DdsSource]],
         report: Report,
         file: AbsenceFile,
     ) -> None:
@@ -217,10 +217,10 @@ class Silence:
         return {prefix: min(seen_s[prefix], changed.after_s) for prefix in silent}
 
 
-def _is_active(source: Source) -> bool:
+def _is_active(source: DdsSource) -> bool:
     """Return whether a writer is more than what a viewer on an unplugged laptop has too."""
     return source.sequence > 0 and source.endpoint.profile.topic not in CREATED_BY_EVERY_NODE
 
 
-def _prefix(source: Source) -> str:
+def _prefix(source: DdsSource) -> str:
     return participant_of(source.endpoint.guid)

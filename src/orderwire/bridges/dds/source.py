@@ -3,10 +3,10 @@
 import time
 from typing import TypeAlias
 
-from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint
+from orderwire.bridges.dds.cyclone import MATCH_S, DdsEndpoint
 from orderwire.bridges.dds.graph import HeaderSchedule
 from orderwire.bridges.dds.naming import WriterType
-from orderwire.bridges.dds.readers import Reader
+from orderwire.bridges.dds.readers import DdsReader
 from orderwire.bridges.dds.receiver import Taken, writer_id
 from orderwire.bridges.inbound import InboundChannel, Shortcut
 from orderwire.kernel import NS_PER_S
@@ -14,7 +14,7 @@ from orderwire.kernel import NS_PER_S
 _WAIT_NS = 10 * NS_PER_S
 
 
-class Source:
+class DdsSource:
     """The state of one remote DDS writer that the bridge reads.
 
     `Incoming` leads it through these states:
@@ -65,8 +65,8 @@ class Source:
     def __init__(
         self,
         name: str,
-        endpoint: Endpoint,
-        reader: Reader,
+        endpoint: DdsEndpoint,
+        reader: DdsReader,
         definition: WriterType,
         channel: InboundChannel,
         via: bytes,
@@ -96,7 +96,7 @@ class Source:
         self.released = 0
         """The same, once the merge has released it."""
         self.writer = writer_id(endpoint.guid)
-        """Its id for the `Receiver`."""
+        """Its id for the `DdsReceiver`."""
         self.missing = 0
         """From the label of its last sample."""
         self.arrived = 0
@@ -138,5 +138,5 @@ class Source:
         return min(self.found_at, time.monotonic() - (now_ns - created_ns) / NS_PER_S)
 
 
-Merged: TypeAlias = tuple[Source, bytes, bytes | None, int, int]
+Merged: TypeAlias = tuple[DdsSource, bytes, bytes | None, int, int]
 """A sample's writer, data, key, source timestamp and sequence number."""

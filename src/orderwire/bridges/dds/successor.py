@@ -11,7 +11,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
 
-from orderwire.bridges.dds.domain import PARTICIPANTS, WRITERS, Domain, Plan
+from orderwire.bridges.dds.domain import PARTICIPANTS, WRITERS, DdsDomain, EndpointPlan
 from orderwire.bridges.dds.receiver import Taken, sequence_of
 from orderwire.persistence.node_graph import participant_of
 
@@ -26,7 +26,7 @@ _SAMPLE_BYTES = 256
 
 
 class Successor:
-    """Prepares a `Domain` to take over from another one.
+    """Prepares a `DdsDomain` to take over from another one.
 
     `advance` leads through these states:
 
@@ -34,10 +34,10 @@ class Successor:
     2. *Creating* (`_has_waited`), until it has all readers and writers.
     3. *Matching* (`_is_complete`), until it has missed no sample for `QUIET_S` and knows the
        writers of each participant that it has found, or until `OVERLAP_MAX_S` or `HELD_BYTES_MAX`.
-    4. *Ready* (`is_ready`) for `Node.finish_rejoin`.
+    4. *Ready* (`is_ready`) for `DdsNode.finish_rejoin`.
     """
 
-    def __init__(self, domain: Domain, present: Domain) -> None:
+    def __init__(self, domain: DdsDomain, present: DdsDomain) -> None:
         self.domain = domain
         self._present = present
         self._began_s = time.monotonic()
@@ -63,7 +63,7 @@ class Successor:
             if (reader, writer) not in self._received:
                 self._lacking_s[reader, writer] = time.monotonic()
 
-    def advance(self, plans: Mapping[int, Plan], until_s: float) -> None:
+    def advance(self, plans: Mapping[int, EndpointPlan], until_s: float) -> None:
         """Create some of the missing endpoints, and collect what has arrived."""
         domain = self.domain
         self._has_waited |= until_s == math.inf or not self._awaits_writers()
@@ -78,7 +78,7 @@ class Successor:
         found, known = (each.builtins[WRITERS].present for each in (self.domain, self._present))
         return time.monotonic() < self._began_s + DISCOVERY_MAX_S and bool(known.keys() - found)
 
-    def _create_missing(self, plans: Mapping[int, Plan], until_s: float) -> None:
+    def _create_missing(self, plans: Mapping[int, EndpointPlan], until_s: float) -> None:
         domain = self.domain
         missing = plans.keys() - domain.entities.keys()
         self._is_complete |= not missing

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from orderwire.bridges.dds.cyclone import Endpoint
+from orderwire.bridges.dds.cyclone import DdsEndpoint
 from orderwire.bridges.report import Report
 
 TOPICS_MAX = 4_096
@@ -16,10 +16,10 @@ class TopicLimit:
         self._report = report
         self._admitted: dict[int, str] = {}
         self._writers: Counter[str] = Counter()
-        self._refused: dict[int, Endpoint] = {}
+        self._refused: dict[int, DdsEndpoint] = {}
         self._problem: str | None = None
 
-    def admit(self, writer: Endpoint) -> bool:
+    def admit(self, writer: DdsEndpoint) -> bool:
         """Return whether to read a writer that has appeared."""
         topic = writer.profile.topic
         if topic in self._writers or len(self._writers) < TOPICS_MAX:
@@ -45,7 +45,7 @@ class TopicLimit:
             if not self._writers[topic]:
                 del self._writers[topic]
 
-    def retry(self) -> list[Endpoint]:
+    def retry(self) -> list[DdsEndpoint]:
         """Return the refused writers that are admitted now."""
         if not self._refused:
             self._problem = None

@@ -8,11 +8,11 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from orderwire.bridges.dds.cyclone import Node
+from orderwire.bridges.dds.cyclone import DdsNode
 from orderwire.bridges.dds.endpoints import handle_of
-from orderwire.bridges.dds.losses import Losses
+from orderwire.bridges.dds.losses import DdsLosses
 from orderwire.bridges.dds.node_starts import DISCOVERY_S
-from orderwire.bridges.dds.source import Source
+from orderwire.bridges.dds.source import DdsSource
 from orderwire.persistence.node_graph import participant_of
 
 WATCH_S = 0.05
@@ -34,15 +34,15 @@ class _Awaited(NamedTuple):
 class Unreceived:
     """Compares each writer's known last number with that of its last sample."""
 
-    def __init__(self, node: Node, losses: Losses) -> None:
+    def __init__(self, node: DdsNode, losses: DdsLosses) -> None:
         self._node = node
         self._losses = losses
-        self._awaited: dict[Source, _Awaited] = {}
-        self._first_known: dict[Source, int] = {}
+        self._awaited: dict[DdsSource, _Awaited] = {}
+        self._first_known: dict[DdsSource, int] = {}
         """Of the writers that have no sample: the first number that the bridge has learned."""
         self.due_s = 0.0
         """When `watch_new` next has work."""
-        self._forwarded: dict[Source, int] = {}
+        self._forwarded: dict[DdsSource, int] = {}
         """Each writer's `sequence` at the last check. One that has advanced is skipped."""
 
     def expect_new(self) -> None:
@@ -50,7 +50,7 @@ class Unreceived:
         if self.due_s == math.inf:
             self.due_s = 0.0
 
-    def watch_new(self, sources: Collection[Source], now_s: float) -> None:
+    def watch_new(self, sources: Collection[DdsSource], now_s: float) -> None:
         """Find the first fragment of each new best-effort writer, if that is due.
 
         The samples from that one on were sent to the bridge, so a start does not excuse their loss.
@@ -72,7 +72,7 @@ class Unreceived:
             if (first := numbers.get(source.writer)) and not receiver.knows(source.writer):
                 self._losses.begin_at(source, first)
 
-    def check(self, sources: Collection[Source], now_s: float, *, is_stopping: bool) -> None:
+    def check(self, sources: Collection[DdsSource], now_s: float, *, is_stopping: bool) -> None:
         """Count the samples that have been missing for too long."""
         before = self._forwarded
         self._forwarded = {each: each.sequence for each in sources}
@@ -106,7 +106,7 @@ class Unreceived:
                 earlier = _Awaited(self._node.receiver.last_number(source.writer), sent, now_s)
             self._awaited[source] = earlier
 
-    def _numbers_are_samples(self, source: Source) -> bool:
+    def _numbers_are_samples(self, source: DdsSource) -> bool:
         """Return whether no disposal or stronger owner can explain a writer's missing number."""
         profile = source.endpoint.profile
         if source.endpoint.bridge or profile.exclusive or source.early:

@@ -4,7 +4,7 @@ import importlib.metadata
 from typing import NamedTuple
 
 
-class Layout(NamedTuple):
+class StructLayout(NamedTuple):
     """Sizes and offsets in bytes, on 64-bit little-endian systems."""
 
     sertype_bytes: int
@@ -18,12 +18,12 @@ VERSION = "11.1.1"
 ARM_VERSION = "11.0.1"
 """ARM has no wheels, and the C library is on a package registry only in this version."""
 LAYOUTS = {
-    VERSION: Layout(sertype_bytes=232, connections_after_factory=96),
-    ARM_VERSION: Layout(sertype_bytes=216, connections_after_factory=48),
+    VERSION: StructLayout(sertype_bytes=232, connections_after_factory=96),
+    ARM_VERSION: StructLayout(sertype_bytes=216, connections_after_factory=48),
 }
 
 
-def installed_layout() -> Layout:
+def installed_layout() -> StructLayout:
     """Return the layout of the installed version. Raises OSError if it is not supported."""
     found = importlib.metadata.version("cyclonedds")
     if found not in LAYOUTS:

@@ -17,10 +17,10 @@ from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.bridges.adapter import FROM_LOG, Adapter, Selection, is_transient_local
 from orderwire.bridges.inbound import WRITERS_MAX, Inbound, InboundChannel, Shortcut
 from orderwire.bridges.mqtt.connection import (
-    Connection,
+    MqttConnection,
+    MqttRefusedError,
+    MqttServer,
     Protocol,
-    RefusedError,
-    Server,
     UnsupportedError,
 )
 from orderwire.bridges.mqtt.echoes import ECHO_S as ECHO_S
@@ -28,7 +28,7 @@ from orderwire.bridges.mqtt.echoes import ECHOES_MAX as ECHOES_MAX
 from orderwire.bridges.mqtt.echoes import Echoes
 from orderwire.bridges.mqtt.names import is_shortened, unshared
 from orderwire.bridges.mqtt.pacing import Pacer
-from orderwire.bridges.mqtt.packets import Message
+from orderwire.bridges.mqtt.packets import MqttMessage
 from orderwire.bridges.mqtt.properties import (
     KEY,
     PUBLISHER,
@@ -40,12 +40,12 @@ from orderwire.bridges.mqtt.properties import (
 from orderwire.bridges.mqtt.publishing import ATTEMPTS_MAX as ATTEMPTS_MAX
 from orderwire.bridges.mqtt.publishing import SEND_WINDOW as SEND_WINDOW
 from orderwire.bridges.mqtt.publishing import SEND_WINDOW_MAX as SEND_WINDOW_MAX
-from orderwire.bridges.mqtt.publishing import Publication, Publisher, topic_of
+from orderwire.bridges.mqtt.publishing import MqttPublisher, Publication, topic_of
 from orderwire.bridges.mqtt.retained import FILE, QUEUE_DEFAULT, Retained
 from orderwire.bridges.mqtt.server_queue import ServerQueue
-from orderwire.bridges.mqtt.sessions import Sessions
-from orderwire.bridges.mqtt.sparkplug import NAMESPACE, Sequences
-from orderwire.bridges.mqtt.subscription import Subscription
+from orderwire.bridges.mqtt.sessions import MqttSessions
+from orderwire.bridges.mqtt.sparkplug import NAMESPACE, NodeSequences
+from orderwire.bridges.mqtt.subscription import MqttSubscription
 from orderwire.bridges.names import topic_name
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.backoff import Backoff
@@ -87,12 +87,12 @@ class MqttAdapter(Adapter):
         self,
         topics_in: Selection,
         topics_out: Selection,
-        server: Server,
+        server: MqttServer,
         protocols: list[Protocol],
         *,
         origin: str | None = None,
         retained: Selection | None = None,
-        sessions: Sessions | None = None,
+        sessions: MqttSessions | None = None,
         max_age_s: float = 0,
         destination: str = "",
         queue_size: int = QUEUE_DEFAULT,
@@ -123,26 +123,26 @@ class MqttAdapter(Adapter):
         self._sessions = sessions
         self._max_age_s = max_age_s
         self.holds_writers = not max_age_s
-        self._subscription = Subscription(
+        self._subscription = MqttSubscription(
             topics_in, self.report, lasts=bool(server.session_s), restore=self._restore
         )
         self._retained = Retained(
             self.report, f"{self._address} {destination}", self._write_fetched
         )
-        self._sequences = Sequences(self.report, self._subscription.receives_all)
+        self._sequences = NodeSequences(self.report, self._subscription.receives_all)
         self._served_until_ns = time.monotonic_ns()
         """Earlier samples predate this bridge, or reached it before it joined again."""
-        self._connection: Connection | None = None
-        self._named: Connection | None = None
+        self._connection: MqttConnection | None = None
+        self._named: MqttConnection | None = None
         """The connection from which `_origins` derive."""
         self._has_connected = self._has_received = self._subscribed = self._stopping = False
         self._is_serving = False
         self._routes: dict[str, tuple[InboundChannel, dict[str, bytes]] | None] = {}
         self._shortcuts: dict[str, Shortcut] = {}
         """For the routes whose messages need only be written, unless they have properties."""
-        self._owed: dict[int, Message] = {}
+        self._owed: dict[int, MqttMessage] = {}
         """Written and not acknowledged, by packet id. A resumed session delivers them again."""
-        self._due: list[Message] = []
+        self._due: list[MqttMessage] = []
         """What the next round acknowledges on the current connection."""
         self._pacer = Pacer(0)
         self._queue_size = queue_size
@@ -153,7 +153,7 @@ class MqttAdapter(Adapter):
         self._batch_timer: asyncio.TimerHandle | None = None
         self._arrived = asyncio.Event()
         self._settled = asyncio.Event()
-        self._publisher = Publisher(self.report, self._published, self._on_publish_result)
+        self._publisher = MqttPublisher(self.report, self._published, self._on_publish_result)
         self._echoes = Echoes()
         self.report.set_connected("mqtt", False)
 
@@ -231,7 +231,7 @@ class MqttAdapter(Adapter):
                     return
                 self._retained.may_be_outdated = True
                 text = f"MQTT server {self._address}: {error}"
-                final = RefusedError | UnsupportedError | ssl.SSLCertVerificationError
+                final = MqttRefusedError | UnsupportedError | ssl.SSLCertVerificationError
                 if isinstance(error, final) and not self._has_connected:
                     raise OSError(text) from None
                 is_brief = self._is_serving and time.monotonic() < began + _BRIEF_S
@@ -280,7 +280,7 @@ class MqttAdapter(Adapter):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _work_of(self, connection: Connection) -> list[Coroutine[Any, Any, None]]:
+    def _work_of(self, connection: MqttConnection) -> list[Coroutine[Any, Any, None]]:
         """Return the tasks that last as long as a connection at most."""
         subscription = self._subscription
         has_values = asyncio.Event()
@@ -296,7 +296,7 @@ class MqttAdapter(Adapter):
             work += [self._publisher.watch(connection), self._echoes.test_server(connection)]
         return work
 
-    async def _start_serving(self, connection: Connection, has_values: asyncio.Event) -> None:
+    async def _start_serving(self, connection: MqttConnection, has_values: asyncio.Event) -> None:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(has_values.wait(), RETAINED_S)
         self._is_serving = True
@@ -306,7 +306,7 @@ class MqttAdapter(Adapter):
         _LOG.info("connected to %s with %s%s", self._address, connection.protocol.value, session)
         self._publisher.connect(connection)
 
-    async def _resume(self) -> Connection:
+    async def _resume(self) -> MqttConnection:
         """Connect with the first of the possible client ids that has a session."""
         if (sessions := self._sessions) is None:
             return await self._open(self._server)
@@ -319,7 +319,7 @@ class MqttAdapter(Adapter):
                 self._retained.values.load(path)
             try:
                 connection = await self._open(self._server)
-            except RefusedError:
+            except MqttRefusedError:
                 if not sessions.is_guess:
                     raise
                 self._disconnect()
@@ -333,10 +333,10 @@ class MqttAdapter(Adapter):
             # A clean start removes the session that the attempt has created.
             (await self._open(replace(self._server, session_s=0))).close()
 
-    async def _open(self, server: Server) -> Connection:
+    async def _open(self, server: MqttServer) -> MqttConnection:
         for protocol in self._protocols:
             acknowledged = self._publisher.acknowledged
-            connection = Connection(
+            connection = MqttConnection(
                 server,
                 protocol,
                 on_message=None,
@@ -355,7 +355,7 @@ class MqttAdapter(Adapter):
         self._name_origin(connection)
         return connection
 
-    def _name_origin(self, connection: Connection) -> None:
+    def _name_origin(self, connection: MqttConnection) -> None:
         self._named = connection
         (host, port) = connection.peer
         # One name may have several addresses, and one address several names.
@@ -381,7 +381,7 @@ class MqttAdapter(Adapter):
 
     # From MQTT to Orderwire.
 
-    def _receive(self, messages: list[Message]) -> None:
+    def _receive(self, messages: list[MqttMessage]) -> None:
         """Write the messages of one read, and acknowledge those that need not be stored."""
         connection = self._connection
         inbound = self._inbound
@@ -428,7 +428,7 @@ class MqttAdapter(Adapter):
         else:
             connection.acknowledge(due)
 
-    def _receive_retained(self, message: Message, connection: Connection) -> None:
+    def _receive_retained(self, message: MqttMessage, connection: MqttConnection) -> None:
         # Without identifiers, the copies of a replay cannot be counted as those of live messages.
         is_replayed = not message.subscriptions and self._retained.is_replayed(message)
         if not is_replayed and self._subscription.is_copy(message, connection):
@@ -450,23 +450,25 @@ class MqttAdapter(Adapter):
             self._queue.add_qos_0()
         self._write(message, connection)
 
-    def _restore(self, message: Message) -> None:
+    def _restore(self, message: MqttMessage) -> None:
         """Write a message that was wrongly skipped as a duplicate."""
         self.report.events["in", "duplicate"] -= 1
         self._write_extra(message)
 
-    def _write_fetched(self, message: Message) -> None:
+    def _write_fetched(self, message: MqttMessage) -> None:
         """Write a retained value that a second connection has read."""
         self._write_extra(message, self._retained.mark_of(message))
 
-    def _write_extra(self, message: Message, mark: bytes | None = None) -> None:
+    def _write_extra(self, message: MqttMessage, mark: bytes | None = None) -> None:
         """Write a message that needs no acknowledgement."""
         assert self._connection is not None
         self._write(message, self._connection, mark)
         if self._inbound.backlog:
             self._arrived.set()
 
-    def _write(self, message: Message, connection: Connection, mark: bytes | None = None) -> None:
+    def _write(
+        self, message: MqttMessage, connection: MqttConnection, mark: bytes | None = None
+    ) -> None:
         """Route a message to its channel and write it, or count why it is not written.
 
         `mark` is the header `REPLAY` of a message that is not live.
@@ -508,8 +510,8 @@ class MqttAdapter(Adapter):
 
     def _forward(
         self,
-        message: Message,
-        connection: Connection,
+        message: MqttMessage,
+        connection: MqttConnection,
         channel: InboundChannel,
         headers: dict[str, bytes],
     ) -> None:
@@ -658,7 +660,7 @@ class MqttAdapter(Adapter):
         payload = publication.sample.data
         if is_accepted and publication.retain and publication.sample.topic in self.topics_in:
             self._retained.add(
-                Message(mid=0, qos=0, retain=True, dup=False, topic=topic, payload=payload)
+                MqttMessage(mid=0, qos=0, retain=True, dup=False, topic=topic, payload=payload)
             )
         if not self._may_echo(publication):
             return

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from orderwire.bridges.mqtt.names import is_shared
-from orderwire.bridges.mqtt.packets import Message, acknowledgements, parse_publish, read_varint
+from orderwire.bridges.mqtt.packets import MqttMessage, acknowledgements, parse_publish, read_varint
 
 KEEPALIVE_S = 15
 CONNECT_S = 10.0
@@ -55,7 +55,7 @@ class Protocol(Enum):
     V311 = "MQTT 3.1.1"
 
 
-class Server(msgspec.Struct, frozen=True, kw_only=True):
+class MqttServer(msgspec.Struct, frozen=True, kw_only=True):
     """An MQTT server's address, with the login and the session to use there."""
 
     host: str
@@ -68,7 +68,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     """How long the server keeps the session after a disconnection; 0 for a clean session."""
 
 
-class RefusedError(OSError):
+class MqttRefusedError(OSError):
     """The server has rejected the login or a subscription."""
 
 
@@ -76,7 +76,7 @@ class UnsupportedError(ConnectionError):
     """The server has rejected the protocol version, or may have."""
 
 
-class Connection:
+class MqttConnection:
     """A connection to an MQTT server. It acknowledges no message by itself.
 
     It reads the socket in blocks, and passes only the rare packets on to paho.
@@ -90,12 +90,12 @@ class Connection:
 
     def __init__(
         self,
-        server: Server,
+        server: MqttServer,
         protocol: Protocol,
-        on_message: Callable[[Message], None] | None,
+        on_message: Callable[[MqttMessage], None] | None,
         on_acknowledged: Callable[[int, int], None],
         *,
-        on_read: Callable[[list[Message]], None] | None = None,
+        on_read: Callable[[list[MqttMessage]], None] | None = None,
     ) -> None:
         """Create the paho client. `open` connects it.
 
@@ -125,7 +125,7 @@ class Connection:
         self._packet_bytes = 0
         """The whole size of that packet, if it is known."""
         self._unacknowledged = 0
-        self._held: list[Message] | None = None
+        self._held: list[MqttMessage] | None = None
         """Acknowledgements that wait for the response to a `ping`."""
         self._has_acknowledged = asyncio.Event()
         self._pinging = asyncio.Lock()
@@ -203,7 +203,7 @@ class Connection:
             raise UnsupportedError(f"the server does not support {self.protocol.value}")
         if reason.is_failure:
             busy = reason.getName() in _BUSY
-            raise (ConnectionError if busy else RefusedError)(f"login refused: {reason}")
+            raise (ConnectionError if busy else MqttRefusedError)(f"login refused: {reason}")
         self.session_present = flags.session_present
         self.limits = vars(properties)
 
@@ -262,7 +262,7 @@ class Connection:
 
         shared = is_shared(topic_filter)
         if shared and not self.limits.get("SharedSubscriptionAvailable", True):
-            raise RefusedError(f"it has no shared subscriptions such as {topic_filter!r}")
+            raise MqttRefusedError(f"it has no shared subscriptions such as {topic_filter!r}")
         options: Any = qos
         properties = None
         if self.protocol is Protocol.V5:
@@ -284,7 +284,7 @@ class Connection:
             ) from None
         for reason in reasons:
             if reason.is_failure:
-                raise RefusedError(_refusal(topic_filter, str(reason)))
+                raise MqttRefusedError(_refusal(topic_filter, str(reason)))
         return int(min((reason.value for reason in reasons), default=1))
 
     def unsubscribe_nowait(self, filters: list[str]) -> int:
@@ -319,7 +319,7 @@ class Connection:
         client._send_publish(mid, name, payload, _QOS_1, retain, dup, properties=properties)
         return int(mid)
 
-    def acknowledge(self, messages: list[Message]) -> None:
+    def acknowledge(self, messages: list[MqttMessage]) -> None:
         """Let the server discard these messages, with one write."""
         if self._held is not None:
             self._held += messages
@@ -459,7 +459,7 @@ class Connection:
                 return
             data = bytes(self._partial)
             self._partial = bytearray()
-        messages: list[Message] = []
+        messages: list[MqttMessage] = []
         at = 0
         size = len(data)
         is_v5 = self.protocol is Protocol.V5
@@ -490,7 +490,7 @@ class Connection:
         self._partial += data[at:]
         self._deliver(messages)
 
-    def _deliver(self, messages: list[Message]) -> None:
+    def _deliver(self, messages: list[MqttMessage]) -> None:
         if messages:
             self._unacknowledged += len([each for each in messages if each.qos])
             if self._on_read is not None:

@@ -15,8 +15,8 @@ from enum import Enum, auto
 
 import msgspec
 
-from orderwire.bridges.mqtt.connection import Connection
-from orderwire.bridges.mqtt.packets import Message
+from orderwire.bridges.mqtt.connection import MqttConnection
+from orderwire.bridges.mqtt.packets import MqttMessage
 from orderwire.kernel.caches import remember, trim
 
 INDEX_BITS = 10
@@ -42,12 +42,12 @@ class LabelledCopies:
         self._counts: OrderedDict[int, Counter[int]] = OrderedDict()
         """By a message's digest, its arrivals per subscription identifier. Oldest first."""
 
-    def awaits(self, message: Message) -> bool:
+    def awaits(self, message: MqttMessage) -> bool:
         """Return what `is_copy` would, without counting the message."""
         counts = self._counts.get(_digest(message))
         return bool(counts and counts[message.subscriptions[0]] < max(counts.values()))
 
-    def is_copy(self, message: Message) -> bool:
+    def is_copy(self, message: MqttMessage) -> bool:
         """Return whether another filter has delivered this publication."""
         digest = _digest(message)
         counts = self._counts.get(digest, Counter())
@@ -57,7 +57,7 @@ class LabelledCopies:
         return max(counts.values()) == publications
 
 
-def _digest(message: Message) -> int:
+def _digest(message: MqttMessage) -> int:
     filter_set = message.subscriptions[0] >> INDEX_BITS
     return hash((filter_set, message.qos, message.topic, message.payload))
 
@@ -73,7 +73,7 @@ class _Sends(Enum):
 class _Run(msgspec.Struct):
     """Equal messages in succession on one topic."""
 
-    first: Message
+    first: MqttMessage
     filters: int
     began_s: float
     length: int = 1
@@ -85,7 +85,7 @@ class _Evidence:
     def __init__(self) -> None:
         self.sends = _Sends.UNKNOWN
         self.complete_runs = self.last_content = self.withheld_bytes = 0
-        self.withheld: list[Message] = []
+        self.withheld: list[MqttMessage] = []
         """Possible copies. It is empty unless `sends` is `UNKNOWN`."""
 
 
@@ -99,7 +99,7 @@ class UnlabelledCopies:
     have their own evidence.
     """
 
-    def __init__(self, restore: Callable[[Message], None]) -> None:
+    def __init__(self, restore: Callable[[MqttMessage], None]) -> None:
         self._restore = restore
         self._evidence = {False: _Evidence(), True: _Evidence()}
         self._runs: dict[str, _Run] = {}
@@ -108,7 +108,7 @@ class UnlabelledCopies:
         """The run that the previous message with a packet id has begun."""
         self._has_runs = asyncio.Event()
 
-    def is_copy(self, message: Message, filters: int) -> bool:
+    def is_copy(self, message: MqttMessage, filters: int) -> bool:
         """Call for every message, with the number of filters that match its topic."""
         if message.qos:
             newest, self._newest = self._newest, None
@@ -128,7 +128,7 @@ class UnlabelledCopies:
                 self._has_runs.set()
         return False
 
-    def _extend(self, run: _Run, message: Message) -> bool:
+    def _extend(self, run: _Run, message: MqttMessage) -> bool:
         evidence = self._evidence[message.retain]
         is_copy = evidence.sends is not _Sends.ONE
         if evidence.sends is _Sends.UNKNOWN:
@@ -164,7 +164,7 @@ class UnlabelledCopies:
         for message in withheld:
             self._restore(message)
 
-    def awaits(self, message: Message) -> bool:
+    def awaits(self, message: MqttMessage) -> bool:
         """Return whether this message would continue a run of copies."""
         run, sends = self._runs.get(message.topic), self._evidence[message.retain].sends
         return run is not None and sends is not _Sends.ONE and message.has_content_of(run.first)
@@ -174,7 +174,7 @@ class UnlabelledCopies:
         self._runs.clear()
         self._newest = None
 
-    async def end_runs(self, connection: Connection) -> None:
+    async def end_runs(self, connection: MqttConnection) -> None:
         """End the runs whose copies are overdue, until cancelled."""
         while True:
             await self._has_runs.wait()

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections import OrderedDict
 
-from orderwire.bridges.mqtt.connection import Connection
+from orderwire.bridges.mqtt.connection import MqttConnection
 from orderwire.kernel.caches import trim
 
 ECHO_S = 30.0
@@ -71,7 +71,7 @@ class Echoes:
             self._accepted.add(hash((topic, payload)))
             self._has_accepted.set()
 
-    async def test_server(self, connection: Connection) -> None:
+    async def test_server(self, connection: MqttConnection) -> None:
         """Stop expecting echoes once those of all accepted publications are overdue."""
         while self.in_bridge_mode and self._seen < PROOF_ECHOES:
             await self._has_accepted.wait()

@@ -21,7 +21,7 @@ _PUBACK, _PUBREC = 0x4002, 0x5002
 """The packet type and the remaining length."""
 
 
-class Message(msgspec.Struct, gc=False):
+class MqttMessage(msgspec.Struct, gc=False):
     """An incoming message."""
 
     mid: int
@@ -38,7 +38,7 @@ class Message(msgspec.Struct, gc=False):
     problem: str = ""
     """Why the packet is malformed. It can still be acknowledged."""
 
-    def has_content_of(self, other: "Message | None") -> bool:
+    def has_content_of(self, other: "MqttMessage | None") -> bool:
         """Return whether both can be deliveries of one publication."""
         return (
             other is not None
@@ -47,10 +47,10 @@ class Message(msgspec.Struct, gc=False):
         )
 
 
-def parse_publish(header: int, packet: bytes, has_properties: bool) -> Message:
+def parse_publish(header: int, packet: bytes, has_properties: bool) -> MqttMessage:
     """Parse the first byte of a PUBLISH packet, and what follows its remaining length."""
     qos = header >> 1 & 3
-    message = Message(0, qos, header & 1 != 0, header & 8 != 0)
+    message = MqttMessage(0, qos, header & 1 != 0, header & 8 != 0)
     try:
         at = end = 2 + (packet[0] << 8 | packet[1])
         if qos:
@@ -105,7 +105,7 @@ _short_properties = lru_cache(1_024)(_properties)
 """Most messages have only the identifier of their subscription."""
 
 
-def acknowledgements(messages: Iterable[Message]) -> bytes:
+def acknowledgements(messages: Iterable[MqttMessage]) -> bytes:
     """Encode a PUBACK per message. QoS 2, in a session that another client made, gets a PUBREC."""
     pack = _ACKNOWLEDGEMENT.pack
     return b"".join([pack(_PUBACK if each.qos == 1 else _PUBREC, each.mid) for each in messages])

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import NamedTuple
 
-from orderwire.bridges.mqtt.connection import Connection, Protocol, Server, UnsupportedError
+from orderwire.bridges.mqtt.connection import MqttConnection, MqttServer, Protocol, UnsupportedError
 from orderwire.bridges.mqtt.names import filters_for, is_shared
 
 
@@ -18,7 +18,7 @@ class Probed(NamedTuple):
     Mosquitto grants every subscription, and applies its ACL to each message."""
 
 
-async def probe(server: Server, patterns: Sequence[str], listen_s: float) -> Probed:
+async def probe(server: MqttServer, patterns: Sequence[str], listen_s: float) -> Probed:
     """Log in, subscribe, and wait up to `listen_s` for a message. Raises OSError.
 
     `server` must ask for a clean session. A shared subscription is not tried, because it would take
@@ -36,10 +36,10 @@ async def probe(server: Server, patterns: Sequence[str], listen_s: float) -> Pro
 
 
 async def _subscribe(
-    server: Server, protocol: Protocol, filters: Sequence[str], listen_s: float
+    server: MqttServer, protocol: Protocol, filters: Sequence[str], listen_s: float
 ) -> Probed:
     received = asyncio.Event()
-    connection = Connection(
+    connection = MqttConnection(
         server, protocol, on_message=lambda _: received.set(), on_acknowledged=lambda *_: None
     )
     with closing(connection):

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from orderwire.bridges.inbound import WRITERS_MAX
-from orderwire.bridges.mqtt.connection import THROTTLING, Connection, Protocol, pack
+from orderwire.bridges.mqtt.connection import THROTTLING, MqttConnection, Protocol, pack
 from orderwire.bridges.mqtt.names import is_topic, to_mqtt
 from orderwire.bridges.mqtt.properties import TOPIC, properties_of
 from orderwire.bridges.names import topic_name
@@ -76,7 +76,7 @@ def topic_of(sample: Sample) -> str:
     return _mqtt_name(sample.topic)
 
 
-class Publisher:
+class MqttPublisher:
     """Keeps each publication until the server has accepted it or refused it for good.
 
     A server may throttle one publication and accept the next, so only a window of 1 keeps their
@@ -92,7 +92,7 @@ class Publisher:
     ) -> None:
         """`on_result` follows `on_sent` with whether the server has accepted that attempt."""
         self._report, self._on_sent, self._on_result = report, on_sent, on_result
-        self._connection: Connection | None = None
+        self._connection: MqttConnection | None = None
         self._in_flight: dict[int, Publication] = {}
         """By packet id, the publications that await a response on the present connection."""
         self._retries: deque[Publication] = deque()
@@ -115,7 +115,7 @@ class Publisher:
         """The publications that are in flight or wait for a retry."""
         return len(self._in_flight) + len(self._retries)
 
-    def connect(self, connection: Connection) -> None:
+    def connect(self, connection: MqttConnection) -> None:
         """Start publishing on a connection."""
         self._connection, self._window = connection, 1
         limit = connection.limits.get("ReceiveMaximum", SEND_WINDOW)
@@ -257,7 +257,7 @@ class Publisher:
             self._send(self._retries.popleft())
         self._progress.set()
 
-    async def watch(self, connection: Connection) -> None:
+    async def watch(self, connection: MqttConnection) -> None:
         """Repeat the publications that an MQTT 3.1.1 server ignores, until cancelled.
 
         That version has no reason codes, so a server throttles by not acknowledging. A slow link

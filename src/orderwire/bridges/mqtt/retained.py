@@ -10,8 +10,8 @@ that the bridge has missed, so it is never dropped. But a server that has crashe
 of its last save. If that is possible and the topic has had the value before, it is `SUPERSEDED`.
 
 A replay at QoS 1 passes through the session's queue, which drops the excess. A new MQTT 5 session
-therefore subscribes at QoS 0 first. After a resumed session or a long replay, a `Snapshot` reads
-the values on a second connection. If the server does not allow that, only the replay at QoS 1
+therefore subscribes at QoS 0 first. After a resumed session or a long replay, a `RetainedSnapshot`
+reads the values on a second connection. If the server does not allow that, only the replay at QoS 1
 remains: the bridge warns from `QUEUE_MIN` values on, and reports a gap from `QUEUE_DEFAULT`.
 """
 
@@ -27,9 +27,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from orderwire.bridges.mqtt.connection import Connection, Protocol, Server
+from orderwire.bridges.mqtt.connection import MqttConnection, MqttServer, Protocol
 from orderwire.bridges.mqtt.names import matches
-from orderwire.bridges.mqtt.packets import Message
+from orderwire.bridges.mqtt.packets import MqttMessage
 from orderwire.bridges.mqtt.sessions import CLIENT_ID_MAX
 from orderwire.bridges.report import Report
 from orderwire.kernel.caches import remember
@@ -82,16 +82,16 @@ class Values:
         self._pairs = 0
         """The pairs in the file, once this run has written to it."""
 
-    def _digests(self, message: Message) -> tuple[bytes, bytes]:
+    def _digests(self, message: MqttMessage) -> tuple[bytes, bytes]:
         properties = repr(message.properties).encode() if message.properties else b""
         topic = f"{self._scope}\0{message.topic}".encode()
         return _digest(topic), _digest(message.payload + properties)
 
-    def __contains__(self, message: Message) -> bool:
+    def __contains__(self, message: MqttMessage) -> bool:
         topic, value = self._digests(message)
         return self._values.get(topic) == value
 
-    def is_superseded(self, message: Message) -> bool:
+    def is_superseded(self, message: MqttMessage) -> bool:
         """Return whether the topic has had this value, and now has another."""
         topic, value = self._digests(message)
         return self._values.get(topic, value) != value and topic + value in self._replaced
@@ -102,7 +102,7 @@ class Values:
             del self._replaced[: -CHANGES_KEPT * _PAIR_BYTES]
         remember(self._values, topic, value, TOPICS_MAX)
 
-    def add(self, message: Message) -> None:
+    def add(self, message: MqttMessage) -> None:
         """Record a message that has just been written."""
         topic, value = self._digests(message)
         if self._values.get(topic) != value:
@@ -179,7 +179,7 @@ def _pairs_of(data: bytes) -> Iterator[tuple[bytes, bytes]]:
         yield data[at:middle], data[middle : at + _PAIR_BYTES]
 
 
-class Replay:
+class RetainedReplay:
     """The retained messages that a server sends for new subscriptions.
 
     They look like live ones. But there is one per topic and filter, so a device that repeats its
@@ -198,7 +198,7 @@ class Replay:
         self.count = self.queued = 0
         self.seems_complete = False
 
-    def takes(self, message: Message) -> bool:
+    def takes(self, message: MqttMessage) -> bool:
         """Return whether a message with the retain flag belongs to the replay."""
         topic = message.topic
         expected = sum(matches(each, topic) for each in self._filters)
@@ -211,14 +211,14 @@ class Replay:
         self.queued += bool(message.qos)
         return True
 
-    async def wait_for_pause(self, connection: Connection) -> None:
+    async def wait_for_pause(self, connection: MqttConnection) -> None:
         """Wait for the values that the server sends at once."""
         while self.count < QUEUE_MIN and not self.seems_complete:
             before = self.count
             await asyncio.sleep(START_S)
             self.seems_complete = await connection.catch_up() and self.count == before
 
-    async def wait(self, connection: Connection) -> None:
+    async def wait(self, connection: MqttConnection) -> None:
         """Wait until the server has finished. Some send their retained messages gradually."""
         for _ in range(REPLAY_ROUNDS_MAX):
             before = self.count
@@ -227,7 +227,7 @@ class Replay:
                 break
 
 
-class Snapshot:
+class RetainedSnapshot:
     """Reads the retained values at QoS 0 on a second connection, and passes on the changed ones.
 
     A session queues no change that was published at QoS 0, and a replay at QoS 1 is cut off at the
@@ -238,22 +238,24 @@ class Snapshot:
         outdated (set[str]): The caller adds the topics whose values the main connection delivers.
     """
 
-    def __init__(self, main: Connection, values: Values, write: Callable[[Message], None]) -> None:
+    def __init__(
+        self, main: MqttConnection, values: Values, write: Callable[[MqttMessage], None]
+    ) -> None:
         self._main = main
         self._values = values
         self._write = write
         self.outdated: set[str] = set()
-        self._changed: dict[str, Message] = {}
+        self._changed: dict[str, MqttMessage] = {}
         self._topics: set[str] = set()
 
-    async def read(self, server: Server, filters: Sequence[str], started: asyncio.Event) -> int:
+    async def read(self, server: MqttServer, filters: Sequence[str], started: asyncio.Event) -> int:
         """Read the retained values, and return their number. Raises OSError.
 
         `started` is set after the first batch.
         """
         server = replace(server, client_id=random_client_id(), session_s=0)
         protocol = Protocol.V5 if self._main.protocol is Protocol.V5 else Protocol.V311
-        connection = Connection(server, protocol, self._receive, lambda _mid, _code: None)
+        connection = MqttConnection(server, protocol, self._receive, lambda _mid, _code: None)
         with contextlib.closing(connection):
             await connection.open()
             for each in filters:
@@ -271,7 +273,7 @@ class Snapshot:
                 await asyncio.sleep(QUIET_S)
         return len(self._topics)
 
-    def _receive(self, message: Message) -> None:
+    def _receive(self, message: MqttMessage) -> None:
         if message.retain and not message.problem:
             self._topics.add(message.topic)
             if message not in self._values:
@@ -295,14 +297,14 @@ class Retained:
             a failed connection, a missing session, or a previous run without an orderly stop.
     """
 
-    def __init__(self, report: Report, scope: str, write: Callable[[Message], None]) -> None:
+    def __init__(self, report: Report, scope: str, write: Callable[[MqttMessage], None]) -> None:
         """`write` takes the values that do not come from the main connection."""
         self._report = report
         self._scope = scope
         self._write = write
         self.values = Values(scope)
-        self._replay: Replay | None = None
-        self._snapshot: Snapshot | None = None
+        self._replay: RetainedReplay | None = None
+        self._snapshot: RetainedSnapshot | None = None
         self._snapshots_work = True
         self.may_be_outdated = False
 
@@ -310,16 +312,16 @@ class Retained:
         """Forget all values. Call it for a new participant, which has none of the last values."""
         self.values = Values(self._scope)
 
-    def expect_replay(self, filters: Sequence[str], qos: int) -> Replay:
-        """Begin a `Replay`. Call it before subscribing to filters with their retained messages."""
-        self._replay = Replay(filters, qos)
+    def expect_replay(self, filters: Sequence[str], qos: int) -> RetainedReplay:
+        """Begin a replay. Call it before subscribing to filters with their retained messages."""
+        self._replay = RetainedReplay(filters, qos)
         return self._replay
 
     def end_replay(self) -> None:
         """Take all further messages as live ones."""
         self._replay = None
 
-    def is_replayed(self, message: Message) -> bool:
+    def is_replayed(self, message: MqttMessage) -> bool:
         """Count a message with the retain flag, and return whether a subscription has caused it."""
         return self._replay is not None and self._replay.takes(message)
 
@@ -331,12 +333,12 @@ class Retained:
         """
         return self._replay is None or self._replay.seems_complete
 
-    def mark_of(self, message: Message) -> bytes:
+    def mark_of(self, message: MqttMessage) -> bytes:
         """Return the header value for a replayed message."""
         is_superseded = self.may_be_outdated and self.values.is_superseded(message)
         return SUPERSEDED if is_superseded else REPLAYED
 
-    def add(self, message: Message) -> None:
+    def add(self, message: MqttMessage) -> None:
         """Record the value that a topic now has on the server."""
         self.values.add(message)
         if self._snapshot is not None:
@@ -344,8 +346,8 @@ class Retained:
 
     async def complete(
         self,
-        connection: Connection,
-        server: Server,
+        connection: MqttConnection,
+        server: MqttServer,
         filters: Sequence[str],
         subscribe: Callable[[], Awaitable[object]],
         started: asyncio.Event,
@@ -381,11 +383,15 @@ class Retained:
             self._report_size(count, unchecked=0)
 
     async def _read_snapshot(
-        self, connection: Connection, server: Server, filters: Sequence[str], started: asyncio.Event
+        self,
+        connection: MqttConnection,
+        server: MqttServer,
+        filters: Sequence[str],
+        started: asyncio.Event,
     ) -> int:
         if not self._snapshots_work:
             return 0
-        self._snapshot = Snapshot(connection, self.values, self._write)
+        self._snapshot = RetainedSnapshot(connection, self.values, self._write)
         try:
             return await self._snapshot.read(server, filters, started)
         except OSError as error:

@@ -15,10 +15,10 @@ from collections import deque
 from pathlib import Path
 from typing import Literal
 
-from orderwire.bridges.mqtt.connection import PING_S, RECEIVE_MAX, Connection, Protocol
-from orderwire.bridges.mqtt.packets import Message
+from orderwire.bridges.mqtt.connection import PING_S, RECEIVE_MAX, MqttConnection, Protocol
+from orderwire.bridges.mqtt.packets import MqttMessage
 from orderwire.bridges.report import Report
-from orderwire.bridges.state_files import Checked, read_state, write_state
+from orderwire.bridges.state_files import CheckedFile, read_state, write_state
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.status.assumptions import (
     MQTT_3,
@@ -38,7 +38,7 @@ _IDS = 65_535
 _WARNING_S = 10.0
 
 
-class _Saved(Checked, frozen=True):
+class _Saved(CheckedFile, frozen=True):
     version: Literal[1]
     last_id: int
 
@@ -89,7 +89,7 @@ class ServerQueue:
         elif was_expected:
             self._report.gap(text, DISCONNECTED)
 
-    async def drain(self, connection: Connection) -> None:
+    async def drain(self, connection: MqttConnection) -> None:
         """Wait for the messages of the last absence, and only then excuse a trusted stop."""
         if not self._is_trusted:
             return
@@ -105,17 +105,17 @@ class ServerQueue:
         if self._absent_since_s is None:
             self._absent_since_s = since_s
 
-    def has_received(self, message: Message) -> bool:
+    def has_received(self, message: MqttMessage) -> bool:
         """Return whether the server is repeating a message that this run has already received."""
         return self._is_repeated(message, self._received)
 
-    def _is_repeated(self, message: Message, depth: int) -> bool:
+    def _is_repeated(self, message: MqttMessage, depth: int) -> bool:
         if self._last_id is None or not (message.dup and self._is_resuming):
             return False
         is_recent = (self._last_id - message.mid) % _IDS < min(depth, _IDS // 2)
         return is_recent and self._id_assumption != REUSED_PACKET_IDS
 
-    def add(self, messages: list[Message]) -> None:
+    def add(self, messages: list[MqttMessage]) -> None:
         """Follow the packet ids of the messages of one read."""
         for message in messages:
             if not message.qos:

@@ -37,7 +37,7 @@ GUESSES_MAX = 16
 """Subsets of the patterns whose client ids are tried, in case their session has no file."""
 
 
-class Session(msgspec.Struct, frozen=True):
+class MqttSession(msgspec.Struct, frozen=True):
     """The content of a session's file."""
 
     server: str
@@ -56,7 +56,7 @@ def derived_id(owner: str, patterns: Sequence[str]) -> str:
     return f"orderwire{digest}"[:CLIENT_ID_MAX]
 
 
-class Sessions:
+class MqttSessions:
     """The sessions that may be this bridge's, most likely first. The last one may be new.
 
     Attributes:
@@ -78,19 +78,19 @@ class Sessions:
         """By client id, the recorded sessions on this server."""
         self._mine = [each for each in recorded if each.owner == owner]
         """The recorded sessions of this owner, on any server."""
-        self._alternatives: list[Session] = []
+        self._alternatives: list[MqttSession] = []
         """The sessions to try if the server does not have `current`. `choose` clears it."""
         same = (
             each for each in self._mine if (each.server, each.patterns) == (server, self._patterns)
         )
         if client_id:
-            self.current = self._known.get(client_id) or Session(server, client_id, "", None)
+            self.current = self._known.get(client_id) or MqttSession(server, client_id, "", None)
         elif found := next(same, None):
             self.current = found
         else:
             ids = (derived_id(owner + "+" * salt, patterns) for salt in count())
             unused = next(each for each in ids if each not in self._known)
-            self.current = Session(server, unused, owner, self._patterns, version=1)
+            self.current = MqttSession(server, unused, owner, self._patterns, version=1)
             if others := list(self._related()):
                 self._alternatives = [*others, self.current]
         self._own = self.current
@@ -127,7 +127,7 @@ class Sessions:
             return
         self._saved, client_id = True, self.current.client_id
         session, before = (
-            Session(self._server, client_id, self._owner, self._patterns),
+            MqttSession(self._server, client_id, self._owner, self._patterns),
             self._known.get(client_id),
         )
         if before is not None and not resumed:
@@ -156,7 +156,7 @@ class Sessions:
                 *(self._directory, error.strerror, client_id),
             )
 
-    def _related(self) -> Iterator[Session]:
+    def _related(self) -> Iterator[MqttSession]:
         """Yield the sessions of overlapping patterns, and those that subsets would have made."""
         # Another address may lead to the same server.
         for each in sorted(self._mine, key=lambda each: each.server != self._server):
@@ -171,15 +171,15 @@ class Sessions:
         recorded = self._known.keys() | {each.client_id for each in self._mine}
         for subset in islice(subsets, GUESSES_MAX):
             if (client_id := derived_id(self._owner, subset)) not in recorded:
-                yield Session(self._server, client_id, self._owner, subset, version=1)
+                yield MqttSession(self._server, client_id, self._owner, subset, version=1)
 
-    def _read(self) -> Iterator[Session]:
+    def _read(self) -> Iterator[MqttSession]:
         paths = []
         with contextlib.suppress(OSError):
             paths = sorted(self._directory.glob("*.json"), key=lambda path: -path.stat().st_mtime)
         for path in paths:
             try:
-                session = msgspec.json.decode(path.read_bytes(), type=Session)
+                session = msgspec.json.decode(path.read_bytes(), type=MqttSession)
                 for text in session.patterns or ():
                     Pattern(text)
             except (OSError, LocalProtocolError, *UNREADABLE) as error:
@@ -187,11 +187,11 @@ class Sessions:
             else:
                 yield session
 
-    def _path(self, session: Session, suffix: str) -> Path:
+    def _path(self, session: MqttSession, suffix: str) -> Path:
         digest = hashlib.sha256(repr((session.server, session.client_id)).encode()).hexdigest()
         return self._directory / f"{digest[:32]}.{suffix}"
 
-    def _take(self, session: Session) -> bool:
+    def _take(self, session: MqttSession) -> bool:
         """Lock this session instead of the previous one; return False if another bridge has it."""
         self.close()
         try:
@@ -201,7 +201,7 @@ class Sessions:
         except OSError:  # `save` reports an unusable directory
             return True
 
-    def _is_free(self, session: Session) -> bool:
+    def _is_free(self, session: MqttSession) -> bool:
         try:
             with self._path(session, "lock").open("rb") as file:
                 return try_lock(file)

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire.bridges.mqtt.packets import Message, read_varint
-from orderwire.bridges.mqtt.sparkplug_sessions import Node, Numbered
+from orderwire.bridges.mqtt.packets import MqttMessage, read_varint
+from orderwire.bridges.mqtt.sparkplug_sessions import EdgeNode, NumberedMessage
 from orderwire.bridges.report import Report
 from orderwire.kernel.files import write_atomically
 from orderwire.kernel.names import topic_name
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.records import SPARKPLUG_SEQ_HEADER
-from orderwire.persistence.sparkplug import MODULUS, ORDER_HEADER, Order
+from orderwire.persistence.sparkplug import MODULUS, ORDER_HEADER, SparkplugOrder
 from orderwire.persistence.sparkplug import REORDER_S as REORDER_S
 
 _LOG = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ def _time_and_number(payload: bytes) -> tuple[int, int | None]:
 
 @dataclass(slots=True)
 class _Followed:
-    node: Node
+    node: EdgeNode
     seen_s: float
     """When its last message arrived."""
     is_new: bool
@@ -79,7 +79,7 @@ class _Followed:
     """Whether its last message had the next `seq`. Some nodes always send the same."""
 
 
-class Sequences:
+class NodeSequences:
     """Follows the numbers of each edge node, whose name is `spBv1.0/GROUP/NODE`."""
 
     def __init__(self, report: Report, receives_all: Callable[[str], bool]) -> None:
@@ -94,11 +94,11 @@ class Sequences:
         self._unborn: dict[str, float] = {}
         """The nodes whose first message was no NBIRTH, and until when that may still arrive."""
 
-    def check(self, message: Message, now_s: float) -> bytes | None:
+    def check(self, message: MqttMessage, now_s: float) -> bytes | None:
         """Like `headers`, but return only the header `SKIPPED`."""
         return self.headers(message, now_s).get(SKIPPED)
 
-    def headers(self, message: Message, now_s: float) -> dict[str, bytes]:
+    def headers(self, message: MqttMessage, now_s: float) -> dict[str, bytes]:
         """Check a message of the Sparkplug namespace, and return its additional headers."""
         if (topic := _NUMBERED.fullmatch(message.topic)) is None:
             return {}
@@ -111,7 +111,7 @@ class Sequences:
         if not self._is_checked(name):
             return headers
         if (followed := self._nodes.get(name)) is None:
-            followed = self._nodes[name] = _Followed(Node(), now_s, is_new=True)
+            followed = self._nodes[name] = _Followed(EdgeNode(), now_s, is_new=True)
         node = followed.node
         previous_s = followed.seen_s
         followed.seen_s = now_s
@@ -126,9 +126,11 @@ class Sequences:
             node.forget()
             followed.is_new = may_be_old
         else:
-            order, skipped = node.add(Numbered(topic["kind"], number, sent_ms, now_s, previous_s))
+            order, skipped = node.add(
+                NumberedMessage(topic["kind"], number, sent_ms, now_s, previous_s)
+            )
             if order or not topic["kind"].endswith("DATA"):
-                headers[ORDER_HEADER] = (order or Order.NEXT).encode()
+                headers[ORDER_HEADER] = (order or SparkplugOrder.NEXT).encode()
             if skipped:
                 headers[SKIPPED] = b"%d" % skipped
             if topic["kind"] == "NBIRTH" and order:
@@ -189,7 +191,7 @@ class Sequences:
         # `seq` does not show how often it has wrapped.
         self._report.lose(self._pattern(node), "lost", text, count, since_s, is_lower_bound=True)
 
-    def _report_death(self, node: str, death: Message) -> None:
+    def _report_death(self, node: str, death: MqttMessage) -> None:
         """Report that a node's last messages before its NDEATH may be missing.
 
         The next birth restarts `seq`, so nothing counts what the failed connection has lost.
@@ -222,7 +224,7 @@ class Sequences:
             return
         if saved.version == 1:
             for name, last in saved.last.items():
-                self._nodes.setdefault(name, _Followed(Node(last), saved_s, is_new=False))
+                self._nodes.setdefault(name, _Followed(EdgeNode(last), saved_s, is_new=False))
 
     def save(self, directory: Path) -> None:
         """Save each node's last `seq`, so that the next run can count the messages it missed."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from orderwire.persistence.sparkplug import CLOCK_STEP_MS, MODULUS, NEAR, REORDER_S, Order
+from orderwire.persistence.sparkplug import CLOCK_STEP_MS, MODULUS, NEAR, REORDER_S, SparkplugOrder
 
 REORDERED_MAX = 16 * MODULUS
 """How many later messages may overtake one."""
@@ -21,7 +21,7 @@ SESSIONS_MAX = 8
 """The newest sessions, among which a message is assigned."""
 
 
-class Numbered(NamedTuple):
+class NumberedMessage(NamedTuple):
     """A message with a `seq`."""
 
     kind: str
@@ -36,11 +36,11 @@ class Numbered(NamedTuple):
 class _Step(NamedTuple):
     """How a message changed its session."""
 
-    message: Numbered
+    message: NumberedMessage
     high: int | None
     newest_ms: int
     """The session's values before the message."""
-    filled: tuple[int, Numbered] | None
+    filled: tuple[int, NumberedMessage] | None
 
 
 def _is_later(sent_ms: int, other_ms: int) -> bool:
@@ -49,7 +49,7 @@ def _is_later(sent_ms: int, other_ms: int) -> bool:
 
 
 @dataclass(slots=True)
-class Session:
+class SparkplugSession:
     """The messages from one NBIRTH to the next. Positions are `seq` without its wrap-around."""
 
     high: int | None = None
@@ -62,13 +62,13 @@ class Session:
     """If none of its messages came before the next NBIRTH, the time of that birth."""
     joined_s: float = -math.inf
     """When its first message arrived, if that was not its NBIRTH."""
-    awaited: dict[int, Numbered] = field(default_factory=dict)
+    awaited: dict[int, NumberedMessage] = field(default_factory=dict)
     """The skipped positions, each with the message that skipped it."""
     steps: deque[_Step] = field(default_factory=lambda: deque(maxlen=REORDERED_MAX))
-    lost: list[Numbered] = field(default_factory=list)
+    lost: list[NumberedMessage] = field(default_factory=list)
     """For each loss that is not reported yet, the message that skipped it."""
 
-    def gap_before(self, message: Numbered) -> int | None:
+    def gap_before(self, message: NumberedMessage) -> int | None:
         """Return how many numbers a message skips; None if it fills a gap or is a repetition."""
         if self.high is None:
             return 0
@@ -80,7 +80,7 @@ class Session:
         precedes_first = skipped >= MODULUS - NEAR and message.arrived_s < self.joined_s + REORDER_S
         return None if precedes_first else skipped
 
-    def _gap_for(self, message: Numbered) -> int | None:
+    def _gap_for(self, message: NumberedMessage) -> int | None:
         """Return the awaited position that a message fills, if any."""
         if self.high is None or not self.awaited:
             return None
@@ -94,7 +94,7 @@ class Session:
         positions = range(self.high - behind, self.high - depth, -MODULUS)
         return next((each for each in positions if each in self.awaited), None)
 
-    def cost(self, message: Numbered) -> int:
+    def cost(self, message: NumberedMessage) -> int:
         """Return how unlikely it is that a message belongs here, as a number of lost messages."""
         gap = 0 if self._gap_for(message) is not None else self.gap_before(message)
         if gap is None or self.high is None:
@@ -102,8 +102,8 @@ class Session:
         # Some nodes send buffered data with its own time, so an early time is not conclusive.
         return gap + NEAR if _is_later(self.born_ms, message.sent_ms) else gap
 
-    def add(self, message: Numbered) -> Order | None:
-        """Take a message, and return its `Order` unless it is the next one."""
+    def add(self, message: NumberedMessage) -> SparkplugOrder | None:
+        """Take a message, and return its `SparkplugOrder` unless it is the next one."""
         while self.steps and self.steps[0].message.arrived_s + REORDER_S <= message.arrived_s:
             self.steps.popleft()
         skipped = self.gap_before(message)
@@ -111,21 +111,21 @@ class Session:
         filled = None if position is None else (position, self.awaited.pop(position))
         self.steps.append(_Step(message, self.high, self.newest_ms, filled))
         if skipped is None:
-            return Order.LATE if filled else Order.EARLY
+            return SparkplugOrder.LATE if filled else SparkplugOrder.EARLY
         self.newest_ms = message.sent_ms
         if self.high is None:
             self.high = message.number
             self.joined_s = message.arrived_s
-            return Order.EARLY
+            return SparkplugOrder.EARLY
         self.high += skipped + 1
         if skipped:
             self.awaited |= dict.fromkeys(range(self.high - skipped, self.high), message)
             for each in list(islice(self.awaited, max(0, len(self.awaited) - REORDERED_MAX))):
                 self.lost.append(self.awaited.pop(each))
         is_doubtful = self.awaited or message.arrived_s < self.joined_s + REORDER_S
-        return Order.EARLY if is_doubtful else None
+        return SparkplugOrder.EARLY if is_doubtful else None
 
-    def take_back(self, birth: Numbered) -> list[Numbered]:
+    def take_back(self, birth: NumberedMessage) -> list[NumberedMessage]:
         """Undo the recent messages from the first one that may have overtaken a birth."""
         taken = []
         first = next((at for at, s in enumerate(self.steps) if _may_follow(s, birth)), math.inf)
@@ -142,7 +142,7 @@ class Session:
             taken.append(message)
         return taken[::-1]
 
-    def expire(self, now_s: float) -> list[Numbered]:
+    def expire(self, now_s: float) -> list[NumberedMessage]:
         """Return, for each message that is certainly lost, the one that skipped it."""
         due = {at: by for at, by in self.awaited.items() if by.arrived_s + REORDER_S <= now_s}
         # If a jump includes the number of an NBIRTH, the numbers before it may never have existed.
@@ -159,18 +159,18 @@ class Session:
         return position % MODULUS == 0 or not self.starts_at_zero
 
 
-def _may_follow(step: _Step, birth: Numbered) -> bool:
+def _may_follow(step: _Step, birth: NumberedMessage) -> bool:
     message = step.message
     is_next = step.high is not None and message.number == (step.high + 1) % MODULUS
     is_recent = message.arrived_s + REORDER_S > birth.arrived_s
     return is_recent and (not is_next or _is_later(message.sent_ms, birth.sent_ms))
 
 
-class Node:
+class EdgeNode:
     """The current session of an edge node, and those that may still get messages."""
 
     def __init__(self, last: int | None = None) -> None:
-        self.sessions = [Session(last)]
+        self.sessions = [SparkplugSession(last)]
 
     @property
     def last(self) -> int | None:
@@ -203,38 +203,38 @@ class Node:
         """Accept any number as the next one."""
         if self.last is not None:
             self.sessions[-1].closes_s = -math.inf
-            self.sessions.append(Session())
+            self.sessions.append(SparkplugSession())
 
-    def add(self, message: Numbered) -> tuple[Order | None, int]:
-        """Add a message to its session, and return its `Order` and how many numbers it skips.
+    def add(self, message: NumberedMessage) -> tuple[SparkplugOrder | None, int]:
+        """Add a message to its session. Return its `SparkplugOrder` and how many numbers it skips.
 
-        The `Order` is `None` if it is the next message.
+        The `SparkplugOrder` is `None` if it is the next message.
         """
         if message.kind == "NBIRTH":
             return self._start(message), 0
         session = self._session_of(message)
         skipped = session.gap_before(message)
         order = session.add(message)
-        return order if session is self.sessions[-1] else Order.OLD, skipped or 0
+        return order if session is self.sessions[-1] else SparkplugOrder.OLD, skipped or 0
 
-    def _start(self, birth: Numbered) -> Order | None:
+    def _start(self, birth: NumberedMessage) -> SparkplugOrder | None:
         earlier = self.sessions[-1]
         taken = earlier.take_back(birth)
         earlier.closes_s = birth.arrived_s + REORDER_S
-        session = Session(birth.number, birth.sent_ms, birth.sent_ms, birth.number == 0)
+        session = SparkplugSession(birth.number, birth.sent_ms, birth.sent_ms, birth.number == 0)
         self.sessions.append(session)
         for message in taken:
             self._session_of(message).add(message)
         if earlier.high is None:
             earlier.ended_ms = birth.sent_ms
-        return Order.LATE if session.steps else None
+        return SparkplugOrder.LATE if session.steps else None
 
-    def _session_of(self, message: Numbered) -> Session:
+    def _session_of(self, message: NumberedMessage) -> SparkplugSession:
         if len(self.sessions) == 1:
             return self.sessions[0]
         return min(self._candidates(message), key=lambda session: session.cost(message))
 
-    def _candidates(self, message: Numbered) -> Iterator[Session]:
+    def _candidates(self, message: NumberedMessage) -> Iterator[SparkplugSession]:
         """Yield the open sessions, newest first, down to one that was born before the message."""
         for session in reversed(self.sessions[-SESSIONS_MAX:]):
             if session.closes_s <= message.arrived_s:
@@ -244,8 +244,8 @@ class Node:
             if _is_later(message.sent_ms, session.born_ms):
                 return
 
-    def expire(self, now_s: float) -> list[Numbered]:
-        """Like `Session.expire`, for all sessions."""
+    def expire(self, now_s: float) -> list[NumberedMessage]:
+        """Like `SparkplugSession.expire`, for all sessions."""
         lost = [by for session in self.sessions for by in session.expire(now_s)]
         *earlier, current = self.sessions
         self.sessions = [*(s for s in earlier if s.closes_s > now_s or s.awaited), current]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 from orderwire.bridges.adapter import Selection
-from orderwire.bridges.mqtt.connection import Connection, Protocol
+from orderwire.bridges.mqtt.connection import MqttConnection, Protocol
 from orderwire.bridges.mqtt.copies import INDEX_BITS, LabelledCopies, UnlabelledCopies
 from orderwire.bridges.mqtt.names import (
     check_shared,
@@ -24,8 +24,8 @@ from orderwire.bridges.mqtt.names import (
     merged_filters,
     unshared,
 )
-from orderwire.bridges.mqtt.packets import Message
-from orderwire.bridges.mqtt.sessions import Session
+from orderwire.bridges.mqtt.packets import MqttMessage
+from orderwire.bridges.mqtt.sessions import MqttSession
 from orderwire.bridges.names import topic_name
 from orderwire.bridges.report import Report
 
@@ -48,7 +48,7 @@ def _matching(filters: tuple[str, ...], topic: str) -> int:
     return sum(matches(each, topic) for each in filters)
 
 
-class Subscription:
+class MqttSubscription:
     """Subscribes to the `--in` patterns, removes old filters and recognises copies.
 
     Attributes:
@@ -61,7 +61,7 @@ class Subscription:
         report: Report,
         *,
         lasts: bool,
-        restore: Callable[[Message], None] = lambda _: None,
+        restore: Callable[[MqttMessage], None] = lambda _: None,
     ) -> None:
         """`lasts`: the session outlives its connections. Raises LocalProtocolError.
 
@@ -86,7 +86,7 @@ class Subscription:
         self._past_queue: set[int] = set()
         """The QoS levels at which the messages that predate the subscription have all arrived."""
         self._queue_was_empty = False
-        self._unpaired: Message | None = None
+        self._unpaired: MqttMessage | None = None
 
     def _use(self, filters: list[str]) -> None:
         """Equal filters get equal identifiers in each run, because queued messages have them."""
@@ -99,7 +99,7 @@ class Subscription:
         """The filters for which a server sends retained messages."""
         return [each for each in self._filters if not is_shared(each)]
 
-    def resume(self, session: Session) -> None:
+    def resume(self, session: MqttSession) -> None:
         """Expect the messages of this session's filters, unless they have been replaced."""
         if not self._established:
             self._earlier = session.patterns
@@ -109,7 +109,7 @@ class Subscription:
             self._use([*self._filters])
 
     async def establish(
-        self, connection: Connection, expect_replay: Callable[[Sequence[str], int], object]
+        self, connection: MqttConnection, expect_replay: Callable[[Sequence[str], int], object]
     ) -> None:
         """Subscribe before removing the old filters, so that there is no gap. Raises OSError.
 
@@ -144,13 +144,13 @@ class Subscription:
             await connection.catch_up()
         self._active, self._established = self._filters, True
 
-    async def request_replay(self, connection: Connection) -> None:
+    async def request_replay(self, connection: MqttConnection) -> None:
         """Subscribe again, for the retained messages. Raises OSError."""
         for each in self.retaining:
             await self._subscribe(connection, each, 1, replay=True)
 
     async def _subscribe(
-        self, connection: Connection, topic_filter: str, qos: int, *, replay: bool
+        self, connection: MqttConnection, topic_filter: str, qos: int, *, replay: bool
     ) -> int:
         index = self._filters.index(topic_filter) % (1 << INDEX_BITS)
         identifier = self._filter_set << INDEX_BITS | index
@@ -175,7 +175,7 @@ class Subscription:
             self._use(wide)
             raise ConnectionError(str(error)) from None
 
-    async def _remove_old(self, connection: Connection) -> None:
+    async def _remove_old(self, connection: MqttConnection) -> None:
         old = sorted(self._old.difference(self._filters))
         if old:
             _LOG.info("unsubscribing from %s, which --in no longer has", ", ".join(old))
@@ -184,7 +184,7 @@ class Subscription:
             old += self._possible_filters(self._first_topic)
         await connection.unsubscribe(old)
 
-    def selects(self, name: str, topic: str, connection: Connection) -> bool:
+    def selects(self, name: str, topic: str, connection: MqttConnection) -> bool:
         """Return whether to write an MQTT topic, which is `name` in Orderwire."""
         if self._given.excludes(name):
             return False
@@ -204,12 +204,12 @@ class Subscription:
         """Return whether an MQTT topic is selected, and not shared with other clients."""
         return topic_name(topic) in self._whole
 
-    def awaits(self, message: Message) -> bool:
+    def awaits(self, message: MqttMessage) -> bool:
         """Return whether this looks like a further copy of a publication, without counting it."""
         copies = self._labelled if message.subscriptions else self.unlabelled
         return self.has_overlap and copies.awaits(message)
 
-    def is_copy(self, message: Message, connection: Connection) -> bool:
+    def is_copy(self, message: MqttMessage, connection: MqttConnection) -> bool:
         """Return whether another filter has delivered the same publication."""
         if self.has_overlap:
             if not message.subscriptions:
@@ -224,11 +224,11 @@ class Subscription:
             return False
         return self._lasts and self._is_from_old_filter(message, connection)
 
-    def _may_have_copies(self, message: Message) -> bool:
+    def _may_have_copies(self, message: MqttMessage) -> bool:
         is_current = message.subscriptions[0] >> INDEX_BITS == self._filter_set
         return not is_current or _matching(self._filters, message.topic) > 1
 
-    def _is_from_old_filter(self, message: Message, connection: Connection) -> bool:
+    def _is_from_old_filter(self, message: MqttMessage, connection: MqttConnection) -> bool:
         """Return whether the previous message was the same publication, through another filter.
 
         Only the current filters have their identifiers. A message without one may also have been
@@ -253,13 +253,13 @@ class Subscription:
         self._unpaired, self._queue_was_empty = message if is_live else None, False
         return False
 
-    def _is_current(self, message: Message) -> bool:
+    def _is_current(self, message: MqttMessage) -> bool:
         for identifier in message.subscriptions:
             if identifier >> INDEX_BITS == self._filter_set:
                 return True
         return False
 
-    def _remove_filters_of(self, topic: str, connection: Connection) -> None:
+    def _remove_filters_of(self, topic: str, connection: MqttConnection) -> None:
         if self._established and time.monotonic() >= self._search_at:
             self._search_at = time.monotonic() + SEARCH_INTERVAL_S
             connection.unsubscribe_nowait(self._possible_filters(topic))

@@ -14,7 +14,7 @@ from orderwire.bridges.triggers.items import (
     ITEMS_MAX,
     TRUE,
     ItemId,
-    Reading,
+    ItemReading,
     is_diagnostic,
     name_of,
 )
@@ -38,7 +38,7 @@ class CdrEvaluator:
         self._name = schema.name
         self._decode = _view_decoder(schema)
 
-    def read(self, payload: bytes) -> Reading | None:
+    def read(self, payload: bytes) -> ItemReading | None:
         """Return which of a payload's items match; see `_reading`. Raises `SchemaError`."""
         try:
             message = self._decode(payload)
@@ -70,7 +70,7 @@ class JsonEvaluator:
         self._compare = COMPARISONS[condition.comparison]
         self._path = condition.path
 
-    def read(self, payload: bytes) -> Reading | None:
+    def read(self, payload: bytes) -> ItemReading | None:
         """Return which of a payload's items match; see `_reading`. Raises `SchemaError`."""
         if not payload:  # it clears a retained message
             return FALSE
@@ -115,7 +115,7 @@ def _values_at(message: Any, path: Sequence[Step]) -> list[Any]:
     return values
 
 
-def _single_reading(values: list[Any], matches: Callable[[Any], bool | None]) -> Reading | None:
+def _single_reading(values: list[Any], matches: Callable[[Any], bool | None]) -> ItemReading | None:
     result = matches(values[0]) if values else False
     return None if result is None else TRUE if result else FALSE
 
@@ -132,7 +132,7 @@ class _Selected(NamedTuple):
 
     values: list[_Value]
     listed: set[int]
-    """See `Reading`, as for the next field."""
+    """See `ItemReading`, as for the next field."""
     is_diagnostic: bool
     are_scalars: bool
     """Whether the last step takes the items of an array of scalars."""
@@ -173,13 +173,13 @@ def _children(value: Any, step: Step) -> Any:
     return [value[step]] if -len(value) <= step < len(value) else []
 
 
-def _reading(selected: _Selected, matches: Callable[[Any], bool | None]) -> Reading | None:
+def _reading(selected: _Selected, matches: Callable[[Any], bool | None]) -> ItemReading | None:
     """Return which items match, or `None` if there are only NaN and null.
 
     The values of an array of scalars, such as the ranges of a scan, count as one item.
     """
     ranks: Counter[tuple[str, ...]] = Counter()
-    reading = Reading(listed=selected.listed, is_diagnostic=selected.is_diagnostic)
+    reading = ItemReading(listed=selected.listed, is_diagnostic=selected.is_diagnostic)
     known = set[int]()
     places = []
     for place, (value, names) in enumerate(selected.values):

@@ -52,7 +52,7 @@ class ItemId(NamedTuple):
 
 
 @dataclass
-class Reading:
+class ItemReading:
     """What one message says about a condition."""
 
     matching: list[ItemId] = field(default_factory=list)
@@ -67,12 +67,12 @@ class Reading:
     """The number of values."""
 
 
-TRUE = Reading(matching=[ItemId(0, 0, 0)])
-FALSE = Reading()
-"""The readings of a path without a list. `Items` recognises their repetition at little cost."""
+TRUE = ItemReading(matching=[ItemId(0, 0, 0)])
+FALSE = ItemReading()
+"""The readings of a path without a list. `ConditionState` recognises repeats cheaply."""
 
 
-class Span(NamedTuple):
+class ConditionSpan(NamedTuple):
     """When a condition became true, and when it had held for long enough."""
 
     began_ns: int
@@ -98,7 +98,7 @@ class _State:
     has_fired: bool = False
 
 
-class Items:
+class ConditionState:
     """The state of one condition for one publisher."""
 
     __slots__ = ("_hold_ns", "_last", "_length", "_listed", "_places", "_states")
@@ -108,10 +108,10 @@ class Items:
         self._states: dict[ItemId, _State] = {}
         """The item that has matched longest ago is first."""
         self._listed: Collection[int] = ()
-        """`Reading.listed` of the previous message. The next two fields are from it too."""
+        """`ItemReading.listed` of the previous message. The next two fields are from it too."""
         self._places: frozenset[int] = frozenset()
         self._length = 0
-        self._last: Reading | None = None
+        self._last: ItemReading | None = None
         """The previous reading if it was `TRUE` or `FALSE`, and otherwise `None`."""
 
     @property
@@ -125,7 +125,7 @@ class Items:
         waiting = (each.since_ns for each in self._states.values() if not each.has_fired)
         return min(waiting, default=math.inf) + self._hold_ns
 
-    def advance(self, now_ns: int) -> list[Span]:
+    def advance(self, now_ns: int) -> list[ConditionSpan]:
         """Fire the items that have held for long enough, and forget those that have ended."""
         fired = []
         for item, state in list(self._states.items()):
@@ -135,10 +135,10 @@ class Items:
                 del self._states[item]
             elif not state.has_fired:
                 state.has_fired = True
-                fired.append(Span(state.since_ns, state.since_ns + self._hold_ns))
+                fired.append(ConditionSpan(state.since_ns, state.since_ns + self._hold_ns))
         return fired
 
-    def update(self, reading: Reading, now_ns: int) -> list[Span]:
+    def update(self, reading: ItemReading, now_ns: int) -> list[ConditionSpan]:
         """Apply a message. Return what has fired since the last call, once per moment."""
         fired = self.advance(now_ns) if self._hold_ns else []
         if reading is self._last:
@@ -154,13 +154,13 @@ class Items:
             del self._states[item]
         has_moved = reading.length == self._length and not reading.places <= self._places
         if has_moved and not self._hold_ns:  # in a list that keeps its length, positions identify
-            fired.append(Span(now_ns, now_ns))
+            fired.append(ConditionSpan(now_ns, now_ns))
         self._listed = reading.listed if len(reading.listed) <= ITEMS_MAX else ()
         self._places = reading.places
         self._length = reading.length
         return sorted({*fired, *self.advance(now_ns)})
 
-    def _end_others(self, reading: Reading, matching: Collection[ItemId], now_ns: int) -> None:
+    def _end_others(self, reading: ItemReading, matching: Collection[ItemId], now_ns: int) -> None:
         listed = reading.listed
         is_whole = not (reading.is_diagnostic or listed.isdisjoint(self._listed))
         for item, state in list(self._states.items()):

@@ -53,7 +53,7 @@ class Storms:
         return now_ns - began_ns
 
 
-class Shares:
+class TriggerShares:
     """The nanoseconds that each trigger has added to unfinished windows."""
 
     def __init__(self, *, is_single: bool) -> None:

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 from orderwire.bridges.report import Report
 from orderwire.bridges.triggers.evaluation import CdrEvaluator, JsonEvaluator
-from orderwire.bridges.triggers.items import ITEMS_MAX, Items, Reading
+from orderwire.bridges.triggers.items import ITEMS_MAX, ConditionState, ItemReading
 from orderwire.bridges.triggers.syntax import Condition
 from orderwire.kernel.caches import remember
 from orderwire.kernel.patterns import Pattern
@@ -43,7 +43,7 @@ class Firing(NamedTuple):
     """When its condition had held for long enough."""
 
 
-class Check(Protocol):
+class TriggerCheck(Protocol):
     """Evaluates the messages of one topic and type."""
 
     def __call__(self, publisher: bytes, payload: bytes, now_ns: int = 0, /) -> Sequence[Firing]:
@@ -70,7 +70,7 @@ class TopicRule:
         self._name = f"--upload-on {pattern!r}"
         self._seen = _Seen()
 
-    def check_for(self, topic: str, schema: Schema | None) -> Check:
+    def check_for(self, topic: str, schema: Schema | None) -> TriggerCheck:
         """Return the check for a topic that matches `pattern`."""
         return partial(self._check, Trigger(self._name, topic))
 
@@ -81,7 +81,7 @@ class TopicRule:
 
 
 class Undefined(NamedTuple):
-    """The check of a type without a definition. A message can wait for one; see `Waiting`."""
+    """The check of a type without a definition. A message can wait in `WaitingMessages`."""
 
     rule: "FilterRule"
     topic: str
@@ -112,7 +112,7 @@ class FilterRule:
         self._report = report
         self._seen = _Seen()
 
-    def check_for(self, topic: str, schema: Schema | None) -> Check:
+    def check_for(self, topic: str, schema: Schema | None) -> TriggerCheck:
         """Return the check for a topic that matches `pattern`. A wrong path is reported at once."""
         if schema is None or schema.encoding == "json":
             return partial(self._check, topic, JsonEvaluator(self._condition))
@@ -144,7 +144,7 @@ class FilterRule:
             return ()
         return self._apply(Trigger(self.name, topic, publisher), reading, now_ns)
 
-    def _apply(self, trigger: Trigger, reading: Reading, now_ns: int) -> Sequence[Firing]:
+    def _apply(self, trigger: Trigger, reading: ItemReading, now_ns: int) -> Sequence[Firing]:
         return self._seen.fire(trigger, now_ns) if reading.matching else ()
 
     def fail(
@@ -177,11 +177,11 @@ class ConditionRule(FilterRule):
         super().__init__(condition, report)
         self.due_ns = math.inf
         self.hold_ns = condition.hold_ns
-        self._publishers: OrderedDict[Trigger, tuple[int, Items]] = OrderedDict()
+        self._publishers: OrderedDict[Trigger, tuple[int, ConditionState]] = OrderedDict()
         """The time of each one's first message, and its items. The least recently active is
         first."""
         self._entries = 0
-        """The sum of their `Items.size`."""
+        """The sum of their `ConditionState.size`."""
         self._holding: dict[Trigger, float] = {}
         """The publishers with an item that waits for the hold time, and when that ends."""
 
@@ -197,11 +197,11 @@ class ConditionRule(FilterRule):
         self.due_ns = min(self._holding.values(), default=math.inf)
         return firings
 
-    def _apply(self, trigger: Trigger, reading: Reading, now_ns: int) -> Sequence[Firing]:
+    def _apply(self, trigger: Trigger, reading: ItemReading, now_ns: int) -> Sequence[Firing]:
         if len(reading.matching) > ITEMS_MAX:
             self._report.warn(f"{self.name} follows only {ITEMS_MAX} matching items of a message")
         if trigger not in self._publishers:
-            self._publishers[trigger] = now_ns, Items(self.hold_ns)
+            self._publishers[trigger] = now_ns, ConditionState(self.hold_ns)
         self._publishers.move_to_end(trigger)
         first_ns, items = self._publishers[trigger]
         self._entries -= items.size
@@ -213,7 +213,7 @@ class ConditionRule(FilterRule):
             self._holding.pop(oldest, None)
         return [Firing(trigger, each.began_ns == first_ns, *each) for each in spans]
 
-    def _follow(self, trigger: Trigger, items: Items) -> None:
+    def _follow(self, trigger: Trigger, items: ConditionState) -> None:
         """Account for a change of a publisher's items."""
         self._entries += items.size
         if self.hold_ns and (due_ns := items.due_ns) < math.inf:

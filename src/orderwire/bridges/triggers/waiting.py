@@ -5,7 +5,7 @@ from collections import Counter, deque
 from typing import NamedTuple
 
 from orderwire.bridges.report import Report
-from orderwire.bridges.triggers.rules import Check, Firing, Undefined
+from orderwire.bridges.triggers.rules import Firing, TriggerCheck, Undefined
 from orderwire.kernel import NS_PER_S
 from orderwire.schemas import Schema
 
@@ -25,7 +25,7 @@ class _Message(NamedTuple):
     arrival_ns: int
 
 
-class Waiting:
+class WaitingMessages:
     """The messages by the type hash or ticket of the definition that they await."""
 
     def __init__(self, report: Report) -> None:
@@ -66,7 +66,7 @@ class Waiting:
 
     def evaluate(self, identity: str, schema: Schema) -> list[Firing]:
         """Evaluate the messages that have awaited this definition, each at its time of arrival."""
-        checks: dict[Undefined, Check] = {}
+        checks: dict[Undefined, TriggerCheck] = {}
         firings: list[Firing] = []
         for check, publisher, payload, arrival_ns in self._take(identity):
             if check not in checks:

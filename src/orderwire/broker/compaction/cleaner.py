@@ -8,7 +8,7 @@ from typing import Protocol, TypeAlias
 
 from orderwire.broker.compaction.job import Compaction
 from orderwire.broker.compaction.rewriting import Work
-from orderwire.broker.compaction.trimming import Trimming, is_trimmable
+from orderwire.broker.compaction.trimming import SegmentTrimming, is_trimmable
 from orderwire.broker.log import LogDamaged, StorageError
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.partitions import Partition
@@ -23,7 +23,7 @@ _SMALL_BYTES = 32 << 20
 _MEDIUM_BYTES = 1 << 30
 """Each size class has its own queue, so that no log waits for the pass of a much larger one."""
 
-_Job: TypeAlias = Compaction | Trimming
+_Job: TypeAlias = Compaction | SegmentTrimming
 
 
 class CleanerHost(ReplicaHost, Protocol):
@@ -139,7 +139,7 @@ class _Queue:
         high_watermark = (partition.replica or partition).high_watermark
         spare_bytes = broker.space.spare_bytes if broker.space else lambda: UNLIMITED
         if log.compaction.state.swap is None and is_trimmable(log):
-            return Trimming(log, high_watermark, spare_bytes)
+            return SegmentTrimming(log, high_watermark, spare_bytes)
         if not (log.config.compacts or log.compaction.state.swap is not None):
             return None
         keys_max = broker.settings.cleaner_keys_max

@@ -16,7 +16,7 @@ from collections.abc import Callable, Generator, Iterator
 from functools import partial
 
 from orderwire.broker.compaction.rewriting import (
-    Pass,
+    CompactionPass,
     SegmentWriter,
     Work,
     discard_output,
@@ -121,7 +121,7 @@ class Compaction:
         yield from swap_steps(log)
         while True:
             expired = max(file.state.expired, self._expired())
-            current = Pass(log, self._limit, self._keys_max, expired)
+            current = CompactionPass(log, self._limit, self._keys_max, expired)
             while not current.full and (segments := self._segments(current.end, self._limit)):
                 yield from self._read(segments[0], current.map, until=current)
             # Ascending, so that a tombstone never disappears before the values that it deletes.
@@ -168,7 +168,7 @@ class Compaction:
         return group
 
     def _read(
-        self, segment: Segment, use: Callable[[bytes], None], until: Pass | None = None
+        self, segment: Segment, use: Callable[[bytes], None], until: CompactionPass | None = None
     ) -> Iterator[Work]:
         """Pass a segment to `use` in chunks, stopping early when the map of `until` is full."""
         chunks = read_chunks(segment, EpochHistory(self._log.epochs.entries))
@@ -203,7 +203,7 @@ class Compaction:
         return kept
 
     def _rewrite(
-        self, group: list[Segment], current: Pass, *, purge_markers: bool
+        self, group: list[Segment], current: CompactionPass, *, purge_markers: bool
     ) -> Generator[Work, None, bool]:
         """Replace a group of segments. Return False if retention took a part of it meanwhile."""
         log, storage = self._log, self._log.storage
@@ -234,7 +234,7 @@ class Compaction:
         yield group.clear  # closing a deleted file frees its blocks, which takes time
         return True
 
-    def _record(self, current: Pass, expired: int) -> None:
+    def _record(self, current: CompactionPass, expired: int) -> None:
         """Advance the cleaned offset, and start the clock of the tombstones that were kept."""
         file, now_ms = self._log.compaction, self._now_ms
         passes = [each for each in file.state.passes if each[1] > expired]

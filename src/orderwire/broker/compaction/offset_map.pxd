@@ -9,7 +9,7 @@ cdef object _yield_interpreter
 cdef int64_t _integer(bytes data, Py_ssize_t start, Py_ssize_t end) except? -1
 
 @cython.final
-cdef class Records:
+cdef class BatchRecords:
     cdef readonly bytes data
     cdef readonly int64_t count, base_offset
     cdef int64_t[::1] fields
@@ -32,14 +32,14 @@ cdef class OffsetMap:
     cdef unsigned char[::1] _superseded
 
     @cython.locals(number=Py_ssize_t, row=Py_ssize_t, offset=int64_t, at=Py_ssize_t, bit=int64_t)
-    cpdef int64_t add(self, Records records, int64_t start) except -2
+    cpdef int64_t add(self, BatchRecords records, int64_t start) except -2
 
     @cython.locals(runs=list, kept=Py_ssize_t, run_at=Py_ssize_t, at=Py_ssize_t, number=Py_ssize_t,
                    row=Py_ssize_t, newest=int64_t, offset=int64_t)
-    cpdef tuple survivors(self, Records records, int64_t end, object expires)
+    cpdef tuple survivors(self, BatchRecords records, int64_t end, object expires)
 
     @cython.locals(at=Py_ssize_t, bit=int64_t)
-    cdef bint _is_superseded(self, Records records, Py_ssize_t row, int64_t offset) except -1
+    cdef bint _is_superseded(self, BatchRecords records, Py_ssize_t row, int64_t offset) except -1
 
     @cython.locals(digest=bytes)
     cdef Py_ssize_t _find(self, bytes key) except -1

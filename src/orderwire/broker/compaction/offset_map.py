@@ -24,7 +24,7 @@ _yield_interpreter = Event().is_set
 """Compiled loops keep the interpreter lock. Any interpreted call offers it to the event loop."""
 
 
-class Records:
+class BatchRecords:
     """The records of one batch."""
 
     def __init__(self, data: bytes, count: int, base_offset: int, last_delta: int) -> None:
@@ -95,7 +95,7 @@ class OffsetMap:
         self._slots = self._old = memoryview(bytearray(8)).cast("q")
         self._resize(_FIRST_SLOTS)
 
-    def add(self, records: Records, start: int) -> int:
+    def add(self, records: BatchRecords, start: int) -> int:
         """Add the records from offset `start`. Return the first offset that does not fit, or -1."""
         for number in range(records.count):
             row = number * _FIELDS
@@ -121,7 +121,7 @@ class OffsetMap:
         return -1
 
     def survivors(
-        self, records: Records, end: int, expires: Callable[[int], bool]
+        self, records: BatchRecords, end: int, expires: Callable[[int], bool]
     ) -> tuple[list[bytes], int, int]:
         """Drop the records below `end` that are superseded, keyless or expiring tombstones.
 
@@ -149,7 +149,7 @@ class OffsetMap:
         runs.append(records.data[run_at:at])
         return runs, kept, newest
 
-    def _is_superseded(self, records: Records, row: int, offset: int) -> bool:
+    def _is_superseded(self, records: BatchRecords, row: int, offset: int) -> bool:
         if offset < self._first:
             at = self._find(records.key(row))
             return self._slots[at + 1] != 0

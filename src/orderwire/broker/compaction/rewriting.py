@@ -22,7 +22,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from orderwire.broker.compaction.offset_map import OffsetMap, Records
+from orderwire.broker.compaction.offset_map import BatchRecords, OffsetMap
 from orderwire.broker.log import PartitionLog
 from orderwire.broker.log.checking import checked
 from orderwire.broker.log.compaction_state import COMPACTING
@@ -168,7 +168,7 @@ class SegmentWriter:
             self._synced_bytes = file.size
 
 
-class Pass:
+class CompactionPass:
     """Decides which records survive one pass over a log."""
 
     def __init__(self, log: PartitionLog, limit: int, keys_max: int, expired: int) -> None:
@@ -279,7 +279,7 @@ class Pass:
         return at < len(aborted) and aborted[at].first_offset <= header.base_offset
 
 
-def _records(header: BatchHeader, packed: bytes) -> Records:
+def _records(header: BatchHeader, packed: bytes) -> BatchRecords:
     """Raises RemoteProtocolError if the batch is malformed."""
     data = bytes(decompress(header.attributes, packed))
-    return Records(data, header.count, header.base_offset, header.last_offset_delta)
+    return BatchRecords(data, header.count, header.base_offset, header.last_offset_delta)

@@ -38,7 +38,7 @@ def is_trimmable(log: PartitionLog) -> bool:
     return False
 
 
-class Trimming:
+class SegmentTrimming:
     """One rewrite of the first segment of a log that `is_trimmable`, in steps like `Compaction`."""
 
     passes = 0

@@ -18,11 +18,11 @@ from orderwire.broker.consumer_groups.group_model import (
     ConsumerGroupRecord,
     ConsumerHeartbeat,
     ConsumerMember,
+    ConsumerRemoved,
     GroupEffects,
     GroupSettings,
     GroupState,
     HeartbeatResult,
-    MemberRemoved,
     PartitionId,
     Persist,
 )
@@ -310,7 +310,7 @@ class ConsumerGroup:
             del self._static[member.instance_id]
         del self._session_ends[member_id]
         self._rebalance_ends.pop(member_id, None)
-        effects.append(Persist(MemberRemoved(self.group_id, member_id)))
+        effects.append(Persist(ConsumerRemoved(self.group_id, member_id)))
 
     def _expel(self, member_id: str, now: Instant, effects: GroupEffects) -> None:
         self._remove(member_id, effects)
@@ -413,7 +413,7 @@ class ConsumerGroup:
     # -- persistence ------------------------------------------------------------------------
 
     def replay(
-        self, record: ConsumerGroupRecord | ConsumerMember | MemberRemoved, now: Instant
+        self, record: ConsumerGroupRecord | ConsumerMember | ConsumerRemoved, now: Instant
     ) -> None:
         """Apply a record. Every member gets full timeouts."""
         if isinstance(record, ConsumerGroupRecord):

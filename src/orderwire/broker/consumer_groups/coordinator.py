@@ -1,7 +1,7 @@
 """The coordinator of consumer groups of both protocols, and of their committed offsets.
 
 It is a state machine without I/O, and takes the time as an argument. Its effects are records that
-must be durable before a response (`Persist`), and responses to waiting requests (`Answer`).
+must be durable before a response (`Persist`), and responses to waiting requests (`GroupAnswer`).
 """
 
 import heapq
@@ -17,12 +17,13 @@ from orderwire.broker.consumer_groups.consumer_group import JOIN_EPOCH, Match
 from orderwire.broker.consumer_groups.group import ClassicGroup
 from orderwire.broker.consumer_groups.group_model import (
     NAME_BYTES_MAX,
-    Answer,
     CommittedOffset,
     ConsumerGroupRecord,
     ConsumerHeartbeat,
     ConsumerMember,
+    ConsumerRemoved,
     DurableRecord,
+    GroupAnswer,
     GroupDeleted,
     GroupEffects,
     GroupRecord,
@@ -32,7 +33,6 @@ from orderwire.broker.consumer_groups.group_model import (
     JoinGroup,
     JoinResult,
     LeaveResult,
-    MemberRemoved,
     OffsetDeleted,
     OffsetRecord,
     PendingOffset,
@@ -46,7 +46,7 @@ from orderwire.broker.consumer_groups.migration import MigratingGroup, classic_s
 from orderwire.broker.consumer_groups.pending_offsets import PendingOffsets
 from orderwire.broker.consumer_groups.positions import after_reset, is_permanent
 from orderwire.broker.log import MemoryStorage
-from orderwire.broker.metadata.topics import Topic, TopicSettings, TopicStore
+from orderwire.broker.metadata.topics import KafkaTopic, TopicSettings, TopicStore
 from orderwire.broker.retention_clock import RetentionClock
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
@@ -142,7 +142,7 @@ class GroupCoordinator:
         """Answer a JoinGroup, now or through the effects of a later call."""
         error = self._join_refusal(request)
         if error is not ErrorCode.NONE:
-            return [Answer(token, JoinResult(error=error, member_id=request.member_id))]
+            return [GroupAnswer(token, JoinResult(error=error, member_id=request.member_id))]
         group = self._group(request.group_id, now)
         if isinstance(group, MigratingGroup) and not group.members:
             group = self._replace(
@@ -183,7 +183,7 @@ class GroupCoordinator:
         """Answer a SyncGroup, now or when the leader has sent the assignments."""
         group = self._groups.get(request.group_id)
         if group is None:
-            return [Answer(token, SyncResult(error=_absent(request.group_id)))]
+            return [GroupAnswer(token, SyncResult(error=_absent(request.group_id)))]
         effects = group.sync(request, token, now)
         self._settle(group)
         return effects
@@ -390,7 +390,7 @@ class GroupCoordinator:
 
         return self._begin_sweep(assign, now)
 
-    def topic_deleted(self, topic: Topic, now: Instant) -> GroupEffects:
+    def topic_deleted(self, topic: KafkaTopic, now: Instant) -> GroupEffects:
         """Drop the offsets of a deleted topic. `sweep` does the rest if there are many."""
         self._assumed_ids.setdefault(topic.name, topic.topic_id)
         effects = self._pending.drop_topics({topic.name})
@@ -631,7 +631,7 @@ class GroupCoordinator:
         match record:
             case GroupRecord():
                 group = self._replace(ClassicGroup.restore(record, self._settings, self._rng, now))
-            case ConsumerGroupRecord() | ConsumerMember() | MemberRemoved():
+            case ConsumerGroupRecord() | ConsumerMember() | ConsumerRemoved():
                 group = self.consumer_group(record.group_id) or MigratingGroup(
                     record.group_id, self._settings, self._rng, self._topics, now
                 )

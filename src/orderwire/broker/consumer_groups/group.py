@@ -7,10 +7,10 @@ sync that has to wait keeps its token; the effects of a later call answer it.
 from collections.abc import Iterable
 from random import Random
 
-from orderwire.broker.consumer_groups.group_member import Member
+from orderwire.broker.consumer_groups.group_member import GroupMember
 from orderwire.broker.consumer_groups.group_model import (
-    Answer,
     CommittedOffset,
+    GroupAnswer,
     GroupEffects,
     GroupRecord,
     GroupSettings,
@@ -39,7 +39,7 @@ class ClassicGroup:
         self.protocol_type = ""
         self.protocol_name: str | None = None
         self.leader: str | None = None
-        self.members: dict[str, Member] = {}
+        self.members: dict[str, GroupMember] = {}
         self.pending: dict[str, Instant] = {}
         """The member ids that were issued and not yet used, with their expiry times."""
         self.offsets: dict[tuple[str, int], CommittedOffset] = {}
@@ -78,7 +78,7 @@ class ClassicGroup:
                 protocol_type=record.protocol_type,
                 protocols=kept.protocols,
             )
-            member = Member(kept.member_id, request)
+            member = GroupMember(kept.member_id, request)
             member.assignment = kept.assignment
             member.is_new = False
             member.deadline = Instant(now + kept.session_timeout_ns)
@@ -93,7 +93,7 @@ class ClassicGroup:
         effects: GroupEffects = []
         error = self._join_error(request)
         if error is not ErrorCode.NONE:
-            return [Answer(token, JoinResult(error=error, member_id=request.member_id))]
+            return [GroupAnswer(token, JoinResult(error=error, member_id=request.member_id))]
         if not request.member_id:
             self._join_without_id(request, token, now, effects)
         elif self.pending.pop(request.member_id, None) is not None:
@@ -111,12 +111,12 @@ class ClassicGroup:
         if error is ErrorCode.NONE and self.state is GroupState.PREPARING_REBALANCE:
             error = ErrorCode.REBALANCE_IN_PROGRESS
         if error is not ErrorCode.NONE:
-            return [Answer(token, SyncResult(error=error))]
+            return [GroupAnswer(token, SyncResult(error=error))]
         member = self.members[request.member_id]
         member.must_sync = False
         self._extend_session(member, now)
         if self.state is GroupState.STABLE:
-            return [Answer(token, self._sync_result(member))]
+            return [GroupAnswer(token, self._sync_result(member))]
         self._replace_sync_token(member, token, effects)
         if member.member_id == self.leader:
             self._assign(dict(request.assignments), now, effects)
@@ -260,7 +260,9 @@ class ClassicGroup:
         elif request.instance_id is None and request.id_required:
             self.pending[member_id] = Instant(now + request.session_timeout_ns)
             effects.append(
-                Answer(token, JoinResult(error=ErrorCode.MEMBER_ID_REQUIRED, member_id=member_id))
+                GroupAnswer(
+                    token, JoinResult(error=ErrorCode.MEMBER_ID_REQUIRED, member_id=member_id)
+                )
             )
         else:
             self._enter(member_id, request, token, now, effects)
@@ -270,7 +272,7 @@ class ClassicGroup:
     ) -> None:
         if not self.members:
             self.protocol_type = request.protocol_type
-        member = Member(member_id, request)
+        member = GroupMember(member_id, request)
         member.join_token = token
         member.deadline = Instant(
             now + max(self._settings.new_member_timeout_ns, request.session_timeout_ns)
@@ -283,7 +285,12 @@ class ClassicGroup:
             self._prepare_rebalance(now, effects)
 
     def _join_again(
-        self, member: Member, request: JoinGroup, token: int, now: Instant, effects: GroupEffects
+        self,
+        member: GroupMember,
+        request: JoinGroup,
+        token: int,
+        now: Instant,
+        effects: GroupEffects,
     ) -> None:
         unchanged = member.protocols == request.protocols
         if unchanged and (
@@ -291,7 +298,7 @@ class ClassicGroup:
             or (self.state is GroupState.STABLE and member.member_id != self.leader)
         ):
             self._extend_session(member, now)
-            effects.append(Answer(token, self._join_result(member)))
+            effects.append(GroupAnswer(token, self._join_result(member)))
             return
         member.take(request)
         self._replace_join_token(member, token, effects)
@@ -308,13 +315,13 @@ class ClassicGroup:
         old = self.members.pop(self._static[request.instance_id])
         if old.join_token is not None:
             refusal = JoinResult(error=ErrorCode.FENCED_INSTANCE_ID, member_id=old.member_id)
-            effects.append(Answer(old.join_token, refusal))
+            effects.append(GroupAnswer(old.join_token, refusal))
         if old.sync_token is not None:
             refused = SyncResult(error=ErrorCode.FENCED_INSTANCE_ID)
-            effects.append(Answer(old.sync_token, refused))
+            effects.append(GroupAnswer(old.sync_token, refused))
         before = self.protocol_name
         was_leader = self.leader == old.member_id
-        member = Member(member_id, request)
+        member = GroupMember(member_id, request)
         member.assignment = old.assignment
         member.is_new = False
         member.must_sync = old.must_sync
@@ -324,7 +331,9 @@ class ClassicGroup:
             self.leader = member_id
         if self.state is GroupState.STABLE and self._select_protocol() == before:
             self._persist(effects)
-            effects.append(Answer(token, self._replaced_result(member, old, was_leader, request)))
+            effects.append(
+                GroupAnswer(token, self._replaced_result(member, old, was_leader, request))
+            )
             return
         member.join_token = token
         if self.state is GroupState.PREPARING_REBALANCE:
@@ -333,7 +342,7 @@ class ClassicGroup:
             self._prepare_rebalance(now, effects)
 
     def _replaced_result(
-        self, member: Member, old: Member, was_leader: bool, request: JoinGroup
+        self, member: GroupMember, old: GroupMember, was_leader: bool, request: JoinGroup
     ) -> JoinResult:
         """Respond without a rebalance. The assignment is kept, so the leader must not assign."""
         if not was_leader:
@@ -367,7 +376,7 @@ class ClassicGroup:
                 member.assignment = b""
             if member.sync_token is not None:
                 refusal = SyncResult(error=ErrorCode.REBALANCE_IN_PROGRESS)
-                effects.append(Answer(member.sync_token, refusal))
+                effects.append(GroupAnswer(member.sync_token, refusal))
                 member.sync_token = None
                 self._extend_session(member, now)
         was_empty = self.state is GroupState.EMPTY
@@ -424,7 +433,7 @@ class ClassicGroup:
         self._sync_deadline = Instant(now + self._rebalance_timeout_ns())
         for member in joined:
             assert member.join_token is not None
-            effects.append(Answer(member.join_token, self._join_result(member)))
+            effects.append(GroupAnswer(member.join_token, self._join_result(member)))
             member.join_token = None
             member.is_new = False
             member.must_sync = True
@@ -438,7 +447,7 @@ class ClassicGroup:
         self._persist(effects)
         for member in self.members.values():
             if member.sync_token is not None:
-                effects.append(Answer(member.sync_token, self._sync_result(member)))
+                effects.append(GroupAnswer(member.sync_token, self._sync_result(member)))
                 member.sync_token = None
                 self._extend_session(member, now)
 
@@ -463,12 +472,12 @@ class ClassicGroup:
 
     # -- members ----------------------------------------------------------------------------
 
-    def _add(self, member: Member) -> None:
+    def _add(self, member: GroupMember) -> None:
         self.members[member.member_id] = member
         if member.instance_id is not None:
             self._static[member.instance_id] = member.member_id
 
-    def _remove(self, member: Member, effects: GroupEffects) -> None:
+    def _remove(self, member: GroupMember, effects: GroupEffects) -> None:
         del self.members[member.member_id]
         if member.instance_id is not None:
             del self._static[member.instance_id]
@@ -476,10 +485,10 @@ class ClassicGroup:
             self.leader = next(iter(self.members), None)
         if member.join_token is not None:
             gone = JoinResult(error=ErrorCode.UNKNOWN_MEMBER_ID, member_id=member.member_id)
-            effects.append(Answer(member.join_token, gone))
+            effects.append(GroupAnswer(member.join_token, gone))
         if member.sync_token is not None:
             lost = SyncResult(error=ErrorCode.UNKNOWN_MEMBER_ID)
-            effects.append(Answer(member.sync_token, lost))
+            effects.append(GroupAnswer(member.sync_token, lost))
 
     def _after_removal(self, now: Instant, effects: GroupEffects) -> None:
         if self.state in (GroupState.STABLE, GroupState.COMPLETING_REBALANCE):
@@ -497,25 +506,27 @@ class ClassicGroup:
         if expired or lapsed:
             self._after_pending(expired, now, effects)
 
-    def _after_pending(self, expired: list[Member], now: Instant, effects: GroupEffects) -> None:
+    def _after_pending(
+        self, expired: list[GroupMember], now: Instant, effects: GroupEffects
+    ) -> None:
         if expired or self.state is GroupState.PREPARING_REBALANCE:
             self._after_removal(now, effects)
 
-    def _extend_session(self, member: Member, now: Instant) -> None:
+    def _extend_session(self, member: GroupMember, now: Instant) -> None:
         member.deadline = Instant(now + member.session_timeout_ns)
 
-    def _replace_join_token(self, member: Member, token: int, effects: GroupEffects) -> None:
+    def _replace_join_token(self, member: GroupMember, token: int, effects: GroupEffects) -> None:
         if member.join_token is not None:  # a retry on another connection
             superseded = JoinResult(
                 error=ErrorCode.REBALANCE_IN_PROGRESS, member_id=member.member_id
             )
-            effects.append(Answer(member.join_token, superseded))
+            effects.append(GroupAnswer(member.join_token, superseded))
         member.join_token = token
 
-    def _replace_sync_token(self, member: Member, token: int, effects: GroupEffects) -> None:
+    def _replace_sync_token(self, member: GroupMember, token: int, effects: GroupEffects) -> None:
         if member.sync_token is not None:
             superseded = SyncResult(error=ErrorCode.REBALANCE_IN_PROGRESS)
-            effects.append(Answer(member.sync_token, superseded))
+            effects.append(GroupAnswer(member.sync_token, superseded))
         member.sync_token = token
 
     def _rebalance_timeout_ns(self) -> int:
@@ -523,7 +534,7 @@ class ClassicGroup:
 
     # -- responses and records --------------------------------------------------------------
 
-    def _join_result(self, member: Member) -> JoinResult:
+    def _join_result(self, member: GroupMember) -> JoinResult:
         assert self.leader is not None
         return JoinResult(
             error=ErrorCode.NONE,
@@ -541,7 +552,7 @@ class ClassicGroup:
             for m in self.members.values()
         )
 
-    def _sync_result(self, member: Member) -> SyncResult:
+    def _sync_result(self, member: GroupMember) -> SyncResult:
         return SyncResult(
             error=ErrorCode.NONE,
             protocol_type=self.protocol_type,

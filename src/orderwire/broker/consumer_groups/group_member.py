@@ -4,7 +4,7 @@ from orderwire.broker.consumer_groups.group_model import JoinGroup, MemberRecord
 from orderwire.kernel import Instant
 
 
-class Member:
+class GroupMember:
     """One member of a group, waiting or not."""
 
     __slots__ = (

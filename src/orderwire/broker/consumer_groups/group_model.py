@@ -300,7 +300,7 @@ class ConsumerMember(msgspec.Struct, frozen=True, omit_defaults=True, tag="consu
         return self.topics | self.matched if self.matched else self.topics
 
 
-class MemberRemoved(msgspec.Struct, frozen=True, tag="consumer-member-removed"):
+class ConsumerRemoved(msgspec.Struct, frozen=True, tag="consumer-member-removed"):
     """A member has left a consumer-protocol group."""
 
     group_id: str
@@ -325,12 +325,12 @@ DurableRecord: TypeAlias = (
     | ProducerRecord
     | ConsumerGroupRecord
     | ConsumerMember
-    | MemberRemoved
+    | ConsumerRemoved
 )
 """What the coordinator persists."""
 
 
-class Answer(msgspec.Struct, frozen=True):
+class GroupAnswer(msgspec.Struct, frozen=True):
     """Respond to the request with this token, once every earlier `Persist` is durable."""
 
     token: int
@@ -343,5 +343,5 @@ class Persist(msgspec.Struct, frozen=True):
     record: DurableRecord
 
 
-GroupEffect: TypeAlias = Answer | Persist
+GroupEffect: TypeAlias = GroupAnswer | Persist
 GroupEffects: TypeAlias = list[GroupEffect]

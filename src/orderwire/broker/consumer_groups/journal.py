@@ -30,7 +30,7 @@ _decoder = msgspec.msgpack.Decoder(DurableRecord)
 _head_decoder = msgspec.msgpack.Decoder(_Head)
 
 
-class Journal:
+class GroupJournal:
     """Reads and removes the files of one coordinator."""
 
     def __init__(self, files: Storage) -> None:

@@ -17,7 +17,7 @@ from orderwire.broker.consumer_groups.group_model import (
     OffsetDeleted,
     OffsetRecord,
 )
-from orderwire.broker.wire.records import Record
+from orderwire.broker.wire.records import KafkaRecord
 from orderwire.kafka.codec import read_string, read_uvarint, uvarint
 from orderwire.kernel import NS_PER_MS, Instant, RemoteProtocolError
 
@@ -42,32 +42,32 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(DurableRecord)
 
 
-def encode_records(record: DurableRecord) -> list[Record]:
+def encode_records(record: DurableRecord) -> list[KafkaRecord]:
     """Encode a record. If Kafka's format omits part of an offset, a complete copy follows it."""
     encoded = [encode_record(record)]
     if isinstance(record, OffsetRecord) and encoded[0].key != _OWN_KEY:
         committed = record.committed
         if (committed.topic_id or committed.beyond_end) and _version(committed) < 4:
-            encoded.append(Record(_encoder.encode(record), _OWN_KEY))
+            encoded.append(KafkaRecord(_encoder.encode(record), _OWN_KEY))
     return encoded
 
 
-def encode_record(record: DurableRecord) -> Record:
+def encode_record(record: DurableRecord) -> KafkaRecord:
     """Encode a record, in Kafka's format if there is one for it."""
     try:
         match record:
             case OffsetRecord():
-                return Record(_offset_value(record.committed), _offset_key(record))
+                return KafkaRecord(_offset_value(record.committed), _offset_key(record))
             case OffsetDeleted():
-                return Record(None, _offset_key(record))
+                return KafkaRecord(None, _offset_key(record))
             case GroupDeleted():
-                return Record(None, _GROUP_KEY + _string(record.group_id))
+                return KafkaRecord(None, _GROUP_KEY + _string(record.group_id))
     except OverflowError:  # Kafka's format cannot hold it
         pass
-    return Record(_encoder.encode(record), _OWN_KEY)
+    return KafkaRecord(_encoder.encode(record), _OWN_KEY)
 
 
-def decode_record(record: Record) -> DurableRecord:
+def decode_record(record: KafkaRecord) -> DurableRecord:
     """Decode a record of either format."""
     if record.key in (None, _OWN_KEY):
         decoded: DurableRecord = _decoder.decode(record.value or b"")

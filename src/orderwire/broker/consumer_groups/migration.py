@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from orderwire.broker.consumer_groups.consumer_group import ConsumerGroup
 from orderwire.broker.consumer_groups.group import ClassicGroup
 from orderwire.broker.consumer_groups.group_model import (
-    Answer,
     ClassicSession,
     ConsumerMember,
+    GroupAnswer,
     GroupEffects,
     GroupRecord,
     GroupState,
@@ -138,10 +138,10 @@ class MigratingGroup(ConsumerGroup):
         error = self._join_error(request)
         if error or subscription is None:
             error = error or ErrorCode.INCONSISTENT_GROUP_PROTOCOL
-            return [Answer(token, JoinResult(error=error, member_id=request.member_id))]
+            return [GroupAnswer(token, JoinResult(error=error, member_id=request.member_id))]
         if not request.member_id and request.instance_id is None and request.id_required:
             required = JoinResult(error=ErrorCode.MEMBER_ID_REQUIRED, member_id=member_id)
-            return [Answer(token, required)]
+            return [GroupAnswer(token, required)]
         effects: GroupEffects = []
         before = self._admit(member_id, request.instance_id, now, effects)
         member = replace(
@@ -169,13 +169,13 @@ class MigratingGroup(ConsumerGroup):
             protocol_type=self.protocol_type,
             protocol_name=request.protocols[0][0],
         )
-        return [*effects, Answer(token, result)]
+        return [*effects, GroupAnswer(token, result)]
 
     def sync(self, request: SyncGroup, token: int, now: Instant) -> GroupEffects:
         """Give a classic member its current assignment."""
         error = self._classic_error(request.member_id, request.instance_id, request.generation)
         if error:
-            return [Answer(token, SyncResult(error=error))]
+            return [GroupAnswer(token, SyncResult(error=error))]
         member = self.members[request.member_id]
         assert member.classic is not None
         self._extend_session(member, now)
@@ -185,7 +185,7 @@ class MigratingGroup(ConsumerGroup):
             protocol_name=request.protocol_name or member.classic.protocols[0][0],
             assignment=self._assignment(member),
         )
-        return [Answer(token, result)]
+        return [GroupAnswer(token, result)]
 
     def heartbeat(
         self, member_id: str, instance_id: str | None, generation: int, now: Instant

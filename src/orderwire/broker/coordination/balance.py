@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable
 from itertools import pairwise, permutations
 
 from orderwire.broker.metadata.racks import Racks, next_replica
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import OrderwireError
 
@@ -20,7 +20,7 @@ class TooFewBrokers(OrderwireError):
 class Placement:
     """A replica assignment under construction. Moves in progress count as finished."""
 
-    def __init__(self, topics: Iterable[Topic], racks: Racks) -> None:
+    def __init__(self, topics: Iterable[KafkaTopic], racks: Racks) -> None:
         """`racks` has the brokers that may get replicas."""
         self._racks = racks
         self._before = {

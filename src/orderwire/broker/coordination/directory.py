@@ -8,7 +8,7 @@ zxid, it therefore stays behind in a restored ensemble, however much other clien
 
 import msgspec
 
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId, Loss, PartitionView
 from orderwire.kernel import OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
@@ -56,7 +56,7 @@ class DirectoryRecord(msgspec.Struct, kw_only=True):
     """Number of times the cluster's metadata has been recovered."""
     revision: int = 0
     """Orders the records of different brokers within a generation."""
-    topics: dict[str, Topic] = {}
+    topics: dict[str, KafkaTopic] = {}
     partitions: dict[str, dict[int, PartitionState]] = {}
     deleted: list[str] = []
     security: dict[str, bytes] = {}

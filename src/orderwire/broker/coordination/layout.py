@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import msgspec
 
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId, Loss, Move
 from orderwire.kernel import parsed
 from orderwire.kernel.znodes import Malformed as Malformed
@@ -108,7 +108,7 @@ class TopicData(msgspec.Struct, frozen=True, omit_defaults=True):
     replication: int = 0
     """The replication factor to reach as brokers join; 0 keeps the current replicas."""
     revision: int = 0
-    """This field and the next two are absent until the first reassignment; see `Topic`."""
+    """This field and the next two are absent until the first reassignment; see `KafkaTopic`."""
     moves: dict[int, Move] = {}
     removed: dict[int, tuple[int, ...]] = {}
 
@@ -216,7 +216,7 @@ def decode_isr(path: str, data: bytes) -> IsrData:
     return found
 
 
-def encode_topic(topic: Topic) -> bytes:
+def encode_topic(topic: KafkaTopic) -> bytes:
     """Write a topic for its znode."""
     replicas = tuple(tuple(map(BrokerId, brokers)) for brokers in topic.replicas)
     return encode(
@@ -233,7 +233,7 @@ def encode_topic(topic: Topic) -> bytes:
     )
 
 
-def decode_topic(name: str, data: bytes) -> Topic:
+def decode_topic(name: str, data: bytes) -> KafkaTopic:
     """Read a topic from its znode.  Raises Malformed."""
     path = topic_path(name)
     found = decode(TopicData, path, data)
@@ -256,7 +256,7 @@ def decode_topic(name: str, data: bytes) -> Topic:
     for index, former in found.removed.items():
         if index not in rows or rows[index].intersection(former):
             raise Malformed(f"{path}: partition {index} has invalid former replicas {former}")
-    return Topic(name, topic_id, *msgspec.structs.astuple(found)[1:])
+    return KafkaTopic(name, topic_id, *msgspec.structs.astuple(found)[1:])
 
 
 def _check_brokers(path: str, brokers: tuple[BrokerId, ...]) -> None:

@@ -22,10 +22,10 @@ from orderwire.broker.coordination.layout import (
     encode_topic,
     topic_path,
 )
-from orderwire.broker.metadata.topics import Topic
-from orderwire.broker.replication.effects import ChangeIsr, RecordLoss, Replace, SetSync, Switch
+from orderwire.broker.metadata.topics import KafkaTopic
+from orderwire.broker.replication.effects import ChangeIsr, RecordLoss, Replace, SetSync, SwitchIsr
 from orderwire.broker.replication.view import BrokerId, Loss, Move, PartitionView, with_loss
-from orderwire.kernel.znodes import Check, Create, Delete, Operation, Set, Znode
+from orderwire.kernel.znodes import CheckVersion, Create, Delete, Operation, Set, Znode
 
 
 class Seen(msgspec.Struct, frozen=True):
@@ -119,7 +119,7 @@ def elect(
         return None
     original = OriginalData(me, incarnation, epoch + 1)
     return original, (
-        Check(paths.isr, now.isr_version),
+        CheckVersion(paths.isr, now.isr_version),
         Set(paths.epoch, b"%d" % original.epoch, now.epoch_version),
         Create(paths.original, encode(original), ephemeral=True),
     )
@@ -142,7 +142,7 @@ def resign(
     """Build the transaction with which `me` resigns; None unless it leads this epoch."""
     if now.epoch != epoch or now.original is None or now.original.id != me:
         return None
-    return Check(paths.epoch, now.epoch_version), Delete(paths.original)
+    return CheckVersion(paths.epoch, now.epoch_version), Delete(paths.original)
 
 
 def depose(
@@ -157,7 +157,7 @@ def depose(
     original = now.original
     if original is None or (original.id, original.incarnation) != (broker, incarnation):
         return None
-    return Check(paths.epoch, now.epoch_version), Delete(paths.original)
+    return CheckVersion(paths.epoch, now.epoch_version), Delete(paths.original)
 
 
 def change_isr(
@@ -169,21 +169,21 @@ def change_isr(
     assert me in wish.isr, f"broker {me} is original and leaves itself out of {wish.isr}"
     data = IsrData(wish.epoch, tuple(sorted(wish.isr)), now.unclean, now.switched)
     return (
-        Check(paths.epoch, now.epoch_version),
-        Check(paths.original),
+        CheckVersion(paths.epoch, now.epoch_version),
+        CheckVersion(paths.original),
         Set(paths.isr, encode(data), wish.version),
     )
 
 
 def switch(
-    paths: PartitionPaths, now: Seen, me: BrokerId, wish: Switch
+    paths: PartitionPaths, now: Seen, me: BrokerId, wish: SwitchIsr
 ) -> tuple[Operation, ...] | None:
     """Switch the ISR to a move's target as leader; None if the epoch is over.  [S004:4.9]"""
     if now.epoch != wish.epoch or now.original is None or now.original.id != me:
         return None
     return (
-        Check(paths.epoch, now.epoch_version),
-        Delete(paths.original) if wish.resigns else Check(paths.original),
+        CheckVersion(paths.epoch, now.epoch_version),
+        Delete(paths.original) if wish.resigns else CheckVersion(paths.original),
         Set(paths.isr, encode(IsrData(wish.epoch, wish.isr, now.unclean, wish.move)), wish.version),
     )
 
@@ -198,7 +198,7 @@ def replace(paths: PartitionPaths, now: Seen, wish: Replace) -> tuple[Operation,
         return None
     data = IsrData(wish.epoch, (wish.member,), True, now.switched)
     return (
-        Check(paths.epoch, now.epoch_version),
+        CheckVersion(paths.epoch, now.epoch_version),
         Set(paths.isr, encode(data), wish.version),
     )
 
@@ -214,8 +214,8 @@ def set_sync(
     if now.epoch != wish.epoch or now.original is None or now.original.id != me:
         return None
     operations: list[Operation] = [
-        Check(paths.epoch, now.epoch_version),
-        Check(paths.original),
+        CheckVersion(paths.epoch, now.epoch_version),
+        CheckVersion(paths.original),
     ]
     for path, offset in ((paths.sync_start, wish.start), (paths.sync_end, wish.end)):
         if offset is not None and offset >= least:
@@ -237,8 +237,8 @@ def lose(
     written = now.lost_version >= 0
     mark = SyncMark(wish.start, wish.epoch, 0).encode()
     return (
-        Check(paths.epoch, now.epoch_version),
-        Check(paths.original),
+        CheckVersion(paths.epoch, now.epoch_version),
+        CheckVersion(paths.original),
         Set(paths.lost, data, now.lost_version) if written else Create(paths.lost, data),
         Set(paths.sync_start, mark),
         Set(paths.sync_end, mark),
@@ -248,18 +248,18 @@ def lose(
     )
 
 
-def create_topic(topic: Topic) -> tuple[Operation, ...]:
+def create_topic(topic: KafkaTopic) -> tuple[Operation, ...]:
     """Build the transaction that creates a topic, with all replicas in sync and no leaders."""
     return Create(topic_path(topic.name), encode_topic(topic)), *_create_partitions(topic, 0)
 
 
-def change_topic(topic: Topic, partitions: int, version: int) -> tuple[Operation, ...]:
+def change_topic(topic: KafkaTopic, partitions: int, version: int) -> tuple[Operation, ...]:
     """Build the transaction that updates a topic, given its old partition count and version."""
     changed = Set(topic_path(topic.name), encode_topic(topic), version)
     return changed, *_create_partitions(topic, partitions)
 
 
-def _create_partitions(topic: Topic, first: int) -> list[Operation]:
+def _create_partitions(topic: KafkaTopic, first: int) -> list[Operation]:
     made: list[Operation] = []
     for index in range(first, topic.partitions):
         paths = PartitionPaths(topic.name, index)

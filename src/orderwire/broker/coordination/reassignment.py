@@ -20,12 +20,12 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from orderwire.broker.coordination.layout import REPLICAS_MAX
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import Move, PartitionView
 
 
 def target_error(
-    topic: Topic, index: int, target: Sequence[int], eligible: Collection[int]
+    topic: KafkaTopic, index: int, target: Sequence[int], eligible: Collection[int]
 ) -> str | None:
     """Explain why a partition cannot move to `target`. Only `eligible` brokers get new replicas."""
     members = topic.replicas[index]
@@ -41,7 +41,7 @@ def target_error(
     return None
 
 
-def start_moves(topic: Topic, targets: Mapping[int, Sequence[int] | None]) -> Topic:
+def start_moves(topic: KafkaTopic, targets: Mapping[int, Sequence[int] | None]) -> KafkaTopic:
     """Start or replace the moves of some partitions. A target of None cancels the move."""
     revision, replication = topic.revision + 1, topic.replication
     replicas, moves = list(topic.replicas), dict(topic.moves)
@@ -65,7 +65,7 @@ def may_finish(view: PartitionView | None, move: Move) -> bool:
     return view is not None and view.switched == move.id and view.original is not None
 
 
-def finish_moves(topic: Topic, indexes: Iterable[int]) -> Topic:
+def finish_moves(topic: KafkaTopic, indexes: Iterable[int]) -> KafkaTopic:
     """Remove the old replicas of partitions for which `may_finish` holds."""
     replicas, moves = list(topic.replicas), dict(topic.moves)
     for index in indexes:
@@ -73,7 +73,7 @@ def finish_moves(topic: Topic, indexes: Iterable[int]) -> Topic:
     return topic.with_replicas(replicas, moves=moves)
 
 
-def merge_changes(base: Topic, ours: Topic, theirs: Topic) -> Topic | None:
+def merge_changes(base: KafkaTopic, ours: KafkaTopic, theirs: KafkaTopic) -> KafkaTopic | None:
     """Combine two concurrent changes of `base`, if one of them changed only the configuration."""
     for configured, other in ((ours, theirs), (theirs, ours)):
         if other.configs == base.configs and replace(configured, configs=base.configs) == base:

@@ -13,7 +13,7 @@ from orderwire.broker.coordination.recovery import (
     rebuild_partition,
 )
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
-from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic, name_error
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, KafkaTopic, name_error
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId, Move
 
@@ -31,7 +31,7 @@ class DirectorySummary(msgspec.Struct, frozen=True, kw_only=True):
     record: DirectoryRecord
     replicas: dict[str, dict[int, ReplicaSummary]]
     """By topic id and partition."""
-    hints: dict[str, Topic] = {}
+    hints: dict[str, KafkaTopic] = {}
     """Topics that are missing from the record but were identified from other files."""
 
 
@@ -147,7 +147,7 @@ def _cluster_id(directories: Sequence[DirectorySummary], zookeeper: DirectoryRec
 
 def _merge_topic(
     key: str, sources: Sequence[DirectoryRecord], directories: Sequence[DirectorySummary]
-) -> Topic:
+) -> KafkaTopic:
     """Return the newest description, extended by every partition and replica found elsewhere."""
     versions = [source.topics[key] for source in sources if key in source.topics]
     versions = versions or [each.hints[key] for each in directories if key in each.hints]
@@ -167,7 +167,7 @@ def _merge_topic(
             f"no directory has topics/{key}/{absent[0]}; add the missing broker's directory, or"
             " create that folder in one of them to continue with an empty partition"
         )
-    topic = versions[0] if versions else Topic(f"recovered-{key}", bytes.fromhex(key), 0)
+    topic = versions[0] if versions else KafkaTopic(f"recovered-{key}", bytes.fromhex(key), 0)
     if not topic.replicas:
         topic = replace(topic, configs=topic.configs | {"orderwire.mode": mode.value})
     replicas = tuple(tuple(dict.fromkeys(rows[index])) for index in range(len(rows)))
@@ -176,7 +176,7 @@ def _merge_topic(
     return _resume_moves(merged, topic, revision + 1) if revision else merged
 
 
-def _resume_moves(merged: Topic, newest: Topic, revision: int) -> Topic:
+def _resume_moves(merged: KafkaTopic, newest: KafkaTopic, revision: int) -> KafkaTopic:
     """Start the unfinished moves again, and move off the former replicas that still have a log.
 
     Such a log is deleted only after a leader has confirmed that the other replicas are in sync.
@@ -195,7 +195,7 @@ def _resume_moves(merged: Topic, newest: Topic, revision: int) -> Topic:
 
 def _plan_partition(
     plan: RecoveryPlan,
-    topic: Topic,
+    topic: KafkaTopic,
     index: int,
     states: Sequence[PartitionState],
     directories: Sequence[DirectorySummary],

@@ -3,7 +3,7 @@
 from orderwire.broker.log.admission import Admitted, Batch, Sequenced
 from orderwire.broker.log.file import DiskStorage
 from orderwire.broker.log.memory import MemoryStorage
-from orderwire.broker.log.model import Appended, LogConfig, Recovery, Refused, TimedOffset
+from orderwire.broker.log.model import LogAppended, LogConfig, LogRecovery, Refused, TimedOffset
 from orderwire.broker.log.partition import PartitionLog
 from orderwire.broker.log.producers import ProducerBatch
 from orderwire.broker.log.storage import (
@@ -17,16 +17,16 @@ from orderwire.broker.log.syncing import SyncJob
 
 __all__ = [
     "Admitted",
-    "Appended",
     "Batch",
     "BesideDamaged",
     "DiskStorage",
+    "LogAppended",
     "LogConfig",
     "LogDamaged",
+    "LogRecovery",
     "MemoryStorage",
     "PartitionLog",
     "ProducerBatch",
-    "Recovery",
     "Refused",
     "Sequenced",
     "Storage",

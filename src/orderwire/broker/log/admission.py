@@ -5,7 +5,7 @@ from typing import Protocol
 import msgspec
 from crc32c import crc32c
 
-from orderwire.broker.log.model import Appended, LogConfig, Refused
+from orderwire.broker.log.model import LogAppended, LogConfig, Refused
 from orderwire.broker.log.producers import ProducerBatch
 from orderwire.broker.log.transactions import TransactionIndex
 from orderwire.broker.log.validation import Validator, set_max_timestamp
@@ -37,12 +37,12 @@ Sequenced = tuple[int, int, ProducerBatch]
 """An idempotent producer's id, its epoch and the batch to remember."""
 
 
-class Sequences(Protocol):
+class ProducerSequences(Protocol):
     """The sequence state of idempotent producers."""
 
     def check(
         self, producer_id: int, epoch: int, first: int, last: int
-    ) -> Appended | Refused | None:
+    ) -> LogAppended | Refused | None:
         """Check a batch: None means write it, Appended that it was written before."""
         ...
 
@@ -61,12 +61,12 @@ def admit(
     records: bytearray | memoryview,
     offset: int,
     config: LogConfig,
-    producers: Sequences,
+    producers: ProducerSequences,
     *,
     internal: bool,
     now_ms: int | None = None,
     transactions: TransactionIndex | None = None,
-) -> Admitted | Appended | Refused:
+) -> Admitted | LogAppended | Refused:
     """Check records that would begin at this offset.  Appended means that they are there already.
 
     `internal` allows control batches, and batches that cover more offsets than records.

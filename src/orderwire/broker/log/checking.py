@@ -35,7 +35,7 @@ _CHECKED = Struct(">qiibI2xi")
 _NO_FAULT = None
 
 
-class Checked(NamedTuple):
+class CheckedRange(NamedTuple):
     """The result of checking a byte range."""
 
     data: bytes | None
@@ -52,8 +52,8 @@ class Checked(NamedTuple):
     """Whether the limit on decompressed bytes has ended the check at `position`."""
 
 
-def _faulty(fault: str, position: int, offset: int) -> Checked:
-    return Checked(data=None, fault=fault, position=position, offset=offset)
+def _faulty(fault: str, position: int, offset: int) -> CheckedRange:
+    return CheckedRange(data=None, fault=fault, position=position, offset=offset)
 
 
 def checked(
@@ -63,7 +63,7 @@ def checked(
     offset: int,
     epochs: EpochHistory,
     unpacked_bytes: float = math.inf,
-) -> Checked:
+) -> CheckedRange:
     """Check the whole batches between two positions. The first must begin at `offset`.
 
     A truncated last batch is not checked, because readers drop it. The check ends early after zstd
@@ -113,7 +113,7 @@ def checked(
                     unpacked_bytes -= zstd_size_bound(view[at + HEADER_BYTES : batch_end])
                     if unpacked_bytes <= 0:
                         cut = position + batch_end
-                        return Checked(
+                        return CheckedRange(
                             data=None,
                             fault=None,
                             position=cut,
@@ -125,9 +125,9 @@ def checked(
                 at = batch_end
         if position + size >= end:
             whole = data if position == start else None
-            return Checked(whole, _NO_FAULT, position + at, offset, has_empty, batches)
+            return CheckedRange(whole, _NO_FAULT, position + at, offset, has_empty, batches)
         position += at
-    return Checked(data=b"", fault=None, position=position, offset=offset)
+    return CheckedRange(data=b"", fault=None, position=position, offset=offset)
 
 
 def check_newest(

@@ -67,7 +67,7 @@ class Hole(msgspec.Struct, frozen=True, array_like=True):
         return {"from": self.start, "to": self.end, "state": state, "reason": self.reason}
 
 
-class Outcome(msgspec.Struct, frozen=True, array_like=True):
+class TxnOutcome(msgspec.Struct, frozen=True, array_like=True):
     """How a producer's transaction with records from `start` up to `end` has ended."""
 
     producer_id: int
@@ -80,7 +80,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
 class _HolesFile(msgspec.Struct, array_like=True):
     version: int
     holes: list[Hole]
-    outcomes: list[Outcome] = []
+    outcomes: list[TxnOutcome] = []
 
 
 def clipped(holes: Iterable[Hole], start: int, end: int) -> list[Hole]:
@@ -108,7 +108,7 @@ class Holes:
         self.writes_wait_until = 0
         """Until this instant, writes wait for the repair of the producer state."""
 
-    def store(self, holes: Iterable[Hole], outcomes: list[Outcome] | None = None) -> None:
+    def store(self, holes: Iterable[Hole], outcomes: list[TxnOutcome] | None = None) -> None:
         """Replace all holes durably, joining equal neighbours. Raises StorageError."""
         joined: list[Hole] = []
         for hole in sorted(holes, key=lambda each: each.start):

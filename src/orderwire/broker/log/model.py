@@ -85,7 +85,7 @@ class LogConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         return self.cleanup_policy != "delete"
 
 
-class Appended(msgspec.Struct, frozen=True, gc=False, tag="appended"):
+class LogAppended(msgspec.Struct, frozen=True, gc=False, tag="appended"):
     """The records are in the log (not yet synced), or were there before."""
 
     base_offset: int
@@ -110,7 +110,7 @@ class TimedOffset(msgspec.Struct, frozen=True, gc=False):
     offset: int
 
 
-class Recovery(msgspec.Struct, frozen=True):
+class LogRecovery(msgspec.Struct, frozen=True):
     """What opening a log found."""
 
     clean: bool

@@ -43,9 +43,9 @@ from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import (
     DAMAGED,
     UNLIMITED,
-    Appended,
+    LogAppended,
     LogConfig,
-    Recovery,
+    LogRecovery,
     Refused,
     TimedOffset,
 )
@@ -54,8 +54,8 @@ from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.log.recovery import (
     CLEAN,
     SUMMARY_VERSION,
-    Checkpoint,
     CleanStop,
+    LogCheckpoint,
     Opened,
     new_segment,
     open_segments,
@@ -87,7 +87,7 @@ class PartitionLog:
 
     def __init__(self, storage: Storage, config: LogConfig, opened: Opened) -> None:
         self.config = config
-        self.recovery: Recovery = opened.recovery
+        self.recovery: LogRecovery = opened.recovery
         self.start_offset = opened.start_offset
         """The first readable offset; only grows."""
         self.end_offset = opened.segments[-1].next_offset
@@ -214,7 +214,7 @@ class PartitionLog:
         now_ms: int,
         *,
         internal: bool = False,
-    ) -> Appended | Refused:
+    ) -> LogAppended | Refused:
         """Write one or more batches at the end; all of them or none.
 
         Sets base offset and epoch in the caller's buffer and writes from there.  `internal` allows
@@ -240,9 +240,9 @@ class PartitionLog:
         if leader_epoch != self._epoch:
             self._begin_epoch(leader_epoch)
         self._write(self._segment_for(len(records), now_ms), records, admitted, now_ms)
-        return Appended(first, admitted.next_offset - 1)
+        return LogAppended(first, admitted.next_offset - 1)
 
-    def append_placed(self, records: Buffer, now_ms: int) -> Appended | Refused:
+    def append_placed(self, records: Buffer, now_ms: int) -> LogAppended | Refused:
         """Append batches that already have offsets and epochs, as copied from another replica.
 
         They must follow the end without a gap, in the newest epoch or later ones. Control batches
@@ -268,7 +268,7 @@ class PartitionLog:
                 segment = self._segment_for(run.end - run.start, now_ms)
                 with view[run.start : run.end] as part:
                     self._write(segment, part, run.admitted, now_ms)
-        return Appended(first, self.end_offset - 1)
+        return LogAppended(first, self.end_offset - 1)
 
     def _segment_for(self, size: int, now_ms: int) -> Segment:
         """The active segment, or a new one when that is full or old."""
@@ -599,7 +599,7 @@ class PartitionLog:
         self._checkpoint_base = active.base_offset
         self._checkpoint_bytes = active.size
         return seal(
-            Checkpoint(
+            LogCheckpoint(
                 active.base_offset,
                 rows_of(self._segments),
                 index.to_bytes(active.size),

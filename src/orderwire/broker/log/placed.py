@@ -26,7 +26,7 @@ _unpack_header = BATCH_HEADER.unpack_from
 _LEAST_LENGTH = HEADER_BYTES - LENGTH_OVERHEAD
 
 
-class Run(msgspec.Struct, frozen=True, gc=False):
+class EpochRun(msgspec.Struct, frozen=True, gc=False):
     """Consecutive batches of one epoch."""
 
     epoch: int
@@ -39,14 +39,14 @@ class Run(msgspec.Struct, frozen=True, gc=False):
 
 def admit_placed(
     view: memoryview, offset: int, epoch: int, placeholders: list[tuple[int, int]] | None = None
-) -> list[Run] | Refused:
+) -> list[EpochRun] | Refused:
     """Check batches that must begin at this offset, in this epoch or a later one.
 
     Adds the offset ranges of placeholders to `placeholders`.
     """
     size = len(view)
     at = run_at = 0
-    runs: list[Run] = []
+    runs: list[EpochRun] = []
     batches: list[Batch] = []
     sequenced: list[Sequenced] = []
     first = offset
@@ -97,7 +97,7 @@ def admit_placed(
         if batch_epoch != run_epoch:
             if batches:
                 admitted = Admitted(batches, offset, sequenced, transactional)
-                runs.append(Run(run_epoch, run_at, at, admitted))
+                runs.append(EpochRun(run_epoch, run_at, at, admitted))
             batches, sequenced = [], []
             run_at, run_epoch = at, batch_epoch
         if attributes & TRANSACTIONAL:
@@ -115,7 +115,9 @@ def admit_placed(
         at = end
     if not batches:
         return Refused(ErrorCode.INVALID_RECORD, f"no batch to append at offset {first}")
-    runs.append(Run(run_epoch, run_at, at, Admitted(batches, offset, sequenced, transactional)))
+    runs.append(
+        EpochRun(run_epoch, run_at, at, Admitted(batches, offset, sequenced, transactional))
+    )
     return runs
 
 

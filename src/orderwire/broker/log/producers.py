@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from orderwire.broker.log.model import Appended, Refused
+from orderwire.broker.log.model import LogAppended, Refused
 from orderwire.broker.log.sealed import seal, unseal
 from orderwire.broker.log.transactions import TransactionIndex, TransactionSnapshot
 from orderwire.kafka.error_codes import ErrorCode
@@ -104,7 +104,7 @@ class ProducerTable:
 
     def check(
         self, producer_id: int, epoch: int, first: int, last: int
-    ) -> Appended | Refused | None:
+    ) -> LogAppended | Refused | None:
         """Check a batch: None means write it, Appended that it was written before.
 
         An unknown producer (new, or expired) may begin with any sequence.
@@ -132,7 +132,7 @@ class ProducerTable:
             return None
         for batch in producer.batches:
             if batch.first_sequence == first and batch.last_sequence == last:
-                return Appended(batch.base_offset, batch.last_offset, duplicate=True)
+                return LogAppended(batch.base_offset, batch.last_offset, duplicate=True)
         return Refused(
             ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER,
             f"producer {producer_id} sent sequence {first}; expected {expected}",

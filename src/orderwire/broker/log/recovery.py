@@ -20,10 +20,10 @@ from orderwire.broker.log.compaction_state import COMPACTING, CompactionFile, Co
 from orderwire.broker.log.cutting import EPOCHS, START, StartFile, finish_cut
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.index import SparseIndex
-from orderwire.broker.log.model import LogConfig, Recovery
+from orderwire.broker.log.model import LogConfig, LogRecovery
 from orderwire.broker.log.producer_history import ProducerHistory, Snapshots
 from orderwire.broker.log.producers import ProducerTable
-from orderwire.broker.log.scan import Scan
+from orderwire.broker.log.scan import LogScan
 from orderwire.broker.log.sealed import unseal
 from orderwire.broker.log.segment import (
     DELETED,
@@ -65,7 +65,7 @@ def rows_of(segments: list[Segment]) -> list[SegmentRow]:
     ]
 
 
-class Checkpoint(msgspec.Struct, array_like=True):
+class LogCheckpoint(msgspec.Struct, array_like=True):
     """Content of CHECKPOINT: what was durable, and what a scan of it would have found."""
 
     synced_base: int
@@ -101,7 +101,7 @@ class Opened(msgspec.Struct):
     start_offset: int
     epochs: EpochHistory
     producers: ProducerTable
-    recovery: Recovery
+    recovery: LogRecovery
     cuts: int = 0
     """The number of the last cut."""
     compaction: CompactionFile | None = None
@@ -242,7 +242,7 @@ def _open_after_clean_stop(storage: Storage, bases: list[int], clean: CleanStop)
         return None
     active.adopt(index)
     history = ProducerHistory(clean.history)
-    recovery = Recovery(clean=True, scanned_bytes=0, cut_bytes=0, reason=None)
+    recovery = LogRecovery(clean=True, scanned_bytes=0, cut_bytes=0, reason=None)
     return Opened(
         segments,
         start_offset=0,
@@ -267,7 +267,7 @@ def _recover(
     synced_end: int,
 ) -> Opened:
     """Scan from the checkpoint, truncate at the first invalid batch, and sync the rest."""
-    checkpoint = unseal(storage.read_file(CHECKPOINT), Checkpoint)
+    checkpoint = unseal(storage.read_file(CHECKPOINT), LogCheckpoint)
     if checkpoint is not None and checkpoint.cuts != cuts:
         checkpoint = None
     durable_below = max(checkpoint.synced_base if checkpoint is not None else 0, compacted.mapped)
@@ -366,7 +366,7 @@ def _recover(
     else:  # Its last rows may have been written by a process that died before it could sync them.
         storage.open(EPOCHS).sync()
     storage.sync_directory()
-    recovery = Recovery(
+    recovery = LogRecovery(
         clean=False, scanned_bytes=scanned, cut_bytes=cut, reason=reason, damaged=damaged
     )
     return Opened(
@@ -387,10 +387,10 @@ def _producer_snapshot(storage: Storage, base: int) -> ProducerTable | None:
 class _Durable:
     """The part of a log that needs no scan. It is empty without an intact checkpoint."""
 
-    def __init__(self, checkpoint: Checkpoint | None) -> None:
+    def __init__(self, checkpoint: LogCheckpoint | None) -> None:
         self.rows: dict[int, SegmentRow] = {}
         self.last: SegmentRow | None = None
-        self.found: Scan | None = None
+        self.found: LogScan | None = None
         """The result that a scan of the last checkpointed segment would have."""
         self.producers = ProducerTable()
         self.history = ProducerHistory()
@@ -406,7 +406,7 @@ class _Durable:
         self.rows = {row.base_offset: row for row in checkpoint.segments}
         self.last = last
         self.end = last.next_offset
-        self.found = Scan(last.size, last.next_offset, last.newest_ms, reason=None, index=index)
+        self.found = LogScan(last.size, last.next_offset, last.newest_ms, reason=None, index=index)
         self.producers = producers
         self.history = ProducerHistory([*checkpoint.history, (self.end, checkpoint.producers)])
 

@@ -30,7 +30,7 @@ _SCANNED = Struct(">qiibIhiqqqhi4x")
 NO_TIME = -1
 
 
-class Scan(msgspec.Struct, frozen=True):
+class LogScan(msgspec.Struct, frozen=True):
     """What a scan found."""
 
     good_bytes: int
@@ -47,7 +47,7 @@ class Scan(msgspec.Struct, frozen=True):
 
 def scan(
     file: LogFile,
-    behind: Scan,
+    behind: LogScan,
     *,
     epochs: EpochHistory,
     epochs_known: bool,
@@ -55,7 +55,7 @@ def scan(
     interval_bytes: int,
     now_ms: int,
     history: ProducerHistory | None = None,
-) -> Scan:
+) -> LogScan:
     """Check every batch of a segment after the valid prefix that `behind` describes.
 
     Extends that prefix's index, and updates the producers and their history.
@@ -161,4 +161,4 @@ def scan(
                 history.add(producers, expected)
     if reason is not None:
         reason = f"at byte {position}, offset {expected}: {reason}"
-    return Scan(position, expected, newest, reason, index, has_other_epoch)
+    return LogScan(position, expected, newest, reason, index, has_other_epoch)

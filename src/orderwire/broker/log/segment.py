@@ -9,7 +9,7 @@ from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import LogConfig
 from orderwire.broker.log.producer_history import ProducerHistory
 from orderwire.broker.log.producers import ProducerTable
-from orderwire.broker.log.scan import NO_TIME, Scan, scan
+from orderwire.broker.log.scan import NO_TIME, LogScan, scan
 from orderwire.broker.log.storage import LogDamaged, LogFile, Storage, StorageError
 from orderwire.broker.log.validation import stored_max_timestamp
 from orderwire.broker.wire.batch import (
@@ -140,13 +140,13 @@ class Segment:
         epochs_known: bool,
         interval_bytes: int,
         now_ms: int = 0,
-        behind: Scan | None = None,
+        behind: LogScan | None = None,
         history: ProducerHistory | None = None,
-    ) -> Scan:
+    ) -> LogScan:
         """Check the file, from where `behind` ended on; does not change this segment."""
         return scan(
             self.file,
-            behind or Scan(0, self.base_offset, NO_TIME, None, SparseIndex()),
+            behind or LogScan(0, self.base_offset, NO_TIME, None, SparseIndex()),
             epochs=epochs,
             epochs_known=epochs_known,
             producers=producers,
@@ -155,7 +155,7 @@ class Segment:
             history=history,
         )
 
-    def take(self, found: Scan) -> None:
+    def take(self, found: LogScan) -> None:
         """Adopt the result of a scan."""
         self.next_offset = found.next_offset
         self.newest_ms = found.newest_ms

@@ -15,7 +15,7 @@ from orderwire.broker.log import Refused
 from orderwire.broker.metadata.racks import Racks, alternated, next_replica
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import INTERNAL_TOPICS as INTERNAL_TOPICS
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import Effect
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kafka.error_codes import ErrorCode
@@ -118,19 +118,19 @@ class Cluster(Protocol):
         """
         ...
 
-    def view(self, topic: Topic, index: int) -> PartitionView | None:
+    def view(self, topic: KafkaTopic, index: int) -> PartitionView | None:
         """Return the latest view of any partition; None if it is not known yet."""
         ...
 
-    def create(self, topic: Topic, done: Done) -> None:
+    def create(self, topic: KafkaTopic, done: Done) -> None:
         """Create a topic with its partitions' znodes; its replicas are in `topic.replicas`."""
         ...
 
-    def delete(self, topic: Topic, done: Done) -> None:
+    def delete(self, topic: KafkaTopic, done: Done) -> None:
         """Delete a topic with all its znodes."""
         ...
 
-    def change(self, topic: Topic, done: Done) -> None:
+    def change(self, topic: KafkaTopic, done: Done) -> None:
         """Replace the topic with this id, to change its settings, partition count or replicas."""
         ...
 
@@ -149,7 +149,7 @@ class Cluster(Protocol):
         self,
         to: BrokerId,
         question: Question,
-        topic: Topic,
+        topic: KafkaTopic,
         index: int,
         value: int,
         done: Told,
@@ -165,7 +165,7 @@ class Cluster(Protocol):
         """
         ...
 
-    def carry_out(self, topic: Topic, index: int, effect: Effect) -> None:
+    def carry_out(self, topic: KafkaTopic, index: int, effect: Effect) -> None:
         """Apply an effect that reaches beyond this broker, such as Tell, Elect, ChangeIsr or Note.
 
         Effects come from a local replica, except Replace, which may concern any partition.
@@ -176,7 +176,7 @@ class Cluster(Protocol):
 class ClusterMember(Protocol):
     """The cluster events that a broker handles, in its own thread."""
 
-    def topic_changed(self, topic: Topic) -> None:
+    def topic_changed(self, topic: KafkaTopic) -> None:
         """A topic was created or changed."""
         ...
 

@@ -63,7 +63,7 @@ class TopicSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Topic settings that apply where a topic has none of its own."""
 
 
-class Topic(msgspec.Struct, frozen=True, omit_defaults=True):
+class KafkaTopic(msgspec.Struct, frozen=True, omit_defaults=True):
     """One topic."""
 
     name: str
@@ -106,7 +106,7 @@ class Topic(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the brokers that a partition is leaving."""
         return sorted(set(self.replicas[index]) - set(self.target(index)))
 
-    def with_replicas(self, replicas: Sequence[tuple[int, ...]], **changes: Any) -> "Topic":
+    def with_replicas(self, replicas: Sequence[tuple[int, ...]], **changes: Any) -> "KafkaTopic":
         """Return the next revision, with other replicas for the existing partitions."""
         removed = {
             index: tuple(sorted(gone))
@@ -120,7 +120,7 @@ class Topic(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class _Kept(msgspec.Struct, frozen=True):
     version: int
-    topics: list[Topic]
+    topics: list[KafkaTopic]
 
 
 class TopicStore:
@@ -145,20 +145,20 @@ class TopicStore:
         self._settings = settings
         self._rng = chance
         self._space = space
-        self._by_name: dict[str, Topic] = {}
-        self._by_id: dict[bytes, Topic] = {}
+        self._by_name: dict[str, KafkaTopic] = {}
+        self._by_id: dict[bytes, KafkaTopic] = {}
         self.version = 0
         """Rises with every change."""
         self._load()
 
-    def __iter__(self) -> Iterator[Topic]:
+    def __iter__(self) -> Iterator[KafkaTopic]:
         return iter([self._by_name[name] for name in sorted(self._by_name)])
 
-    def get(self, name: str) -> Topic | None:
+    def get(self, name: str) -> KafkaTopic | None:
         """Return the topic of this name."""
         return self._by_name.get(name)
 
-    def by_id(self, topic_id: bytes) -> Topic | None:
+    def by_id(self, topic_id: bytes) -> KafkaTopic | None:
         """Return the topic of this id."""
         return self._by_id.get(topic_id)
 
@@ -167,7 +167,7 @@ class TopicStore:
         """Whether missing topics are created on first use."""
         return self._settings.auto_create
 
-    def config(self, topic: Topic, name: str) -> str:
+    def config(self, topic: KafkaTopic, name: str) -> str:
         """Return the effective value of a topic's setting."""
         value = topic.configs.get(name)
         return self._inherited(topic, name)[0][0] if value is None else value
@@ -176,18 +176,18 @@ class TopicStore:
         """Return the broker's value of this key."""
         return self._defaults[name][0][0]
 
-    def config_values(self, topic: Topic | None, name: str) -> list[tuple[str, ConfigSource]]:
+    def config_values(self, topic: KafkaTopic | None, name: str) -> list[tuple[str, ConfigSource]]:
         """Return every value set for a key of a topic or the broker, highest precedence first."""
         if topic is None:
             return self._defaults[name]
         own = [(topic.configs[name], ConfigSource.TOPIC)] if name in topic.configs else []
         return own + self._inherited(topic, name)
 
-    def config_source(self, topic: Topic | None, name: str) -> ConfigSource:
+    def config_source(self, topic: KafkaTopic | None, name: str) -> ConfigSource:
         """Return the source of a setting's effective value."""
         return self.config_values(topic, name)[0][1]
 
-    def _inherited(self, topic: Topic, name: str) -> list[tuple[str, ConfigSource]]:
+    def _inherited(self, topic: KafkaTopic, name: str) -> list[tuple[str, ConfigSource]]:
         # Any other mode is stored at creation.  A new default must not reinterpret the files.
         # Nor must it change how the broker's own records are stored.
         if (topic.replicas and name == "orderwire.mode") or (
@@ -215,7 +215,7 @@ class TopicStore:
 
     def create(
         self, name: str, partitions: int, configs: Mapping[str, str], *, dry_run: bool = False
-    ) -> Topic | Refusal:
+    ) -> KafkaTopic | Refusal:
         """Create a topic. A partition count of -1 means the default."""
         why = name_error(name)
         if why is not None:
@@ -235,22 +235,24 @@ class TopicStore:
             refusal = refusal or self._space_error(count)
         if refusal is not None:
             return refusal
-        topic = Topic(name, self._new_id(), count, parsed)
+        topic = KafkaTopic(name, self._new_id(), count, parsed)
         if not dry_run:
             self._put(topic)
         return topic
 
-    def take(self, topic: Topic) -> None:
+    def take(self, topic: KafkaTopic) -> None:
         """Store a topic that has already been validated."""
         self._put(topic)
 
-    def delete(self, topic: Topic) -> None:
+    def delete(self, topic: KafkaTopic) -> None:
         """Forget a topic.  Raises StorageError; then nothing has changed."""
         self._save([kept for kept in self if kept.name != topic.name])
         del self._by_name[topic.name]
         del self._by_id[topic.topic_id]
 
-    def grow(self, topic: Topic, partitions: int, *, dry_run: bool = False) -> Topic | Refusal:
+    def grow(
+        self, topic: KafkaTopic, partitions: int, *, dry_run: bool = False
+    ) -> KafkaTopic | Refusal:
         """Give a topic more partitions."""
         if partitions <= topic.partitions:
             message = f"topic {topic.name!r} has {topic.partitions} partitions: cannot change to"
@@ -267,15 +269,15 @@ class TopicStore:
         return grown
 
     def configure(
-        self, topic: Topic, changes: Mapping[str, str | None], *, dry_run: bool = False
-    ) -> Topic | Refusal:
+        self, topic: KafkaTopic, changes: Mapping[str, str | None], *, dry_run: bool = False
+    ) -> KafkaTopic | Refusal:
         """Set keys. A value of None resets a key to the broker's default."""
         parsed = parse_configs({k: v for k, v in changes.items() if v is not None})
         if isinstance(parsed, Refusal):
             return parsed
         configs = {k: v for k, v in topic.configs.items() if k not in changes} | parsed
         changed = conflict(configs) or msgspec.structs.replace(topic, configs=configs)
-        if isinstance(changed, Topic) and not dry_run:
+        if isinstance(changed, KafkaTopic) and not dry_run:
             self._put(changed)
         return changed
 
@@ -312,16 +314,16 @@ class TopicStore:
 
     # -- disk -------------------------------------------------------------------------------
 
-    def _put(self, topic: Topic) -> None:
+    def _put(self, topic: KafkaTopic) -> None:
         self._save([*(kept for kept in self if kept.name != topic.name), topic])
         self._index(topic)
 
-    def _index(self, topic: Topic) -> None:
+    def _index(self, topic: KafkaTopic) -> None:
         self._by_name[topic.name] = topic
         self._by_id[topic.topic_id] = topic
         self.recompresses |= "compression.type" in topic.configs
 
-    def _save(self, topics: list[Topic]) -> None:
+    def _save(self, topics: list[KafkaTopic]) -> None:
         self.version += 1
         self._files.replace_file(_FILE, checked_json.encode(_Kept(_VERSION, topics)))
 

@@ -15,7 +15,7 @@ _HEADER = re.compile(rb"(?=\x00.{15}\x02)", re.DOTALL)
 """Where a batch may begin: the base offset's top byte, and the magic byte."""
 
 
-class Extent(NamedTuple):
+class BatchExtent(NamedTuple):
     """Consecutive intact batches in a file, with the offsets from `start` up to `end`."""
 
     start: int
@@ -40,13 +40,13 @@ def _is_intact(file: LogFile, position: int, header: BatchHeader) -> bool:
     )
 
 
-def batches(file: LogFile, position: int, end: int) -> Iterator[tuple[Extent, BatchHeader]]:
+def batches(file: LogFile, position: int, end: int) -> Iterator[tuple[BatchExtent, BatchHeader]]:
     """Yield each batch between two positions, up to the first corrupt one."""
     while position < end and (header := _header(file, position)):
         if not _is_intact(file, position, header):
             return
         size = header.size_bytes
-        yield Extent(header.base_offset, header.last_offset + 1, file, position, size), header
+        yield BatchExtent(header.base_offset, header.last_offset + 1, file, position, size), header
         position += size
 
 
@@ -67,7 +67,7 @@ class SegmentReader:
         self.unreadable: list[Remains] = []
         """A run at the file's end reaches to `limit`."""
 
-    def extents(self, *, epochs_known: bool | None = None) -> Iterator[Extent]:
+    def extents(self, *, epochs_known: bool | None = None) -> Iterator[BatchExtent]:
         """Yield the intact batches in order, without placeholders.
 
         Unless `epochs_known` is None, epochs that only the batches show are added to the history.
@@ -77,14 +77,16 @@ class SegmentReader:
             end = min(position + PIECE_BYTES, file.size)
             found = checked(file, position, end, offset, self._epochs)
             if found.position > position and found.offset <= self._limit:
-                run = Extent(offset, found.offset, file, position, found.position - position)
+                run = BatchExtent(offset, found.offset, file, position, found.position - position)
                 yield from self._records(run) if found.fault or found.has_empty else (run,)
                 position, offset = found.position, found.offset
                 continue
             header = _header(file, position)
             if header and header.base_offset == offset and self._fits(position, epochs_known):
                 end = header.last_offset + 1
-                yield from self._records(Extent(offset, end, file, position, header.size_bytes))
+                yield from self._records(
+                    BatchExtent(offset, end, file, position, header.size_bytes)
+                )
                 position, offset = position + header.size_bytes, end
                 continue
             following, resumed = self._resume(position, offset, epochs_known)
@@ -92,7 +94,7 @@ class SegmentReader:
             self.unreadable.append(Remains(offset, end, file, position, following - position))
             position, offset = following, resumed
 
-    def _records(self, run: Extent) -> Iterator[Extent]:
+    def _records(self, run: BatchExtent) -> Iterator[BatchExtent]:
         for extent, header in batches(run.file, run.position, run.position + run.size):
             if is_placeholder(header):
                 self.placeholder_bytes += extent.size

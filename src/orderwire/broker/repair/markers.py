@@ -12,15 +12,15 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.broker.log.holes import Hole, Outcome, clipped
+from orderwire.broker.log.holes import Hole, TxnOutcome, clipped
 from orderwire.broker.log.storage import LogDamaged
 from orderwire.broker.log.transactions import TransactionIndex
-from orderwire.broker.repair.extents import Extent, batches
+from orderwire.broker.repair.extents import BatchExtent, batches
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, BatchHeader, read_header
 from orderwire.broker.wire.marker import Marker, read_marker
 
 
-class Entry(NamedTuple):
+class TransactionEntry(NamedTuple):
     """A transactional batch, with the offsets from `start` up to `end`."""
 
     start: int
@@ -32,7 +32,7 @@ class Entry(NamedTuple):
     """A marker's outcome; None for a batch of records."""
 
 
-def entries_of(part: Extent | bytes) -> Iterator[Entry]:
+def entries_of(part: BatchExtent | bytes) -> Iterator[TransactionEntry]:
     """Yield the transactional batches of an extent or of one batch. Raises LogDamaged."""
     if isinstance(part, bytes):
         if (marker := read_marker(part)) is not None:
@@ -51,8 +51,8 @@ def entries_of(part: Extent | bytes) -> Iterator[Entry]:
         raise LogDamaged(f"the batch at offset {offset} is corrupt")
 
 
-def _entry(header: BatchHeader, commit: bool | None) -> Entry:
-    return Entry(
+def _entry(header: BatchHeader, commit: bool | None) -> TransactionEntry:
+    return TransactionEntry(
         header.base_offset,
         header.last_offset + 1,
         header.producer_id,
@@ -66,16 +66,16 @@ class Fragment(msgspec.Struct):
     """A producer's batches that certainly belong to one transaction."""
 
     start: int
-    last: Entry
+    last: TransactionEntry
     gap: list[Hole] = []
     """The lost offsets between it and the producer's next batch or marker."""
 
-    def ended(self, *, commit: bool) -> Outcome:
+    def ended(self, *, commit: bool) -> TxnOutcome:
         """Return the record of its transaction's outcome."""
-        return Outcome(self.last.producer_id, self.start, self.last.end, commit)
+        return TxnOutcome(self.last.producer_id, self.start, self.last.end, commit)
 
 
-class Evidence(NamedTuple):
+class OutcomeEvidence(NamedTuple):
     """The sources of the outcomes."""
 
     snapshot: TransactionIndex
@@ -83,10 +83,10 @@ class Evidence(NamedTuple):
     snapshot_end: int
     unseen: list[range]
     """Offsets whose batches the snapshot may have missed."""
-    outcomes: list[Outcome]
+    outcomes: list[TxnOutcome]
     """Found by an earlier repair, or decided by the operator. The last one counts."""
 
-    def outcome(self, fragment: Fragment, next_marker: int) -> Outcome | None:
+    def outcome(self, fragment: Fragment, next_marker: int) -> TxnOutcome | None:
         """Return how a fragment before a hole has ended; None if that is unknown."""
         producer_id, offset = fragment.last.producer_id, fragment.last.start
         gap_end = fragment.gap[-1].end
@@ -101,7 +101,7 @@ class Evidence(NamedTuple):
         if self.snapshot.open.get(producer_id, self.snapshot_end) <= offset:
             if gap_end > self.snapshot_end:
                 return None
-            return Outcome(producer_id, fragment.start, self.snapshot_end, None)
+            return TxnOutcome(producer_id, fragment.start, self.snapshot_end, None)
         aborted = {each.producer_id for each in self.snapshot.aborted(offset, offset + 1)}
         return fragment.ended(commit=producer_id not in aborted)
 
@@ -110,7 +110,11 @@ class MarkerPlan:
     """What the transactions around some holes need."""
 
     def __init__(
-        self, holes: list[Hole], entries: Iterable[Entry], end: int, evidence: Evidence
+        self,
+        holes: list[Hole],
+        entries: Iterable[TransactionEntry],
+        end: int,
+        evidence: OutcomeEvidence,
     ) -> None:
         """`entries` must include every transaction that is open at a hole; `end` is the log's."""
         self._holes = holes
@@ -122,7 +126,7 @@ class MarkerPlan:
         self.undecided: list[Fragment] = []
         self.lacks_room = False
         """The markers do not fit into the lost offsets, so their outcomes are undecided again."""
-        self.outcomes: list[Outcome] = []
+        self.outcomes: list[TxnOutcome] = []
         """To be stored, because the snapshot may be replaced before the markers are written."""
         if holes:
             self._follow(heapq.merge(entries, list(self._recorded_aborts())), end)
@@ -134,16 +138,16 @@ class MarkerPlan:
         """Return a hole as it must be stored while its markers are not written."""
         return replace(hole, unreplayed=True, unsettled_from=self._affected_from[hole.start])
 
-    def _recorded_aborts(self) -> Iterator[Entry]:
+    def _recorded_aborts(self) -> Iterator[TransactionEntry]:
         """Yield the lost abort markers whose offsets the snapshot lists."""
         for hole in self._holes:
             for aborted in self._evidence.snapshot.aborted(hole.start, hole.end):
                 offset = aborted.marker_offset
                 if offset < hole.end:
                     self.markers[offset] = Marker(aborted.producer_id, 0, False, 0), 0
-                    yield Entry(offset, offset + 1, aborted.producer_id, 0, 0, False)
+                    yield TransactionEntry(offset, offset + 1, aborted.producer_id, 0, 0, False)
 
-    def _follow(self, entries: Iterable[Entry], end: int) -> None:
+    def _follow(self, entries: Iterable[TransactionEntry], end: int) -> None:
         """Split each producer's batches since its last marker into fragments."""
         chains: dict[int, list[Fragment]] = {}
         holes_end = self._holes[-1].end

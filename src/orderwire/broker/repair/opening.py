@@ -7,17 +7,17 @@ from msgspec.structs import replace
 
 from orderwire.broker.log import LogConfig, LogDamaged, PartitionLog, Storage
 from orderwire.broker.log.cutting import last_cut
-from orderwire.broker.log.holes import Holes, Outcome
+from orderwire.broker.log.holes import Holes, TxnOutcome
 from orderwire.broker.log.model import DAMAGED
 from orderwire.broker.log.recovery import CLEAN, SUMMARY_VERSION, CleanStop, SegmentRow
 from orderwire.broker.log.sealed import seal
 from orderwire.broker.log.storage import LogOutdated
 from orderwire.broker.log.syncing import read_synced_end
 from orderwire.broker.repair.quarantine import RESTORE, match_cuts, quarantined_end, restore
-from orderwire.broker.repair.salvage import Survey, salvage
+from orderwire.broker.repair.salvage import LogSurvey, salvage
 from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.lanes.cuts import CUTS, read_cuts
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 
 T = TypeVar("T")
 COPY_WHOLE = "copying the whole log, because "
@@ -74,7 +74,12 @@ def open_log(storage: Storage, config: LogConfig, now_ms: int) -> PartitionLog:
 
 
 def accept_losses(
-    storage: Storage, config: LogConfig, now_ms: int, decisions: list[Outcome], *, only_copy: bool
+    storage: Storage,
+    config: LogConfig,
+    now_ms: int,
+    decisions: list[TxnOutcome],
+    *,
+    only_copy: bool,
 ) -> None:
     """Let consumers skip a salvaged log's holes once they are lost and settled."""
     holes = Holes(storage)
@@ -93,7 +98,7 @@ def recreate_log(storage: Storage, now_ms: int, end: int) -> None:
 def restore_log(storage: Storage, config: LogConfig, now_ms: int) -> None:
     """Put the quarantined log in place of the current one, and repair it. Raises StorageError."""
     restore(storage)
-    survey = Survey(storage)
+    survey = LogSurvey(storage)
     match_cuts(storage, survey.epochs.at(survey.end - 1), survey.end)
     salvage(storage, config, now_ms, None)
 
@@ -110,17 +115,17 @@ def _check_cuts(storage: Storage) -> None:
 
 def open_or_repair(
     storage: Storage,
-    open_replica: Callable[[], Replica],
+    open_replica: Callable[[], BrokerReplica],
     config: LogConfig,
     now_ms: int,
     found: str | None = None,
-) -> tuple[Replica, str | None]:
+) -> tuple[BrokerReplica, str | None]:
     """Open a replica with all its intact batches. `found` is why it was closed.
 
     Returns a reason if the log was quarantined instead, for a whole copy. Raises StorageError.
     """
 
-    def attempt() -> Replica:
+    def attempt() -> BrokerReplica:
         _check_cuts(storage)
         replica = open_replica()
         replica.log.check(config.recovery_bytes)

@@ -13,11 +13,11 @@ from orderwire.broker.log import LogDamaged, Storage
 from orderwire.broker.log.cutting import EPOCHS
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.model import DAMAGED
-from orderwire.broker.log.recovery import CLEAN, Checkpoint, CleanStop
+from orderwire.broker.log.recovery import CLEAN, CleanStop, LogCheckpoint
 from orderwire.broker.log.sealed import unseal
 from orderwire.broker.log.segment import LOG, segment_name
 from orderwire.broker.log.syncing import CHECKPOINT
-from orderwire.broker.repair.extents import Extent, SegmentReader, batches
+from orderwire.broker.repair.extents import BatchExtent, SegmentReader, batches
 from orderwire.broker.repair.snapshots import bases_of
 from orderwire.broker.replication.damage import QUARANTINE_PREFIX, is_log_file
 from orderwire.broker.replication.durable_state import DurableState
@@ -51,7 +51,7 @@ def quarantined_end(storage: Storage) -> tuple[int, int] | None:
     base = max(files)
     reader = SegmentReader(storage.open(files[base]), base, 1 << 62, epochs)
     ends = [base, *(extent.end for extent in reader.extents(epochs_known=known))]
-    if summary := unseal(read(CLEAN), CleanStop) or unseal(read(CHECKPOINT), Checkpoint):
+    if summary := unseal(read(CLEAN), CleanStop) or unseal(read(CHECKPOINT), LogCheckpoint):
         ends += [row.next_offset for row in summary.segments]
     return epochs.at(max(ends) - 1), max(ends)
 
@@ -63,7 +63,7 @@ def _epochs(storage: Storage, name: str) -> EpochHistory:
     return found[0]
 
 
-def _records(storage: Storage, name: str) -> Iterator[tuple[Extent, BatchHeader, _Identity]]:
+def _records(storage: Storage, name: str) -> Iterator[tuple[BatchExtent, BatchHeader, _Identity]]:
     """Yield the intact batches but seals and fillers. `name` maps a file name to its stored one."""
     epochs = _epochs(storage, name.format(EPOCHS))
     for base, segment in bases_of(storage, name.format("#" + LOG)).items():

@@ -28,7 +28,7 @@ RANGE_BYTES = 1 << 20
 NOT_NOW = Refused(ErrorCode.REPLICA_NOT_AVAILABLE, "this replica cannot read that offset yet")
 
 
-class Range(msgspec.Struct, frozen=True, array_like=True):
+class RepairRange(msgspec.Struct, frozen=True, array_like=True):
     """A replica's batches from the requested offset on, or how far it lacks them."""
 
     records: bytes = b""
@@ -41,7 +41,7 @@ class Range(msgspec.Struct, frozen=True, array_like=True):
     """No transaction needs a marker among the offsets that it lacks."""
 
 
-class Loss(NamedTuple):
+class PeerLoss(NamedTuple):
     """Offsets that every peer lacks, and whether one of them has accepted or settled that."""
 
     start: int
@@ -54,7 +54,7 @@ def read_range(partition: Partition, offset: int) -> bytes | Refused:
     """Return the response to a peer. Raises LogDamaged, StorageError."""
     log, upper = partition.log, partition.high_watermark
     if offset < log.start_offset:
-        return seal(Range(lacks_until=log.start_offset))
+        return seal(RepairRange(lacks_until=log.start_offset))
     if offset >= upper:
         return NOT_NOW
     if (hole := log.holes.first(offset)) is not None:
@@ -62,14 +62,16 @@ def read_range(partition: Partition, offset: int) -> bytes | Refused:
             # The batches of a hole that is only missing may reveal further transactions.
             settled = hole.settled and all(each.lost for each in log.damaged_ranges)
             accepted = hole.accepted and hole.settled  # so that the peer gets the markers first
-            return seal(Range(lacks_until=min(hole.end, upper), accepted=accepted, settled=settled))
+            return seal(
+                RepairRange(lacks_until=min(hole.end, upper), accepted=accepted, settled=settled)
+            )
         upper = min(upper, hole.start)
     records = log.copy(offset, RANGE_BYTES, upper)
     if isinstance(records, Refused) or not records:
         return NOT_NOW
     if is_placeholder(first := read_header(records)):  # copied by an earlier release
-        return seal(Range(lacks_until=first.last_offset + 1))
-    return seal(Range(records, purged=log.compaction.state.purged))
+        return seal(RepairRange(lacks_until=first.last_offset + 1))
+    return seal(RepairRange(records, purged=log.compaction.state.purged))
 
 
 def usable_batches(records: bytes, offset: int, end: int) -> tuple[bytes, int]:
@@ -103,7 +105,7 @@ class RangeFetch:
         self.partition = partition
         self.fetched: list[tuple[int, int, BrokerId]] = []
         """The ranges that were written to FETCHED, and their sources."""
-        self.lost: list[Loss] = []
+        self.lost: list[PeerLoss] = []
         self.copy_whole: str | None = None
         """Why only a whole copy can repair the log."""
         self.cuts = partition.log.cuts
@@ -115,7 +117,7 @@ class RangeFetch:
         self._file: LogFile | None = None
         self._waits = self._stepping = False
         self._left = clipped(partition.log.damaged_ranges, 0, partition.high_watermark)
-        self._responses: list[Range | None] = []
+        self._responses: list[RepairRange | None] = []
         """Of the peers asked for the first range that is left. None: it could not respond."""
         self._fallback: str | None = None
         """Becomes `copy_whole` if no other peer sends that range."""
@@ -142,7 +144,7 @@ class RangeFetch:
             if len(lacking) == len(self._peers):
                 accepted = any(each.accepted for each in lacking)
                 settled = any(each.settled for each in lacking)
-                self.lost.append(Loss(hole.start, end, accepted, settled))
+                self.lost.append(PeerLoss(hole.start, end, accepted, settled))
             elif self._fallback is not None:
                 self.copy_whole = self._fallback
                 break
@@ -155,7 +157,7 @@ class RangeFetch:
 
     def _responded(self, response: bytes | Refused) -> None:
         hole, peer = self._left[0], self._peers[len(self._responses)]
-        found = unseal(response, Range) if isinstance(response, bytes) else None
+        found = unseal(response, RepairRange) if isinstance(response, bytes) else None
         self._responses.append(found if found and found.lacks_until > hole.start else None)
         if found is not None and found.records and not self.partition.given_up:
             try:
@@ -178,7 +180,7 @@ class RangeFetch:
         ):
             self._fallback = reason
 
-    def _take(self, hole: Hole, peer: BrokerId, found: Range) -> None:
+    def _take(self, hole: Hole, peer: BrokerId, found: RepairRange) -> None:
         log = self.partition.log
         records, end = usable_batches(found.records, hole.start, hole.end)
         if not records:

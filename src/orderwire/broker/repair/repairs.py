@@ -14,7 +14,7 @@ from typing import Protocol
 
 from orderwire.broker.log import LogDamaged, Refused, StorageFull
 from orderwire.broker.log.holes import Hole, clipped
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import PartitionOwner
 from orderwire.broker.repair.opening import SETTLE
@@ -70,7 +70,7 @@ class Repairs:
         """Standalone logs that must be reopened."""
         self._filling: dict[tuple[bytes, int], tuple[list[Hole], Instant]] = {}
         """The holes of the replicas that are reopening with fetched batches, and since when."""
-        self.reports: list[tuple[Topic, int, str]] = []
+        self.reports: list[tuple[KafkaTopic, int, str]] = []
         """Messages about partitions, which the runtime removes and logs with the directory."""
 
     def _report(self, partition: Partition, message: str) -> None:
@@ -216,7 +216,7 @@ def _lacks_producer_state(partition: Partition) -> bool:
     return any(hole.unreplayed for hole in partition.log.damaged_ranges)
 
 
-def _describe(hole: Hole, topic: Topic) -> str:
+def _describe(hole: Hole, topic: KafkaTopic) -> str:
     if not hole.lost:
         return f"{hole.offsets} are missing, and requested from the other replicas: {hole.reason}"
     loss = f"{hole.offsets} are lost: {hole.reason}"

@@ -34,16 +34,21 @@ from orderwire.broker.log.empty import (
     is_placeholder,
 )
 from orderwire.broker.log.epochs import EpochHistory
-from orderwire.broker.log.holes import Hole, Holes, Outcome, clipped
+from orderwire.broker.log.holes import Hole, Holes, TxnOutcome, clipped
 from orderwire.broker.log.model import DAMAGED, LogConfig
 from orderwire.broker.log.producers import ProducerTable
-from orderwire.broker.log.recovery import CLEAN, SUMMARY_VERSION, Checkpoint, CleanStop, rows_of
+from orderwire.broker.log.recovery import CLEAN, SUMMARY_VERSION, CleanStop, LogCheckpoint, rows_of
 from orderwire.broker.log.sealed import seal, unseal
 from orderwire.broker.log.segment import INDEX, LOG, PRODUCERS, Segment, segment_name
 from orderwire.broker.log.storage import LogDamaged, Storage, StorageError, StorageFull
 from orderwire.broker.log.syncing import CHECKPOINT, SYNCED, read_synced_end
-from orderwire.broker.repair.extents import Extent, SegmentReader, batches
-from orderwire.broker.repair.markers import Entry, Evidence, MarkerPlan, entries_of
+from orderwire.broker.repair.extents import BatchExtent, SegmentReader, batches
+from orderwire.broker.repair.markers import (
+    MarkerPlan,
+    OutcomeEvidence,
+    TransactionEntry,
+    entries_of,
+)
 from orderwire.broker.repair.remains import Remains
 from orderwire.broker.repair.snapshots import StoredSnapshots, bases_of
 from orderwire.broker.wire.batch import CONTROL, LENGTH_OVERHEAD, TRANSACTIONAL, BatchHeader, place
@@ -56,7 +61,7 @@ _NO_LIMIT = 1 << 62
 
 
 @runtime_checkable
-class Measured(Protocol):
+class MeasuredStorage(Protocol):
     """A directory that a repair must not fill up."""
 
     def spare_bytes(self) -> int:
@@ -68,7 +73,7 @@ class _Plan(msgspec.Struct):
 
     base: int
     end: int
-    extents: list[Extent]
+    extents: list[BatchExtent]
     reader: SegmentReader | None
     """None if the file is missing."""
 
@@ -91,11 +96,11 @@ class _Plan(msgspec.Struct):
             offset = end
 
 
-class Survey:
+class LogSurvey:
     """What is left of a log. Creating one only reads; `apply` changes the files."""
 
     def __init__(
-        self, storage: Storage, suspects: str | None = None, decisions: Sequence[Outcome] = ()
+        self, storage: Storage, suspects: str | None = None, decisions: Sequence[TxnOutcome] = ()
     ) -> None:
         """Read the segments that `suspects` names or that look wrong; all if it is None."""
         self._storage = storage
@@ -106,12 +111,12 @@ class Survey:
         self._cuts, self._swaps = 0 if cut is None else cut.number, compaction.swaps
         self._purged = compaction.purged
         self._clean = unseal(storage.read_file(CLEAN), CleanStop)
-        checkpoint = unseal(storage.read_file(CHECKPOINT), Checkpoint)
+        checkpoint = unseal(storage.read_file(CHECKPOINT), LogCheckpoint)
         self._checkpoint = checkpoint if checkpoint and checkpoint.cuts == self._cuts else None
         summary = self._clean or self._checkpoint
         rows = [] if summary is None else summary.segments
         durable_end = max(read_synced_end(storage, self._cuts), rows[-1].next_offset if rows else 0)
-        if isinstance(summary, Checkpoint) and summary.swaps != self._swaps:
+        if isinstance(summary, LogCheckpoint) and summary.swaps != self._swaps:
             rows = []
         self._rows = {row.base_offset: row for row in rows}
         self.epochs, self._epochs_known = EpochHistory.read(storage.read_file(EPOCHS)) or (
@@ -134,7 +139,7 @@ class Survey:
             self.epochs, self._epochs_known, self._plans, self._bases = recorded, False, [], []
             self._read(None, durable_end)
         self.end = self._plans[-1].end
-        self._parts: dict[int, list[Extent | bytes]] = {}
+        self._parts: dict[int, list[BatchExtent | bytes]] = {}
         self.holes: list[Hole] = []
         """Those that remain after `apply`."""
         self._regained: list[BatchHeader] = []
@@ -197,7 +202,9 @@ class Survey:
         self.holes, self._regained = [], []
         for plan in self._plans:
             reader, gaps = plan.reader, list(plan.gaps())
-            parts: list[tuple[int, Extent | bytes]] = [(each.start, each) for each in plan.extents]
+            parts: list[tuple[int, BatchExtent | bytes]] = [
+                (each.start, each) for each in plan.extents
+            ]
             changed = reader is None or bool(reader.unreadable)
             state = "missing" if reader is None else "corrupt" if changed else "too short"
             reason = f"{segment_name(plan.base, LOG)} was {state}"
@@ -219,13 +226,13 @@ class Survey:
             if changed or reader is None or made != reader.placeholder_bytes:
                 self._parts[plan.base] = ordered
 
-    def _donors(self, gaps: list[tuple[int, int]]) -> Iterator[tuple[Extent, BatchHeader]]:
+    def _donors(self, gaps: list[tuple[int, int]]) -> Iterator[tuple[BatchExtent, BatchHeader]]:
         """Yield other copies of batches near these ranges. An epoch assigns each offset once."""
         storage, start, end = self._storage, gaps[0][0], gaps[-1][1]
-        runs: list[Extent] = []
+        runs: list[BatchExtent] = []
         if FETCHED in storage.names():
             file = storage.open(FETCHED)
-            runs.append(Extent(start, end, file, 0, file.size))
+            runs.append(BatchExtent(start, end, file, 0, file.size))
         for suffix in ("kept", "replaced"):
             files = bases_of(storage, f"aside-#{LOG}.{suffix}")
             for base, limit in zip(files, [*list(files)[1:], _NO_LIMIT], strict=False):
@@ -304,16 +311,16 @@ class Survey:
         ]
         return plan
 
-    def _evidence(self) -> Evidence:
+    def _evidence(self) -> OutcomeEvidence:
         end, index = self._snapshots.transactions(self.end)
         index.forget_before(max(self.start, self._purged))
         unseen = [range(each.base_offset, each.last_offset + 1) for each in self._regained]
         for hole in clipped([*self._old.all, *self.holes], 0, end):
             if hole.unreplayed and not hole.settled:
                 unseen.append(range(hole.start, hole.end))
-        return Evidence(index, end, unseen, self._outcomes)
+        return OutcomeEvidence(index, end, unseen, self._outcomes)
 
-    def _entries(self, offset: int) -> Iterator[Entry]:
+    def _entries(self, offset: int) -> Iterator[TransactionEntry]:
         """Yield the transactional batches from before any transaction that is open at `offset`."""
         snapshot_offset, index = self._snapshots.transactions(offset)
         start = max(min([snapshot_offset, *index.open.values()]), self.start)
@@ -321,10 +328,10 @@ class Survey:
         for base, end in zip(self._bases, [*self._bases[1:], self.end], strict=True):
             if end <= start:
                 continue
-            parts: Sequence[Extent | bytes] | None = self._parts.get(base, extents.get(base))
+            parts: Sequence[BatchExtent | bytes] | None = self._parts.get(base, extents.get(base))
             if parts is None:
                 file = self._storage.open(self._files[base])
-                parts = [Extent(base, end, file, 0, file.size)]
+                parts = [BatchExtent(base, end, file, 0, file.size)]
             for part in parts:
                 yield from (entry for entry in entries_of(part) if entry.end > start)
 
@@ -338,7 +345,7 @@ class Survey:
         storage, interval = self._storage, config.index_interval_bytes
         for parts in self._parts.values():
             size = sum(len(each) if isinstance(each, bytes) else each.size for each in parts)
-            if isinstance(storage, Measured) and size > storage.spare_bytes():
+            if isinstance(storage, MeasuredStorage) and size > storage.spare_bytes():
                 raise StorageFull(f"repairing a corrupt segment needs {size} bytes of free space")
         if self.start and unseal(storage.read_file(START), StartFile) is None:
             storage.replace_file(START, seal(StartFile(self.start)))
@@ -386,7 +393,7 @@ class Survey:
     def _rewrite(self, plan: _Plan, now_ms: int) -> None:
         storage, name = self._storage, segment_name(plan.base, LOG)
         if plan.reader is not None and plan.reader.unreadable:
-            corrupt = [Extent(*each) for each in plan.reader.unreadable]
+            corrupt = [BatchExtent(*each) for each in plan.reader.unreadable]
             _write(storage, f"{name}.{now_ms}.quarantined", [*corrupt])
         _write(storage, _REWRITTEN, self._parts[plan.base])
         storage.remove(segment_name(plan.base, INDEX))
@@ -413,7 +420,7 @@ class Survey:
         storage, active, rows = self._storage, segments[-1], rows_of(segments)
         index = active.index(self.epochs, interval_bytes).to_bytes(active.size)
         epoch = self.epochs.at(self.end - 1)
-        checkpoint = Checkpoint(
+        checkpoint = LogCheckpoint(
             active.base_offset,
             rows,
             index,
@@ -429,7 +436,7 @@ class Survey:
             storage.replace_file(CLEAN, seal(CleanStop(rows, SUMMARY_VERSION)))
 
 
-def _write(storage: Storage, name: str, parts: list[Extent | bytes]) -> None:
+def _write(storage: Storage, name: str, parts: list[BatchExtent | bytes]) -> None:
     file = storage.create(name)
     try:
         for part in parts:
@@ -468,7 +475,7 @@ def salvage(storage: Storage, config: LogConfig, now_ms: int, suspects: str | No
             storage.remove(name)
     CompactionFile(storage)
     finish_cut(storage)
-    Survey(storage, suspects).apply(config, now_ms)
+    LogSurvey(storage, suspects).apply(config, now_ms)
     storage.remove(FETCHED)
     storage.remove(DAMAGED)
     storage.sync_directory()

@@ -3,7 +3,7 @@
 import re
 
 from orderwire.broker.log.producers import ProducerTable
-from orderwire.broker.log.recovery import Checkpoint
+from orderwire.broker.log.recovery import LogCheckpoint
 from orderwire.broker.log.segment import PRODUCERS
 from orderwire.broker.log.storage import Storage
 from orderwire.broker.log.syncing import CHECKPOINT
@@ -20,7 +20,7 @@ def bases_of(storage: Storage, pattern: str) -> dict[int, str]:
 class StoredSnapshots:
     """Those in their own files, and the one in the checkpoint."""
 
-    def __init__(self, storage: Storage, checkpoint: Checkpoint | None, first_base: int) -> None:
+    def __init__(self, storage: Storage, checkpoint: LogCheckpoint | None, first_base: int) -> None:
         self._storage = storage
         self._first_base = first_base
         self._names = list(bases_of(storage, "#" + PRODUCERS).items())

@@ -10,7 +10,7 @@ election. Decision 0147.
 from collections.abc import Mapping
 from enum import StrEnum
 
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.ports import LocalReplicas, PartitionLookup
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_S, Instant
@@ -72,7 +72,7 @@ class DiskHealth:
         """Return the brokers whose disk is full or hung."""
         return {broker: str(state) for broker, state in self.states.items() if state in BAD_DISKS}
 
-    def can_spare(self, broker: BrokerId, topic: Topic, view: PartitionView) -> bool:
+    def can_spare(self, broker: BrokerId, topic: KafkaTopic, view: PartitionView) -> bool:
         """Whether replicas with good disks can elect a leader and accept acks=all on their own.
 
         Otherwise moving the partition would not help, so the broker keeps it and serves reads.

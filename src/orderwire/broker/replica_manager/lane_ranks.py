@@ -14,7 +14,7 @@ from hashlib import blake2b
 
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Cluster, Question
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_S, Instant
 from orderwire.kernel.caches import trim
@@ -85,12 +85,16 @@ class LaneRanks:
         """Drop the counter of a deleted topic."""
         self._allocated.pop(topic_id, None)
 
-    def unranked(self, topics: Sequence[Topic], client: int) -> list[Topic]:
+    def unranked(self, topics: Sequence[KafkaTopic], client: int) -> list[KafkaTopic]:
         """Return the topics to `resolve`, in which the client's rank is unknown here."""
         return [topic for topic in topics if self.known(topic.topic_id, client) == UNKNOWN]
 
     def resolve(
-        self, topics: Sequence[Topic], client: int, then: Callable[[Instant], None], now: Instant
+        self,
+        topics: Sequence[KafkaTopic],
+        client: int,
+        then: Callable[[Instant], None],
+        now: Instant,
     ) -> None:
         """Find a client's ranks, and call back when that has succeeded, failed or timed out."""
         request = _Request(len(topics), then, now)
@@ -98,7 +102,7 @@ class LaneRanks:
         for topic in topics:
             self._resolve(topic, client, request)
 
-    def _resolve(self, topic: Topic, client: int, request: _Request) -> None:
+    def _resolve(self, topic: KafkaTopic, client: int, request: _Request) -> None:
         cluster = self._cluster
         live = {one.broker_id for one in cluster.brokers()} - {cluster.me}
         peers = sorted(broker for broker in live if not cluster.may_have_ended(broker))

@@ -12,7 +12,7 @@ import msgspec
 
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Cluster, Question
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
 
@@ -23,7 +23,7 @@ HEAR_NS = 100 * NS_PER_MS
 class _Probe(msgspec.Struct):
     """A probe of one broker, which names any partition that the broker should lead."""
 
-    topic: Topic
+    topic: KafkaTopic
     index: int
     heard: list[Callable[[], None]]
     asked_at: Instant
@@ -45,7 +45,12 @@ class Hearing:
         return since is not None and now >= since + HEAR_NS
 
     def ask(
-        self, broker: BrokerId, topic: Topic, index: int, heard: Callable[[], None], now: Instant
+        self,
+        broker: BrokerId,
+        topic: KafkaTopic,
+        index: int,
+        heard: Callable[[], None],
+        now: Instant,
     ) -> None:
         """Call `heard` once a broker responds to a probe sent from now on, or is unreachable."""
         if broker not in self._since:

@@ -15,7 +15,7 @@ from orderwire.broker.coordination.reassignment import finish_moves, may_finish
 from orderwire.broker.metadata.cluster import eligible_brokers
 from orderwire.broker.metadata.racks import Racks, free_brokers, next_replica
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import (
     LocalReplicas,
@@ -46,7 +46,7 @@ class UpkeepOwner(LocalReplicas, Protocol):
     disks: DiskHealth
 
 
-class Upkeep:
+class BrokerUpkeep:
     """Runs the periodic maintenance checks of one broker."""
 
     def __init__(self, broker: PartitionLookup, replicas: UpkeepOwner) -> None:
@@ -202,13 +202,13 @@ def _ignore_outcome(refusal: Refusal | None) -> None:
 
 
 def filled_up(
-    topic: Topic,
+    topic: KafkaTopic,
     alive: Sequence[BrokerId],
-    topics: Iterable[Topic],
+    topics: Iterable[KafkaTopic],
     racks: Racks | None = None,
     *,
     one_per_rack: bool = False,
-) -> Topic | None:
+) -> KafkaTopic | None:
     """Return the topic with its missing replicas added, on the least loaded live brokers.
 
     Returns None if it lacks none, no broker can take one, or it is being reassigned.

@@ -13,9 +13,9 @@ from typing import TypeAlias
 
 import msgspec
 
-from orderwire.broker.metadata.topics import Topic, TopicStore
+from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.ports import (
-    ClusterMember,
+    ClusterAccess,
     PartitionLookup,
 )
 from orderwire.broker.replica_manager.leader_probe import HEAR_NS, Hearing
@@ -52,7 +52,7 @@ class Named(msgspec.Struct, frozen=True, gc=False):
     the client only looks up the leader."""
 
 
-def has_lanes(topics: TopicStore, topic: Topic) -> bool:
+def has_lanes(topics: TopicStore, topic: KafkaTopic) -> bool:
     """Whether a topic uses replication lanes, where each in-sync replica leads some clients."""
     return topics.config(topic, "orderwire.mode") == _LANES
 
@@ -73,7 +73,7 @@ class Lack:
         """The count of partition updates at the time of the check."""
         self.unknown = False
         """Whether topics must be refreshed from ZooKeeper."""
-        self.leaders: dict[BrokerId, tuple[Topic, int]] = {}
+        self.leaders: dict[BrokerId, tuple[KafkaTopic, int]] = {}
         """The leaders to probe, each with one partition that it should lead."""
         self.missing: set[_Key] = set()
         """The partitions without a ready leader whose `HOLD_NS` has not expired."""
@@ -101,7 +101,7 @@ class _Waiting:
 class Settling:
     """The requests that wait for a metadata update at this broker."""
 
-    def __init__(self, broker: PartitionLookup, replicas: ClusterMember) -> None:
+    def __init__(self, broker: PartitionLookup, replicas: ClusterAccess) -> None:
         self._broker = broker
         self._replicas = replicas
         self._leaderless_since: dict[_Key, Instant] = {}
@@ -170,11 +170,11 @@ class Settling:
 
     # -- topics -----------------------------------------------------------------------------
 
-    def _topic(self, named: str | bytes) -> Topic | None:
+    def _topic(self, named: str | bytes) -> KafkaTopic | None:
         topics = self._broker.topics
         return topics.get(named) if isinstance(named, str) else topics.by_id(named)
 
-    def _is_known(self, one: Named, topic: Topic | None) -> bool:
+    def _is_known(self, one: Named, topic: KafkaTopic | None) -> bool:
         if topic is None or not one.indexes:
             return topic is not None
         return all(index < topic.partitions for index in one.indexes)
@@ -241,7 +241,7 @@ class Settling:
         """Check all topics in one pass, since a Metadata request can name hundreds."""
         leading = self._live_brokers()
         lack = Lack(named, bytes_held, leading, self._update_count)
-        leaders: dict[BrokerId, tuple[Topic, int]] = {}
+        leaders: dict[BrokerId, tuple[KafkaTopic, int]] = {}
         for one in named:
             topic = self._topic(one.topic)
             if one.anew or not self._is_known(one, topic):
@@ -278,7 +278,7 @@ class Settling:
         return {broker for broker in alive if not cluster.may_have_ended(broker)}
 
     def _leaders(
-        self, topic: Topic, index: int, leading: set[BrokerId], *, lanes: bool
+        self, topic: KafkaTopic, index: int, leading: set[BrokerId], *, lanes: bool
     ) -> Sequence[BrokerId]:
         """Return the live brokers that may be reported to clients as the leader."""
         view = self._replicas.cluster.view(topic, index)
@@ -289,7 +289,7 @@ class Settling:
         return (view.original,) if view.original in leading else ()
 
     def _is_ready(
-        self, topic: Topic, index: int, leaders: Sequence[BrokerId], *, here: bool
+        self, topic: KafkaTopic, index: int, leaders: Sequence[BrokerId], *, here: bool
     ) -> bool:
         """Whether a partition has a leader. With `here`, a local leader must accept writes."""
         if not here or self._replicas.me not in leaders:
@@ -301,7 +301,7 @@ class Settling:
             and partition.replica.takes_produce
         )
 
-    def _is_led(self, topic: Topic, index: int, *, here: bool) -> bool:
+    def _is_led(self, topic: KafkaTopic, index: int, *, here: bool) -> bool:
         lanes = has_lanes(self._broker.topics, topic)
         leaders = self._leaders(topic, index, self._live_brokers(), lanes=lanes)
         return self._is_ready(topic, index, leaders, here=here or not lanes)

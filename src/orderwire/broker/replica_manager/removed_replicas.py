@@ -4,7 +4,7 @@ from functools import partial
 from typing import Protocol
 
 from orderwire.broker.log import Refused
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.ports import LocalReplicas, ReplicaHost
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
@@ -27,14 +27,14 @@ class RemovedReplicas:
     def __init__(self, broker: ReplicaHost, replicas: RemovalOwner) -> None:
         self._broker = broker
         self._replicas = replicas
-        self._waiting: dict[tuple[bytes, int], Topic] = {}
+        self._waiting: dict[tuple[bytes, int], KafkaTopic] = {}
         self._deleting: set[tuple[bytes, int]] = set()
 
     def __contains__(self, key: tuple[bytes, int]) -> bool:
         """Such a replica must not be opened, even if it has been assigned here again."""
         return key in self._waiting or key in self._deleting
 
-    def topic_changed(self, before: Topic | None, topic: Topic, now: Instant) -> None:
+    def topic_changed(self, before: KafkaTopic | None, topic: KafkaTopic, now: Instant) -> None:
         """Take the newly removed replicas offline. After a restart, all removals are new."""
         me = self._replicas.me
         for index, brokers in topic.removed.items():

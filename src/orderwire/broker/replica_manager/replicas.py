@@ -13,10 +13,10 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
-from orderwire.broker.log import Appended, LogConfig, LogDamaged, Refused, StorageFull
+from orderwire.broker.log import LogAppended, LogConfig, LogDamaged, Refused, StorageFull
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS, Cluster, Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic, TopicStore
+from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import DoAside as DoAside
 from orderwire.broker.ports import Fits as Fits
@@ -27,7 +27,7 @@ from orderwire.broker.replica_manager.disk_health import DiskHealth, DiskState
 from orderwire.broker.replica_manager.lane_ranks import LaneRanks
 from orderwire.broker.replica_manager.leases import Leases
 from orderwire.broker.replica_manager.lost_replicas import LostReplicas
-from orderwire.broker.replica_manager.maintenance import Upkeep
+from orderwire.broker.replica_manager.maintenance import BrokerUpkeep
 from orderwire.broker.replica_manager.metadata_wait import Settling
 from orderwire.broker.replica_manager.peer_progress import PeerProgress
 from orderwire.broker.replica_manager.peer_queries import Questions
@@ -45,15 +45,15 @@ from orderwire.broker.replication.effects import (
     Effects,
     Elect,
     Evict,
-    Note,
+    Fsync,
     Recovered,
+    ReportEvent,
     Resign,
-    Sync,
     Tell,
 )
 from orderwire.broker.replication.lanes.messages import LaneRelay
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
-from orderwire.broker.replication.replica import MARKER_CONNECTION, Replica
+from orderwire.broker.replication.replica import MARKER_CONNECTION, BrokerReplica
 from orderwire.broker.replication.settings import (
     Coordination,
     Distribution,
@@ -88,7 +88,7 @@ _IN_DOUBT = Refused(
 class ReplicaOf(msgspec.Struct, frozen=True, kw_only=True):
     """Which replica to open."""
 
-    topic: Topic
+    topic: KafkaTopic
     index: int
     log: LogConfig
     mode: Mode
@@ -97,7 +97,7 @@ class ReplicaOf(msgspec.Struct, frozen=True, kw_only=True):
     """The corruption to repair, which was found while the replica was last open."""
 
 
-OpenReplica: TypeAlias = Callable[[ReplicaOf], Replica]
+OpenReplica: TypeAlias = Callable[[ReplicaOf], BrokerReplica]
 """Opens or creates this broker's replica of one partition. Raises StorageError."""
 
 
@@ -110,7 +110,7 @@ HELD_MAX = 1_000
 class _Opening:
     """A replica that is being opened, or waits to be."""
 
-    def __init__(self, topic: Topic, index: int) -> None:
+    def __init__(self, topic: KafkaTopic, index: int) -> None:
         self.topic = topic
         self.index = index
         self.begun = False
@@ -123,7 +123,7 @@ class _Opening:
 class Asker(Protocol):
     """A produce request that waits for results from replicas."""
 
-    def answered(self, position: int, result: Appended | Refused) -> None:
+    def answered(self, position: int, result: LogAppended | Refused) -> None:
         """Receive the result of the `Replicas.produce` call that passed this `position`."""
         ...
 
@@ -156,7 +156,7 @@ class Replicas:
         """The requests that wait for a metadata update."""
         self.ranks = LaneRanks(cluster)
         """Which lane each client is sent to."""
-        self.upkeep = Upkeep(broker, self)
+        self.upkeep = BrokerUpkeep(broker, self)
         """Background maintenance."""
         self.lost = LostReplicas(broker, self)
         """Replicas whose files are corrupt, until they are open again."""
@@ -242,7 +242,9 @@ class Replicas:
         if partition.replica is not None:
             self.have(partition, lambda it: it.wanted(now), now)
 
-    def have(self, partition: Partition, act: Callable[[Replica], Effects], now: Instant) -> None:
+    def have(
+        self, partition: Partition, act: Callable[[BrokerReplica], Effects], now: Instant
+    ) -> None:
         """Call `act` on a replica and apply the effects. Corruption or a full disk closes it."""
         if partition.replica is None or partition.given_up:
             return
@@ -290,10 +292,10 @@ class Replicas:
         self._send_offline(topic, index, self._connected)
         view = None if partition.replica is None else partition.replica.view
         if view is not None and view.original == self.me:
-            self.cluster.carry_out(topic, index, Note(Deposed(view.epoch, reason)))
+            self.cluster.carry_out(topic, index, ReportEvent(Deposed(view.epoch, reason)))
             self.cluster.carry_out(topic, index, Resign(view.epoch))
 
-    def _send_offline(self, topic: Topic, index: int, brokers: set[BrokerId]) -> None:
+    def _send_offline(self, topic: KafkaTopic, index: int, brokers: set[BrokerId]) -> None:
         for other in sorted(brokers.intersection(topic.replicas[index])):
             self.cluster.ask(other, Question.OFFLINE, topic, index, _NO_VALUE, lambda _: None)
 
@@ -372,7 +374,7 @@ class Replicas:
             ):
                 self.cluster.carry_out(topic, partition.index, Evict(leader))
 
-    def _may_suspend(self, topic: Topic, index: int, view: PartitionView) -> bool:
+    def _may_suspend(self, topic: KafkaTopic, index: int, view: PartitionView) -> bool:
         needed = (topic.topic_id, index) in self._suspended.needed
         return not needed and self.cluster.is_sure() and self.disks.can_spare(self.me, topic, view)
 
@@ -418,13 +420,13 @@ class Replicas:
                 broker.advance(partition, effect.high_watermark)  # type: ignore[union-attr]
                 if partition.topic in INTERNAL_TOPICS:
                     self.later(partial(broker.groups_advanced, partition))
-            elif kind is Sync:
+            elif kind is Fsync:
                 broker.dirty(partition)
             elif self._throttle.active and isinstance(effect, Tell):
                 self._send_throttled(partition, effect, now)
             elif kind is Tell or self._leases_allow(partition, effect, now):
                 self.cluster.carry_out(partition.of, partition.index, effect)
-                if kind is Note and partition.topic in INTERNAL_TOPICS:
+                if kind is ReportEvent and partition.topic in INTERNAL_TOPICS:
                     event = type(effect.event)  # type: ignore[union-attr]
                     if event is Recovered:
                         self.later(partial(broker.groups_recovered, partition))
@@ -512,7 +514,7 @@ class Replicas:
 
     # -- cluster events ---------------------------------------------------------------------
 
-    def open(self, topic: Topic, index: int, now: Instant) -> None:
+    def open(self, topic: KafkaTopic, index: int, now: Instant) -> None:
         """Open this broker's replica of a partition, if it has one, in a worker thread.
 
         This waits for the partition's view: the replica must know which epochs have ended before it
@@ -550,7 +552,7 @@ class Replicas:
             damage=self.lost.take_reason(topic.topic_id, index),
         )
 
-        def job() -> tuple[Replica, Effects | LogDamaged] | StorageFull:
+        def job() -> tuple[BrokerReplica, Effects | LogDamaged] | StorageFull:
             try:
                 replica = self._open(of)
                 try:
@@ -561,7 +563,7 @@ class Replicas:
                 return full
 
         def opened(
-            result: tuple[Replica, Effects | LogDamaged] | StorageFull, then: Instant
+            result: tuple[BrokerReplica, Effects | LogDamaged] | StorageFull, then: Instant
         ) -> None:
             if not isinstance(result, StorageFull):
                 self._opened(opening, of, *result, then)
@@ -579,7 +581,7 @@ class Replicas:
         self,
         opening: "_Opening",
         of: ReplicaOf,
-        replica: Replica,
+        replica: BrokerReplica,
         effects: Effects | LogDamaged,
         now: Instant,
     ) -> None:
@@ -639,7 +641,7 @@ class Replicas:
         """Whether a replica of the topic is being opened, so its files must not be deleted yet."""
         return any(key[0] == topic_id for key in self._opening)
 
-    def _settings(self, topic: Topic, index: int) -> ReplicationSettings:
+    def _settings(self, topic: KafkaTopic, index: int) -> ReplicationSettings:
         replicas = min(len(topic.assigned(index)), len(topic.target(index)))
         return msgspec.structs.replace(
             replication_settings(self._broker.topics, topic, replicas),
@@ -653,7 +655,7 @@ class Replicas:
         settings = self._settings(partition.of, partition.index)
         self.have(partition, lambda it: it.configure(settings, now), now)
 
-    def topic_changed(self, before: Topic | None, topic: Topic, now: Instant) -> None:
+    def topic_changed(self, before: KafkaTopic | None, topic: KafkaTopic, now: Instant) -> None:
         """Handle a new or changed topic, including changes of its replica assignment."""
         self.upkeep.look_soon(now)
         self._throttle.configure(topic)
@@ -700,7 +702,7 @@ class Replicas:
             partition.high_watermark = replica.high_watermark
             self._broker.parked.look_again(partition.waiting)
 
-    def when(self, topic: Topic, index: int, fits: Fits, done: Done) -> None:
+    def when(self, topic: KafkaTopic, index: int, fits: Fits, done: Done) -> None:
         """Call `done` when a new view of the partition satisfies `fits`."""
         waiting = self._elections.setdefault((topic.topic_id, index), [])
         if len(waiting) >= ELECTIONS_MAX:
@@ -833,7 +835,7 @@ class Replicas:
                 self._suspend(partition, "the disk is full", now)
         self.have(partition, lambda it: it.receive(source, message, now), now)
 
-    def make(self, topic: Topic, done: Done) -> None:
+    def make(self, topic: KafkaTopic, done: Done) -> None:
         """Create a topic in the cluster, unless all pending creations would exceed the limit."""
         refusal = self._broker.topics.room_for(self._creating_partitions + topic.partitions)
         if refusal is not None:
@@ -862,7 +864,7 @@ class Replicas:
                 if not opening.begun:
                     del self._opening[key]
 
-    def when_ready(self, topic: Topic, then: Callable[[], None]) -> None:
+    def when_ready(self, topic: KafkaTopic, then: Callable[[], None]) -> None:
         """Call back when a new topic is known here and each partition has a leader."""
         self._unready.setdefault(topic.topic_id, []).append(then)
         self._notify_if_ready(topic.topic_id)
@@ -911,12 +913,14 @@ def _trim_lane(partition: Partition, above_bytes: int = 0) -> None:
             partition.replica.store.lane.trim(above_bytes)
 
 
-def mode_of(topics: TopicStore, topic: Topic) -> Mode:
+def mode_of(topics: TopicStore, topic: KafkaTopic) -> Mode:
     """Return a topic's replication mode."""
     return Mode(topics.config(topic, "orderwire.mode"))
 
 
-def replication_settings(topics: TopicStore, topic: Topic, replicas: int) -> ReplicationSettings:
+def replication_settings(
+    topics: TopicStore, topic: KafkaTopic, replicas: int
+) -> ReplicationSettings:
     """Derive the replication settings from a topic's configuration."""
 
     def text(name: str) -> str:

@@ -11,7 +11,7 @@ from functools import partial
 
 from orderwire.broker.log import PartitionLog, Refused, StorageError
 from orderwire.broker.metadata.cluster import Cluster, Question
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replica_manager.disk_health import DiskHealth
 from orderwire.broker.replication.effects import Resign
 from orderwire.broker.replication.view import PartitionView
@@ -34,7 +34,7 @@ class SuspendedReplicas:
         self._disks = disks
         self._cluster = cluster
         self._reopen = reopen
-        self._suspended: dict[_Key, tuple[Topic, PartitionLog | None, int]] = {}
+        self._suspended: dict[_Key, tuple[KafkaTopic, PartitionLog | None, int]] = {}
         self._leaderless_since: dict[_Key, Instant] = {}
         self.needed: set[_Key] = set()
         """Partitions whose other replicas elected no leader. They stay until the disk recovers."""
@@ -42,10 +42,12 @@ class SuspendedReplicas:
     def __contains__(self, key: _Key) -> bool:
         return key in self._suspended
 
-    def __iter__(self) -> Iterator[tuple[Topic, int]]:
+    def __iter__(self) -> Iterator[tuple[KafkaTopic, int]]:
         return iter([(topic, key[1]) for key, (topic, _, _) in self._suspended.items()])
 
-    def add(self, topic: Topic, index: int, log: PartitionLog | None, high_watermark: int) -> None:
+    def add(
+        self, topic: KafkaTopic, index: int, log: PartitionLog | None, high_watermark: int
+    ) -> None:
         """Take over the log of a replica that receives no more calls; None if it never opened."""
         self._suspended[topic.topic_id, index] = topic, log, high_watermark
 
@@ -83,7 +85,7 @@ class SuspendedReplicas:
                 trim = partial(self._trim, key, now // NS_PER_MS)
                 self._cluster.ask(leader, Question.START, topic, key[1], 0, trim)
 
-    def _must_serve(self, topic: Topic, view: PartitionView | None) -> bool:
+    def _must_serve(self, topic: KafkaTopic, view: PartitionView | None) -> bool:
         me, disks = self._cluster.me, self._disks
         if view is None or (disks is not None and disks.can_spare(me, topic, view)):
             return False

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import msgspec
 
 from orderwire.broker.metadata.topic_config import list_items
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import ReplicaHost
 from orderwire.broker.replication.active.messages import RejoinFetch
@@ -60,7 +60,7 @@ class Throttle:
         self._me = me
         self._leader, self._follower = self._quotas = _Quota("leader"), _Quota("follower")
 
-    def configure(self, topic: Topic) -> None:
+    def configure(self, topic: KafkaTopic) -> None:
         """Read which of a topic's replicas on this broker are throttled."""
         for quota in self._quotas:
             quota.partitions.pop(topic.topic_id, None)
@@ -141,6 +141,6 @@ class Throttle:
     def _update(self) -> None:
         self.active = any(quota.partitions or quota.delayed for quota in self._quotas)
 
-    def limits(self, topic: Topic) -> bool:
+    def limits(self, topic: KafkaTopic) -> bool:
         """Whether a topic lists any throttled replica, on any broker."""
         return any(topic.configs.get(quota.replicas_key) for quota in self._quotas)

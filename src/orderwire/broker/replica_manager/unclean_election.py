@@ -14,7 +14,7 @@ from typing import NamedTuple
 from orderwire.broker.log import PartitionLog, Refused
 from orderwire.broker.metadata.cluster import UNREACHABLE, Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import (
     LocalReplicas,
@@ -78,7 +78,7 @@ def epoch_before(log: PartitionLog, offset: int) -> int:
 
 
 def put_in_place(
-    broker: PartitionLookup, topic: Topic, index: int, done: Done, *, waits: bool = True
+    broker: PartitionLookup, topic: KafkaTopic, index: int, done: Done, *, waits: bool = True
 ) -> None:
     """Hold an unclean election. With `waits`, call `done` once the partition has a leader.
 
@@ -140,7 +140,7 @@ class _Election:
     def __init__(
         self,
         replicas: LocalReplicas,
-        topic: Topic,
+        topic: KafkaTopic,
         index: int,
         view: PartitionView,
         candidates: list[BrokerId],
@@ -243,6 +243,6 @@ def _has_leader(view: PartitionView) -> bool:
     return view.original is not None
 
 
-def _no_eligible_leader(topic: Topic, index: int, reason: str) -> Refusal:
+def _no_eligible_leader(topic: KafkaTopic, index: int, reason: str) -> Refusal:
     message = f"{topic.name}-{index}: {reason}"
     return Refusal(ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE, message)

@@ -1,7 +1,8 @@
 """Partition replication: leader election, the in-sync replicas (ISR) and the high watermark.
 
-`replica.Replica` is the interface, and `standby`, `active` and `lanes` implement one mode each. All
-are state machines that return `effects` instead of using the network, ZooKeeper or a clock.
+`replica.BrokerReplica` is the interface, and `standby`, `active` and `lanes` implement one mode
+each. All are state machines that return `effects` instead of using the network, ZooKeeper or a
+clock.
 
 Znodes and JSON keys keep the terms of Seo, Yeo and Oh [S004]:
 - original: the partition's leader. Arguments named `office` take its `Leadership`.

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from orderwire.broker.log import LogDamaged, Storage
 from orderwire.broker.log.model import DAMAGED
 from orderwire.broker.replication.durable_state import DurableState
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 
 QUARANTINE_PREFIX = "aside-"
 _NOT_QUARANTINED = (QUARANTINE_PREFIX, "pending-", "orphans-", "lane-0")
@@ -24,10 +24,10 @@ def is_log_file(name: str) -> bool:
 
 def open_or_set_aside(
     storage: Storage,
-    open_replica: Callable[[], Replica],
+    open_replica: Callable[[], BrokerReplica],
     check_bytes: int,
     found: str | None = None,
-) -> tuple[Replica, str | None]:
+) -> tuple[BrokerReplica, str | None]:
     """Open a replica, quarantining its log if it is corrupt. Return it and the reason, if any.
 
     The newest `check_bytes` of the log are verified. `found` describes corruption that the caller

@@ -4,7 +4,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication.view import BrokerId
 
 
@@ -23,7 +23,7 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
     """Respond to the produce request with this token."""
 
     token: int
-    result: Appended | Refused
+    result: LogAppended | Refused
 
 
 class Advance(msgspec.Struct, frozen=True, gc=False):
@@ -32,7 +32,7 @@ class Advance(msgspec.Struct, frozen=True, gc=False):
     high_watermark: int
 
 
-class Sync(msgspec.Struct, frozen=True, gc=False):
+class Fsync(msgspec.Struct, frozen=True, gc=False):
     """Request an fsync: call `begin_sync`, run the job in a worker thread, and call `end_sync`."""
 
 
@@ -67,7 +67,7 @@ class ChangeIsr(msgspec.Struct, frozen=True, gc=False):
     epoch: int
 
 
-class Switch(msgspec.Struct, frozen=True, gc=False):
+class SwitchIsr(msgspec.Struct, frozen=True, gc=False):
     """Like `ChangeIsr`, and record that the ISR now follows a reassignment's target. [S004:4.9]"""
 
     isr: tuple[BrokerId, ...]
@@ -119,7 +119,7 @@ class Unlock(msgspec.Struct, frozen=True, gc=False):
     """End a round by deleting every child of `lock`. [S004:3d]"""
 
 
-class Note(msgspec.Struct, frozen=True, gc=False):
+class ReportEvent(msgspec.Struct, frozen=True, gc=False):
     """Report an event to the status, the log and the trace."""
 
     event: "Event"
@@ -239,17 +239,17 @@ Effect: TypeAlias = (
     Tell
     | Answer
     | Advance
-    | Sync
+    | Fsync
     | Elect
     | Resign
     | Evict
     | ChangeIsr
-    | Switch
+    | SwitchIsr
     | SetSync
     | RecordLoss
     | Replace
     | Lock
     | Unlock
-    | Note
+    | ReportEvent
 )
 Effects: TypeAlias = list[Effect]

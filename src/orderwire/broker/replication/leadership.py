@@ -15,10 +15,10 @@ from orderwire.broker.replication.effects import (
     Effects,
     Elect,
     LostRange,
-    Note,
     RecordLoss,
+    ReportEvent,
     Resign,
-    Switch,
+    SwitchIsr,
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
@@ -34,7 +34,7 @@ _SWITCH_CHECKS = 8
 """How often per `retry_ns` a leader checks a reassignment whose new replicas are in the ISR."""
 
 
-class Transfer(msgspec.Struct, frozen=True):
+class LeadershipTransfer(msgspec.Struct, frozen=True):
     """A leadership transfer: the leader refuses writes, and resigns once its log is committed."""
 
     to: BrokerId
@@ -74,7 +74,7 @@ class Leadership:
         """Interval at which an unanswered ZooKeeper request is repeated."""
         self._candidate_epoch: int | None = None
         """The epoch in the `Elect` that is in flight. Winning it gives the next epoch."""
-        self._pending_change: ChangeIsr | Switch | None = None
+        self._pending_change: ChangeIsr | SwitchIsr | None = None
         """The only ISR change in flight. It is repeated until a view decides it."""
         self._requested_at: Instant = Instant(0)
         self._defer_until: Instant | None = None
@@ -89,7 +89,7 @@ class Leadership:
         self.unclean = False
         """Whether this leader won an unclean election, so that any records committed above its high
         watermark are lost. [S004:4.8]"""
-        self.transfer: Transfer | None = None
+        self.transfer: LeadershipTransfer | None = None
         """The leadership transfer in progress. Always None unless this replica leads."""
         self._congested_until = Instant(0)
 
@@ -244,7 +244,9 @@ class Leadership:
         for loss in () if self.view is None else self.view.losses:
             if loss.epoch == self.epoch and loss.start <= start and loss.end >= end:
                 self._pending_loss = None
-                return True, [Note(LostRange(loss.epoch, loss.start, loss.end, loss.unclean))]
+                return True, [
+                    ReportEvent(LostRange(loss.epoch, loss.start, loss.end, loss.unclean))
+                ]
         request = RecordLoss(self.epoch, start, end, self.unclean)
         pending = self._pending_loss
         if pending is not None and pending[0] == request and now < pending[1] + self.retry_ns:
@@ -264,7 +266,7 @@ class Leadership:
         caller completes it with `hand_over` once everything is committed."""
         if self.epoch is None or to == self.me or to not in self.isr or not self._reaches(to):
             return False
-        self.transfer = Transfer(to, Instant(now + self.retry_ns // 2))
+        self.transfer = LeadershipTransfer(to, Instant(now + self.retry_ns // 2))
         return True
 
     def transfer_pending(self, now: Instant) -> bool:
@@ -293,7 +295,7 @@ class Leadership:
 
     # Reassignment.  [S004:4.9]
 
-    def _switch(self, *, resigns: bool) -> Switch | None:
+    def _switch(self, *, resigns: bool) -> SwitchIsr | None:
         """Return the switch to the reassignment's target, if it is safe now. The target may include
         a failed old replica, but only if that costs no redundancy and stops no write that the ISR
         accepts now."""
@@ -310,7 +312,7 @@ class Leadership:
         ):
             return None
         isr = tuple(each for each in view.isr if each in target)
-        return Switch(isr, view.version, self.epoch, view.move.id, resigns)
+        return SwitchIsr(isr, view.version, self.epoch, view.move.id, resigns)
 
     def _advance_move(self, now: Instant) -> Effects:
         """Switch at once, or first pause writes so that no record is only on a leaving replica."""
@@ -325,7 +327,7 @@ class Leadership:
             self._pending_change, self._requested_at = switch, now
             return [switch]
         self._paused_for_move = switch.move
-        self.transfer = Transfer(self.me, Instant(now + self.retry_ns // 2))
+        self.transfer = LeadershipTransfer(self.me, Instant(now + self.retry_ns // 2))
         self._switch_at = Instant(now + self.retry_ns)
         return []
 

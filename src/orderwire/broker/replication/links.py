@@ -7,16 +7,16 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import Instant
 
 
-class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello", gc=False):
+class ReplicaHello(msgspec.Struct, frozen=True, array_like=True, tag="hello", gc=False):
     """The handshake on a new connection: the sender's replica of the partition is open."""
 
     epoch: int
     """The sender's highest known epoch."""
     answer: bool
-    """Whether the sender has received nothing from the peer yet and needs a `Hello` back."""
+    """Whether the sender has received nothing from the peer yet and needs a `ReplicaHello` back."""
 
 
-class Links:
+class ReplicaLinks:
     """The connection state of each peer replica.
 
     A connection between brokers is not enough, because a broker drops messages for a replica that

@@ -4,7 +4,7 @@ from collections import deque
 
 import msgspec
 
-from orderwire.broker.replication.effects import Effect, Effects, Event, Note, Tell
+from orderwire.broker.replication.effects import Effect, Effects, Event, ReportEvent, Tell
 from orderwire.broker.replication.view import BrokerId
 
 
@@ -30,7 +30,7 @@ class Outbox:
 
     def note(self, event: Event) -> None:
         """Report an event."""
-        self._effects.append(Note(event))
+        self._effects.append(ReportEvent(event))
 
     def extend(self, effects: Effects) -> None:
         """Append several effects."""

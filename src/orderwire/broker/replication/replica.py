@@ -21,7 +21,7 @@ class SyncWork(Protocol):
         ...
 
 
-class Replica(Protocol):
+class BrokerReplica(Protocol):
     """A state machine over a partition's files, without network, ZooKeeper or clock.
 
     All calls come from one thread. At each start, the broker rebuilds the replica from its files

@@ -19,8 +19,7 @@ from orderwire.broker.security.acls import (
 from orderwire.broker.security.credentials import SCRAM, Credential, check_user
 from orderwire.broker.security.guard import Change, Done
 from orderwire.broker.security.listed import revoke_listed_password
-from orderwire.broker.security.login import Challenge, CheckAside, LoggedIn
-from orderwire.broker.security.login import Refusal as LoginRefusal
+from orderwire.broker.security.login import Challenge, CheckAside, LoggedIn, LoginRefusal
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.alter_user_scram_credentials import (

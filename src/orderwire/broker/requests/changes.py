@@ -14,7 +14,7 @@ from orderwire.broker.metadata.cluster import (
     placed,
 )
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, KafkaTopic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.state import BrokerState
@@ -108,7 +108,7 @@ def carried_out(
     return Outcome.PARKED
 
 
-def creation(broker: BrokerState, topic: Topic) -> Step:
+def creation(broker: BrokerState, topic: KafkaTopic) -> Step:
     """Return the step that creates a topic in the cluster and, if it is small, awaits leaders."""
     replicas = broker.replicas
     assert replicas is not None
@@ -126,8 +126,8 @@ def creation(broker: BrokerState, topic: Topic) -> Step:
 
 
 def with_replicas(
-    broker: BrokerState, topic: Topic, replication: int, assigned: Sequence[Sequence[int]] = ()
-) -> Topic | Refusal:
+    broker: BrokerState, topic: KafkaTopic, replication: int, assigned: Sequence[Sequence[int]] = ()
+) -> KafkaTopic | Refusal:
     """Assign replicas to a topic's new partitions.
 
     A `replication` of −1 means the default, capped at the number of live brokers; the rest is added
@@ -178,7 +178,7 @@ def with_replicas(
     return msgspec.structs.replace(topic, replicas=topic.replicas + spread)
 
 
-def _replicas_needed(broker: BrokerState, topic: Topic) -> int:
+def _replicas_needed(broker: BrokerState, topic: KafkaTopic) -> int:
     """The effective `min.insync.replicas` of a topic with the default replication factor."""
     return min(int(broker.topics.config(topic, "min.insync.replicas")), topic.replication)
 
@@ -195,7 +195,7 @@ def _is_single_member(broker: BrokerState) -> bool:
     )
 
 
-def warn_of_single_replica(broker: BrokerState, topic: Topic, now: Instant) -> None:
+def warn_of_single_replica(broker: BrokerState, topic: KafkaTopic, now: Instant) -> None:
     """Warn when a cluster of one broker creates a topic below `min.insync.replicas`."""
     if len(topic.replicas[0]) < _replicas_needed(broker, topic):
         message = (
@@ -214,7 +214,7 @@ def of_the_cluster(broker: BrokerState, name: str) -> Refusal | None:
     return Refusal(ErrorCode.INVALID_TOPIC_EXCEPTION, f"{name} is an internal topic")
 
 
-def made_by_itself(broker: BrokerState, name: str, now: Instant) -> Topic | Refusal:
+def made_by_itself(broker: BrokerState, name: str, now: Instant) -> KafkaTopic | Refusal:
     """Auto-create a topic.
 
     In a cluster this only starts the creation, and returns an error that makes the client retry.
@@ -226,7 +226,7 @@ def made_by_itself(broker: BrokerState, name: str, now: Instant) -> Topic | Refu
         return broker.topics.get(name) or Refusal(ErrorCode.LEADER_NOT_AVAILABLE, "not created yet")
     if replicas is None:
         made = broker.topics.create(name, -1, {})
-        if isinstance(made, Topic):
+        if isinstance(made, KafkaTopic):
             broker.open_partitions(made, now)
         return made
     partitions, configs = -1, dict[str, str]()

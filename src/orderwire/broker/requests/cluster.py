@@ -13,7 +13,7 @@ from orderwire.broker.metadata.cluster import (
     named_leader,
 )
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic, name_error
+from orderwire.broker.metadata.topics import KafkaTopic, name_error
 from orderwire.broker.partitions import LEADER_EPOCH
 from orderwire.broker.replica_manager.lane_ranks import UNKNOWN, client_key, lane_of
 from orderwire.broker.replica_manager.metadata_wait import has_lanes
@@ -63,7 +63,7 @@ from orderwire.kafka.generated.metadata import (
 from orderwire.kernel import NS_PER_S, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 
-_Described: TypeAlias = Callable[[Topic], MetadataResponseTopic]
+_Described: TypeAlias = Callable[[KafkaTopic], MetadataResponseTopic]
 
 _KEY_TYPE_GROUP = 0
 _KEY_TYPE_TRANSACTION = 1
@@ -247,7 +247,7 @@ def description(broker: BrokerState, request: Request) -> _Described:
         return _Replicated(broker, broker.replicas, request).described
     node = broker.settings.node_id
 
-    def described(topic: Topic) -> MetadataResponseTopic:
+    def described(topic: KafkaTopic) -> MetadataResponseTopic:
         partitions = [
             MetadataResponsePartition(ErrorCode.NONE, index, node, LEADER_EPOCH, (node,), (node,))
             for index in range(topic.partitions)
@@ -287,7 +287,7 @@ class _Replicated:
         reachable = (one.broker_id for one in brokers_told(broker, request))
         self._leading = {one for one in reachable if not cluster.may_have_ended(one)}
 
-    def described(self, topic: Topic) -> MetadataResponseTopic:
+    def described(self, topic: KafkaTopic) -> MetadataResponseTopic:
         """Describe a topic."""
         rank = None
         if has_lanes(self._topics, topic):

@@ -21,14 +21,13 @@ from orderwire.broker.metadata.topic_config import (
     list_items,
     parse_configs,
 )
-from orderwire.broker.metadata.topics import Topic, name_error
+from orderwire.broker.metadata.topics import KafkaTopic, name_error
 from orderwire.broker.ports import LOG_LEVELS, ROOT_LOGGER
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.admin import entries
 from orderwire.broker.requests.admin.listeners import listener_entries
 from orderwire.broker.requests.changes import Part, carried_out, of_the_cluster
-from orderwire.broker.requests.permission import Operation as Permitted
-from orderwire.broker.requests.permission import may_cluster, may_topic
+from orderwire.broker.requests.permission import Operation, may_cluster, may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
@@ -63,7 +62,7 @@ class Resource(IntEnum):
     GROUP = 32
 
 
-class Operation(IntEnum):
+class ConfigOperation(IntEnum):
     """Kafka's codes for the operations on one key."""
 
     SET = 0
@@ -72,11 +71,11 @@ class Operation(IntEnum):
     SUBTRACT = 3
 
 
-_Edits: TypeAlias = Mapping[str, tuple[Operation, str]]
+_Edits: TypeAlias = Mapping[str, tuple[ConfigOperation, str]]
 
 
 def _refusal(
-    broker: BrokerState, request: Request, operation: Permitted, kind: int, name: str
+    broker: BrokerState, request: Request, operation: Operation, kind: int, name: str
 ) -> Refusal | None:
     """Check that a resource exists here and that the client may access it."""
     if kind == Resource.TOPIC:
@@ -104,7 +103,7 @@ def list_config_resources(broker: BrokerState, request: Request, now: Instant) -
     """List the resources that have settings. Version 0 asks only for client metrics."""
     kinds = set(request.body.resource_types or Resource) if request.version else set()
     error = ErrorCode.NONE
-    if not may_cluster(broker, request, Permitted.DESCRIBE_CONFIGS):
+    if not may_cluster(broker, request, Operation.DESCRIBE_CONFIGS):
         error, kinds = ErrorCode.CLUSTER_AUTHORIZATION_FAILED, set()
     elif not kinds <= set(Resource):
         error, kinds = ErrorCode.UNSUPPORTED_VERSION, set()
@@ -130,7 +129,7 @@ def _described(
     broker: BrokerState, request: Request, ask: DescribeConfigsResource
 ) -> DescribeConfigsResult:
     kind, name, body = ask.resource_type, ask.resource_name, request.body
-    refusal = _refusal(broker, request, Permitted.DESCRIBE_CONFIGS, kind, name)
+    refusal = _refusal(broker, request, Operation.DESCRIBE_CONFIGS, kind, name)
     if refusal is not None:
         return DescribeConfigsResult(refusal.error, refusal.message, kind, name)
     if kind == Resource.TOPIC:
@@ -161,7 +160,7 @@ def _described(
     return DescribeConfigsResult(ErrorCode.NONE, None, kind, name, configs)
 
 
-def _topic(broker: BrokerState, name: str) -> Topic:
+def _topic(broker: BrokerState, name: str) -> KafkaTopic:
     topic = broker.topics.get(name)
     assert topic is not None
     return topic
@@ -177,12 +176,12 @@ def incremental_alter_configs(
     parts: list[Part] = []
     for ask in asked:
         kind, name = ask.resource_type, ask.resource_name
-        refusal = _refusal(broker, request, Permitted.ALTER_CONFIGS, kind, name)
+        refusal = _refusal(broker, request, Operation.ALTER_CONFIGS, kind, name)
         if refusal is None and seen[kind, name] > 1:
             message = f"the request names resource {name!r} more than once"
             refusal = Refusal(ErrorCode.INVALID_REQUEST, message)
         edits = refusal or _edits(
-            (one.name, Operation.SET if replaces else one.config_operation, one.value)
+            (one.name, ConfigOperation.SET if replaces else one.config_operation, one.value)
             for one in ask.configs
         )
         if isinstance(edits, Refusal):
@@ -213,16 +212,16 @@ def outcome(refusal: Refusal | None) -> tuple[int, str | None]:
 
 
 def _edits(configs: Iterable[tuple[str, int, str | None]]) -> _Edits | Refusal:
-    edits: dict[str, tuple[Operation, str]] = {}
+    edits: dict[str, tuple[ConfigOperation, str]] = {}
     for name, operation, value in configs:
         if name in edits:
             problem = "is named more than once"
-        elif not Operation.SET <= operation <= Operation.SUBTRACT:
+        elif not ConfigOperation.SET <= operation <= ConfigOperation.SUBTRACT:
             problem = f"has the unknown operation {operation}"
-        elif value is None and operation != Operation.DELETE:
+        elif value is None and operation != ConfigOperation.DELETE:
             problem = "has no value"
         else:
-            edits[name] = Operation(operation), value or ""
+            edits[name] = ConfigOperation(operation), value or ""
             continue
         return Refusal(ErrorCode.INVALID_REQUEST, f"config {name[:200]!r} {problem}")
     return edits
@@ -239,9 +238,9 @@ def _edited(
     for name, (operation, value) in edits.items():
         if name not in keys:
             return Refusal(ErrorCode.INVALID_CONFIG, f"unknown topic config name: {name[:200]}")
-        if operation is Operation.DELETE:
+        if operation is ConfigOperation.DELETE:
             kept.pop(name, None)
-        elif operation is Operation.SET:
+        elif operation is ConfigOperation.SET:
             values[name] = value
         elif keys[name].kind is not ConfigType.LIST:
             message = f"config {name!r} is not a list: it can only be set or deleted"
@@ -249,7 +248,7 @@ def _edited(
         else:
             given = dict.fromkeys(list_items(value))
             items = dict.fromkeys(list_items(kept.get(name, default(name)))) | given
-            appends = operation is Operation.APPEND
+            appends = operation is ConfigOperation.APPEND
             values[name] = ",".join(item for item in items if appends or item not in given)
     parsed = parse_configs(values, keys)
     return parsed if isinstance(parsed, Refusal) else kept | parsed
@@ -324,16 +323,16 @@ def _alter_loggers(
         if logger not in known:
             message = f"logger {logger[:200]!r} does not exist; describe the broker's loggers"
             return Refusal(ErrorCode.INVALID_CONFIG, message)
-        if operation is Operation.SET:
+        if operation is ConfigOperation.SET:
             if level not in LOG_LEVELS:
                 message = f"log level {level[:200]!r}; expected one of {', '.join(LOG_LEVELS)}"
                 return Refusal(ErrorCode.INVALID_CONFIG, message)
-        elif operation is not Operation.DELETE or logger == ROOT_LOGGER:
+        elif operation is not ConfigOperation.DELETE or logger == ROOT_LOGGER:
             message = f"{operation.name} is not allowed for the level of logger {logger!r}"
             return Refusal(ErrorCode.INVALID_REQUEST, message)
     if not dry_run:
         for logger, (operation, level) in edits.items():
-            broker.loggers.set_level(logger, level if operation is Operation.SET else None)
+            broker.loggers.set_level(logger, level if operation is ConfigOperation.SET else None)
     return None
 
 

@@ -5,7 +5,7 @@ from functools import partial
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replica_manager.unclean_election import put_in_place
 from orderwire.broker.replication.view import PartitionView
 from orderwire.broker.replies import Outcome, Reply, Request, reply
@@ -96,7 +96,7 @@ def _preferred_leads(view: PartitionView) -> bool:
 class _LeaderTransfer:
     """The step that transfers one partition's leadership to its preferred replica."""
 
-    def __init__(self, broker: BrokerState, topic: Topic, index: int, now: Instant) -> None:
+    def __init__(self, broker: BrokerState, topic: KafkaTopic, index: int, now: Instant) -> None:
         self._broker = broker
         self._topic = topic
         self._index = index

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replica_manager.lane_ranks import client_key
 from orderwire.broker.replica_manager.metadata_wait import Named, has_lanes
 from orderwire.broker.replica_manager.replicas import Replicas
@@ -82,7 +82,7 @@ def holds(
 
 def _unranked(
     broker: BrokerState, replicas: Replicas, request: Request, names: list[Named]
-) -> list[Topic]:
+) -> list[KafkaTopic]:
     """Return the topics of a Metadata request for which its client has no lane yet."""
     if request.api.key != ApiKey.METADATA:
         return []

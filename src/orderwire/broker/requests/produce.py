@@ -6,7 +6,7 @@ belongs in `produce` and in `fast_path_partition`, which decides whether a reque
 
 from functools import partial
 
-from orderwire.broker.log import Appended, Refused, StorageError
+from orderwire.broker.log import LogAppended, Refused, StorageError
 from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
@@ -241,7 +241,7 @@ def produce_single(
         broker.parked.park(waiting, answer_by(broker, timeout_ms, now))
         return Outcome.PENDING
     done = _store(broker, partition, records, now)
-    if isinstance(done, Appended):
+    if isinstance(done, LogAppended):
         frame = single_produce_frame(
             version, correlation_id, topic, index, done.base_offset, partition.log.start_offset
         )
@@ -262,7 +262,7 @@ def _append(
 
 def _store(
     broker: BrokerState, partition: Partition, records: memoryview, now: Instant
-) -> Appended | Refused:
+) -> LogAppended | Refused:
     """Append at a standalone broker."""
     refused = broker.refused
     log = partition.log
@@ -278,7 +278,7 @@ def _store(
         )
     except StorageError as error:
         done = Refused(ErrorCode.KAFKA_STORAGE_ERROR, str(error))
-    if isinstance(done, Appended):
+    if isinstance(done, LogAppended):
         if not done.duplicate:
             broker.appended(partition)
     elif done.error is ErrorCode.KAFKA_STORAGE_ERROR:

@@ -28,7 +28,7 @@ _REFUSED_ATTRIBUTES = CONTROL | TRANSACTIONAL
 _place = PLACE.pack_into
 
 
-class Run(msgspec.Struct, frozen=True, gc=False):
+class ProduceRun(msgspec.Struct, frozen=True, gc=False):
     """Requests that were served together."""
 
     reply: Reply | None
@@ -50,7 +50,7 @@ def produce_run(
     client: Client,
     requests_max: int,
     request_bytes_max: int,
-) -> Run | None:
+) -> ProduceRun | None:
     """Serve the consecutive frames from `at` on that have this shape and need no special handling.
 
     A request qualifies if it is complete and has one valid batch that fits into the active segment.
@@ -165,7 +165,7 @@ def produce_run(
         return None
     broker.appended(partition)
     frames = shape.answers(stored, log.start_offset)
-    return Run(Reply([frames], len(frames), broker.awaits_sync(partition)), len(stored), at)
+    return ProduceRun(Reply([frames], len(frames), broker.awaits_sync(partition)), len(stored), at)
 
 
 class _MatchingRequests(msgspec.Struct, frozen=True, gc=False):
@@ -251,7 +251,7 @@ def _submit_to_replica(
     client: Client,
     token: int,
     now: Instant,
-) -> Run | None:
+) -> ProduceRun | None:
     """Pass requests to a replica as one, and derive their responses from its result."""
     if len(found.asked) < 2:
         return None
@@ -262,4 +262,4 @@ def _submit_to_replica(
     if waiting.done is None:
         waiting.parked = True
         broker.parked.park(waiting, answer_by(broker, shape.timeout_ms, now))
-    return Run(waiting.done, len(found.asked), found.end)
+    return ProduceRun(waiting.done, len(found.asked), found.end)

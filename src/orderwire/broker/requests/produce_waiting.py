@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 
-from orderwire.broker.log import Appended, Refused, StorageError
+from orderwire.broker.log import LogAppended, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import RETRY_DELAY_NS, Reply, Request, framed, reply
 from orderwire.broker.state import BrokerState
@@ -96,7 +96,7 @@ class ProduceWaiting:
         if answers[-1] is placeholder:  # otherwise the replica has responded already
             self._submitted[position] = number
 
-    def answered(self, position: int, result: Appended | Refused) -> None:
+    def answered(self, position: int, result: LogAppended | Refused) -> None:
         """Store a replica's result, and respond if it was the last."""
         answers, at, partition, asked_at = self._slots[position]
         answers[at] = produced(partition, result, asked_at)
@@ -153,7 +153,7 @@ class _ReplicaCall:
         if self.done is None:
             self._number = number
 
-    def answered(self, position: int, result: Appended | Refused) -> None:
+    def answered(self, position: int, result: LogAppended | Refused) -> None:
         """Encode the replica's result, and respond if the request is parked."""
         self._number = None
         self.done = self._encoded(result)
@@ -174,7 +174,7 @@ class _ReplicaCall:
             self._broker.replicas.forget(self._partition, self._number)
             self._number = None
 
-    def _encoded(self, result: Appended | Refused) -> Reply:
+    def _encoded(self, result: LogAppended | Refused) -> Reply:
         raise NotImplementedError
 
 
@@ -197,9 +197,9 @@ class SingleWaiting(_ReplicaCall):
         self._correlation_id = correlation_id
         self._topic = topic
 
-    def _encoded(self, result: Appended | Refused) -> Reply:
+    def _encoded(self, result: LogAppended | Refused) -> Reply:
         partition = self._partition
-        if isinstance(result, Appended):
+        if isinstance(result, LogAppended):
             frame = single_produce_frame(
                 self._version,
                 self._correlation_id,
@@ -234,9 +234,9 @@ class RunWaiting(_ReplicaCall):
         self.is_content_refused = False
         """Whether a batch was invalid, in which case none was stored."""
 
-    def _encoded(self, result: Appended | Refused) -> Reply:
+    def _encoded(self, result: LogAppended | Refused) -> Reply:
         shape = self._shape
-        if isinstance(result, Appended):
+        if isinstance(result, LogAppended):
             base = result.base_offset
             assert result.last_offset - base + 1 == self._count, "offsets of a request are a run"
             stored = [(correlation, base + delta) for correlation, delta in self._submitted]
@@ -269,7 +269,7 @@ def refused_single(
 
 
 def produced(
-    partition: Partition, result: Appended | Refused, asked_at: Instant | None = None
+    partition: Partition, result: LogAppended | Refused, asked_at: Instant | None = None
 ) -> PartitionProduceResponse:
     """A partition's part of a response."""
     if isinstance(result, Refused):

@@ -6,7 +6,7 @@ from functools import partial
 from orderwire.broker.coordination.reassignment import start_moves, target_error
 from orderwire.broker.metadata.cluster import Done, eligible_brokers
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
 from orderwire.broker.requests.permission import Operation, may_cluster
@@ -98,7 +98,7 @@ class _Change:
 
         replicas.cluster.learn([self._name], write)
 
-    def _valid(self, topic: Topic | None) -> dict[int, Sequence[int] | None]:
+    def _valid(self, topic: KafkaTopic | None) -> dict[int, Sequence[int] | None]:
         self._refused = {
             index: refusal
             for index, target in self._targets.items()
@@ -107,7 +107,7 @@ class _Change:
         return {i: target for i, target in self._targets.items() if i not in self._refused}
 
     def _refusal(
-        self, topic: Topic | None, index: int, target: Sequence[int] | None
+        self, topic: KafkaTopic | None, index: int, target: Sequence[int] | None
     ) -> Refusal | None:
         broker, name = self._broker, f"{self._name}-{index}"
         if topic is None or not 0 <= index < topic.partitions:

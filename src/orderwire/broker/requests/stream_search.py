@@ -17,7 +17,7 @@ from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.stream_fences import matching_records
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.fetch import FetchPartition, PartitionData
 from orderwire.kafka.parts import FileSlice
@@ -66,7 +66,7 @@ class _Scan:
                 if record.offset >= self.start:
                     batch = build_batch(
                         [
-                            Record(
+                            KafkaRecord(
                                 value=None,
                                 key=None,
                                 timestamp=record.timestamp,

@@ -4,7 +4,7 @@ from functools import partial
 
 from orderwire.broker.log import StorageFull
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS, Refusal
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replies import Outcome, Reply, Request
 from orderwire.broker.requests.changes import (
     Part,
@@ -49,11 +49,11 @@ def create_topics(broker: BrokerState, request: Request, now: Instant) -> Reply 
     """Create topics, or only validate the request."""
     body = request.body
     names = [one.name for one in body.topics]
-    checked: list[Topic | Refusal] = []
+    checked: list[KafkaTopic | Refusal] = []
     parts: list[Part] = []
     for one in body.topics:
         if names.count(one.name) > 1:
-            made: Topic | Refusal = Refusal(ErrorCode.INVALID_REQUEST, _TWICE.format(one.name))
+            made: KafkaTopic | Refusal = Refusal(ErrorCode.INVALID_REQUEST, _TWICE.format(one.name))
         elif not may_create(broker, request, one.name):
             made = _not_authorized(one.name)
         else:
@@ -82,14 +82,14 @@ def _not_authorized(name: str) -> Refusal:
     return Refusal(ErrorCode.TOPIC_AUTHORIZATION_FAILED, message)
 
 
-def _create(broker: BrokerState, topic: Topic, now: Instant) -> Part:
+def _create(broker: BrokerState, topic: KafkaTopic, now: Instant) -> Part:
     if broker.replicas is not None:
         warn_of_single_replica(broker, topic, now)
         return creation(broker, topic)
     return _store(broker, topic, now)
 
 
-def _store(broker: BrokerState, topic: Topic, now: Instant) -> Part:
+def _store(broker: BrokerState, topic: KafkaTopic, now: Instant) -> Part:
     """Save a new or grown topic at a standalone broker, and open its logs."""
     try:
         broker.topics.take(topic)
@@ -102,7 +102,7 @@ def _store(broker: BrokerState, topic: Topic, now: Instant) -> Part:
     return lambda done: broker.opening.when_open(topic, lambda: done(None))
 
 
-def _checked(broker: BrokerState, ask: CreatableTopic) -> Topic | Refusal:
+def _checked(broker: BrokerState, ask: CreatableTopic) -> KafkaTopic | Refusal:
     """Validate a creation, and return the topic without storing it."""
     standalone = broker.replicas is None
     partitions = ask.num_partitions
@@ -140,7 +140,7 @@ def _checked(broker: BrokerState, ask: CreatableTopic) -> Topic | Refusal:
     return with_replicas(broker, made, ask.replication_factor, assigned)
 
 
-def _created(broker: BrokerState, name: str, made: Topic | Refusal) -> CreatableTopicResult:
+def _created(broker: BrokerState, name: str, made: KafkaTopic | Refusal) -> CreatableTopicResult:
     if isinstance(made, Refusal):
         return CreatableTopicResult(
             name=name, error_code=made.error, error_message=made.message, configs=None
@@ -223,7 +223,9 @@ def create_partitions(broker: BrokerState, request: Request, now: Instant) -> Re
     parts: list[Part] = []
     for one in body.topics:
         if names.count(one.name) > 1:
-            grown: Topic | Refusal = Refusal(ErrorCode.INVALID_REQUEST, _TWICE.format(one.name))
+            grown: KafkaTopic | Refusal = Refusal(
+                ErrorCode.INVALID_REQUEST, _TWICE.format(one.name)
+            )
         elif not may_topic(broker, request, Operation.ALTER, one.name):
             grown = _not_authorized(one.name)
         else:
@@ -250,7 +252,7 @@ def create_partitions(broker: BrokerState, request: Request, now: Instant) -> Re
     return carried_out(broker, request, parts, respond, body.timeout_ms, now)
 
 
-def _grown(broker: BrokerState, ask: CreatePartitionsTopic) -> Topic | Refusal:
+def _grown(broker: BrokerState, ask: CreatePartitionsTopic) -> KafkaTopic | Refusal:
     """Validate new partitions, and return the changed topic without storing it."""
     topic = broker.topics.get(ask.name)
     if topic is None:

@@ -10,7 +10,7 @@ from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, re
 from orderwire.broker.requests.changes import Part, carried_out
 from orderwire.broker.requests.permission import Operation, may_cluster, may_topic, may_transaction
 from orderwire.broker.state import BrokerState
-from orderwire.broker.transactions.model import State
+from orderwire.broker.transactions.model import TxnState
 from orderwire.broker.wire.marker import Marker
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import describe_producers as producers
@@ -19,7 +19,7 @@ from orderwire.kafka.generated import list_transactions as listed
 from orderwire.kafka.generated import write_txn_markers as markers
 from orderwire.kernel import NS_PER_MS, Instant
 
-_STATE_NAMES = {state.value for state in State} | {"PrepareEpochFence", "Dead"}
+_STATE_NAMES = {state.value for state in TxnState} | {"PrepareEpochFence", "Dead"}
 _ABORT_TIMEOUT_MS = 30_000
 
 

@@ -59,7 +59,7 @@ def after_verification(
     then: Callable[[Refused | None, Instant], Reply | Outcome],
     now: Instant,
 ) -> Outcome:
-    """Park a request, and let `then` serve it with the result of `Transactions.verify`."""
+    """Park a request, and let `then` serve it with the result of `TransactionService.verify`."""
     suspended = Suspended(broker, request)
 
     def verified(refused: Refused | None, later: Instant) -> None:

@@ -108,7 +108,7 @@ class CheckAside(msgspec.Struct, frozen=True):
     login: PlainLogin
 
 
-class Refusal(msgspec.Struct, frozen=True):
+class LoginRefusal(msgspec.Struct, frozen=True):
     """The login failed: send this error, then close the connection."""
 
     error: ErrorCode
@@ -155,12 +155,12 @@ class Login:
         self._mechanism = chosen
         return ErrorCode.NONE
 
-    def authenticate(self, data: bytes) -> Challenge | LoggedIn | CheckAside | Refusal:
+    def authenticate(self, data: bytes) -> Challenge | LoggedIn | CheckAside | LoginRefusal:
         """Handle the client's next SASL message."""
         mechanism = self._mechanism
         if mechanism is None or self._pending_login is not None or self._is_over:
             self._is_over = True
-            return Refusal(ErrorCode.ILLEGAL_SASL_STATE, "unexpected SaslAuthenticate request")
+            return LoginRefusal(ErrorCode.ILLEGAL_SASL_STATE, "unexpected SaslAuthenticate request")
         try:
             if mechanism is Mechanism.PLAIN:
                 return self._plain(PlainLogin.parse(data))
@@ -176,7 +176,7 @@ class Login:
             self._is_over = True
             if isinstance(error, LoginRefused) and self._user is not None:
                 self._accounts.on_refusal(self._user)
-            return Refusal(ErrorCode.SASL_AUTHENTICATION_FAILED, str(error))
+            return LoginRefusal(ErrorCode.SASL_AUTHENTICATION_FAILED, str(error))
 
     def _plain(self, login: PlainLogin) -> LoggedIn | CheckAside:
         self._user = login.user
@@ -185,14 +185,14 @@ class Login:
         self._pending_login = login
         return CheckAside(login)
 
-    def checked(self, *, is_right: bool) -> LoggedIn | Refusal:
+    def checked(self, *, is_right: bool) -> LoggedIn | LoginRefusal:
         """Finish the login with the result of a `CheckAside`."""
         login, self._pending_login = self._pending_login, None
         assert login is not None
         if not is_right:
             self._is_over = True
             self._accounts.on_refusal(login.user)
-            return Refusal(ErrorCode.SASL_AUTHENTICATION_FAILED, NO_SUCH_LOGIN)
+            return LoginRefusal(ErrorCode.SASL_AUTHENTICATION_FAILED, NO_SUCH_LOGIN)
         self._accounts.note_right(login)
         return self._done(login.user, b"")
 

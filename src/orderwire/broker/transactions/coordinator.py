@@ -28,11 +28,11 @@ from orderwire.broker.transactions.model import (
     ID_CHARACTERS_MAX,
     PREPARED,
     Producer,
-    State,
     TopicPartition,
     Transaction,
     TransactionCounters,
     TransactionSettings,
+    TxnState,
 )
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
@@ -80,7 +80,7 @@ class TransactionCoordinator:
         self.active.pop(key, None)
         self._idle.pop(key, None)
         if transaction is not None:
-            is_active = transaction.state is State.ONGOING or transaction.state in PREPARED
+            is_active = transaction.state is TxnState.ONGOING or transaction.state in PREPARED
             (self.active if is_active else self._idle)[key] = transaction
 
     def start(self, now: Instant) -> None:
@@ -110,7 +110,7 @@ class TransactionCoordinator:
                 return ErrorCode.CONCURRENT_TRANSACTIONS
             if held is not None and held == known.previous and known.producer[1] <= EPOCH_MAX:
                 return known.producer
-            if known.state is State.ONGOING:
+            if known.state is TxnState.ONGOING:
                 self._counters.fenced += 1
                 self._fence(key, known, held, now)
                 return ErrorCode.CONCURRENT_TRANSACTIONS
@@ -140,10 +140,10 @@ class TransactionCoordinator:
         merged = tuple(dict.fromkeys((*known.partitions, *partitions)))
         if merged != known.partitions:
             now_ms = now // NS_PER_MS
-            started_ms = known.started_ms if known.state is State.ONGOING else now_ms
+            started_ms = known.started_ms if known.state is TxnState.ONGOING else now_ms
             updated_ms = known.next_update_ms(now_ms)
             ongoing = Transaction(
-                1, producer, known.timeout_ms, updated_ms, State.ONGOING, started_ms, merged
+                1, producer, known.timeout_ms, updated_ms, TxnState.ONGOING, started_ms, merged
             )
             self._change(key, ongoing)
         return ErrorCode.NONE
@@ -155,7 +155,7 @@ class TransactionCoordinator:
         known = self._owned(key, producer)
         if isinstance(known, ErrorCode):
             return known
-        if known.state is State.ONGOING and set(known.partitions).issuperset(partitions):
+        if known.state is TxnState.ONGOING and set(known.partitions).issuperset(partitions):
             return ErrorCode.NONE
         return ErrorCode.INVALID_TXN_STATE
 
@@ -164,8 +164,8 @@ class TransactionCoordinator:
         known = self._owned(key, producer)
         if isinstance(known, ErrorCode):
             return known
-        prepared = State.PREPARE_COMMIT if commit else State.PREPARE_ABORT
-        if known.state is State.ONGOING:
+        prepared = TxnState.PREPARE_COMMIT if commit else TxnState.PREPARE_ABORT
+        if known.state is TxnState.ONGOING:
             decided_ms = known.next_update_ms(now // NS_PER_MS, decides=True)
             self._change(key, replace(known, state=prepared, updated_ms=decided_ms))
         elif known.state not in (prepared, _COMPLETED[prepared]):
@@ -180,9 +180,9 @@ class TransactionCoordinator:
         Repeating the last decision succeeds. If the epochs are exhausted, a repeat after the
         markers are written replaces the producer id. None means: call again with `new_id`.
         """
-        prepared = State.PREPARE_COMMIT if commit else State.PREPARE_ABORT
+        prepared = TxnState.PREPARE_COMMIT if commit else TxnState.PREPARE_ABORT
         known, now_ms = self.get(key), now // NS_PER_MS
-        if known is not None and known.previous == producer and known.state is not State.EMPTY:
+        if known is not None and known.previous == producer and known.state is not TxnState.EMPTY:
             if known.state not in (prepared, _COMPLETED[prepared]):
                 return ErrorCode.INVALID_TXN_STATE
             if known.producer[1] > EPOCH_MAX and known.state not in PREPARED:
@@ -195,12 +195,12 @@ class TransactionCoordinator:
             return owned
         if owned.state in PREPARED:
             return ErrorCode.CONCURRENT_TRANSACTIONS
-        if owned.state is State.ONGOING:
+        if owned.state is TxnState.ONGOING:
             state = prepared
         elif commit:
             return ErrorCode.INVALID_TXN_STATE
         else:  # the producer cannot know whether its first write is still on its way
-            state = State.COMPLETE_ABORT
+            state = TxnState.COMPLETE_ABORT
         following = producer[0], producer[1] + 1
         decided_ms = owned.next_update_ms(now_ms, decides=True)
         self._change(
@@ -220,7 +220,7 @@ class TransactionCoordinator:
         known = self.active[key]
         if is_behind:
             known = replace(known, producer=(known.producer[0], EPOCH_MAX + 1))
-        if known.state is State.PREPARE_COMMIT:
+        if known.state is TxnState.PREPARE_COMMIT:
             self._counters.committed += 1
         else:
             self._counters.aborted += 1
@@ -237,12 +237,12 @@ class TransactionCoordinator:
         retired = replace(known, producer=(known.producer[0], EPOCH_MAX + 1), previous=None)
         if key not in self.active:
             self._change(key, retired)
-        elif known.state is State.ONGOING or abort:
+        elif known.state is TxnState.ONGOING or abort:
             self._counters.fenced += 1
             self._counters.aborted += 1
             ended_ms = known.ended_ms
             self._change(
-                key, replace(retired, state=State.EMPTY, partitions=(), updated_ms=ended_ms)
+                key, replace(retired, state=TxnState.EMPTY, partitions=(), updated_ms=ended_ms)
             )
         else:
             self._change(key, replace(known, previous=None))
@@ -257,10 +257,10 @@ class TransactionCoordinator:
         if self._check_ms is None or now_ms < self._check_ms:
             return
         for key, known in list(self.active.items()):
-            if known.state is State.ONGOING and self._due_ms(known) <= now_ms:
+            if known.state is TxnState.ONGOING and self._due_ms(known) <= now_ms:
                 self._counters.timed_out += 1
                 self._fence(key, known, known.producer, now)
-        due = [self._due_ms(it) for it in self.active.values() if it.state is State.ONGOING]
+        due = [self._due_ms(it) for it in self.active.values() if it.state is TxnState.ONGOING]
         for _ in range(min(len(self._idle), _EXPIRED_PER_CHECK_MAX)):
             key, known = next(iter(self._idle.items()))
             if self._expiry_ms(known, now_ms) > now_ms:
@@ -276,7 +276,7 @@ class TransactionCoordinator:
         return now_ms + self._settings.id_expiration_ms - unused_ms
 
     def _due_ms(self, known: Transaction) -> int:
-        if known.state is State.ONGOING:
+        if known.state is TxnState.ONGOING:
             return known.started_ms + known.timeout_ms
         return known.updated_ms + self._settings.id_expiration_ms
 
@@ -293,7 +293,7 @@ class TransactionCoordinator:
         aborted = replace(
             known,
             producer=(known.producer[0], known.producer[1] + 1),
-            state=State.PREPARE_ABORT,
+            state=TxnState.PREPARE_ABORT,
             updated_ms=known.next_update_ms(now // NS_PER_MS, decides=True),
             previous=held,
         )
@@ -308,6 +308,6 @@ class TransactionCoordinator:
 
 
 _COMPLETED = {
-    State.PREPARE_COMMIT: State.COMPLETE_COMMIT,
-    State.PREPARE_ABORT: State.COMPLETE_ABORT,
+    TxnState.PREPARE_COMMIT: TxnState.COMPLETE_COMMIT,
+    TxnState.PREPARE_ABORT: TxnState.COMPLETE_ABORT,
 }

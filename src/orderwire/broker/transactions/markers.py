@@ -25,7 +25,7 @@ import msgspec
 
 from orderwire.broker.coordinators import Shards
 from orderwire.broker.internal_topics import ShardHost
-from orderwire.broker.log import Appended, Refused, StorageError
+from orderwire.broker.log import LogAppended, Refused, StorageError
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Question, Told
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.replica_manager.replicas import mode_of
@@ -33,7 +33,7 @@ from orderwire.broker.replication.replica import MARKER_CONNECTION
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.transactions.calls import Calls
 from orderwire.broker.transactions.model import TopicPartition
-from orderwire.broker.transactions.routing import Router
+from orderwire.broker.transactions.routing import TransactionRouter
 from orderwire.broker.wire.marker import Marker, build_marker
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, Instant
@@ -73,16 +73,16 @@ class _Replicating:
     def __init__(self, done: Told) -> None:
         self._done = done
 
-    def answered(self, position: int, result: Appended | Refused) -> None:
+    def answered(self, position: int, result: LogAppended | Refused) -> None:
         self._done(result if isinstance(result, Refused) else 0)
 
 
 class MarkerWriter:
     """Makes single attempts. The coordinator retries."""
 
-    def __init__(self, broker: TransactionHost, router: Router | None = None) -> None:
+    def __init__(self, broker: TransactionHost, router: TransactionRouter | None = None) -> None:
         self._broker = broker
-        self._router = router or Router(broker, Calls())
+        self._router = router or TransactionRouter(broker, Calls())
         self.pending: dict[int, list[PendingWrite]] = {}
         """By producer id."""
         self._attempt_numbers = count(1)

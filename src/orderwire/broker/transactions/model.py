@@ -5,7 +5,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from orderwire.broker.wire.records import Record
+from orderwire.broker.wire.records import KafkaRecord
 from orderwire.kernel.errors import RemoteProtocolError
 from orderwire.kernel.parsing import UNREADABLE
 
@@ -32,7 +32,7 @@ class TransactionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     """Ids per partition of the internal topic. Beyond this, the longest unused one is forgotten."""
 
 
-class State(Enum):
+class TxnState(Enum):
     """The states of a transactional id, under Kafka's names."""
 
     EMPTY = "Empty"
@@ -43,7 +43,7 @@ class State(Enum):
     COMPLETE_ABORT = "CompleteAbort"
 
 
-PREPARED = (State.PREPARE_COMMIT, State.PREPARE_ABORT)
+PREPARED = (TxnState.PREPARE_COMMIT, TxnState.PREPARE_ABORT)
 """The outcome is decided, and markers are being written."""
 
 
@@ -55,7 +55,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     timeout_ms: int
     updated_ms: int
     """Never decreases, and rises with each decision. A decision's markers carry it."""
-    state: State = State.EMPTY
+    state: TxnState = TxnState.EMPTY
     started_ms: int = -1
     partitions: tuple[TopicPartition, ...] = ()
     previous: Producer | None = None
@@ -89,12 +89,14 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Transaction).decode
 
 
-def encode_record(transactional_id: str, transaction: Transaction | None) -> Record:
+def encode_record(transactional_id: str, transaction: Transaction | None) -> KafkaRecord:
     """Return the record that replaces an id's state, or deletes it."""
-    return Record(None if transaction is None else _encode(transaction), transactional_id.encode())
+    return KafkaRecord(
+        None if transaction is None else _encode(transaction), transactional_id.encode()
+    )
 
 
-def decode_record(record: Record) -> tuple[str, Transaction | None]:
+def decode_record(record: KafkaRecord) -> tuple[str, Transaction | None]:
     """Reverse `encode_record`. Raises RemoteProtocolError."""
     try:
         return (record.key or b"").decode(), None if record.value is None else _decode(record.value)

@@ -2,8 +2,8 @@
 
 Nothing else would end them, and read_committed consumers would take their start for the log's end.
 A partition does not know the transactional id, so its leader asks every coordinator whether the
-transaction is active. If not, it collects every broker's `Evidence`, and writes the marker that
-`was_committed` derives from it. Without a result, the transaction stays open and in doubt.
+transaction is active. If not, it collects every broker's `ProducerEvidence`, and writes the marker
+that `was_committed` derives from it. Without a result, the transaction stays open and in doubt.
 
 The search needs a leader for every active-standby partition. Until then the transaction stays
 open.
@@ -29,11 +29,11 @@ from orderwire.broker.transactions.markers import MarkerRequest, MarkerWriter, T
 from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
 from orderwire.broker.transactions.outcome import (
     LastKnown,
-    PartitionState,
+    ProducerStatus,
     latest_marker_ms,
     was_committed,
 )
-from orderwire.broker.transactions.routing import Router
+from orderwire.broker.transactions.routing import TransactionRouter
 from orderwire.broker.transactions.shard import TransactionShard
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.parsing import UNREADABLE
@@ -62,7 +62,7 @@ class Knowledge(IntEnum):
 
 
 class EvidenceRequest(msgspec.Struct, frozen=True, tag="evidence-1"):
-    """Asks a broker for its `Evidence`."""
+    """Asks a broker for its `ProducerEvidence`."""
 
     producer_id: int
 
@@ -71,12 +71,12 @@ class LossNotice(msgspec.Struct, frozen=True, tag="loss-1"):
     """Asks a broker to examine its open transactions soon."""
 
 
-class Evidence(msgspec.Struct, frozen=True):
+class ProducerEvidence(msgspec.Struct, frozen=True):
     """What one broker knows of a producer."""
 
     led: int
     """The number of active-standby partitions that it leads."""
-    partitions: list[PartitionState]
+    partitions: list[ProducerStatus]
     """Those among them that know the producer."""
     known: LastKnown | None
     doubts: list[Doubt]
@@ -94,10 +94,12 @@ class _Service(Protocol):
     def inquire(self, inquiry: Inquiry, done: Told, now: Instant) -> None: ...
 
 
-class Orphans:
+class OrphanWatch:
     """Watches the partitions that one broker leads."""
 
-    def __init__(self, broker: TransactionHost, service: _Service, router: Router) -> None:
+    def __init__(
+        self, broker: TransactionHost, service: _Service, router: TransactionRouter
+    ) -> None:
         self._broker = broker
         self._service = service
         self._router = router
@@ -211,7 +213,7 @@ class Orphans:
         topics = self._broker.topics
         return sum(it.partitions for it in topics if mode_of(topics, it) is Mode.ACTIVE_STANDBY)
 
-    def evidence(self, producer_id: int) -> Evidence:
+    def evidence(self, producer_id: int) -> ProducerEvidence:
         """Return what this broker knows of a producer."""
         led, states, doubts = 0, [], []
         for partition in self._broker.all_partitions():
@@ -222,15 +224,15 @@ class Orphans:
             led += 1
             if (known := self._service.producers(partition).get(producer_id)) is not None:
                 place = partition.topic, partition.index
-                states.append(PartitionState(place, known, partition.topic != GROUPS_TOPIC))
+                states.append(ProducerStatus(place, known, partition.topic != GROUPS_TOPIC))
         records = (shard.last_known(producer_id) for shard in self._service)
-        return Evidence(led, states, next(filter(None, records), None), doubts)
+        return ProducerEvidence(led, states, next(filter(None, records), None), doubts)
 
     def settle(
         self,
         partition: Partition,
         producer_id: int,
-        evidence: Sequence[Evidence],
+        evidence: Sequence[ProducerEvidence],
         done: Told,
         now: Instant,
     ) -> None:
@@ -316,11 +318,11 @@ class Orphans:
             self._doubts[partition] = doubts
 
 
-def _decoded(responses: list[object]) -> Iterator[Evidence]:
+def _decoded(responses: list[object]) -> Iterator[ProducerEvidence]:
     for response in responses:
         if isinstance(response, bytes):
             with suppress(*UNREADABLE):
-                yield msgspec.msgpack.decode(response, type=Evidence)
+                yield msgspec.msgpack.decode(response, type=ProducerEvidence)
 
 
 def _place(partition: Partition, producer_id: int) -> str:

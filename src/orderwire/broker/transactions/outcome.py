@@ -15,12 +15,12 @@ import msgspec
 from orderwire.broker.log.transactions import TransactionalProducer
 from orderwire.broker.transactions.model import (
     CLOCK_STEP_MAX_MS,
-    State,
     TopicPartition,
     Transaction,
+    TxnState,
 )
 
-_RECORDS_TO_NEXT = {State.ONGOING: 3, State.PREPARE_COMMIT: 2, State.PREPARE_ABORT: 2}
+_RECORDS_TO_NEXT = {TxnState.ONGOING: 3, TxnState.PREPARE_COMMIT: 2, TxnState.PREPARE_ABORT: 2}
 """The records that lead from a state to the next transaction: decision, completion and start."""
 
 
@@ -32,7 +32,7 @@ class LastKnown(msgspec.Struct, frozen=True, array_like=True):
     """At most this many later ones are lost."""
 
 
-class PartitionState(msgspec.Struct, frozen=True, array_like=True):
+class ProducerStatus(msgspec.Struct, frozen=True, array_like=True):
     """What a partition's leader knows of the producer."""
 
     partition: TopicPartition
@@ -46,13 +46,13 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
         return self.producer.first_offset >= 0
 
 
-def latest_marker_ms(partitions: Sequence[PartitionState]) -> int:
+def latest_marker_ms(partitions: Sequence[ProducerStatus]) -> int:
     """Return the decision time of the producer's latest marker, or −1."""
     return max((each.producer.marker_ms for each in partitions), default=-1)
 
 
 def was_committed(
-    partitions: Sequence[PartitionState], known: LastKnown | None, now_ms: int
+    partitions: Sequence[ProducerStatus], known: LastKnown | None, now_ms: int
 ) -> bool | None:
     """Return whether to commit the open transaction; None if the markers do not tell.
 
@@ -61,8 +61,8 @@ def was_committed(
     ended_ms = -1 if known is None else known.transaction.ended_ms
     unmarked = [each for each in partitions if each.is_open]
     is_same = known is not None and _is_still_open(known, unmarked)
-    if is_same and known is not None and known.transaction.state is not State.ONGOING:
-        return known.transaction.state is State.PREPARE_COMMIT
+    if is_same and known is not None and known.transaction.state is not TxnState.ONGOING:
+        return known.transaction.state is TxnState.PREPARE_COMMIT
     latest = max((each.producer for each in partitions), key=lambda it: (it.marker_ms, it.epoch))
     if latest.marker_ms <= ended_ms or not latest.committed:
         return False
@@ -78,7 +78,7 @@ def was_committed(
     return None
 
 
-def _is_still_open(known: LastKnown, unmarked: Sequence[PartitionState]) -> bool:
+def _is_still_open(known: LastKnown, unmarked: Sequence[ProducerStatus]) -> bool:
     """Whether the open transaction is certainly that of the last known record."""
     transaction = known.transaction
     if transaction.state not in _RECORDS_TO_NEXT:

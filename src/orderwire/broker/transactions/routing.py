@@ -8,7 +8,7 @@ import msgspec
 from orderwire.broker.internal_topics import ShardHost
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Cluster, Question, Told
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.transactions.calls import Calls
 from orderwire.kafka.error_codes import ErrorCode
@@ -46,7 +46,7 @@ class _Attempt:
             self._done(result)
 
 
-class Router:
+class TransactionRouter:
     """A request may arrive more than once, and after later ones."""
 
     def __init__(self, broker: ShardHost, calls: Calls) -> None:
@@ -62,7 +62,7 @@ class Router:
         self,
         to: BrokerId,
         question: Question,
-        topic: Topic,
+        topic: KafkaTopic,
         index: int,
         value: int,
         done: Told,

@@ -28,9 +28,9 @@ from orderwire.broker.transactions.orphans import (
     Inquiry,
     Knowledge,
     LossNotice,
-    Orphans,
+    OrphanWatch,
 )
-from orderwire.broker.transactions.routing import Forwarded, Router
+from orderwire.broker.transactions.routing import Forwarded, TransactionRouter
 from orderwire.broker.transactions.shard import TransactionShard
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
@@ -76,14 +76,14 @@ def _decode_request(question: Question, detail: bytes) -> _Request:
     return msgspec.convert(content, MarkerRequest)
 
 
-class Transactions(StateShards[TransactionShard]):
+class TransactionService(StateShards[TransactionShard]):
     """The transaction coordinators on one broker."""
 
     def __init__(self, broker: TransactionHost) -> None:
         self.calls = Calls()
-        self._router = Router(broker, self.calls)
+        self._router = TransactionRouter(broker, self.calls)
         self.markers = MarkerWriter(broker, self._router)
-        self._orphans = Orphans(broker, self, self._router)
+        self._orphans = OrphanWatch(broker, self, self._router)
         self.counters = TransactionCounters()
         self._host = broker
         self._orphans_at: Instant | None = None

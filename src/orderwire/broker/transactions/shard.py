@@ -13,16 +13,16 @@ from orderwire.broker.transactions.coordinator import TransactionCoordinator
 from orderwire.broker.transactions.markers import MarkerRequest, MarkerWriter, TransactionHost
 from orderwire.broker.transactions.model import (
     PREPARED,
-    State,
     TopicPartition,
     Transaction,
     TransactionCounters,
+    TxnState,
     decode_record,
     encode_record,
 )
 from orderwire.broker.transactions.outcome import LastKnown
 from orderwire.broker.wire.marker import Marker
-from orderwire.broker.wire.records import Record
+from orderwire.broker.wire.records import KafkaRecord
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
@@ -93,7 +93,7 @@ class TransactionShard(StateShard):
             done(0)
 
     def _send_markers(self, key: str, prepared: Transaction, now: Instant) -> None:
-        commit = prepared.state is State.PREPARE_COMMIT
+        commit = prepared.state is TxnState.PREPARE_COMMIT
         marker = MarkerRequest(
             *prepared.producer, commit, self._epoch, decided_ms=prepared.updated_ms
         )
@@ -150,7 +150,7 @@ class TransactionShard(StateShard):
         if (done := self._completion.pop(key, None)) is not None:
             done(0)
 
-    def replay(self, record: Record, now: Instant) -> None:
+    def replay(self, record: KafkaRecord, now: Instant) -> None:
         """Apply one record of the log."""
         key, transaction = decode_record(record)
         self.coordinator.replay(key, transaction)
@@ -218,7 +218,7 @@ class TransactionShard(StateShard):
         """Return the transactional ids."""
         return [key for key, _ in self.coordinator]
 
-    def records_of(self, key: str) -> Iterable[Record]:
+    def records_of(self, key: str) -> Iterable[KafkaRecord]:
         """Return an id's current record."""
         known = self.coordinator.get(key)
         return () if known is None else (encode_record(key, known),)

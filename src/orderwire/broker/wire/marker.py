@@ -5,7 +5,7 @@ from struct import Struct
 import msgspec
 
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, read_header
-from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 from orderwire.kafka.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
 
@@ -28,7 +28,9 @@ class Marker(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 def build_marker(marker: Marker, now_ms: int) -> bytearray:
     """Build the marker's batch, in Kafka's format."""
-    record = Record(_VALUE.pack(0, marker.coordinator_epoch), _KEY.pack(0, marker.commit), now_ms)
+    record = KafkaRecord(
+        _VALUE.pack(0, marker.coordinator_epoch), _KEY.pack(0, marker.commit), now_ms
+    )
     return build_batch(
         [record],
         attributes=MARKER,

@@ -26,7 +26,7 @@ from orderwire.kafka.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
 
 
-class Record(msgspec.Struct, frozen=True):
+class KafkaRecord(msgspec.Struct, frozen=True):
     """One record as an application sees it."""
 
     value: bytes | None
@@ -39,7 +39,7 @@ class Record(msgspec.Struct, frozen=True):
 
 
 def build_batch(
-    records: Sequence[Record],
+    records: Sequence[KafkaRecord],
     *,
     base_offset: int = 0,
     leader_epoch: int = -1,
@@ -80,13 +80,13 @@ def build_batch(
     return batch
 
 
-def read_records(data: Buffer) -> Iterator[Record]:
+def read_records(data: Buffer) -> Iterator[KafkaRecord]:
     """Yield the records of every whole batch.  Raises RemoteProtocolError when malformed."""
     for at, _ in walk(data):
         yield from records_of_batch(data, at)
 
 
-def records_of_batch(data: Buffer, at: int = 0) -> Iterator[Record]:
+def records_of_batch(data: Buffer, at: int = 0) -> Iterator[KafkaRecord]:
     """Yield the records of the batch at this offset, which must be complete."""
     header = read_header(data, at)
     packed = memoryview(data)[at + HEADER_BYTES : at + header.size_bytes]
@@ -102,7 +102,7 @@ def records_of_batch(data: Buffer, at: int = 0) -> Iterator[Record]:
         raise RemoteProtocolError(f"{len(body) - position} bytes follow the last record")
 
 
-def _write_record(out: bytearray, record: Record, delta: int, base_timestamp: int) -> None:
+def _write_record(out: bytearray, record: KafkaRecord, delta: int, base_timestamp: int) -> None:
     body = bytearray(b"\x00")
     _write_varlong(body, record.timestamp - base_timestamp)
     _write_varlong(body, delta)
@@ -116,7 +116,7 @@ def _write_record(out: bytearray, record: Record, delta: int, base_timestamp: in
     out += body
 
 
-def _read_record(data: memoryview, at: int, header: BatchHeader) -> tuple[Record, int]:
+def _read_record(data: memoryview, at: int, header: BatchHeader) -> tuple[KafkaRecord, int]:
     size, at = _read_varlong(data, at)
     end = at + size
     if size < 0 or end > len(data):
@@ -138,7 +138,7 @@ def _read_record(data: memoryview, at: int, header: BatchHeader) -> tuple[Record
         headers.append((str(name, "utf-8"), content))
     if at != end:
         raise RemoteProtocolError(f"a record ends at {at}, but its length says {end}")
-    record = Record(
+    record = KafkaRecord(
         value=value,
         key=key,
         timestamp=header.max_timestamp

@@ -40,7 +40,7 @@ _CONSUMER = {
 
 
 @dataclass
-class Reading:
+class ConsumerReading:
     """What one consumer saw of a partition. See `checker.Observed`."""
 
     records: list[Record] = field(default_factory=list)
@@ -115,13 +115,13 @@ class Clients:
         with closing(Consumer(self._config | _CONSUMER | {"group.id": self._topic})) as consumer:
             yield consumer
 
-    def read(self, partition: int, seconds: float, skip: Callable[[int], int]) -> Reading:
+    def read(self, partition: int, seconds: float, skip: Callable[[int], int]) -> ConsumerReading:
         """Read a partition from its start to the last acknowledged record.
 
         When the broker answers CORRUPT_MESSAGE, `skip(position)` returns the offset at which to
         continue. The consumer stops if that is the same.
         """
-        reading, position = Reading(), 0
+        reading, position = ConsumerReading(), 0
         last, _ = max(self.acknowledged[partition])
         end = time.monotonic() + seconds
         with self._consumer() as consumer:

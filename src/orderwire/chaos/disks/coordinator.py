@@ -14,7 +14,7 @@ import msgspec
 
 from orderwire.aio.net.addresses import split_address
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
-from orderwire.chaos.disks.deployment import PAUSE_S, Deployment
+from orderwire.chaos.disks.deployment import PAUSE_S, DiskDeployment
 from orderwire.chaos.moves import exchange
 from orderwire.chaos.status import HEAL_SECONDS_MAX
 from orderwire.chaos.waiting import ChaosFailed
@@ -39,14 +39,14 @@ _RETRIABLE = {
 }
 
 
-class RefusedError(ChaosFailed):
+class CoordinatorError(ChaosFailed):
     """The coordinator has responded with an error that a client does not retry."""
 
 
-class Coordinator:
+class CoordinatorProbe:
     """Creates the internal topic if necessary. Every method raises ChaosFailed."""
 
-    def __init__(self, deployment: Deployment, topic: str) -> None:
+    def __init__(self, deployment: DiskDeployment, topic: str) -> None:
         self.topic = topic
         self._deployment = deployment
         self._broker = 0
@@ -81,7 +81,7 @@ class Coordinator:
                     return responses
                 failure = ", ".join(ErrorCode(code).name for code in sorted(errors))
                 if not errors <= _RETRIABLE:
-                    raise RefusedError(f"{key.name} failed with {failure}")
+                    raise CoordinatorError(f"{key.name} failed with {failure}")
             if time.monotonic() > end:
                 raise ChaosFailed(f"{key.name} failed for {HEAL_SECONDS_MAX:g} s with {failure}")
             self._broker = (self._broker + 1) % len(brokers)

@@ -26,7 +26,7 @@ PAUSE_S = 0.1
 _TRACEBACK_CHARACTERS = 3_000
 
 
-class Deployment(ABC):
+class DiskDeployment(ABC):
     """Broker N has the node id N, and its data in the folder `broker-N`."""
 
     def __init__(self, folder: Path, brokers: list[BrokerProcess]) -> None:
@@ -109,7 +109,7 @@ class Deployment(ABC):
         """Return the offsets that the brokers report to their operator as lost."""
 
 
-class Cluster(Deployment):
+class DiskCluster(DiskDeployment):
     """At least three brokers."""
 
     def __init__(self, folder: Path, cluster: ClusterProcess, status: ClusterStatus) -> None:
@@ -131,7 +131,7 @@ class Cluster(Deployment):
         self.status.restart(broker)
 
     def settle(self, topic: str | None = None) -> None:
-        """See `Deployment.settle`."""
+        """See `DiskDeployment.settle`."""
 
         def is_converged(place: Place, replicas: Replicas) -> bool:
             ends = {
@@ -148,7 +148,7 @@ class Cluster(Deployment):
         return lost_offsets(self.status.partitions[topic, partition].values())
 
 
-class Standalone(Deployment):
+class Standalone(DiskDeployment):
     """One broker without ZooKeeper, which starts at once."""
 
     def __init__(self, folder: Path, options: Sequence[str]) -> None:
@@ -161,7 +161,7 @@ class Standalone(Deployment):
         self.brokers = [BrokerProcess.start(self.data(0), *self._options, listen=listen, tied=True)]
 
     def settle(self, topic: str | None = None) -> None:
-        """See `Deployment.settle`."""
+        """See `DiskDeployment.settle`."""
         if not self.brokers[0].is_running:
             raise ChaosFailed("the broker exited unexpectedly")
 

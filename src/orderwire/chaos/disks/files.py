@@ -35,7 +35,7 @@ class Copy(NamedTuple):
     """The texts in angle brackets within its records."""
 
 
-class Selection(NamedTuple):
+class BatchSelection(NamedTuple):
     """Which batches of a partition matter."""
 
     start_offset: int = 0
@@ -62,7 +62,7 @@ def damage(
     *,
     same: bool,
     crashed: bool,
-    selection: Selection,
+    selection: BatchSelection,
 ) -> Damage:
     """Damage one batch at each victim, and sometimes another file. `folders` has every replica.
 
@@ -109,7 +109,7 @@ def _compare(copies: Sequence[Copy], changes: list[str]) -> Damage:
     )
 
 
-def _copies(folder: Path, selection: Selection) -> list[Copy]:
+def _copies(folder: Path, selection: BatchSelection) -> list[Copy]:
     """Return the data batches and transaction markers."""
     copies = []
     for path in segments(folder):

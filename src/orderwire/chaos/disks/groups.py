@@ -5,7 +5,7 @@ from itertools import count
 from random import Random
 
 from orderwire.chaos.disks.checker import ObservedGroup, check_group
-from orderwire.chaos.disks.coordinator import Coordinator, RefusedError
+from orderwire.chaos.disks.coordinator import CoordinatorError, CoordinatorProbe
 from orderwire.chaos.disks.files import Damage
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated import offset_commit, offset_fetch, txn_offset_commit
@@ -20,14 +20,14 @@ _LONG_ID = "f" * 30_000 + "{}"
 _COMMITS_PER_FILL = 8
 
 
-class Groups:
+class CommittingGroups:
     """Groups that commit offsets of a topic's partition 0. Every method raises ChaosFailed.
 
     The metadata of each commit is a name in angle brackets, which identifies it in the files.
     """
 
     def __init__(
-        self, coordinator: Coordinator, transactions: Coordinator, topic: str, rng: Random
+        self, coordinator: CoordinatorProbe, transactions: CoordinatorProbe, topic: str, rng: Random
     ) -> None:
         self.refusals = 0
         self._coordinator = coordinator
@@ -81,7 +81,7 @@ class Groups:
         request = offset_fetch.OffsetFetchRequest(group, topics, require_stable=True)
         try:
             response = self._coordinator.ask(ApiKey.OFFSET_FETCH, 7, request)
-        except RefusedError:
+        except CoordinatorError:
             return None
         return int(response.topics[0].partitions[0].committed_offset)
 

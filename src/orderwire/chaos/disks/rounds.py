@@ -15,11 +15,17 @@ from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.transactions.model import ID_CHARACTERS_MAX, TRANSACTIONS_TOPIC
 from orderwire.chaos.disks import files, operator
 from orderwire.chaos.disks.checker import spans
-from orderwire.chaos.disks.coordinator import Coordinator
-from orderwire.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX, Cluster, Deployment, State
-from orderwire.chaos.disks.groups import Groups
+from orderwire.chaos.disks.coordinator import CoordinatorProbe
+from orderwire.chaos.disks.deployment import (
+    PAUSE_S,
+    WAIT_SECONDS_MAX,
+    DiskCluster,
+    DiskDeployment,
+    State,
+)
+from orderwire.chaos.disks.groups import CommittingGroups
 from orderwire.chaos.disks.syscalls import FAILED_WRITES, HUNG_SYNCS, NO_FREE_BLOCKS, tampering
-from orderwire.chaos.disks.topic import RECORDS, SMALL_SEGMENT_BYTES, Topic
+from orderwire.chaos.disks.topic import RECORDS, SMALL_SEGMENT_BYTES, DiskTopic
 from orderwire.chaos.status import HEAL_SECONDS_MAX
 from orderwire.chaos.waiting import ChaosFailed
 from orderwire.kafka.apis import ApiKey
@@ -45,7 +51,7 @@ _LONG_ID = "\N{FLOPPY DISK}" * (ID_CHARACTERS_MAX - 4) + "{}"
 """With four bytes per character, it fills `__transaction_state` in the fewest requests."""
 
 
-class Violation(NamedTuple):
+class DiskViolation(NamedTuple):
     """A broken rule."""
 
     round: int
@@ -58,9 +64,9 @@ class Violation(NamedTuple):
 class _Scene:
     """What a round has written, and what its fault has hit."""
 
-    topic: Topic
-    groups: Groups | None = None
-    coordinator: Coordinator | None = None
+    topic: DiskTopic
+    groups: CommittingGroups | None = None
+    coordinator: CoordinatorProbe | None = None
     """Set if the fault hits its internal topic."""
     victims: Sequence[int] = ()
     destroyed: frozenset[int] = frozenset()
@@ -73,8 +79,8 @@ class _Scene:
 class DiskRounds:
     """The disk faults of one run. A round's choices depend only on the seed and its number."""
 
-    def __init__(self, deployment: Deployment, seed: int) -> None:
-        self.violations: list[Violation] = []
+    def __init__(self, deployment: DiskDeployment, seed: int) -> None:
+        self.violations: list[DiskViolation] = []
         self.counts = Counter(
             files_damaged=0, records_destroyed=0, records_lost=0, longest_stall_ms=0
         )
@@ -176,18 +182,18 @@ class DiskRounds:
                 self._violated("recovery", f"the ISR has a replica without offsets {spans(absent)}")
 
     @property
-    def _cluster(self) -> Cluster:
-        assert isinstance(self._deployment, Cluster)
+    def _cluster(self) -> DiskCluster:
+        assert isinstance(self._deployment, DiskCluster)
         return self._deployment
 
     def _with_probability(self, share: float) -> bool:
         return self._rng.random() < share
 
     @contextmanager
-    def _topic(self, assignment: list[list[int]], **options: Any) -> Iterator[Topic]:
+    def _topic(self, assignment: list[list[int]], **options: Any) -> Iterator[DiskTopic]:
         """Create the round's topic. At the end its ISR must be full again."""
         deployment, violations = self._deployment, len(self.violations)
-        with closing(Topic(deployment, self._name, assignment, self._rng, **options)) as topic:
+        with closing(DiskTopic(deployment, self._name, assignment, self._rng, **options)) as topic:
             try:
                 yield topic
                 if len(self.violations) == violations:
@@ -198,7 +204,7 @@ class DiskRounds:
         self.counts["records_lost"] += topic.lost_records
         if len(self.violations) == violations:
             deployment.delete(topic.name)
-        elif isinstance(deployment, Cluster):  # Its files are evidence.
+        elif isinstance(deployment, DiskCluster):  # Its files are evidence.
             deployment.status.ignore(topic.name)
 
     @contextmanager
@@ -210,7 +216,7 @@ class DiskRounds:
         replicas = rng.sample(brokers, min(copies, len(brokers)))
         ids = []
         if subject in TRANSACTIONAL:
-            ids = Coordinator(deployment, TRANSACTIONS_TOPIC).ids(f"<{self._name}.{{}}>", 2)
+            ids = CoordinatorProbe(deployment, TRANSACTIONS_TOPIC).ids(f"<{self._name}.{{}}>", 2)
         is_one_segment = (
             subject == "transactions" and kind == "corrupt" and self._with_probability(0.6)
         )
@@ -233,9 +239,9 @@ class DiskRounds:
                 self.counts["groups_refused"] += scene.groups.refusals
 
     def _add_groups(self, scene: _Scene) -> None:
-        scene.coordinator = Coordinator(self._deployment, GROUPS_TOPIC)
-        transactions = Coordinator(self._deployment, TRANSACTIONS_TOPIC)
-        scene.groups = Groups(scene.coordinator, transactions, self._name, self._rng)
+        scene.coordinator = CoordinatorProbe(self._deployment, GROUPS_TOPIC)
+        transactions = CoordinatorProbe(self._deployment, TRANSACTIONS_TOPIC)
+        scene.groups = CommittingGroups(scene.coordinator, transactions, self._name, self._rng)
         scene.groups.commit_some()
         if self._with_probability(0.6):
             scene.groups.trim()
@@ -243,7 +249,7 @@ class DiskRounds:
         scene.groups.commit_some()
 
     def _add_transaction_state(self, scene: _Scene) -> None:
-        scene.coordinator = coordinator = Coordinator(self._deployment, TRANSACTIONS_TOPIC)
+        scene.coordinator = coordinator = CoordinatorProbe(self._deployment, TRANSACTIONS_TOPIC)
         if self._with_probability(0.4):
             requests = [InitProducerIdRequest(coordinator.ids(_LONG_ID, 1)[0], 1_000)] * 50
             coordinator.trim(lambda: coordinator.ask_all(ApiKey.INIT_PRODUCER_ID, 1, requests))
@@ -257,10 +263,10 @@ class DiskRounds:
     def _damage(self, scene: _Scene, kind: files.Kind, scope: files.Scope) -> State:
         """Choose the victims, bring them into a state, and damage their files."""
         deployment, rng = self._deployment, self._rng
-        selection, states = files.Selection(), _STATES
+        selection, states = files.BatchSelection(), _STATES
         if scene.coordinator:
             deployment.settle(scene.damaged_topic)
-            selection = files.Selection(scene.coordinator.start_offset(), f"{self._name}.")
+            selection = files.BatchSelection(scene.coordinator.start_offset(), f"{self._name}.")
             if kind == "shorten":  # It may have only one segment, whose end must survive a kill.
                 states = _STATES[:2]
         folders = deployment.folders(scene.damaged_topic)
@@ -319,7 +325,7 @@ class DiskRounds:
             destroyed = () if scene.coordinator else scene.destroyed
             self._report(topic.check(destroyed, is_repaired=is_repaired))
 
-    def _write(self, topic: Topic, count: int) -> bool:
+    def _write(self, topic: DiskTopic, count: int) -> bool:
         if stalled := topic.clients.write(count):
             text = f"partitions {stalled} did not acknowledge a write in {WAIT_SECONDS_MAX:g} s"
             self._violated("write-stall", text)
@@ -331,4 +337,4 @@ class DiskRounds:
 
     def _violated(self, rule: str, text: str) -> None:
         described = f"{text} ({'; '.join(self._done)})"
-        self.violations.append(Violation(self._number, self._fault, rule, described))
+        self.violations.append(DiskViolation(self._number, self._fault, rule, described))

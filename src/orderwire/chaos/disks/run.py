@@ -24,12 +24,12 @@ from confluent_kafka import KafkaException
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
-from orderwire.chaos.disks.deployment import Cluster, Deployment, Standalone
+from orderwire.chaos.disks.deployment import DiskCluster, DiskDeployment, Standalone
 from orderwire.chaos.disks.rounds import TRACED, TRANSACTIONAL, DiskRounds, Subject
 from orderwire.chaos.disks.syscalls import (
     strace_obstacle,
 )
-from orderwire.chaos.pubsub.checker import Violation
+from orderwire.chaos.pubsub.checker import PubsubViolation
 from orderwire.chaos.pubsub.plan import Fault
 from orderwire.chaos.rounds import Result, RoundResult, Settings, available
 from orderwire.chaos.status import ClusterStatus
@@ -107,7 +107,7 @@ def _obstacle(kind: str, mode: str) -> str | None:
 @contextmanager
 def _deployed(
     folder: Path, mode: str, session_ms: int, report: Callable[[str], None]
-) -> Iterator[Deployment]:
+) -> Iterator[DiskDeployment]:
     if mode == STANDALONE:
         standalone = Standalone(folder, _OPTIONS)
         try:
@@ -118,11 +118,11 @@ def _deployed(
         with ClusterProcess.start(
             folder, *_OPTIONS, mode=Mode(mode), session_ms=session_ms
         ) as cluster:
-            yield Cluster(folder, cluster, ClusterStatus(cluster, None, "", report))
+            yield DiskCluster(folder, cluster, ClusterStatus(cluster, None, "", report))
 
 
 def _round(
-    deployment: Deployment, seed: int, number: int, kinds: Sequence[str], mode: str
+    deployment: DiskDeployment, seed: int, number: int, kinds: Sequence[str], mode: str
 ) -> RoundResult:
     rng, began = stream(seed, f"chaos/disks/plan/{number}"), time.monotonic()
     (kind,) = rng.choices(kinds, [FAULTS[each] for each in kinds])
@@ -134,15 +134,17 @@ def _round(
     (subject,) = rng.choices(subjects, [_SUBJECTS[each] for each in subjects])
     rounds, failures = DiskRounds(deployment, seed), []
     rounds.begin(number, kind)
-    if isinstance(deployment, Cluster):
+    if isinstance(deployment, DiskCluster):
         deployment.status.exit_expected = kind == "no-space"
     try:
         rounds.inject(subject)
     except (OrderwireError, KafkaException, TimeoutError) as error:
         if not rounds.violations:
             failures.append(repr(error))
-    violations = [Violation(each.rule, each.text) for each in rounds.violations]
-    violations += [Violation("recovery", text) for text in (*failures, *deployment.tracebacks())]
+    violations = [PubsubViolation(each.rule, each.text) for each in rounds.violations]
+    violations += [
+        PubsubViolation("recovery", text) for text in (*failures, *deployment.tracebacks())
+    ]
     del rounds.counts["longest_stall_ms"]  # The summary adds the counts up.
     seconds = time.monotonic() - began
     return RoundResult(

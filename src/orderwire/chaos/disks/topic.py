@@ -10,8 +10,8 @@ from confluent_kafka.admin import NewTopic  # type: ignore[attr-defined]
 
 from orderwire.chaos.disks.checker import Observed, check
 from orderwire.chaos.disks.clients import BATCH_RECORDS, Clients
-from orderwire.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX, Deployment
-from orderwire.chaos.disks.transactions import Transactions
+from orderwire.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX, DiskDeployment
+from orderwire.chaos.disks.transactions import TransactionalClients
 from orderwire.chaos.status import HEAL_SECONDS_MAX
 from orderwire.chaos.waiting import ChaosFailed, block_until
 from orderwire.demo.evidence import segments
@@ -23,12 +23,12 @@ _COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
 _GLANCE_S = 2.0
 
 
-class Topic:
+class DiskTopic:
     """Creates the topic. Call `close` at the end."""
 
     def __init__(
         self,
-        deployment: Deployment,
+        deployment: DiskDeployment,
         name: str,
         assignment: list[list[int]],
         rng: Random,
@@ -45,7 +45,7 @@ class Topic:
         )
         self.name = name
         self.clients = Clients(deployment.bootstrap, name, len(assignment), keyed=is_compacted)
-        self.transactions = Transactions(self.clients, transactional_ids, rng)
+        self.transactions = TransactionalClients(self.clients, transactional_ids, rng)
         self.lost_records = 0
         """The acknowledged records that were reported as lost at the last check."""
         self.refusals = 0

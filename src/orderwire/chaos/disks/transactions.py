@@ -16,7 +16,7 @@ _COMMITTED_SHARE = 0.6
 _ENDED_SHARE = 0.7
 
 
-class Transactions:
+class TransactionalClients:
     """Writes to partition 0. Without `ids` it does nothing. Call `close` at the end."""
 
     def __init__(self, clients: Clients, ids: Sequence[str], rng: Random) -> None:

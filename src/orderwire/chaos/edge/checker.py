@@ -41,7 +41,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 
-from orderwire.chaos.edge.history import CLOCK_S, MOSQUITTO_SAVE_S, Event, Row, Site, totals_of
+from orderwire.chaos.edge.history import CLOCK_S, MOSQUITTO_SAVE_S, Event, LakeRow, Site, totals_of
 
 BRIDGE_SAVE_S = 4.0
 """A DDS bridge that ends may lose, or its successor may count, the samples of this interval."""
@@ -145,13 +145,13 @@ def is_near_downtime(site: Site, message: Event) -> bool:
 
 def duplicate(site: Site) -> Iterator[str]:
     """A message has one row. MQTT repeats what a kill left unconfirmed, and one at a change."""
-    final: dict[tuple[str, str | None], Row] = {}
+    final: dict[tuple[str, str | None], LakeRow] = {}
     for first, *others in site.copies.values():
         if not others:
             final[first.stream, first.name] = first
     killed = {index for index, end in enumerate(site.ends) if end["kind"] == "killed"}
 
-    def is_explained(first: Row, second: Row) -> bool:
+    def is_explained(first: LakeRow, second: LakeRow) -> bool:
         last_single = final.get((first.stream, first.name), first)
         is_tail = first.offset >= last_single.offset
         if site.bridges.get(first.stream) in killed and first.stream != second.stream and is_tail:
@@ -359,7 +359,7 @@ RULES: dict[str, Callable[[Site], Iterator[str]]] = {
 }
 
 
-def check(sites: Iterable[Site], rows: Iterable[Row]) -> list[tuple[str, str]]:
+def check(sites: Iterable[Site], rows: Iterable[LakeRow]) -> list[tuple[str, str]]:
     """Return each broken rule with its description."""
     sites = list(sites)
     found = [

@@ -12,7 +12,7 @@ CORRECTIONS = ("never", "running", "stopped", "outage", "offline-start", "reboot
 _HOUR_S, _DAY_S = 3_600, 86_400
 
 
-class ClockFault:
+class ClockFaultPlan:
     """The details that the seed of a `wrong-clock` or `step-clock` fault decides."""
 
     def __init__(self, sites: Sites, fault: Fault) -> None:

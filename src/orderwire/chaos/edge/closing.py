@@ -9,29 +9,29 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 
 from orderwire.chaos.edge import gap_checker, window_checker
-from orderwire.chaos.edge.deployment import Deployment
-from orderwire.chaos.edge.history import DEAD_LETTERS, Row, Site
-from orderwire.chaos.edge.plan import Plan
-from orderwire.chaos.edge.reports import Report
+from orderwire.chaos.edge.deployment import EdgeDeployment
+from orderwire.chaos.edge.history import DEAD_LETTERS, LakeRow, Site
+from orderwire.chaos.edge.plan import EdgePlan
+from orderwire.chaos.edge.reports import GapListing
 from orderwire.chaos.edge.rounds import keep_evidence, survey
 from orderwire.chaos.edge.silent_faults import choose_rows, delete_rows
 from orderwire.chaos.edge.sites import StuckError
-from orderwire.chaos.pubsub.checker import Violation
+from orderwire.chaos.pubsub.checker import PubsubViolation
 from orderwire.chaos.pubsub.journal import Journal, Journals
 from orderwire.chaos.rounds import RoundResult, describe
 
 
-class Closing:
+class ClosingChecks:
     """Adds violations to the rounds' results. Those of the whole lake go to the last round."""
 
-    def __init__(self, deployment: Deployment, progress: Callable[[str], None]) -> None:
+    def __init__(self, deployment: EdgeDeployment, progress: Callable[[str], None]) -> None:
         self._deployment, self._progress = deployment, progress
         self._folder = deployment.servers.folder
-        self._rounds: list[tuple[Plan, RoundResult]] = []
+        self._rounds: list[tuple[EdgePlan, RoundResult]] = []
         self._checked: Counter[str] = Counter()
-        self._rows: dict[str, list[Row]] = {}
+        self._rows: dict[str, list[LakeRow]] = {}
 
-    def add(self, plan: Plan, outcome: RoundResult, rows: int) -> None:
+    def add(self, plan: EdgePlan, outcome: RoundResult, rows: int) -> None:
         """Include a round that was checked with this number of rows."""
         self._rounds.append((plan, outcome))
         self._checked[plan.name] = rows
@@ -50,17 +50,17 @@ class Closing:
         for plan, _ in self._valid():
             shutil.rmtree(self._folder / plan.name)
 
-    def _valid(self) -> list[tuple[Plan, RoundResult]]:
+    def _valid(self) -> list[tuple[EdgePlan, RoundResult]]:
         return [(plan, outcome) for plan, outcome in self._rounds if not outcome.violations]
 
     def _fail_run(self, found: Iterable[tuple[str, str]]) -> None:
         _, last = self._rounds[-1]
-        last.violations.extend(Violation(*each) for each in found)
+        last.violations.extend(PubsubViolation(*each) for each in found)
 
-    def _rows_of(self, plan: Plan) -> list[Row]:
+    def _rows_of(self, plan: EdgePlan) -> list[LakeRow]:
         return self._rows.get(plan.name, []) + self._rows.get(DEAD_LETTERS, [])
 
-    def _survey(self, plan: Plan) -> list[Site]:
+    def _survey(self, plan: EdgePlan) -> list[Site]:
         return survey(plan, Journals(self._folder / plan.name).read(), self._rows_of(plan))
 
     def _check_rows(self) -> None:
@@ -71,11 +71,13 @@ class Closing:
                 text = f"the run ends with {count} rows of {name!r} instead of {checked}"
                 self._fail_run([("integrity", text)])
 
-    def _check_gaps(self, report: Report, when: str) -> None:
+    def _check_gaps(self, report: GapListing, when: str) -> None:
         for plan, outcome in self._valid():
             sites = self._survey(plan)
             if found := window_checker.check(sites, report.gaps):
-                outcome.violations.extend(Violation(r, f"{text}, {when}") for r, text in found)
+                outcome.violations.extend(
+                    PubsubViolation(r, f"{text}, {when}") for r, text in found
+                )
                 folder, rows = self._folder / plan.name, self._rows_of(plan)
                 self._progress(describe(outcome))
                 self._progress(keep_evidence(folder, sites, rows, report.gaps, outcome.violations))
@@ -95,7 +97,7 @@ class Closing:
         self._check_gaps(await self._deployment.reports.stored(), "after rows were deleted")
         self._check_gaps(await self._deployment.reports.recomputed(), "as recomputed")
 
-    def _choose_rows(self, plan: Plan) -> list[Row]:
+    def _choose_rows(self, plan: EdgePlan) -> list[LakeRow]:
         chosen, journal = [], Journal(self._folder / plan.name, "run")
         for name, fault in plan.having("delete-rows").items():
             site = self._survey(plan)[plan.sites.index(name)]

@@ -10,12 +10,12 @@ from pathlib import Path
 
 from orderwire.aio.child_process import log_tail
 from orderwire.aio.launch.service import ORDERWIRE
-from orderwire.chaos.edge.history import Row, Tables
+from orderwire.chaos.edge.history import LakeRow, LakeTables
 from orderwire.chaos.edge.reports import Reports
 from orderwire.chaos.edge.sites import StuckError
 from orderwire.chaos.processes import destroy
 from orderwire.chaos.pubsub.plan import SERVER
-from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.pubsub.servers import ChaosServers
 from orderwire.chaos.waiting import until
 
 INGEST_S = 180.0
@@ -23,10 +23,10 @@ INGEST_S = 180.0
 _READ_S = 1.0
 
 
-class Deployment:
+class EdgeDeployment:
     """Rounds that kill the same program at the same time share one outage."""
 
-    def __init__(self, servers: Servers, trigger_s: int) -> None:
+    def __init__(self, servers: ChaosServers, trigger_s: int) -> None:
         self.servers, self._trigger_s = servers, trigger_s
         self.killed_at = 0.0
         """When the broker or the ingest was last killed."""
@@ -34,7 +34,7 @@ class Deployment:
         """The task of the last `restart_ingest`."""
         self._earlier_commits: set[Path] = set()
         """The lake's commit files when the present ingest was started."""
-        self.tables = Tables(servers.folder / "lake")
+        self.tables = LakeTables(servers.folder / "lake")
         self.reports = Reports(servers, trigger_s)
         self._log = servers.folder / "ingest.log"
         self._ingest: subprocess.Popen[bytes] | None = None
@@ -46,7 +46,7 @@ class Deployment:
         self._stopping = 0
         """The number of rounds within `without_outage`."""
         self._reading = asyncio.Lock()
-        self._rows: dict[str, list[Row]] = {}
+        self._rows: dict[str, list[LakeRow]] = {}
         self._read_at = 0.0
 
     def start_ingest(self) -> None:
@@ -144,8 +144,8 @@ class Deployment:
         self._is_restored, self.killed_at = True, time.monotonic()
         self.start_ingest()
 
-    async def rows(self) -> dict[str, list[Row]]:
-        """Return `Tables.rows` as of the last second."""
+    async def rows(self) -> dict[str, list[LakeRow]]:
+        """Return `LakeTables.rows` as of the last second."""
         async with self._reading:
             if time.monotonic() > self._read_at + _READ_S:
                 self._rows = await asyncio.to_thread(self.tables.rows)

@@ -72,7 +72,7 @@ _SERIES = {
 }
 
 
-class Publisher:
+class SitePublisher:
     """A simulated publisher, which records each message before it is published."""
 
     def __init__(self, site: str, folder: Path) -> None:
@@ -98,7 +98,7 @@ class Publisher:
         self.journal.record("undecodable", topic=topic, crc=zlib.crc32(value))
 
 
-class Device(Publisher, ABC):
+class SiteDevice(SitePublisher, ABC):
     """The publisher of a site's regular messages."""
 
     @abstractmethod
@@ -125,7 +125,7 @@ def is_matched(writer: Any) -> bool:
     return bool(writer.get_publication_matched_status().current_count)
 
 
-class Robot(Device):
+class SiteRobot(SiteDevice):
     """A ROS 2 node: reliable, keep-last and volatile."""
 
     def __init__(self, site: str, folder: Path, dds_domain: int) -> None:
@@ -157,11 +157,11 @@ class Robot(Device):
             self._readers.append(sub.DataReader(node, subject, chosen))
 
     def reaches_bridge(self) -> bool:
-        """See `Device.reaches_bridge`."""
+        """See `SiteDevice.reaches_bridge`."""
         return all(is_matched(each) for each in self._writers.values())
 
     def publish(self, topic: str, filling: str) -> None:
-        """See `Device.publish`."""
+        """See `SiteDevice.publish`."""
         is_conditional = self.site == BLACK_BOX and topic in (CAMERA, ALARM)
         name, text = self.message(topic, filling, "window" if is_conditional else "row")
         fields = (0, 0, "", "", text) if topic == CAMERA else (text,)
@@ -194,13 +194,13 @@ class Robot(Device):
         self._writers[topic].write(sample, timestamp=time.time_ns() + self._clock.error_ns)
 
     def listen(self) -> None:
-        """See `Device.listen`."""
+        """See `SiteDevice.listen`."""
         for sample in itertools.chain.from_iterable(each.take(256) for each in self._readers):
             if sample.sample_info.valid_data:
                 self.journal.record("returned", id=str(sample.data)[:60])
 
 
-class Plant(Device):
+class Plant(SiteDevice):
     """An MQTT 5 client that publishes at QoS 1, and again after a reconnection."""
 
     def __init__(self, site: str, folder: Path) -> None:
@@ -223,11 +223,11 @@ class Plant(Device):
         client.loop_start()
 
     def reaches_bridge(self) -> bool:
-        """See `Device.reaches_bridge`."""
+        """See `SiteDevice.reaches_bridge`."""
         return bool(self._client.is_connected())
 
     def publish(self, topic: str, filling: str, site_name: str = "", fate: str = "row") -> None:
-        """See `Device.publish`."""
+        """See `SiteDevice.publish`."""
         from paho.mqtt.packettypes import PacketTypes
         from paho.mqtt.properties import Properties
 
@@ -288,7 +288,7 @@ def _watch_bridge(address: str, journal: Journal) -> None:
         time.sleep(_POLL_S)
 
 
-def _publish_due(device: Device, mode: str, tick: int) -> None:
+def _publish_due(device: SiteDevice, mode: str, tick: int) -> None:
     topics = TOPICS[device.site]
     kept_bytes = {CAMERA: _KEPT_BYTES.get(mode, 0)} if device.site == BLACK_BOX else {}
     if mode == "flood":
@@ -303,7 +303,7 @@ def _publish_due(device: Device, mode: str, tick: int) -> None:
             device.publish(topic, "")
 
 
-def _act(device: Device, command: str, tick: int) -> bool:
+def _act(device: SiteDevice, command: str, tick: int) -> bool:
     """Execute a command, or return False if it names a mode."""
     first_topic = TOPICS[device.site][0]
     verb, _, argument = command.partition(" ")
@@ -311,7 +311,7 @@ def _act(device: Device, command: str, tick: int) -> bool:
         device.poison()
     elif verb == ALARM:
         device.publish(ALARM, "")
-    elif verb == "advertise" and isinstance(device, Robot):
+    elif verb == "advertise" and isinstance(device, SiteRobot):
         device.advertise()
     elif verb == "as" and isinstance(device, Plant):
         device.style = argument
@@ -332,7 +332,7 @@ def main() -> None:
     site = sys.argv[1]
     folder = Path(sys.argv[2])
     dds_domain = int(sys.argv[3])
-    device = Plant(site, folder) if site == PLANT else Robot(site, folder, dds_domain)
+    device = Plant(site, folder) if site == PLANT else SiteRobot(site, folder, dds_domain)
     commands: list[str] = []
 
     def read_commands() -> None:

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 
 from orderwire.chaos.edge import incident_faults, robot_faults, window_faults
-from orderwire.chaos.edge.clock_faults import ClockFault
+from orderwire.chaos.edge.clock_faults import ClockFaultPlan
 from orderwire.chaos.edge.damage import corrupt
-from orderwire.chaos.edge.deployment import INGEST_S, Deployment
+from orderwire.chaos.edge.deployment import INGEST_S, EdgeDeployment
 from orderwire.chaos.edge.plan import (
     ADDRESS_FAULTS,
     LINK_FAULTS,
@@ -21,7 +21,7 @@ from orderwire.chaos.edge.plan import (
     REFUSED,
     VIEWER_FAULTS,
 )
-from orderwire.chaos.edge.silent_faults import Removal, delete_spool
+from orderwire.chaos.edge.silent_faults import RemovalFault, delete_spool
 from orderwire.chaos.edge.sites import LONG_CUT_S, NOTICE_S, Sites, StuckError
 from orderwire.chaos.edge.viewer_faults import slow_viewer
 from orderwire.chaos.pubsub.plan import SERVER, Fault
@@ -47,7 +47,9 @@ _USES = {
 """The parts of its site that a fault needs for itself, if not just the processes."""
 
 
-async def inject(sites: Sites, deployment: Deployment, removals: dict[str, Removal]) -> None:
+async def inject(
+    sites: Sites, deployment: EdgeDeployment, removals: dict[str, RemovalFault]
+) -> None:
     """Run the plan's faults except `delete-rows`, and end with everything running."""
     locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -178,7 +180,7 @@ async def _new_publisher(sites: Sites, fault: Fault) -> None:
     await sites.catch_up(fault.member)
 
 
-async def _restore_log(sites: Sites, deployment: Deployment, fault: Fault) -> None:
+async def _restore_log(sites: Sites, deployment: EdgeDeployment, fault: Fault) -> None:
     """Go back to a backup, after the tables have got later records."""
     began = time.monotonic()
     await deployment.back_up()
@@ -261,8 +263,8 @@ _FAULTS: dict[str, Callable[[Sites, Fault], Awaitable[None]]] = {
     "new-publisher": _new_publisher,
     "kill-mosquitto": _kill_mosquitto,
     "poison": _poison,
-    "wrong-clock": lambda sites, fault: ClockFault(sites, fault).correct(),
-    "step-clock": lambda sites, fault: ClockFault(sites, fault).step(),
+    "wrong-clock": lambda sites, fault: ClockFaultPlan(sites, fault).correct(),
+    "step-clock": lambda sites, fault: ClockFaultPlan(sites, fault).step(),
     "corrupt-spool": _corrupt_spool,
     "delete-spool": delete_spool,
     "slow-uplink": _slow_uplink,

@@ -50,10 +50,10 @@ from orderwire.chaos.edge.history import (
     MOSQUITTO_SAVE_S,
     STATUS_S,
     Event,
-    Row,
+    LakeRow,
     Site,
 )
-from orderwire.chaos.edge.matching import Matching
+from orderwire.chaos.edge.matching import BinMatching
 
 STATES = "lost", "unknown", "pending", "dead_letter", "stopped", "duplicate", "kept", "overwritten"
 TRUSTED = "trusted_session"
@@ -71,7 +71,7 @@ _NO_INTERRUPTIONS = "server_queue", "overwritten"
 _SHOWN_MAX = 4
 
 
-class Gap(NamedTuple):
+class ReportedGap(NamedTuple):
     """An item of `orderwire lake gaps --json`. An open end is infinite."""
 
     source: str
@@ -83,7 +83,7 @@ class Gap(NamedTuple):
     reason: str | None = None
 
     @classmethod
-    def parse(cls, item: dict[str, Any]) -> "Gap":
+    def parse(cls, item: dict[str, Any]) -> "ReportedGap":
         """Convert a JSON object."""
         start = datetime.fromisoformat(item["start"]).timestamp() if item["start"] else -math.inf
         end = datetime.fromisoformat(item["end"]).timestamp() if item["end"] else math.inf
@@ -107,10 +107,10 @@ class _Missing(NamedTuple):
     """When the bridge was started, if that happened once between those rows of a DDS topic."""
 
 
-class Comparison:
+class GapComparison:
     """A site's missing messages and its reported gaps."""
 
-    def __init__(self, site: Site, gaps: Iterable[Gap]) -> None:
+    def __init__(self, site: Site, gaps: Iterable[ReportedGap]) -> None:
         self.site = site
         own = [each for each in gaps if each.source == site.prefix]
         self.gaps = [each for each in own if each.state != TRUSTED]
@@ -162,7 +162,7 @@ class Comparison:
             for error_s in self.clock_errors
         )
 
-    def times_of(self, sent: Event, before: Row | None) -> list[float]:
+    def times_of(self, sent: Event, before: LakeRow | None) -> list[float]:
         """Return the times by which the lake may know a message, given its topic's previous row."""
         times = [sent["wall_ns"] / 1e9 + error_s for error_s in self.clock_errors]
         # The bridge has received it no sooner than its predecessor, which may have been delayed.
@@ -183,14 +183,14 @@ class Comparison:
             and gap.names(topic)
         ]
 
-    def lies_in(self, gap: Gap, intervals: list[tuple[float, float]]) -> bool:
+    def lies_in(self, gap: ReportedGap, intervals: list[tuple[float, float]]) -> bool:
         """Return whether one of these intervals, in the times of events, contains a gap."""
         return any(
             self._is_within(gap.start, *each) and self._is_within(gap.end, *each)
             for each in intervals
         )
 
-    def lies_in_downtime(self, gap: Gap) -> bool:
+    def lies_in_downtime(self, gap: ReportedGap) -> bool:
         """Return whether no bridge can account for a gap's time. An open gap must begin last."""
         downtimes = _merged(_blind_times(self))
         if gap.end == math.inf:
@@ -201,9 +201,9 @@ class Comparison:
         at = seconds - self.wall_offset
         return any(start <= at - error_s <= end for error_s in self.clock_errors)
 
-    def new_matching(self) -> Matching:
+    def new_matching(self) -> BinMatching:
         """Return a matching with a bin for each `lost` gap."""
-        return Matching([gap.size or 0 for gap in self.of["lost"]])
+        return BinMatching([gap.size or 0 for gap in self.of["lost"]])
 
     def show_time(self, seconds: float) -> str:
         """Describe a time relative to the site's first message."""
@@ -211,7 +211,7 @@ class Comparison:
         error_s = min(sorted(self.clock_errors, key=abs), key=lambda each: abs(since - each))
         return f"{since - error_s:.2f} s" + (f" (clock {error_s:+d} s)" if error_s else "")
 
-    def show_gap(self, gap: Gap) -> str:
+    def show_gap(self, gap: ReportedGap) -> str:
         """Describe a gap."""
         size = "" if gap.size is None else f"{gap.size} "
         interval = f"from {self.show_time(gap.start)} to {self.show_time(gap.end)}"
@@ -237,7 +237,7 @@ def _some(lines: list[str]) -> str:
     return "; ".join(lines[:_SHOWN_MAX]) + (f"; and {rest} more" if rest > 0 else "")
 
 
-def missed_gap(case: Comparison) -> Iterator[str]:
+def missed_gap(case: GapComparison) -> Iterator[str]:
     """A `lost` gap counts each missing message. `unknown` may cover one that is not countable."""
     matching = case.new_matching()
     outside = []
@@ -257,7 +257,7 @@ def missed_gap(case: Comparison) -> Iterator[str]:
         yield f"missing, but not counted as lost: {_some(case.show_messages(uncounted))}"
 
 
-def unreported_duplicate(case: Comparison) -> Iterator[str]:
+def unreported_duplicate(case: GapComparison) -> Iterator[str]:
     """A message with several rows lies in a gap, and a `duplicate` gap has such messages."""
     site = case.site
     outside = []
@@ -275,7 +275,7 @@ def unreported_duplicate(case: Comparison) -> Iterator[str]:
         yield f"nothing is repeated in {_some([case.show_gap(gap) for gap in false])}"
 
 
-def false_stop(case: Comparison) -> Iterator[str]:
+def false_stop(case: GapComparison) -> Iterator[str]:
     """Only a boot excuses the time between two runs of a bridge."""
     boots = [each["at"] + case.wall_offset for each in case.site.of["boot"]]
     for gap in case.of["stopped"]:
@@ -284,7 +284,7 @@ def false_stop(case: Comparison) -> Iterator[str]:
             yield f"the host was running during {case.show_gap(gap)}"
 
 
-def misplaced_trust(case: Comparison) -> Iterator[str]:
+def misplaced_trust(case: GapComparison) -> Iterator[str]:
     """Only the operator's trust excuses an MQTT stop, and then the report shows that."""
     is_trusted = "mqtt-trusted" in case.site.faults
     if case.of[TRUSTED] and not is_trusted:
@@ -304,7 +304,7 @@ def misplaced_trust(case: Comparison) -> Iterator[str]:
             yield f"the stop around {sent['id']} is reported as {found} instead of {expected}"
 
 
-def false_loss(case: Comparison) -> Iterator[str]:
+def false_loss(case: GapComparison) -> Iterator[str]:
     """Each `lost` gap contains as many missing messages as it counts, which no other one counts."""
     matching = case.new_matching()
     for message in case.missing:
@@ -334,7 +334,7 @@ def _deliveries(site: Site, sent: Event) -> int:
     return 1 + repeats
 
 
-def needless_unknown(case: Comparison) -> Iterator[str]:
+def needless_unknown(case: GapComparison) -> Iterator[str]:
     """An `unknown` gap lies within a time for which no bridge can account."""
     overflows = {
         case.of["unknown"][index]
@@ -348,7 +348,7 @@ def needless_unknown(case: Comparison) -> Iterator[str]:
         if any(start < sent["at"] < end for sent in case.site.missing)
     )
 
-    def is_needed(gap: Gap) -> bool:
+    def is_needed(gap: ReportedGap) -> bool:
         if gap.reason == "server_queue":  # nothing shows the bridge when the queue became full
             return gap in overflows or case.lies_in(gap, stops_with_loss)
         return _is_of_lost_frames(case, gap) or case.lies_in_downtime(gap)
@@ -357,13 +357,13 @@ def needless_unknown(case: Comparison) -> Iterator[str]:
         yield f"the bridge was recording during {_some(needless)}"
 
 
-def _is_of_lost_frames(case: Comparison, gap: Gap) -> bool:
+def _is_of_lost_frames(case: GapComparison, gap: ReportedGap) -> bool:
     """Return whether a gap concerns only a topic whose large frames have not all arrived."""
     lost = (each["topic"] for each in case.site.missing if each["fate"] == "frame")
     return any(gap.topic == f"{case.site.prefix}/{topic}" for topic in lost)
 
 
-def left_open(case: Comparison) -> Iterator[str]:
+def left_open(case: GapComparison) -> Iterator[str]:
     """A gap ends when recording resumes, however soon the bridge stops after that."""
     blind = list(_blind_times(case))
     gaps = [gap for gap in case.of["unknown"] if gap.reason not in _NO_INTERRUPTIONS]
@@ -378,7 +378,7 @@ def left_open(case: Comparison) -> Iterator[str]:
                 yield f"recording resumed at {since}, but there is {case.show_gap(gap)}"
 
 
-def _blind_times(case: Comparison) -> Iterator[tuple[float, float]]:
+def _blind_times(case: GapComparison) -> Iterator[tuple[float, float]]:
     """Yield when a bridge was down, stalled, disconnected or unsure, or its spool was hit."""
     site = case.site
     for each in site.of["exited"]:
@@ -428,13 +428,13 @@ def _merged(intervals: Iterable[tuple[float, float]]) -> list[tuple[float, float
     return merged
 
 
-def still_pending(case: Comparison) -> Iterator[str]:
+def still_pending(case: GapComparison) -> Iterator[str]:
     """Nothing is `pending` once the spools are empty and the log is ingested."""
     if case.of["pending"]:
         yield _some([case.show_gap(gap) for gap in case.of["pending"]])
 
 
-def dead_letters(case: Comparison) -> Iterator[str]:
+def dead_letters(case: GapComparison) -> Iterator[str]:
     """The `dead_letter` gaps count the dead letters, under their topic."""
     site = case.site
     gaps = case.of["dead_letter"]
@@ -446,7 +446,7 @@ def dead_letters(case: Comparison) -> Iterator[str]:
         yield f"the lake has {stored} dead letters, but reports {shown}"
 
 
-def malformed(case: Comparison) -> Iterator[str]:
+def malformed(case: GapComparison) -> Iterator[str]:
     """A gap has a known state, times in order, and a count unless it is an interval."""
     for gap in case.gaps:
         in_ring = ("kept", "overwritten") if case.site.has_ring else ()
@@ -455,7 +455,7 @@ def malformed(case: Comparison) -> Iterator[str]:
             yield case.show_gap(gap)
 
 
-def vague_loss(case: Comparison) -> Iterator[str]:
+def vague_loss(case: GapComparison) -> Iterator[str]:
     """A `lost` gap begins and ends near a missing message, so other times count as complete."""
     site = case.site
     times = [each for message in case.missing for each in message.times]
@@ -481,7 +481,7 @@ def vague_loss(case: Comparison) -> Iterator[str]:
         yield f"far wider than the loss: {_some([case.show_gap(gap) for gap in vague])}"
 
 
-RULES: dict[str, Callable[[Comparison], Iterator[str]]] = {
+RULES: dict[str, Callable[[GapComparison], Iterator[str]]] = {
     "gap-missed": missed_gap,
     "gap-false": false_loss,
     "gap-duplicate": unreported_duplicate,
@@ -498,11 +498,11 @@ RULES: dict[str, Callable[[Comparison], Iterator[str]]] = {
 
 def check(
     sites: Iterable[Site],
-    gaps: list[Gap],
-    rules: dict[str, Callable[[Comparison], Iterator[str]]] | None = None,
+    gaps: list[ReportedGap],
+    rules: dict[str, Callable[[GapComparison], Iterator[str]]] | None = None,
 ) -> list[tuple[str, str]]:
     """Return each rule that a final report breaks, with its description."""
-    cases = [Comparison(site, gaps) for site in sites]
+    cases = [GapComparison(site, gaps) for site in sites]
     return [
         (rule, f"{case.site.name}: {text}")
         for case in cases
@@ -511,13 +511,15 @@ def check(
     ]
 
 
-def check_interim(site: Site, gaps: list[Gap]) -> list[tuple[str, str]]:
+def check_interim(site: Site, gaps: list[ReportedGap]) -> list[tuple[str, str]]:
     """Check a report from before the end, which may lack losses but must not invent any."""
-    texts = false_loss(Comparison(site, gaps))
+    texts = false_loss(GapComparison(site, gaps))
     return [("gap-false", f"{site.name}, in an interim report: {text}") for text in texts]
 
 
-def check_lake(gaps: list[Gap], sources: set[str], status: int | None) -> list[tuple[str, str]]:
+def check_lake(
+    gaps: list[ReportedGap], sources: set[str], status: int | None
+) -> list[tuple[str, str]]:
     """Check the gaps that belong to no site, and the command's exit status if it has one."""
     found = []
     if foreign := [str(gap) for gap in gaps if gap.source not in sources]:
@@ -528,9 +530,9 @@ def check_lake(gaps: list[Gap], sources: set[str], status: int | None) -> list[t
     return found
 
 
-def explain(site: Site, gaps: list[Gap]) -> list[str]:
+def explain(site: Site, gaps: list[ReportedGap]) -> list[str]:
     """Describe a site's faults, missing messages and gaps on one time scale."""
-    case = Comparison(site, gaps)
+    case = GapComparison(site, gaps)
     kinds: tuple[str, ...]
     kinds = "fault", "killed", "exited", "clock", "correction", "damage", "spool-deleted"
     kinds += "sessions-lost", "address", "filmed", "vanished", "incident"

@@ -68,7 +68,7 @@ _LOSSY_SESSIONS = {"mqtt-acl", "mqtt-per-listener", "mqtt-expiry", "mqtt-unsaved
 """The faults whose servers lose messages only while the bridge is away."""
 
 
-class Row(NamedTuple):
+class LakeRow(NamedTuple):
     """A row of a table, or a dead letter, which has only `crc`."""
 
     crc: int
@@ -85,14 +85,14 @@ class Row(NamedTuple):
     """It orders the rows of a round in which offsets were used twice."""
 
 
-class Tables:
+class LakeTables:
     """Reads a lake's tables, and each of their files once."""
 
     def __init__(self, lake: Path) -> None:
         self._lake = lake
-        self._files: dict[str, list[Row]] = {}
+        self._files: dict[str, list[LakeRow]] = {}
 
-    def rows(self) -> dict[str, list[Row]]:
+    def rows(self) -> dict[str, list[LakeRow]]:
         """Return the committed rows by the name of their round, or under `DEAD_LETTERS`."""
         import pyarrow.parquet as pq
         from deltalake import DeltaTable
@@ -123,19 +123,23 @@ def id_of(text: str) -> str:
     return " ".join(text.split(" ", 3)[:3])
 
 
-def _row(stored: dict[str, Any], table: str) -> Row:
+def _row(stored: dict[str, Any], table: str) -> LakeRow:
     if "reason" in stored:
-        return Row(zlib.crc32(stored["value"]))
+        return LakeRow(zlib.crc32(stored["value"]))
     text = text_of(stored.get("data") or (stored.get("header") or {}).get("frame_id") or "")
     names = stored["_robot"], stored["_topic_name"], str(stored["_stream"])
     numbers = stored["_stamp_ns"], stored["_timestamp_ms"], stored["_offset"]
-    return Row(zlib.crc32(text.encode()), id_of(text), *names, *numbers, table, stored["_sequence"])
+    return LakeRow(
+        zlib.crc32(text.encode()), id_of(text), *names, *numbers, table, stored["_sequence"]
+    )
 
 
 class Site:
     """One site's history: its device's messages, its bridge's reports, and its rows."""
 
-    def __init__(self, name: str, prefix: str, events: Iterable[Event], rows: list[Row]) -> None:
+    def __init__(
+        self, name: str, prefix: str, events: Iterable[Event], rows: list[LakeRow]
+    ) -> None:
         self.name = name
         self.prefix = prefix
         self.is_dds = name != "plant"
@@ -155,7 +159,7 @@ class Site:
         self.ends = sorted(self.kills("bridge") + self.of["exited"], key=lambda each: each["at"])
         """How each of the site's bridges has ended."""
         self.bridges = self._number_streams(rows)
-        self.copies: dict[str, list[Row]] = {}
+        self.copies: dict[str, list[LakeRow]] = {}
         """By id, in the order of their first copies."""
         for row in sorted(rows, key=self.position):
             if row.id in self.published or row.id in rejected:
@@ -182,7 +186,7 @@ class Site:
         times = (e["at"] for e in self.of["status"] if e["began"] > after and e["connected"])
         return float(next(times, after + _NEVER_S))
 
-    def _number_streams(self, rows: list[Row]) -> dict[str, int]:
+    def _number_streams(self, rows: list[LakeRow]) -> dict[str, int]:
         """Find the index in `ends` of each stream's bridge, which its last message shows."""
         indexes: dict[str, int] = {}
         for row in rows:
@@ -191,7 +195,7 @@ class Site:
                 indexes[row.stream] = max(index, indexes.get(row.stream, 0))
         return indexes
 
-    def position(self, row: Row) -> tuple[int, int]:
+    def position(self, row: LakeRow) -> tuple[int, int]:
         """Return a key that sorts a topic's rows without a clock."""
         return self.bridges.get(row.stream, 0), row.sequence if self.of["restored"] else row.offset
 

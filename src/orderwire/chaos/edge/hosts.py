@@ -9,7 +9,7 @@ from pathlib import Path
 
 from orderwire.chaos.edge import host_clock
 from orderwire.chaos.pubsub.journal import Journal
-from orderwire.chaos.pubsub.network import Network
+from orderwire.chaos.pubsub.network import HostNetwork
 from orderwire.chaos.pubsub.plan import SERVER
 
 _FIRST_UPTIME_NS = 20 * 10**9
@@ -17,10 +17,10 @@ _WITH_BOOT_ID = 'mount -n --bind "$0" /proc/sys/kernel/random/boot_id && exec "$
 """Runs in a private mount namespace, so only that command sees the id."""
 
 
-class Host:
+class SiteHost:
     """One site's host for one round. `name` is its name in the network."""
 
-    def __init__(self, site: str, name: str, network: Network, folder: Path) -> None:
+    def __init__(self, site: str, name: str, network: HostNetwork, folder: Path) -> None:
         self.site, self.name, self.network = site, name, network
         self.dds_domain = list(network.addresses).index(name)
         self.home = folder / site

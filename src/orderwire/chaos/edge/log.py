@@ -9,8 +9,8 @@ from typing import Any
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
 
-from orderwire.chaos.edge.deployment import Deployment
-from orderwire.chaos.edge.plan import MESSAGE_ID, Plan
+from orderwire.chaos.edge.deployment import EdgeDeployment
+from orderwire.chaos.edge.plan import MESSAGE_ID, EdgePlan
 from orderwire.chaos.edge.sites import StuckError
 from orderwire.chaos.pubsub.journal import Journal
 from orderwire.chaos.pubsub.plan import SERVER
@@ -23,10 +23,10 @@ _REQUEST_S = 3.0
 _OLD_MS = 1_000
 
 
-class Log:
+class LogObserver:
     """Journals each message that reaches a round's Kafka topics, until `stop_following`."""
 
-    def __init__(self, plan: Plan, deployment: Deployment, journal: Journal) -> None:
+    def __init__(self, plan: EdgePlan, deployment: EdgeDeployment, journal: Journal) -> None:
         self._plan, self._deployment, self._journal = plan, deployment, journal
         self._topics: set[str] = set()
         self._stopped = threading.Event()

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 
-class Matching:
+class BinMatching:
     """Assigns items to bins. A later item may move an earlier one, but never evicts it."""
 
     def __init__(self, capacities: Sequence[int]) -> None:

@@ -4,7 +4,7 @@ import getpass
 from collections.abc import Iterable
 from pathlib import Path
 
-from orderwire.chaos.edge.plan import MQTT_PORT, MQTT_STOP_FAULTS, PLANT, Plan
+from orderwire.chaos.edge.plan import MQTT_PORT, MQTT_STOP_FAULTS, PLANT, EdgePlan
 from orderwire.chaos.namespaces import program
 
 GUIDE: dict[str, object] = {
@@ -28,7 +28,7 @@ def command(config: Path, port: int, settings: Iterable[str]) -> list[str]:
     return [program("mosquitto") or "mosquitto", "-c", str(config)]
 
 
-def for_round(plan: Plan, folder: Path) -> list[str]:
+def for_round(plan: EdgePlan, folder: Path) -> list[str]:
     """Write the files of the plant's server, and return its command."""
     acl = folder / "mosquitto.acl"
     acl.write_text("topic readwrite #\n")
@@ -60,7 +60,7 @@ def for_round(plan: Plan, folder: Path) -> list[str]:
     return command(folder / "mosquitto.conf", MQTT_PORT, lines)
 
 
-def bridge_options(plan: Plan) -> list[str]:
+def bridge_options(plan: EdgePlan) -> list[str]:
     """Return the options that describe the server. Most set-ups do not have the stated queue."""
     options = [f"--url=mqtt://127.0.0.1:{MQTT_PORT}", "--mqtt-client-id=bridge"]
     if plan.having(*MQTT_STOP_FAULTS):

@@ -24,7 +24,7 @@ from cyclonedds import domain, pub, sub, topic
 from cyclonedds.qos import Policy, Qos
 
 from orderwire.chaos.edge import ros
-from orderwire.chaos.edge.device import TICK_S, Publisher, is_matched
+from orderwire.chaos.edge.device import TICK_S, SitePublisher, is_matched
 from orderwire.chaos.edge.history import id_of
 from orderwire.chaos.edge.plan import CALIBRATION, CAMERA, DIAGNOSTICS, RAW, TOPICS, WATCHDOG
 
@@ -39,7 +39,7 @@ _TYPE_HASH = b"typehash=RIHS01_" + b"5a" * 32 + b";"
 _SERVICE = "type_description_interfaces::srv::dds_::GetTypeDescription"
 
 
-class Node(Publisher):
+class RosNode(SitePublisher):
     """Each public method is a command."""
 
     def __init__(self, site: str, folder: Path, dds_domain: int) -> None:
@@ -140,7 +140,7 @@ def _texts(reader: Any) -> list[str]:
 
 def main() -> None:
     """Execute commands until the end of input."""
-    node = Node(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
+    node = RosNode(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
     for line in sys.stdin:
         verb, *arguments = line.split()
         getattr(node, verb)(*arguments)

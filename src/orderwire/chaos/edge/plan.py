@@ -116,7 +116,7 @@ _CONFLICTS = [
 """Pairs of faults that do not hit the same site in one round."""
 
 
-class Plan(msgspec.Struct, frozen=True):
+class EdgePlan(msgspec.Struct, frozen=True):
     """The faults and the bridge options of one round."""
 
     number: int
@@ -139,7 +139,7 @@ class Plan(msgspec.Struct, frozen=True):
         """Return the faults of these kinds, by site."""
         return {fault.member: fault for fault in self.faults if fault.kind in kinds}
 
-    def may_run_with(self, other: "Plan") -> bool:
+    def may_run_with(self, other: "EdgePlan") -> bool:
         """Return whether two rounds may run at the same time."""
         kinds = {fault.kind for fault in self.faults + other.faults}
         return "kill-broker" not in kinds or kinds.isdisjoint(MEASURING_FAULTS)
@@ -165,10 +165,10 @@ class Plan(msgspec.Struct, frozen=True):
         return f"_round{self.number}-canary"
 
 
-def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
+def draw(seed: int, number: int, kinds: Sequence[str]) -> EdgePlan:
     """Choose a round's faults. Window faults have a site of their own, and join the others."""
     others = [kind for kind in kinds if kind not in WINDOW_FAULTS]
-    plan = _draw_others(seed, number, others) if others else Plan(number, [], [], [])
+    plan = _draw_others(seed, number, others) if others else EdgePlan(number, [], [], [])
     rng = stream(seed, f"edge-windows-{number}")
     is_lossless = all(fault.kind in LOSSLESS_FAULTS for fault in plan.faults)
     if len(others) > len(WINDOW_FAULTS):
@@ -186,7 +186,7 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     return plan
 
 
-def _draw_others(seed: int, number: int, kinds: Sequence[str]) -> Plan:
+def _draw_others(seed: int, number: int, kinds: Sequence[str]) -> EdgePlan:
     """Choose a round's faults other than window faults, and its bridges' options.
 
     Consecutive rounds begin with each kind in turn.
@@ -216,7 +216,9 @@ def _draw_others(seed: int, number: int, kinds: Sequence[str]) -> Plan:
         site for site in SITES if chance.random() < 0.5 or ("remove-records", site) in faults
     ]
     standalone.append(NEIGHBOUR)
-    return Plan(number, shared, standalone, sorted(faults.values(), key=lambda each: each.start_s))
+    return EdgePlan(
+        number, shared, standalone, sorted(faults.values(), key=lambda each: each.start_s)
+    )
 
 
 def _conflict(one: Fault, other: Fault) -> bool:

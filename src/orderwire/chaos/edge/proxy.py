@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from orderwire.aio.net.accepting import accept_no_more
 from orderwire.broker.wire.batch import read_header
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
 from orderwire.chaos.edge.plan import MESSAGE_ID
 from orderwire.chaos.pubsub.journal import Journal
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
@@ -149,7 +149,7 @@ class Proxy:
         )
         return rebuilt, header.count - len(kept)
 
-    def _is_removed(self, record: Record) -> bool:
+    def _is_removed(self, record: KafkaRecord) -> bool:
         found = MESSAGE_ID.search(record.value or b"")
         if not found:
             return False

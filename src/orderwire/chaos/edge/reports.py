@@ -10,18 +10,18 @@ from typing import Any, NamedTuple
 
 from orderwire.aio.child_process import log_tail
 from orderwire.aio.launch.service import ORDERWIRE
-from orderwire.chaos.edge.gap_checker import TRUSTED, Gap
+from orderwire.chaos.edge.gap_checker import TRUSTED, ReportedGap
 from orderwire.chaos.edge.sites import StuckError
-from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.pubsub.servers import ChaosServers
 
 _COMMAND_S = 300.0
 _UNREAD_STATUS = "cannot read status records"
 
 
-class Report(NamedTuple):
+class GapListing(NamedTuple):
     """The gaps, and the exit status if they come from `lake gaps`."""
 
-    gaps: list[Gap]
+    gaps: list[ReportedGap]
     status: int | None
     as_of: float = 0.0
     """When the ingest last read the status records, in seconds since 1970; 0 if that failed."""
@@ -33,17 +33,17 @@ class Reports:
     Its methods raise StuckError if a command prints no report.
     """
 
-    def __init__(self, servers: Servers, interval_s: float) -> None:
+    def __init__(self, servers: ChaosServers, interval_s: float) -> None:
         self._servers = servers
         self._interval_s = interval_s
         self._lake = servers.folder / "lake"
         self._query_lock = asyncio.Lock()
         self._queried_at = 0.0
-        self._latest = Report([], None)
-        self.losses: defaultdict[str, set[tuple[Gap, ...]]] = defaultdict(set)
+        self._latest = GapListing([], None)
+        self.losses: defaultdict[str, set[tuple[ReportedGap, ...]]] = defaultdict(set)
         """By source, the `lost` gaps of each shared report."""
 
-    async def shared(self) -> Report:
+    async def shared(self) -> GapListing:
         """Return a report from after this call. There is at most one per interval."""
         called_at = time.monotonic()
         async with self._query_lock:
@@ -63,33 +63,33 @@ class Reports:
         for source, gaps in lost.items():
             self.losses[source].add(tuple(gaps))
 
-    async def stored(self) -> Report:
+    async def stored(self) -> GapListing:
         """Run `orderwire lake gaps`."""
         command = [*ORDERWIRE, "lake", "gaps", f"--lake={self._lake}", "--json"]
         return await self._run("gaps", command)
 
-    async def recomputed(self) -> Report:
+    async def recomputed(self) -> GapListing:
         """Have Spark recompute the gaps from the tables. The assumptions are the stored ones."""
         command = [sys.executable, "-P", "-m", "orderwire.chaos.edge.recompute", str(self._lake)]
         report = await self._run("recomputed-gaps", command)
         trusted = [gap for gap in (await self.stored()).gaps if gap.state == TRUSTED]
-        return Report(report.gaps + trusted, None)
+        return GapListing(report.gaps + trusted, None)
 
-    async def _run(self, name: str, command: list[str]) -> Report:
+    async def _run(self, name: str, command: list[str]) -> GapListing:
         log = self._servers.folder / f"{name}.log"
         status, output = await self._servers.run(command, log, _COMMAND_S)
         try:
             printed = json.loads(output)
-            gaps = [Gap.parse(each) for each in printed["gaps"]]
+            gaps = [ReportedGap.parse(each) for each in printed["gaps"]]
             gaps += [
-                Gap.parse(each | {"state": TRUSTED, "count": None})
+                ReportedGap.parse(each | {"state": TRUSTED, "count": None})
                 for each in printed.get("assumptions", ())
                 if each["reason"] == TRUSTED
             ]
         except (ValueError, KeyError) as error:
             problem = f"status {status}, {error!r}: {log_tail(log)[-500:]}"
             raise StuckError(f"{name} printed no report; {problem}") from error
-        return Report(gaps, status, status_read_at(printed))
+        return GapListing(gaps, status, status_read_at(printed))
 
 
 def status_read_at(printed: dict[str, Any]) -> float:

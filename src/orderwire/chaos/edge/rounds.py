@@ -10,18 +10,18 @@ from pathlib import Path
 import msgspec
 
 from orderwire.chaos.edge import checker, gap_checker, reference_checker, window_checker
-from orderwire.chaos.edge.clock_faults import ClockFault
-from orderwire.chaos.edge.deployment import INGEST_S, Deployment
+from orderwire.chaos.edge.clock_faults import ClockFaultPlan
+from orderwire.chaos.edge.deployment import INGEST_S, EdgeDeployment
 from orderwire.chaos.edge.faults import inject
-from orderwire.chaos.edge.gap_checker import Gap
-from orderwire.chaos.edge.history import DEAD_LETTERS, Event, Row, Site
-from orderwire.chaos.edge.log import Log
-from orderwire.chaos.edge.plan import CAMERA, CLOCK_FAULTS, Plan
+from orderwire.chaos.edge.gap_checker import ReportedGap
+from orderwire.chaos.edge.history import DEAD_LETTERS, Event, LakeRow, Site
+from orderwire.chaos.edge.log import LogObserver
+from orderwire.chaos.edge.plan import CAMERA, CLOCK_FAULTS, EdgePlan
 from orderwire.chaos.edge.robot_faults import boot_offline
 from orderwire.chaos.edge.saved_windows import save_windows
-from orderwire.chaos.edge.silent_faults import Removal
+from orderwire.chaos.edge.silent_faults import RemovalFault
 from orderwire.chaos.edge.sites import Sites, StuckError
-from orderwire.chaos.pubsub.checker import Violation
+from orderwire.chaos.pubsub.checker import PubsubViolation
 from orderwire.chaos.rounds import RoundResult
 from orderwire.chaos.waiting import ChaosFailed
 
@@ -29,22 +29,22 @@ _POLL_S = 1.0
 _SHOWN_LINES_MAX = 40
 
 
-class Round:
+class EdgeRound:
     """Runs and checks one round. It needs the hosts of its slot until `exercise` returns."""
 
-    def __init__(self, plan: Plan, deployment: Deployment, slot: int) -> None:
+    def __init__(self, plan: EdgePlan, deployment: EdgeDeployment, slot: int) -> None:
         self._plan = plan
         self._deployment = deployment
         self._began = time.monotonic()
         self._folder = deployment.servers.folder / plan.name
         self._sites = Sites(plan, deployment.servers, self._folder, slot)
         (self._folder / "plan.json").write_bytes(msgspec.json.encode(plan))
-        self._log = Log(plan, deployment, self._sites.journal)
-        self._violations: list[Violation] = []
-        self._rows: list[Row] = []
-        self._gaps: list[Gap] = []
+        self._log = LogObserver(plan, deployment, self._sites.journal)
+        self._violations: list[PubsubViolation] = []
+        self._rows: list[LakeRow] = []
+        self._gaps: list[ReportedGap] = []
         self._removals = {
-            site: Removal(self._sites, fault)
+            site: RemovalFault(self._sites, fault)
             for site, fault in plan.having("remove-records").items()
         }
         self._stopped_at = 0.0
@@ -57,7 +57,7 @@ class Round:
         try:
             yield
         except* StuckError as errors:
-            self._violations += [Violation("recovery", str(each)) for each in _leaves(errors)]
+            self._violations += [PubsubViolation("recovery", str(each)) for each in _leaves(errors)]
         except* ChaosFailed as errors:
             raise _leaves(errors)[0] from None
 
@@ -71,7 +71,7 @@ class Round:
     async def _run_sites(self) -> None:
         sites = self._sites
         for fault in self._plan.having("wrong-clock").values():
-            ClockFault(sites, fault).set_wrong()
+            ClockFaultPlan(sites, fault).set_wrong()
         sites.start_mosquitto()
         with self._recovering():
             async with asyncio.TaskGroup() as group:
@@ -128,8 +128,8 @@ class Round:
             with self._recovering():
                 await self._wait_for_gaps()
                 self._check_gaps(found)
-        self._violations += [Violation(*each) for each in checker.check(found, self._rows)]
-        self._violations += [Violation(*each) for each in reference_checker.check(found)]
+        self._violations += [PubsubViolation(*each) for each in checker.check(found, self._rows)]
+        self._violations += [PubsubViolation(*each) for each in reference_checker.check(found)]
         if self._violations:
             self.diagnosis = keep_evidence(
                 self._folder, found, self._rows, self._gaps, self._violations
@@ -170,7 +170,7 @@ class Round:
         for site in sites:
             for losses in self._deployment.reports.losses[site.prefix]:
                 found = found or gap_checker.check_interim(site, list(losses))
-        self._violations += [Violation(*each) for each in found]
+        self._violations += [PubsubViolation(*each) for each in found]
 
     async def _wait_for_tables(self) -> None:
         began = time.monotonic()
@@ -196,13 +196,17 @@ class Round:
         self._log.close()
 
 
-def survey(plan: Plan, events: list[Event], rows: list[Row]) -> list[Site]:
+def survey(plan: EdgePlan, events: list[Event], rows: list[LakeRow]) -> list[Site]:
     """Divide a round's events and rows among its sites."""
     return [Site(each, plan.prefix(each), events, rows) for each in plan.sites]
 
 
 def keep_evidence(
-    folder: Path, sites: list[Site], rows: list[Row], gaps: list[Gap], violations: list[Violation]
+    folder: Path,
+    sites: list[Site],
+    rows: list[LakeRow],
+    gaps: list[ReportedGap],
+    violations: list[PubsubViolation],
 ) -> str:
     """Save an invalid round's rows and timeline, and return the part to print."""
     timelines = {site.name: gap_checker.explain(site, gaps) for site in sites}
@@ -253,7 +257,7 @@ def _counts(sites: list[Site]) -> dict[str, int]:
     }
 
 
-def _gap_counts(gaps: list[Gap]) -> dict[str, int]:
+def _gap_counts(gaps: list[ReportedGap]) -> dict[str, int]:
     return {
         "lost_in_gaps": sum(gap.size or 0 for gap in gaps if gap.state == "lost"),
         "unknown_gaps": sum(gap.state == "unknown" and gap.end < math.inf for gap in gaps),

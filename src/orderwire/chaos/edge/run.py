@@ -9,14 +9,14 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from orderwire.chaos.edge import checker, reference_checker, window_checker
-from orderwire.chaos.edge.closing import Closing
-from orderwire.chaos.edge.deployment import Deployment
-from orderwire.chaos.edge.plan import TOPICS, Plan, draw
-from orderwire.chaos.edge.rounds import Round
+from orderwire.chaos.edge.closing import ClosingChecks
+from orderwire.chaos.edge.deployment import EdgeDeployment
+from orderwire.chaos.edge.plan import TOPICS, EdgePlan, draw
+from orderwire.chaos.edge.rounds import EdgeRound
 from orderwire.chaos.namespaces import program
 from orderwire.chaos.pubsub import network
 from orderwire.chaos.pubsub.plan import SERVER
-from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.pubsub.servers import ChaosServers
 from orderwire.chaos.rounds import Result, Settings, describe
 from orderwire.chaos.waiting import ChaosFailed
 
@@ -40,11 +40,13 @@ def run(
     with ExitStack() as stack:
         folder.mkdir(parents=True, exist_ok=True)
         names = [f"{site}{slot}" for slot in range(parallel) for site in TOPICS]
-        hosts = network.Network((SERVER, *names), stack, isolated=True)
+        hosts = network.HostNetwork((SERVER, *names), stack, isolated=True)
         hosts.stop_multicast()  # or one robot's DDS traffic would count on the others' uplinks
-        servers = Servers(folder.absolute(), hosts, encrypted=False, brokers=1, options=_UP_OPTIONS)
+        servers = ChaosServers(
+            folder.absolute(), hosts, encrypted=False, brokers=1, options=_UP_OPTIONS
+        )
         # A batch costs seconds of processor time. Only the last round's wait prolongs a run.
-        deployment = Deployment(servers, min(2 * len(plans), 10))
+        deployment = EdgeDeployment(servers, min(2 * len(plans), 10))
         rounds = _Run(deployment, parallel, settings.seconds_max, progress)
         asyncio.run(rounds.run(plans))
     rounds.result.rounds.sort(key=lambda each: each.number)
@@ -53,14 +55,18 @@ def run(
 
 class _Run:
     def __init__(
-        self, deployment: Deployment, parallel: int, seconds: float, progress: Callable[[str], None]
+        self,
+        deployment: EdgeDeployment,
+        parallel: int,
+        seconds: float,
+        progress: Callable[[str], None],
     ) -> None:
         self.result = Result(rounds=[], skipped={}, odd=[])
         self._deployment, self._parallel, self._progress = deployment, parallel, progress
         self._deadline = time.monotonic() + seconds
-        self._closing = Closing(deployment, progress)
+        self._closing = ClosingChecks(deployment, progress)
 
-    async def run(self, plans: list[Plan]) -> None:
+    async def run(self, plans: list[EdgePlan]) -> None:
         task = asyncio.current_task()
         assert task is not None
         for stop in (signal.SIGINT, signal.SIGTERM):
@@ -81,13 +87,13 @@ class _Run:
         finally:
             await self._deployment.stop()
 
-    async def _schedule(self, waiting: list[Plan]) -> None:
+    async def _schedule(self, waiting: list[EdgePlan]) -> None:
         """Start the first round that fits beside the running ones, whenever a slot is free."""
-        running: dict[int, Plan] = {}
+        running: dict[int, EdgePlan] = {}
         freed = asyncio.Event()
 
-        async def play(plan: Plan, slot: int) -> None:
-            with closing(Round(plan, self._deployment, slot)) as current:
+        async def play(plan: EdgePlan, slot: int) -> None:
+            with closing(EdgeRound(plan, self._deployment, slot)) as current:
                 await current.exercise()
                 del running[slot]
                 freed.set()

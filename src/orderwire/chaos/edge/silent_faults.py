@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
-from orderwire.chaos.edge.history import STATUS_S, Row, Site
+from orderwire.chaos.edge.history import STATUS_S, LakeRow, Site
 from orderwire.chaos.edge.proxy import Proxy
 from orderwire.chaos.edge.sites import Sites
 from orderwire.chaos.pubsub.plan import SERVER, Fault
@@ -47,7 +47,7 @@ async def delete_spool(sites: Sites, fault: Fault) -> None:
     await sites.forwards(site)
 
 
-class Removal:
+class RemovalFault:
     """A `remove-records` fault. The site's connections pass its proxy for the whole round."""
 
     def __init__(self, sites: Sites, fault: Fault) -> None:
@@ -91,7 +91,7 @@ class Removal:
             await asyncio.sleep(0.5)
 
 
-def choose_rows(site: Site, fault: Fault) -> list[Row]:
+def choose_rows(site: Site, fault: Fault) -> list[LakeRow]:
     """Choose some of each topic's first, middle or last rows for a `delete-rows` fault."""
     rng = stream(fault.seed, "rows")
     topics = defaultdict(list)
@@ -107,7 +107,7 @@ def choose_rows(site: Site, fault: Fault) -> list[Row]:
     return chosen
 
 
-def delete_rows(lake: Path, rows: Iterable[Row]) -> None:
+def delete_rows(lake: Path, rows: Iterable[LakeRow]) -> None:
     """Delete rows as another program would, with one Delta commit per table."""
     from deltalake import DeltaTable
 

@@ -15,7 +15,7 @@ from typing import Any
 from orderwire.aio.child_process import log_tail, reap
 from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.chaos.edge import mosquitto, ros
-from orderwire.chaos.edge.hosts import Host
+from orderwire.chaos.edge.hosts import SiteHost
 from orderwire.chaos.edge.plan import (
     ALARM,
     BLACK_BOX,
@@ -30,11 +30,11 @@ from orderwire.chaos.edge.plan import (
     TOPICS,
     WATCHDOG,
     WINDOW_S,
-    Plan,
+    EdgePlan,
 )
 from orderwire.chaos.processes import destroy, exited, suspended
 from orderwire.chaos.pubsub.journal import Journal, Journals
-from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.pubsub.servers import ChaosServers
 from orderwire.chaos.waiting import until
 
 WAIT_S = 60.0
@@ -63,7 +63,7 @@ class StuckError(Exception):
 class Sites:
     """Starts, commands and stops the processes, and collects their events."""
 
-    def __init__(self, plan: Plan, servers: Servers, folder: Path, slot: int) -> None:
+    def __init__(self, plan: EdgePlan, servers: ChaosServers, folder: Path, slot: int) -> None:
         """Create the round's folder and hosts.
 
         Rounds that run at the same time have different slots, and so different hosts.
@@ -75,7 +75,7 @@ class Sites:
         self.journal = Journal(folder, "run")
         self.events = Journals(folder).read
         self.hosts = {
-            site: Host(site, f"{site}{slot}", servers.network, folder) for site in plan.sites
+            site: SiteHost(site, f"{site}{slot}", servers.network, folder) for site in plan.sites
         }
         self._commanding: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.changed: set[str] = set()

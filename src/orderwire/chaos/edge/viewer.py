@@ -1,7 +1,7 @@
 """A reader of one site, as a process. It holds its writers, or else also reads the log.
 
-The argument is a `Spec` as JSON. The input line `hold` makes it stop taking samples, and `take`
-makes it continue. The end of input closes it.
+The argument is a `ViewerSpec` as JSON. The input line `hold` makes it stop taking samples, and
+`take` makes it continue. The end of input closes it.
 """
 
 import sys
@@ -19,7 +19,7 @@ from orderwire.sync import Participant, Reader
 _QUEUE_SAMPLES = 2
 
 
-class Spec(msgspec.Struct, frozen=True):
+class ViewerSpec(msgspec.Struct, frozen=True):
     """The settings of a viewer's process."""
 
     name: str
@@ -32,7 +32,7 @@ class Spec(msgspec.Struct, frozen=True):
 
 
 class _Viewer:
-    def __init__(self, spec: Spec) -> None:
+    def __init__(self, spec: ViewerSpec) -> None:
         self._spec = spec
         self._journal = Journal(Path(spec.folder), spec.name)
         self._may_take = threading.Event()
@@ -73,4 +73,4 @@ class _Viewer:
 
 
 if __name__ == "__main__":
-    _Viewer(msgspec.json.decode(sys.argv[1], type=Spec)).run()
+    _Viewer(msgspec.json.decode(sys.argv[1], type=ViewerSpec)).run()

@@ -8,7 +8,7 @@ import msgspec
 
 from orderwire.chaos.edge.plan import TOPICS
 from orderwire.chaos.edge.sites import NOTICE_S, Process, Sites
-from orderwire.chaos.edge.viewer import Spec
+from orderwire.chaos.edge.viewer import ViewerSpec
 from orderwire.chaos.pubsub.plan import SERVER, Fault
 from orderwire.kernel import stream
 
@@ -45,7 +45,7 @@ async def slow_viewer(sites: Sites, fault: Fault) -> None:
     await sites.catch_up(site)
 
 
-def _start(sites: Sites, fault: Fault) -> tuple[Spec, Process]:
+def _start(sites: Sites, fault: Fault) -> tuple[ViewerSpec, Process]:
     """Start a viewer at the site, or in half of the cases with discovery, on the server."""
     site = fault.member
     rng = stream(fault.seed, "viewer")
@@ -58,7 +58,7 @@ def _start(sites: Sites, fault: Fault) -> tuple[Spec, Process]:
         options["address"] = sites.servers.address
         host = rng.choice([host, SERVER])
     name = f"{sites.plan.name}-{site}-{fault.kind}"
-    spec = Spec(name, site, sites.plan.prefix(site), str(sites.folder), reads_log, options)
+    spec = ViewerSpec(name, site, sites.plan.prefix(site), str(sites.folder), reads_log, options)
     return spec, sites.start_viewer(site, host, msgspec.json.encode(spec).decode())
 
 
@@ -74,7 +74,7 @@ async def _send_bulks(sites: Sites, site: str) -> None:
     await sites.logs_within(site, NOTICE_S)
 
 
-async def _wait_until_current(sites: Sites, spec: Spec) -> None:
+async def _wait_until_current(sites: Sites, spec: ViewerSpec) -> None:
     """Wait until a viewer has a message of each topic that is published from now on."""
     now = time.monotonic()
 

@@ -21,7 +21,7 @@ outside all windows, and requires no exact counts. Its frames and alarms are exe
 from collections.abc import Callable, Iterable, Iterator
 
 from orderwire.chaos.edge import gap_checker
-from orderwire.chaos.edge.gap_checker import MARGIN_S, Comparison, Gap
+from orderwire.chaos.edge.gap_checker import MARGIN_S, GapComparison, ReportedGap
 from orderwire.chaos.edge.history import CLOCK_S, Site
 from orderwire.chaos.edge.plan import ALARM, CALIBRATION, CAMERA, WINDOW_S
 
@@ -69,7 +69,7 @@ def _frames(site: Site) -> dict[str, float]:
     return {key: rows[0].stamp_ns / 1e9 for key, rows in site.copies.items() if CAMERA in key}
 
 
-def unaccounted(case: Comparison) -> Iterator[str]:
+def unaccounted(case: GapComparison) -> Iterator[str]:
     """Each missing message lies in a gap. Only a frame outside all windows may be unrequested."""
     windows, outside = _certain_windows(case.site), []
     for message in case.missing:
@@ -90,7 +90,7 @@ def unaccounted(case: Comparison) -> Iterator[str]:
         yield f"missing, but in no gap: {'; '.join(case.show_messages(outside))}"
 
 
-def unrequested_upload(case: Comparison) -> Iterator[str]:
+def unrequested_upload(case: GapComparison) -> Iterator[str]:
     """Each frame in a table lies in a window, and has the time of its publication."""
     site = case.site
     possible = _certain_windows(site) + [
@@ -109,7 +109,7 @@ def unrequested_upload(case: Comparison) -> Iterator[str]:
             return
 
 
-def falsely_unrequested(case: Comparison) -> Iterator[str]:
+def falsely_unrequested(case: GapComparison) -> Iterator[str]:
     """No `kept` or `overwritten` interval has a row, and no `kept` one reaches into a window."""
     rows = [(time, time) for time in _frames(case.site).values()]
     for state, others in (("kept", rows + _certain_windows(case.site)), ("overwritten", rows)):
@@ -121,7 +121,7 @@ def falsely_unrequested(case: Comparison) -> Iterator[str]:
                 yield f"a window overlaps {case.show_gap(gap)}"
 
 
-def lost_in_ring(case: Comparison) -> Iterator[str]:
+def lost_in_ring(case: GapComparison) -> Iterator[str]:
     """Only a late fetch, corruption or a restart costs requested frames, and only in its time."""
     late = _fetches(case.site, is_late=True)
     windows = _certain_windows(case.site)
@@ -145,13 +145,13 @@ def lost_in_ring(case: Comparison) -> Iterator[str]:
             yield case.show_gap(gap)
 
 
-def needless_unknown(case: Comparison) -> Iterator[str]:
+def needless_unknown(case: GapComparison) -> Iterator[str]:
     """The ordinary rule, for the gaps that `lost_in_ring` does not bound."""
     others = [gap for gap in case.gaps if gap.reason != "overwritten"]
-    return gap_checker.needless_unknown(Comparison(case.site, others))
+    return gap_checker.needless_unknown(GapComparison(case.site, others))
 
 
-RULES: dict[str, Callable[[Comparison], Iterator[str]]] = gap_checker.RULES | {
+RULES: dict[str, Callable[[GapComparison], Iterator[str]]] = gap_checker.RULES | {
     "gap-missed": unaccounted,
     "gap-unknown": needless_unknown,
     "window-unrequested": unrequested_upload,
@@ -160,7 +160,7 @@ RULES: dict[str, Callable[[Comparison], Iterator[str]]] = gap_checker.RULES | {
 }
 
 
-def check(sites: Iterable[Site], gaps: list[Gap]) -> list[tuple[str, str]]:
+def check(sites: Iterable[Site], gaps: list[ReportedGap]) -> list[tuple[str, str]]:
     """As `gap_checker.check`, for sites with and without a ring."""
     return [
         found

@@ -103,14 +103,14 @@ _ANY_ORDER = "any order"
 _SHOWN_MAX = 6
 
 
-class Violation(NamedTuple):
+class PubsubViolation(NamedTuple):
     """A broken rule."""
 
     rule: str
     text: str
 
 
-class History:
+class RoundHistory:
     """The events of a round, indexed."""
 
     def __init__(self, events: Iterable[Event]) -> None:
@@ -279,14 +279,14 @@ def _named(events: list[Event]) -> str:
     return names + (f" and {len(events) - _SHOWN_MAX} more" if len(events) > _SHOWN_MAX else "")
 
 
-def _duplicate(history: History) -> Iterator[str]:
+def _duplicate(history: RoundHistory) -> Iterator[str]:
     counts = Counter((each["reader"], *_id(each)) for each in history.of["deliver"])
     for (reader, writer, seq), count in counts.items():
         if count > 1:
             yield f"{reader} received {writer}#{seq} {count} times"
 
 
-def _integrity(history: History) -> Iterator[str]:
+def _integrity(history: RoundHistory) -> Iterator[str]:
     for each in history.of["deliver"]:
         what = f"{each['reader']} received {_named([each])}"
         if (write := history.writes.get(_id(each))) is None:
@@ -303,13 +303,13 @@ def _integrity(history: History) -> Iterator[str]:
             yield f"{what} with another payload, key or headers"
 
 
-def _ordered(history: History, reader: Event) -> list[Event]:
+def _ordered(history: RoundHistory, reader: Event) -> list[Event]:
     """Return the deliveries to which the order applies. Histories are merged only by time."""
     deliveries = history.deliveries[reader["id"]]
     return [d for d in deliveries if not (reader["durability"] == "transient" and d["replayed"])]
 
 
-def _order(history: History) -> Iterator[str]:
+def _order(history: RoundHistory) -> Iterator[str]:
     for reader in history.readers.values():
         if reader["order"] == "unordered":
             continue
@@ -330,7 +330,7 @@ def _order(history: History) -> Iterator[str]:
                     seen[writer] = seq, each
 
 
-def _agreement(history: History) -> Iterator[str]:
+def _agreement(history: RoundHistory) -> Iterator[str]:
     graph: TopologicalSorter[SampleId] = TopologicalSorter()
     for reader in history.readers.values():
         deliveries = _ordered(history, reader)
@@ -344,7 +344,7 @@ def _agreement(history: History) -> Iterator[str]:
         yield f"the readers' orders form a cycle: {_named(cycle)}"
 
 
-def _total_gap(history: History) -> Iterator[str]:
+def _total_gap(history: RoundHistory) -> Iterator[str]:
     survivors = history.open_readers("volatile")
     stable = set().union(*(history.received[each["id"]] for each in survivors))
     for reader in history.readers.values():
@@ -361,7 +361,7 @@ def _total_gap(history: History) -> Iterator[str]:
                 yield f"{reader['id']} missed {_named(missing)} as a member of the group"
 
 
-def _silent_loss(history: History) -> Iterator[str]:
+def _silent_loss(history: RoundHistory) -> Iterator[str]:
     """Counts name no sample, so look for readers that missed more than the counts can cover."""
     missed: defaultdict[str, dict[str, list[Event]]] = defaultdict(dict)
     for reader in history.open_readers("volatile"):
@@ -384,7 +384,7 @@ def _silent_loss(history: History) -> Iterator[str]:
                 break
 
 
-def _gap_count(history: History) -> Iterator[str]:
+def _gap_count(history: RoundHistory) -> Iterator[str]:
     for reader in history.open_readers("transient"):
         missing = [
             each
@@ -396,7 +396,7 @@ def _gap_count(history: History) -> Iterator[str]:
             yield f"{reader['id']} missed {_named(missing)}, of which {reported} were reported"
 
 
-def _empty_flush(history: History) -> Iterator[str]:
+def _empty_flush(history: RoundHistory) -> Iterator[str]:
     """A flush reports by name, so its count must cover the readers of all namesakes together."""
     unclaimed: defaultdict[str, Counter[tuple[str, str, str]]]
     unclaimed = defaultdict(history.reported_by_flushes)  # by channel
@@ -420,7 +420,7 @@ def _empty_flush(history: History) -> Iterator[str]:
                 )
 
 
-def _false_report(history: History) -> Iterator[str]:
+def _false_report(history: RoundHistory) -> Iterator[str]:
     for reader in history.open_readers("transient"):
         if reader["late"] or reader["order"] == "total":
             continue  # reports do not distinguish it from an earlier reader
@@ -448,7 +448,7 @@ def _false_report(history: History) -> Iterator[str]:
             yield f"{process} reported {count} for {name}, which reads the log, in {domain}"
 
 
-def _assumed_volatile(history: History, writer: Event, name: str) -> int:
+def _assumed_volatile(history: RoundHistory, writer: Event, name: str) -> int:
     """Count the writes from a topic's first one until the writer knew a member's readers."""
     count = 0
     absences = list(_absences(history, writer, name))
@@ -458,7 +458,7 @@ def _assumed_volatile(history: History, writer: Event, name: str) -> int:
     return count
 
 
-def _absences(history: History, writer: Event, name: str) -> Iterator[tuple[float, float]]:
+def _absences(history: RoundHistory, writer: Event, name: str) -> Iterator[tuple[float, float]]:
     """Yield the periods in which a member's readers were unknown to a writer."""
     processes = {each["process"] for each in history.readers.values() if each["name"] == name}
     starts = [-1.0, *(each["at"] for each in history.of["gone"] if each["process"] in processes)]
@@ -480,7 +480,7 @@ def _absences(history: History, writer: Event, name: str) -> Iterator[tuple[floa
         yield start, min(ends, default=math.inf)
 
 
-def _reader_gap(history: History) -> Iterator[str]:
+def _reader_gap(history: RoundHistory) -> Iterator[str]:
     """The reader itself learns of a gap, also if it was closed since."""
     for reader in history.readers.values():
         if reader["durability"] != "volatile" or reader["order"] == "total":
@@ -499,7 +499,7 @@ def _reader_gap(history: History) -> Iterator[str]:
             yield f"{reader['id']} skipped {_named(skipped)}, of which {reported} were reported"
 
 
-def _incomplete(history: History, transfer: str) -> Iterator[str]:
+def _incomplete(history: RoundHistory, transfer: str) -> Iterator[str]:
     """A scene's reader takes every sample once, and neither side reports a loss for it."""
     for scene in history.in_transfer("transfer", transfer):
         name, taken = scene["name"], history.in_transfer("taken", transfer)
@@ -515,7 +515,7 @@ def _incomplete(history: History, transfer: str) -> Iterator[str]:
             yield f"the flush of {transfer!r} reported {lost} for {name}"
 
 
-def _hold(history: History) -> Iterator[str]:
+def _hold(history: RoundHistory) -> Iterator[str]:
     yield from _incomplete(history, "held")
     for reader in history.readers.values():
         drops = history.drops_for(reader) if reader.get("holds") else ()
@@ -523,14 +523,14 @@ def _hold(history: History) -> Iterator[str]:
             yield f"{reader['id']} dropped {count} samples instead of holding its writers"
 
 
-def _viewer(history: History) -> Iterator[str]:
+def _viewer(history: RoundHistory) -> Iterator[str]:
     yield from _incomplete(history, "frames")
     for each in history.in_transfer("sent", "frames"):
         if each["waited"]:
             yield f"{each['process']} waited for a stopped viewer before frame {each['seq']}"
 
 
-def _urgent(history: History) -> Iterator[str]:
+def _urgent(history: RoundHistory) -> Iterator[str]:
     yield from _incomplete(history, "bulk")
     yield from _incomplete(history, "alarms")
     sent_at = {each["seq"]: each["at"] for each in history.in_transfer("sent", "alarms")}
@@ -542,36 +542,36 @@ def _urgent(history: History) -> Iterator[str]:
             yield f"alarm {alarm['seq']} waited for {ahead} bytes of another ordering domain"
 
 
-def _namesake(history: History) -> Iterator[str]:
+def _namesake(history: RoundHistory) -> Iterator[str]:
     for each in history.of["transfer"]:
         if each["transfer"].startswith("scan/"):
             yield from _incomplete(history, each["transfer"])
 
 
-def _first_write(history: History) -> Iterator[str]:
+def _first_write(history: RoundHistory) -> Iterator[str]:
     return _incomplete(history, "plant/first")
 
 
-def _overtaken(history: History) -> Iterator[str]:
+def _overtaken(history: RoundHistory) -> Iterator[str]:
     yield from _incomplete(history, "map")
     yield from _incomplete(history, "poses")
 
 
-def _position(history: History) -> Iterator[str]:
+def _position(history: RoundHistory) -> Iterator[str]:
     for reader, committed in history.committed_before.items():
         repeated = [each for each in history.deliveries[reader] if _id(each) in committed]
         if repeated and history.election_at < 0:
             yield f"{reader} received the committed samples {_named(repeated)} again"
 
 
-def _replaces(history: History, one: Event, other: Event) -> bool:
+def _replaces(history: RoundHistory, one: Event, other: Event) -> bool:
     """Whether a write by another writer may be the later one in group time."""
     if one["writer"] == other["writer"]:
         return False
     return bool(one["at"] > other["at"] - CLOCK_SLACK_S or history.sent_by(one) > other["at"])
 
 
-def _last_value(history: History) -> Iterator[str]:
+def _last_value(history: RoundHistory) -> Iterator[str]:
     for reader in history.open_readers("transient"):
         values: dict[tuple[str, str, str], int] = {}
         by_key: defaultdict[tuple[str, str], list[Event]] = defaultdict(list)
@@ -593,7 +593,7 @@ def _last_value(history: History) -> Iterator[str]:
             yield f"{reader['id']} did not end with the last values {_named(stale)}"
 
 
-def _flushed(history: History) -> Iterator[str]:
+def _flushed(history: RoundHistory) -> Iterator[str]:
     for reader in history.open_readers("persistent"):
         missing = [
             each
@@ -606,7 +606,7 @@ def _flushed(history: History) -> Iterator[str]:
             yield f"{reader['id']} missed the flushed samples {_named(missing)}"
 
 
-def _log_hole(history: History) -> Iterator[str]:
+def _log_hole(history: RoundHistory) -> Iterator[str]:
     for reader in history.open_readers("persistent"):
         streams = history.streams_for(reader)
         holes = [each for _, writes in streams for each in history.skipped(reader, writes)]
@@ -625,7 +625,7 @@ def _log_hole(history: History) -> Iterator[str]:
             yield f"{reader['id']} skipped {_named(holes)}, of which {reported} were reported"
 
 
-def _request(history: History) -> Iterator[str]:
+def _request(history: RoundHistory) -> Iterator[str]:
     requests = {each["id"]: each for each in history.of["request"]}
 
     def straddles_stop(request: Event, handled: Event) -> bool:
@@ -654,7 +654,7 @@ def _request(history: History) -> Iterator[str]:
             yield f"request {each['id']} ran although it raised NoRespondersError"
 
 
-def unconnected(history: History) -> Iterator[str]:
+def unconnected(history: RoundHistory) -> Iterator[str]:
     """Yield the volatile topics and requesters that have not worked since the faults ended."""
     healed_at = max((each["at"] for each in history.of["healed"]), default=-1.0)
     for reader in history.open_readers("volatile"):
@@ -678,14 +678,14 @@ def unconnected(history: History) -> Iterator[str]:
             yield f"{process} gets no replies"
 
 
-def _recovery(history: History) -> Iterator[str]:
+def _recovery(history: RoundHistory) -> Iterator[str]:
     for writer in filter(history.is_open, history.writers.values()):
         for topic, writes in history.streams[writer["id"]].items():
             if history.flushed.get((writer["id"], topic), 0) < writes[-1]["seq"]:
                 yield f"{writer['id']} cannot flush {topic}"
 
 
-def _local_link(history: History) -> Iterator[str]:
+def _local_link(history: RoundHistory) -> Iterator[str]:
     hosts = {each["name"]: each["host"] for each in history.of["started"]}
     links = history.local_links()
     for one, other in combinations(sorted(hosts), 2):
@@ -694,11 +694,11 @@ def _local_link(history: History) -> Iterator[str]:
             yield f"{one} and {other} have {found}"
 
 
-def _error(history: History) -> Iterator[str]:
+def _error(history: RoundHistory) -> Iterator[str]:
     return (f"{each['process']}: {each['text']}" for each in history.of["error"])
 
 
-RULES: dict[str, Callable[[History], Iterator[str]]] = {
+RULES: dict[str, Callable[[RoundHistory], Iterator[str]]] = {
     "duplicate": _duplicate,
     "integrity": _integrity,
     "order": _order,
@@ -740,6 +740,6 @@ EVENTUAL = (
 """Rules that further events can still satisfy."""
 
 
-def check(history: History) -> list[Violation]:
+def check(history: RoundHistory) -> list[PubsubViolation]:
     """Return the violations of all rules."""
-    return [Violation(name, text) for name, rule in RULES.items() for text in rule(history)]
+    return [PubsubViolation(name, text) for name, rule in RULES.items() for text in rule(history)]

@@ -11,8 +11,8 @@ from orderwire.chaos.processes import send_signal, suspended
 from orderwire.chaos.pubsub import scenes
 from orderwire.chaos.pubsub.admin import SURVIVOR
 from orderwire.chaos.pubsub.member import REFUSED_BYTES
-from orderwire.chaos.pubsub.members import Members
-from orderwire.chaos.pubsub.plan import DURABILITIES, MEMBERS, SCENES, SERVER, Fault, Plan
+from orderwire.chaos.pubsub.members import MemberProcesses
+from orderwire.chaos.pubsub.plan import DURABILITIES, MEMBERS, SCENES, SERVER, Fault, PubsubPlan
 from orderwire.chaos.pubsub.servers import BROKERS
 from orderwire.chaos.waiting import until
 from orderwire.recorder.upload.appender import PARTITIONS_S
@@ -23,19 +23,19 @@ _REGROWTH_SAMPLES = 60
 """Per member and topic, so that a truncated log grows past the positions of its readers."""
 
 
-def kafka_topics(plan: Plan) -> list[str]:
+def kafka_topics(plan: PubsubPlan) -> list[str]:
     """Return the Kafka topics of a round."""
     persistent = [each for each in plan.channels if each.durability == "persistent"]
     return [topic.replace("/", ".") for channel in persistent for topic in channel.topics]
 
 
-async def _kill(members: Members, fault: Fault, rng: Random) -> None:
+async def _kill(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     members.kill(fault.member)
     await asyncio.sleep(rng.choice((0, fault.seconds)))
     members.start(fault.member)
 
 
-async def _overlap(members: Members, fault: Fault, rng: Random) -> None:
+async def _overlap(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Restart a member, and end the old process while the new one starts or already works."""
     if not members.is_up(fault.member):  # a `kill` fault restarts it
         return
@@ -46,22 +46,22 @@ async def _overlap(members: Members, fault: Fault, rng: Random) -> None:
     await members.end_namesake(earlier, kill=rng.random() < 0.5)
 
 
-async def _stop(members: Members, fault: Fault, _: Random) -> None:
+async def _stop(members: MemberProcesses, fault: Fault, _: Random) -> None:
     with members.stopped(fault.member):
         await asyncio.sleep(fault.seconds)
 
 
-async def _block(members: Members, fault: Fault, _: Random) -> None:
+async def _block(members: MemberProcesses, fault: Fault, _: Random) -> None:
     members.send(fault.member, "block", fault.seconds)
     await asyncio.sleep(fault.seconds)
 
 
-async def _slow_reader(members: Members, fault: Fault, _: Random) -> None:
+async def _slow_reader(members: MemberProcesses, fault: Fault, _: Random) -> None:
     members.send(fault.member, "pause_reading", fault.seconds)
     await asyncio.sleep(fault.seconds)
 
 
-async def _reopen(members: Members, fault: Fault, rng: Random) -> None:
+async def _reopen(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Replace a member's volatile readers several times, while samples are in flight to them."""
     for _ in range(round(fault.seconds) + 1):
         members.send(rng.choice(MEMBERS), "pace")
@@ -71,7 +71,7 @@ async def _reopen(members: Members, fault: Fault, rng: Random) -> None:
         await asyncio.sleep(pause_s + 0.7)
 
 
-async def _fork(members: Members, fault: Fault, _: Random) -> None:
+async def _fork(members: MemberProcesses, fault: Fault, _: Random) -> None:
     parent = members.process(fault.member)
     members.send(fault.member, "fork", _CHILD_S)
 
@@ -83,7 +83,7 @@ async def _fork(members: Members, fault: Fault, _: Random) -> None:
         members.journal.record("error", process=parent, text="its forked child does not exit")
 
 
-async def _clock(members: Members, fault: Fault, rng: Random) -> None:
+async def _clock(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Step the wall clock either way, and the monotonic clock forward as a suspend does."""
     wall_s = rng.choice((-1, 1)) * rng.choice((0.3, 30, 86_400))
     members.wall_offsets_s[fault.member] = wall_s
@@ -91,7 +91,7 @@ async def _clock(members: Members, fault: Fault, rng: Random) -> None:
     await asyncio.sleep(fault.seconds)
 
 
-async def _cut(members: Members, fault: Fault, rng: Random) -> None:
+async def _cut(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Isolate one member's host, or cut up to three pairs of hosts, sometimes in one direction."""
     network = members.servers.network
     pairs = list(combinations(dict.fromkeys(map(members.plan.host_of, (SERVER, *MEMBERS))), 2))
@@ -109,7 +109,7 @@ async def _cut(members: Members, fault: Fault, rng: Random) -> None:
         await asyncio.sleep(fault.seconds)
 
 
-async def _loss(members: Members, fault: Fault, rng: Random) -> None:
+async def _loss(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     rule = f"numgen random mod 100 < {rng.choice((2, 10, 30))} drop"
     with ExitStack() as stack:
         for host in (SERVER, *MEMBERS):
@@ -117,13 +117,13 @@ async def _loss(members: Members, fault: Fault, rng: Random) -> None:
         await asyncio.sleep(fault.seconds)
 
 
-async def _rate(members: Members, fault: Fault, rng: Random) -> None:
+async def _rate(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     host = members.plan.host_of(fault.member)
     with members.servers.network.limited(host, rng.choice((200, 1_000, 5_000))):
         await asyncio.sleep(fault.seconds)
 
 
-async def _kill_service(members: Members, fault: Fault, rng: Random) -> None:
+async def _kill_service(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Kill a broker, the discovery server or the relay. `orderwire up` restarts it."""
     relay = f"--group=r{members.plan.number}"
     wanted = rng.choice((f"--node-id={rng.randrange(BROKERS)}", "bootstrap", relay))
@@ -133,12 +133,12 @@ async def _kill_service(members: Members, fault: Fault, rng: Random) -> None:
     await asyncio.sleep(fault.seconds)
 
 
-async def _restart_up(members: Members, _: Fault, rng: Random) -> None:
+async def _restart_up(members: MemberProcesses, _: Fault, rng: Random) -> None:
     await members.servers.stop(rng.choice((signal.SIGTERM, signal.SIGKILL)))
     await members.servers.start()
 
 
-async def _unclean_election(members: Members, fault: Fault, _: Random) -> None:
+async def _unclean_election(members: MemberProcesses, fault: Fault, _: Random) -> None:
     """Elect a replica that lacks acknowledged samples, while one member is stopped."""
     servers, topics = members.servers, kafka_topics(members.plan)
     await servers.admin("in-sync", topics)
@@ -157,7 +157,7 @@ async def _unclean_election(members: Members, fault: Fault, _: Random) -> None:
         await asyncio.sleep(fault.seconds)
 
 
-async def _refuse_append(members: Members, fault: Fault, _: Random) -> None:
+async def _refuse_append(members: MemberProcesses, fault: Fault, _: Random) -> None:
     """Lower the topics' size limit behind a writer, which then exceeds it within a burst."""
     topics = kafka_topics(members.plan)
     await members.servers.admin("lower-limit", topics)
@@ -167,12 +167,12 @@ async def _refuse_append(members: Members, fault: Fault, _: Random) -> None:
     await members.servers.admin("restore-limit", topics)
 
 
-async def _add_partitions(members: Members, fault: Fault, _: Random) -> None:
+async def _add_partitions(members: MemberProcesses, fault: Fault, _: Random) -> None:
     await members.servers.admin("add-partitions", kafka_topics(members.plan))
     await asyncio.sleep(fault.seconds + PARTITIONS_S)
 
 
-async def _stall_broker(members: Members, fault: Fault, rng: Random) -> None:
+async def _stall_broker(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Suspend one broker, so that its partitions lag, and kill a writer that is waiting for it."""
     with suspended(*members.servers.services(f"--node-id={rng.randrange(BROKERS)}")):
         await asyncio.sleep(fault.seconds)
@@ -181,7 +181,7 @@ async def _stall_broker(members: Members, fault: Fault, rng: Random) -> None:
             members.start(fault.member)
 
 
-async def _trim_partition(members: Members, fault: Fault, _: Random) -> None:
+async def _trim_partition(members: MemberProcesses, fault: Fault, _: Random) -> None:
     """Delete one partition's records, as retention would, while one member is stopped."""
     with members.stopped(fault.member):
         await asyncio.sleep(fault.seconds)
@@ -190,7 +190,7 @@ async def _trim_partition(members: Members, fault: Fault, _: Random) -> None:
     await asyncio.sleep(1)
 
 
-_FAULTS: dict[str, Callable[[Members, Fault, Random], Awaitable[None]]] = {
+_FAULTS: dict[str, Callable[[MemberProcesses, Fault, Random], Awaitable[None]]] = {
     "kill": _kill,
     "stop": _stop,
     "block": _block,
@@ -218,7 +218,7 @@ _FAULTS: dict[str, Callable[[Members, Fault, Random], Awaitable[None]]] = {
 }
 
 
-async def inject(members: Members, fault: Fault) -> None:
+async def inject(members: MemberProcesses, fault: Fault) -> None:
     """Wait for the fault's start, and run it."""
     await asyncio.sleep(fault.start_s)
     members.journal.record("fault", fault=fault.kind, member=fault.member)

@@ -1,7 +1,7 @@
 """A member process: writes, reads and makes requests through the public API, and records it all.
 
-The argument is a `Spec` as JSON. Each line of input is a command, and the end of input closes the
-participant. One asyncio program drives both APIs: it makes the blocking calls in threads.
+The argument is a `MemberSpec` as JSON. Each line of input is a command, and the end of input closes
+the participant. One asyncio program drives both APIs: it makes the blocking calls in threads.
 """
 
 import asyncio
@@ -32,8 +32,8 @@ import orderwire.sync
 from orderwire.aio.net.clock import GroupClock
 from orderwire.chaos.pubsub.journal import Journal
 from orderwire.chaos.pubsub.local import KeptViews, is_shared, unix_peers
-from orderwire.chaos.pubsub.plan import MEMBERS, Channel, Plan
-from orderwire.chaos.pubsub.transfers import Transfers
+from orderwire.chaos.pubsub.plan import MEMBERS, PubsubPlan, TopicPlan
+from orderwire.chaos.pubsub.transfers import TransferCommands
 
 EXIT_REJOIN = 3
 """The participant could not join or was excluded from discovery, so it needs a restart."""
@@ -63,12 +63,12 @@ _HOLE_WARNING = re.compile(r"samples from .* are missing in")
 _Receive = Callable[[ow.Sample, int], None]
 
 
-class Spec(msgspec.Struct, frozen=True):
+class MemberSpec(msgspec.Struct, frozen=True):
     """What a member needs to know."""
 
     name: str
     incarnation: int
-    plan: Plan
+    plan: PubsubPlan
     folder: str
     options: dict[str, Any]
     """Arguments of `Participant`, with `credentials` as paths."""
@@ -77,7 +77,7 @@ class Spec(msgspec.Struct, frozen=True):
     """False while a namesake runs, because a `Position` is for one reader at a time."""
 
 
-def _order(channel: Channel) -> ow.Order:
+def _order(channel: TopicPlan) -> ow.Order:
     domain = channel.domain
     return {
         "unordered": ow.Unordered(domain=domain),
@@ -90,7 +90,7 @@ def _order(channel: Channel) -> ow.Order:
     }[channel.order]
 
 
-def _durability(channel: Channel) -> ow.Durability:
+def _durability(channel: TopicPlan) -> ow.Durability:
     return {
         "volatile": ow.Volatile(),
         "transient": ow.TransientLocal(),
@@ -98,7 +98,7 @@ def _durability(channel: Channel) -> ow.Durability:
     }[channel.durability]
 
 
-def _pattern(channel: Channel, durability: str) -> str:
+def _pattern(channel: TopicPlan, durability: str) -> str:
     """Return another pattern for each durability, because `on_drop` names a reader only by that."""
     if durability == channel.durability:
         return f"{channel.name}/*"
@@ -107,7 +107,7 @@ def _pattern(channel: Channel, durability: str) -> str:
     )
 
 
-def _options(spec: Spec) -> dict[str, Any]:
+def _options(spec: MemberSpec) -> dict[str, Any]:
     paths = spec.options.get("credentials")
     return spec.options | ({"credentials": ow.Credentials.load(**paths)} if paths else {})
 
@@ -120,7 +120,7 @@ def _pick(rng: Random, weights: dict[int, int]) -> int:
     return rng.choices(list(weights), list(weights.values()))[0]
 
 
-def _describe(channel: Channel) -> dict[str, Any]:
+def _describe(channel: TopicPlan) -> dict[str, Any]:
     return {
         "channel": channel.name,
         "order": channel.order,
@@ -133,7 +133,7 @@ def _describe(channel: Channel) -> dict[str, Any]:
 class _Source:
     """One generation of a channel's writers, with its counter and vector clock."""
 
-    def __init__(self, journal: Journal, name: str, channel: Channel, generation: int) -> None:
+    def __init__(self, journal: Journal, name: str, channel: TopicPlan, generation: int) -> None:
         self.id = f"{journal.process}/{channel.order}-{channel.durability}/w{generation}"
         self.seq = 0
         self.clock: dict[str, int] = {}
@@ -141,7 +141,7 @@ class _Source:
         self._journal = journal
         journal.record("writer", id=self.id, name=name, topics=channel.topics, **_describe(channel))
 
-    def open(self, participant: Any, channel: Channel) -> None:
+    def open(self, participant: Any, channel: TopicPlan) -> None:
         for name in channel.topics:
             topic = ow.Topic(name, _order(channel), durability=_durability(channel))
             self.writers[name] = participant.writer(topic)
@@ -181,7 +181,7 @@ class _Commits:
 class _Flow:
     """One member's writers and readers of a channel. It replaces those that raise."""
 
-    def __init__(self, member: "_Member", channel: Channel) -> None:
+    def __init__(self, member: "_Member", channel: TopicPlan) -> None:
         self.channel = channel
         self.source: _Source
         self._member = member
@@ -417,7 +417,7 @@ class _Flow:
 class _Member:
     """The participant and its tasks. Methods named `do_…` are the commands."""
 
-    def __init__(self, spec: Spec, journal: Journal) -> None:
+    def __init__(self, spec: MemberSpec, journal: Journal) -> None:
         self.spec = spec
         self.journal = journal
         self.blocking = spec.name in spec.plan.blocking
@@ -592,7 +592,7 @@ class _Member:
 
     async def do_transfer(self, role: str, *arguments: Any) -> None:
         prefix = f"r{self.spec.plan.number}"
-        transfers = Transfers(self.participant, self.call, self.journal, prefix)
+        transfers = TransferCommands(self.participant, self.call, self.journal, prefix)
         await getattr(transfers, role)(*arguments)
 
     async def do_read_late(self) -> None:
@@ -635,7 +635,7 @@ class _Member:
         self.journal.record("joined")
 
 
-def _child(spec: Spec, channel: Channel, source: _Source, warned: Any) -> None:
+def _child(spec: MemberSpec, channel: TopicPlan, source: _Source, warned: Any) -> None:
     """An unclosed participant must flush at exit, or log that samples are unacknowledged."""
 
     class Watch(logging.Handler):
@@ -668,7 +668,7 @@ class _Holes(logging.Handler):
 def main() -> None:
     """Run one member."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    spec = msgspec.json.decode(sys.argv[1], type=Spec)
+    spec = msgspec.json.decode(sys.argv[1], type=MemberSpec)
     journal = Journal(Path(spec.folder), f"{spec.name}.{spec.incarnation}")
     logging.getLogger().addHandler(_Holes(journal))
 

@@ -14,18 +14,18 @@ import msgspec
 from orderwire.aio.child_process import reap
 from orderwire.chaos.processes import destroy, suspended
 from orderwire.chaos.pubsub.journal import Journal, Journals
-from orderwire.chaos.pubsub.member import EXIT_REJOIN, Spec
-from orderwire.chaos.pubsub.plan import MEMBERS, Plan
-from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.pubsub.member import EXIT_REJOIN, MemberSpec
+from orderwire.chaos.pubsub.plan import MEMBERS, PubsubPlan
+from orderwire.chaos.pubsub.servers import ChaosServers
 from orderwire.chaos.waiting import until
 
 _CLOSE_S = 60.0
 
 
-class Members:
+class MemberProcesses:
     """Starts, commands and restarts the members, and collects their events."""
 
-    def __init__(self, plan: Plan, servers: Servers, folder: Path) -> None:
+    def __init__(self, plan: PubsubPlan, servers: ChaosServers, folder: Path) -> None:
         folder.mkdir()
         self.plan = plan
         self.servers = servers
@@ -51,7 +51,7 @@ class Members:
         options, offset_s = self.servers.participant_options(name), self.wall_offsets_s.get(name, 0)
         resumes = not any(each.startswith(f"{name}.") for each in self._namesakes)
         incarnation, folder = self._incarnations[name], str(self._folder)
-        spec = Spec(name, incarnation, self.plan, folder, options, offset_s, resumes)
+        spec = MemberSpec(name, incarnation, self.plan, folder, options, offset_s, resumes)
         module = (sys.executable, "-P", "-m", "orderwire.chaos.pubsub.member")
         command = [*module, msgspec.json.encode(spec).decode()]
         log = self._folder / f"{self.process(name)}.log"

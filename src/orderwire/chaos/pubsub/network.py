@@ -5,7 +5,7 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 
-from orderwire.chaos.namespaces import Namespace, Switch, program, token_bucket
+from orderwire.chaos.namespaces import Namespace, NetworkSwitch, program, token_bucket
 from orderwire.chaos.waiting import ChaosFailed
 
 _PROGRAMS = ("unshare", "nsenter", "ip", "nft", "tc")
@@ -19,14 +19,14 @@ def obstacle() -> str | None:
         return f"{', '.join(missing)} not found; install util-linux, iproute2 and nftables"
     try:
         with ExitStack() as stack:
-            network = Network(["probe"], stack, isolated=True)
+            network = HostNetwork(["probe"], stack, isolated=True)
             with network.dropping("probe", ["drop"]), network.limited("probe", 1_000):
                 return None
     except ChaosFailed as error:
         return f"network namespaces need root ({error})"
 
 
-class Network:
+class HostNetwork:
     """Named hosts, with a 1,500-byte MTU if they are `isolated`."""
 
     def __init__(self, hosts: Sequence[str], stack: ExitStack, *, isolated: bool) -> None:
@@ -39,7 +39,7 @@ class Network:
         }
         if not isolated:
             return
-        switch = self._switch = Switch(stack, ChaosFailed, "wire")
+        switch = self._switch = NetworkSwitch(stack, ChaosFailed, "wire")
         for index, host in enumerate(hosts):
             self._hosts[host] = Namespace(stack, ChaosFailed)
             # Half of the hosts segment in software, so that loss also hits single segments.

@@ -33,7 +33,7 @@ _DURATIONS_S = {(1, 5): 70, (11, 16): 25, (16, 40): 5}
 """Weights of ranges. Failure detection takes 10 s, so only the longer ones remove a member."""
 
 
-class Channel(msgspec.Struct, frozen=True):
+class TopicPlan(msgspec.Struct, frozen=True):
     """Topics with one order and durability, which each member writes and reads with patterns."""
 
     name: str
@@ -71,12 +71,12 @@ class Fault(msgspec.Struct, frozen=True):
     seed: int
 
 
-class Plan(msgspec.Struct, frozen=True):
+class PubsubPlan(msgspec.Struct, frozen=True):
     """One round."""
 
     number: int
     seed: int
-    channels: list[Channel]
+    channels: list[TopicPlan]
     blocking: list[str]
     """The members that use `orderwire.sync`."""
     faults: list[Fault]
@@ -95,7 +95,7 @@ class Plan(msgspec.Struct, frozen=True):
         return self.local[0] if name in self.local else name
 
 
-def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
+def draw(seed: int, number: int, kinds: Sequence[str]) -> PubsubPlan:
     """Return a round with up to three overlapping faults. Each kind takes a turn as the first."""
     turn, position = divmod(number - 1, len(kinds))
     first = stream(seed, f"turn-{turn}").sample(kinds, len(kinds))[position]
@@ -105,7 +105,7 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     pairs = [(order, each) for each in DURABILITIES for order in rng.sample(ORDERS, 2)]
     shared = rng.random() < 0.3  # drops are counted per domain, so separate ones check more exactly
     channels = [
-        Channel(
+        TopicPlan(
             f"r{number}/{order}-{durability}",
             order,
             durability,
@@ -124,7 +124,9 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     faults = [_fault(rng, kind) for kind in chosen]
     blocking = sorted(rng.sample(MEMBERS, len(MEMBERS) // 2))
     own_seed, cooldown_s = rng.getrandbits(32), rng.choice((0.0, 1.0))
-    return Plan(number, own_seed, channels, blocking, faults, cooldown_s, _local(seed, number))
+    return PubsubPlan(
+        number, own_seed, channels, blocking, faults, cooldown_s, _local(seed, number)
+    )
 
 
 def _local(seed: int, number: int) -> list[str]:
@@ -136,7 +138,7 @@ def _local(seed: int, number: int) -> list[str]:
     return rng.sample(MEMBERS, count)
 
 
-def _spread(channel: Channel, rng: Random, fault: str) -> Channel:
+def _spread(channel: TopicPlan, rng: Random, fault: str) -> TopicPlan:
     """Give half of the persistent channels partitions, and a third of those lanes."""
     if channel.durability != "persistent" or (rng.random() < 0.5 and fault not in PARTITION_FAULTS):
         return channel
@@ -148,7 +150,7 @@ def _spread(channel: Channel, rng: Random, fault: str) -> Channel:
     )
 
 
-def _with_readers(channel: Channel, rng: Random) -> Channel:
+def _with_readers(channel: TopicPlan, rng: Random) -> TopicPlan:
     """Give some members readers of lower durability, instead of the channel's or in addition."""
     lower = DURABILITIES[: DURABILITIES.index(channel.durability)]
     readers = {}
@@ -159,13 +161,13 @@ def _with_readers(channel: Channel, rng: Random) -> Channel:
     return msgspec.structs.replace(channel, readers=readers, positions=positions)
 
 
-def _with_holding(channel: Channel, rng: Random) -> Channel:
+def _with_holding(channel: TopicPlan, rng: Random) -> TopicPlan:
     if channel.order not in ("unordered", "fifo"):  # total order always holds
         return channel
     return msgspec.structs.replace(channel, holding=rng.sample(MEMBERS, rng.randrange(3)))
 
 
-def _with_following(channel: Channel, rng: Random) -> Channel:
+def _with_following(channel: TopicPlan, rng: Random) -> TopicPlan:
     if channel.order == "total":  # such a reader outlives an exclusion, and so has gaps
         return channel
     return msgspec.structs.replace(channel, following=rng.sample(MEMBERS, rng.randrange(3)))

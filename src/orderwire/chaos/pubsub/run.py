@@ -13,9 +13,9 @@ from pathlib import Path
 import msgspec
 
 from orderwire.chaos.pubsub import checker, network
-from orderwire.chaos.pubsub.checker import History, Violation
+from orderwire.chaos.pubsub.checker import PubsubViolation, RoundHistory
 from orderwire.chaos.pubsub.faults import inject, kafka_topics
-from orderwire.chaos.pubsub.members import Members
+from orderwire.chaos.pubsub.members import MemberProcesses
 from orderwire.chaos.pubsub.plan import (
     DURABILITIES,
     GROUPS,
@@ -23,10 +23,10 @@ from orderwire.chaos.pubsub.plan import (
     NETWORK_FAULTS,
     SCENES,
     SERVER,
-    Plan,
+    PubsubPlan,
     draw,
 )
-from orderwire.chaos.pubsub.servers import Servers
+from orderwire.chaos.pubsub.servers import ChaosServers
 from orderwire.chaos.rounds import Result, RoundResult, Settings, available, describe
 from orderwire.chaos.waiting import ChaosFailed, until
 
@@ -46,12 +46,12 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
     result = Result(rounds=[], skipped=skipped, odd=[])
     deadline = time.monotonic() + settings.seconds_max
 
-    async def deployment(plans: Sequence[Plan], *, encrypted: bool) -> None:
+    async def deployment(plans: Sequence[PubsubPlan], *, encrypted: bool) -> None:
         own = folder.absolute() / ("encrypted" if encrypted else "plain")
         own.mkdir(parents=True)
         with ExitStack() as stack:
-            hosts = network.Network((SERVER, *MEMBERS), stack, isolated=problem is None)
-            servers = Servers(own, hosts, encrypted=encrypted)
+            hosts = network.HostNetwork((SERVER, *MEMBERS), stack, isolated=problem is None)
+            servers = ChaosServers(own, hosts, encrypted=encrypted)
             try:
                 await servers.start()
                 for plan in plans:
@@ -67,7 +67,7 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
                 await servers.stop()
 
     async def both() -> None:
-        plans: dict[bool, list[Plan]] = {}
+        plans: dict[bool, list[PubsubPlan]] = {}
         for number in settings.numbers:
             encrypted = {"on": True, "off": False, "both": number % 2 == 0}[settings.encryption]
             plan = draw(settings.seed, number, kinds)
@@ -90,9 +90,9 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
     return result
 
 
-async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:
+async def _round(plan: PubsubPlan, servers: ChaosServers, folder: Path) -> RoundResult:
     began = time.monotonic()
-    members = Members(plan, servers, folder)
+    members = MemberProcesses(plan, servers, folder)
     (folder / "plan.json").write_bytes(msgspec.json.encode(plan))
     try:
         violations = await _exercise(members)
@@ -100,7 +100,7 @@ async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:
     finally:
         members.destroy()
     # Closing reports further drops, which must not excuse a loss, but it may also break a rule.
-    history = History(members.events())
+    history = RoundHistory(members.events())
     final = [each for each in checker.check(history) if each.rule not in checker.EVENTUAL]
     violations = list(dict.fromkeys(violations + final))
     if not violations:
@@ -137,14 +137,14 @@ async def _round(plan: Plan, servers: Servers, folder: Path) -> RoundResult:
     )
 
 
-def _overtaking(history: History) -> int:
+def _overtaking(history: RoundHistory) -> int:
     """Count the poses that arrived before the map that was written first."""
     map_at = min((each["at"] for each in history.in_transfer("taken", "map")), default=math.inf)
     return sum(each["at"] < map_at for each in history.in_transfer("taken", "poses"))
 
 
-async def _exercise(members: Members) -> list[Violation]:
-    async def wait(problems: Callable[[], list[str]]) -> list[Violation]:
+async def _exercise(members: MemberProcesses) -> list[PubsubViolation]:
+    async def wait(problems: Callable[[], list[str]]) -> list[PubsubViolation]:
         texts: list[str] = []
 
         def solved() -> bool:
@@ -153,7 +153,7 @@ async def _exercise(members: Members) -> list[Violation]:
             return not texts
 
         await until(solved, SETTLE_S, _POLL_S)
-        return [Violation("recovery", text) for text in texts]
+        return [PubsubViolation("recovery", text) for text in texts]
 
     def unmatched() -> list[str]:
         for name in MEMBERS:
@@ -164,15 +164,15 @@ async def _exercise(members: Members) -> list[Violation]:
 
     def unconnected() -> list[str]:
         closed = [f"{each} cannot join or get a reply" for each in members.lacking("reply")]
-        return closed or list(checker.unconnected(History(members.events())))
+        return closed or list(checker.unconnected(RoundHistory(members.events())))
 
     def settled() -> bool:
-        found[:] = checker.check(History(members.events()))
+        found[:] = checker.check(RoundHistory(members.events()))
         return not any(each.rule in checker.EVENTUAL for each in found)
 
     plan = members.plan
     asked: set[str] = set()
-    found: list[Violation] = []
+    found: list[PubsubViolation] = []
     for name in MEMBERS:
         members.start(name)
     if violations := await wait(unmatched):

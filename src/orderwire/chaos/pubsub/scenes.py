@@ -7,7 +7,7 @@ import asyncio
 from contextlib import ExitStack
 from random import Random
 
-from orderwire.chaos.pubsub.members import Members
+from orderwire.chaos.pubsub.members import MemberProcesses
 from orderwire.chaos.pubsub.plan import MEMBERS, Fault
 from orderwire.chaos.pubsub.transfers import FIRST_WRITES, POSES
 from orderwire.chaos.waiting import until
@@ -22,7 +22,7 @@ _SCAN_ORDERS = ("fifo", "unordered", "total")
 _BULK_LIMIT = "meta l4proto tcp meta length > 1000 limit rate over 300 kbytes/second drop"
 
 
-async def hold(members: Members, fault: Fault, rng: Random) -> None:
+async def hold(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Interrupt a transfer to an `Overflow.HOLD` reader."""
     reader, (writer,) = fault.member, _others(members, fault, rng, 1)
     members.journal.record("transfer", transfer="held", name=reader)
@@ -43,7 +43,7 @@ async def hold(members: Members, fault: Fault, rng: Random) -> None:
     await _wait_taken(members, "held")
 
 
-async def stop_viewer(members: Members, fault: Fault, rng: Random) -> None:
+async def stop_viewer(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Stop one of a camera's two viewers until the other has all frames."""
     camera, healthy = _others(members, fault, rng, 2)
     members.journal.record("transfer", transfer="frames", name=healthy)
@@ -57,7 +57,7 @@ async def stop_viewer(members: Members, fault: Fault, rng: Random) -> None:
     await _wait(members, "finished", "frames")
 
 
-async def urgent(members: Members, fault: Fault, rng: Random) -> None:
+async def urgent(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Send alarms in their own ordering domain during a bulk transfer to a busy reader."""
     reader, (writer,) = fault.member, _others(members, fault, rng, 1)
     for transfer in "bulk", "alarms":
@@ -69,7 +69,7 @@ async def urgent(members: Members, fault: Fault, rng: Random) -> None:
     await _wait_taken(members, "alarms")
 
 
-async def namesake(members: Members, fault: Fault, rng: Random) -> None:
+async def namesake(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Let two members of one name write to a pattern reader, one of them after earlier traffic.
 
     Of the three orders' readers, two open before the second member starts. Both members keep
@@ -104,7 +104,7 @@ async def namesake(members: Members, fault: Fault, rng: Random) -> None:
     await scan(first, "later", panel)
 
 
-async def first_write(members: Members, fault: Fault, rng: Random) -> None:
+async def first_write(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Let new writers write at once to a running reader without an order."""
     reader, writer = fault.member, _sender(members, fault, rng)
     members.journal.record("transfer", transfer="plant/first", name=reader, any_order=True)
@@ -114,7 +114,7 @@ async def first_write(members: Members, fault: Fault, rng: Random) -> None:
     await _wait_taken(members, "plant/first")
 
 
-async def overtake(members: Members, fault: Fault, rng: Random) -> None:
+async def overtake(members: MemberProcesses, fault: Fault, rng: Random) -> None:
     """Let many small `Unordered` samples overtake a large one, for which TCP is throttled."""
     reader, writer = fault.member, _sender(members, fault, rng)
     for transfer in "map", "poses":
@@ -132,7 +132,7 @@ async def overtake(members: Members, fault: Fault, rng: Random) -> None:
     await _wait_taken(members, "map")
 
 
-def _sender(members: Members, fault: Fault, rng: Random) -> str:
+def _sender(members: MemberProcesses, fault: Fault, rng: Random) -> str:
     """Prefer a member on another host, and then one whose own code runs on its event loop."""
     plan = members.plan
     others = _others(members, fault, rng, len(MEMBERS) - 1)
@@ -140,18 +140,18 @@ def _sender(members: Members, fault: Fault, rng: Random) -> str:
     return min(others, key=lambda each: (plan.host_of(each) == host, each in plan.blocking))
 
 
-def _others(members: Members, fault: Fault, rng: Random, count: int) -> list[str]:
+def _others(members: MemberProcesses, fault: Fault, rng: Random, count: int) -> list[str]:
     return rng.sample([each for each in MEMBERS if each != fault.member], count)
 
 
-def _count(members: Members, kind: str, transfer: str) -> int:
+def _count(members: MemberProcesses, kind: str, transfer: str) -> int:
     return sum(each["kind"] == kind and each["transfer"] == transfer for each in members.events())
 
 
-async def _wait(members: Members, kind: str, transfer: str, count: int = 1) -> None:
+async def _wait(members: MemberProcesses, kind: str, transfer: str, count: int = 1) -> None:
     """Wait for events. After a timeout, the checker reports what is missing."""
     await until(lambda: _count(members, kind, transfer) >= count, _TRANSFER_S)
 
 
-async def _wait_taken(members: Members, transfer: str) -> None:
+async def _wait_taken(members: MemberProcesses, transfer: str) -> None:
     await _wait(members, "taken", transfer, _count(members, "sent", transfer))

@@ -16,7 +16,7 @@ import psutil
 from orderwire.aio.child_process import log_tail, reap, spawn
 from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.chaos.processes import command_of, cut_power, destroy, exited, send_signal
-from orderwire.chaos.pubsub.network import Network
+from orderwire.chaos.pubsub.network import HostNetwork
 from orderwire.chaos.pubsub.plan import MEMBERS, SERVER
 from orderwire.chaos.waiting import ChaosFailed, until
 
@@ -26,13 +26,13 @@ _STOP_S = 60.0
 _ADMIN_S = 90.0
 
 
-class Servers:
+class ChaosServers:
     """One deployment. With `encrypted`, it uses certificates, TLS and SCRAM."""
 
     def __init__(
         self,
         folder: Path,
-        network: Network,
+        network: HostNetwork,
         *,
         encrypted: bool,
         brokers: int = BROKERS,

@@ -29,7 +29,7 @@ _WORK_S = 0.002
 _SEQ_BYTES = 4
 
 
-class Transfers:
+class TransferCommands:
     """The public methods are commands. `call` calls a method of either API."""
 
     def __init__(

@@ -27,7 +27,7 @@ from orderwire.trace.errors import TraceError
 from orderwire.trace.events import NO_ORDER
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.logs.report import NOTES, LogReport
-from orderwire.verify.report import DiscoveryReport, Instant, Report, RunReport, combine, worst
+from orderwire.verify.report import AuditReport, DiscoveryReport, Instant, RunReport, combine, worst
 from orderwire.verify.sentences import Names, describe, member_names
 from orderwire.verify.verdict import Verdict
 
@@ -295,7 +295,9 @@ def _audit_histories(
         sys.exit(EXIT_FAILED)
 
 
-def _in_one_process(source: "Named", options: AuditOptions, violations_file: Path | None) -> Report:
+def _in_one_process(
+    source: "Named", options: AuditOptions, violations_file: Path | None
+) -> AuditReport:
     from orderwire.pipeline.analysis.audit.source import find_source
 
     report, violations = audit(find_source(source), options)
@@ -310,7 +312,7 @@ def _on_spark(
     options: AuditOptions,
     violations_file: Path | None,
     check_log: _LogCheck,
-) -> tuple[Report, LogReport | None]:
+) -> tuple[AuditReport, LogReport | None]:
     from orderwire.pipeline.analysis.audit.jobs import audit_source
 
     with (
@@ -340,7 +342,7 @@ def _print_log(log: LogReport) -> None:
 
 
 def _print(
-    report: Report, log: LogReport | None = None, names: Mapping[str, Names] | None = None
+    report: AuditReport, log: LogReport | None = None, names: Mapping[str, Names] | None = None
 ) -> None:
     console = plain_console()
     for run in report.runs:

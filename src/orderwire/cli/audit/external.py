@@ -14,14 +14,14 @@ from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.spark import session
 from orderwire.cli.shell.output import emit, emit_json, escape_controls
 from orderwire.kernel.paths import UnsupportedLocationError
-from orderwire.pipeline.analysis.audit.log_files import LogFiles, find_log_files
+from orderwire.pipeline.analysis.audit.log_files import SourceFiles, find_log_files
 from orderwire.pipeline.analysis.named_source import named_source
 from orderwire.tabular.locations import Location, S3Path, locate
 from orderwire.trace.errors import TraceError
 from orderwire.verify.external.audit import ORDERS, ExternalReport, describe, named_violations
 from orderwire.verify.external.evidence import audit_with_evidence
-from orderwire.verify.external.log import Log, LogFormat
-from orderwire.verify.external.reader import FIELDS, LogFile
+from orderwire.verify.external.log import EventLog, LogFormat
+from orderwire.verify.external.reader import FIELDS, EventFile
 from orderwire.verify.verdict import Verdict
 
 NAMES_MAX = 20
@@ -60,16 +60,16 @@ def external_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def _files_of(source: object) -> LogFiles:
+def _files_of(source: object) -> SourceFiles:
     if isinstance(source, str):
         with suppress(UnsupportedLocationError):
             source = locate(source)
     if isinstance(source, Path | S3Path) and source.exists():
         return find_log_files(source)
-    return LogFiles([], [])
+    return SourceFiles([], [])
 
 
-def external_logs(sources: Sequence[object]) -> LogFiles:
+def external_logs(sources: Sequence[object]) -> SourceFiles:
     """Return the log files, or none for one source that Orderwire wrote. Raises TraceError."""
     found = [_files_of(source) for source in sources]
     for source, each in zip(sources, found, strict=True):
@@ -83,11 +83,11 @@ def external_logs(sources: Sequence[object]) -> LogFiles:
     files = {file.location: file for each in found for file in each.files}
     named = {file.name for file in files.values()}
     skipped = [name for each in found for name in each.skipped if name not in named]
-    return LogFiles(list(files.values()), skipped)
+    return SourceFiles(list(files.values()), skipped)
 
 
 def audit_external(
-    files: Sequence[Location | LogFile],
+    files: Sequence[Location | EventFile],
     violations_file: Path | None,
     report_file: Path | None,
     *,
@@ -119,13 +119,13 @@ def audit_external(
         shown=shown,
     )
     if master is None:
-        (report, evidence), rows = check_log(log := Log(files, layout))
+        (report, evidence), rows = check_log(log := EventLog(files, layout))
         if violations_file is not None:
             pq.write_table(named_violations(log, rows), violations_file)
     else:
         from orderwire.pipeline.analysis.audit.external import audit_on_spark
 
-        named = [f if isinstance(f, LogFile) else LogFile(f.absolute(), str(f)) for f in files]
+        named = [f if isinstance(f, EventFile) else EventFile(f.absolute(), str(f)) for f in files]
         with session("audit", master, failure_is_usage=True) as spark:
             report, evidence = audit_on_spark(spark, named, layout, check_log, violations_file)
     if skipped:

@@ -23,7 +23,7 @@ from orderwire.cli.shell.output import (
 )
 from orderwire.cli.shell.running import become_permanent, run_until_stopped
 from orderwire.trace.errors import TraceError, TraceRecordError
-from orderwire.verify.report import TITLES, Report
+from orderwire.verify.report import TITLES, AuditReport
 from orderwire.verify.verdict import Verdict
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ _COUNTS = {
 
 def follow_topic(
     source: str,
-    print_report: Callable[[Report], None],
+    print_report: Callable[[AuditReport], None],
     violations_file: Path | None,
     *,
     as_json: bool,

@@ -11,18 +11,18 @@ from orderwire.report.audit_page import (
     DRAWN_CHECKS,
     DRAWN_MAX,
     LISTED_MAX,
+    CheckFindings,
     Diagrams,
-    Findings,
     draw_violation,
     write_audit_page,
 )
 from orderwire.verify.batch.source import TraceSource
 from orderwire.verify.external.audit import ExternalReport
-from orderwire.verify.external.evidence import Evidence, evidence_of
-from orderwire.verify.external.log import Log
+from orderwire.verify.external.evidence import FirstViolations, evidence_of
+from orderwire.verify.external.log import EventLog
 from orderwire.verify.logs.report import LogReport
 from orderwire.verify.replicated.audit import HistoryReport
-from orderwire.verify.report import CheckReport, Report
+from orderwire.verify.report import AuditReport, CheckReport
 
 SHOWN = LISTED_MAX, dict.fromkeys(DRAWN_CHECKS, DRAWN_MAX)
 """The limits for `evidence_of`."""
@@ -30,19 +30,19 @@ FILES_NAMED_MAX = 10
 
 
 def write_log_page(
-    path: Path, log: Log, report: ExternalReport, violations: pa.Table, notes: Sequence[str]
+    path: Path, log: EventLog, report: ExternalReport, violations: pa.Table, notes: Sequence[str]
 ) -> None:
     """Write the report of another system's log."""
     write_evidence_page(path, evidence_of(log, violations, *SHOWN), report, notes)
 
 
 def write_evidence_page(
-    path: Path, evidence: Evidence, report: ExternalReport, notes: Sequence[str]
+    path: Path, evidence: FirstViolations, report: ExternalReport, notes: Sequence[str]
 ) -> None:
     """Like `write_log_page`, without the whole log."""
     diagrams = Diagrams(evidence.events, report.processes, lambda key: evidence.labels[key.number])
     findings = [
-        Findings(
+        CheckFindings(
             check,
             [{"violation": text} for text in evidence.listed.get(check.id, ())],
             map(diagrams.draw, evidence.drawn.get(check.id, ())),
@@ -57,14 +57,14 @@ def write_evidence_page(
 
 def write_history_page(path: Path, name: str, report: HistoryReport) -> None:
     """Write the report of a replication history, which has no diagrams."""
-    findings = [Findings(check, check.examples) for check in report.checks]
+    findings = [CheckFindings(check, check.examples) for check in report.checks]
     write_audit_page(path, name, report.verdict.value, findings)
 
 
 def write_trace_page(
     path: Path,
     name: str,
-    report: Report,
+    report: AuditReport,
     open_trace: Callable[[], TraceSource],
     log: LogReport | None,
 ) -> None:
@@ -76,9 +76,9 @@ def write_trace_page(
             drawn = check.examples[:DRAWN_MAX] if check.id in DRAWN_CHECKS else []
             figures = [draw_violation(source(), run, violation) for violation in drawn]
             titled = replace(check, id=f"{run.run_id} {check.id}")
-            findings.append(Findings(titled, check.examples, figures))
+            findings.append(CheckFindings(titled, check.examples, figures))
     for each in log.checks if log else ():
         rows = [{"violation": example} for example in each.examples]
         fields = {**asdict(each), "examples": rows}
-        findings.append(Findings(CheckReport(promised=True, **fields), rows))
+        findings.append(CheckFindings(CheckReport(promised=True, **fields), rows))
     write_audit_page(path, name, report.verdict.value, findings)

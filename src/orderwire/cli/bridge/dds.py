@@ -10,7 +10,7 @@ import click
 
 from orderwire.bridges.dds.adapter import DdsAdapter
 from orderwire.cli.bridge.config import BridgeCommand
-from orderwire.cli.bridge.running import Flow, carries_topics, run_bridge
+from orderwire.cli.bridge.running import BridgeFlow, carries_topics, run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.names import reader_pattern
 
@@ -79,7 +79,7 @@ def _command(name: str, summary: str, example: str) -> click.Command:
     @joins_group(None)
     def command(
         joining: Joining,
-        flow: Flow,
+        flow: BridgeFlow,
         dds_domain: int,
         types: tuple[Path, ...],
         merge_ms: float,

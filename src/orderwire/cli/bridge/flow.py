@@ -34,7 +34,7 @@ DURABILITIES = {
 }
 
 
-class Flow(msgspec.Struct, frozen=True, kw_only=True):
+class BridgeFlow(msgspec.Struct, frozen=True, kw_only=True):
     """Which topics a bridge carries, and how."""
 
     patterns_in: tuple[str, ...] = ()
@@ -66,7 +66,7 @@ class Flow(msgspec.Struct, frozen=True, kw_only=True):
         except LocalProtocolError as error:
             raise click.BadParameter(str(error), param_hint="--kafka-topic") from None
 
-    def with_kept_patterns(self, translate: Callable[[str], str]) -> "Flow":
+    def with_kept_patterns(self, translate: Callable[[str], str]) -> "BridgeFlow":
         """Return a copy with the topics of `--keep` and its triggers in Orderwire's notation."""
         try:
             keep = Selection([*map(translate, self.keeping.keep)]).patterns
@@ -124,7 +124,7 @@ def _prefix(_context: click.Context, _option: click.Parameter, text: str | None)
 
 
 def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
-    """Add the options of `Flow`, which the command receives as `flow`."""
+    """Add the options of `BridgeFlow`, which the command receives as `flow`."""
 
     @click.option(
         "--in",
@@ -177,7 +177,7 @@ def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
         keeping = Keeping(**{name: given.pop(name) for name in Keeping.__struct_fields__})
         keeping.check()
         given["keeping"] = keeping
-        flow = Flow(**{name: given.pop(name) for name in Flow.__struct_fields__})
+        flow = BridgeFlow(**{name: given.pop(name) for name in BridgeFlow.__struct_fields__})
         if not flow.has_input and not flow.patterns_out:
             raise click.UsageError("give --in PATTERN, --out PATTERN or both; '**' is every topic")
         if flow.durability and not flow.has_input:

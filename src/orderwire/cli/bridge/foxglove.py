@@ -7,7 +7,7 @@ import click
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.bridges.foxglove import FoxgloveAdapter
 from orderwire.cli.bridge.config import BridgeCommand
-from orderwire.cli.bridge.running import Flow, run_bridge
+from orderwire.cli.bridge.running import BridgeFlow, run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP, reader_pattern
 from orderwire.cli.shell.output import progress
@@ -62,7 +62,7 @@ def command(
             f"--host {host} would serve the topics without authentication or encryption; use an "
             "SSH tunnel, or pass --insecure"
         )
-    flow = Flow(patterns_out=patterns, excluded=excluded)
+    flow = BridgeFlow(patterns_out=patterns, excluded=excluded)
     with ExitStack() as stack:
 
         def create() -> FoxgloveAdapter:

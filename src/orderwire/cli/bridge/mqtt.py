@@ -9,12 +9,12 @@ import click
 from orderwire.aio.net.addresses import join_address
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.mqtt.adapter import MqttAdapter
-from orderwire.bridges.mqtt.connection import Protocol, Server
+from orderwire.bridges.mqtt.connection import MqttServer, Protocol
 from orderwire.bridges.mqtt.names import pattern_of
 from orderwire.bridges.mqtt.retained import QUEUE_DEFAULT, random_client_id
-from orderwire.bridges.mqtt.sessions import Sessions
+from orderwire.bridges.mqtt.sessions import MqttSessions
 from orderwire.cli.bridge.config import BridgeCommand
-from orderwire.cli.bridge.running import Flow, carries_topics, run_bridge
+from orderwire.cli.bridge.running import BridgeFlow, carries_topics, run_bridge
 from orderwire.cli.options import mqtt_login
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.options.mqtt_login import PASSWORD_VARIABLE as PASSWORD_VARIABLE
@@ -95,7 +95,7 @@ _PROTOCOLS = {
 @joins_group(None)
 def command(
     joining: Joining,
-    flow: Flow,
+    flow: BridgeFlow,
     url: str,
     protocol: str,
     username: str | None,
@@ -134,11 +134,11 @@ def command(
         if mqtt_client_id or flow.durability == "persistent":
             owner = joining.me or socket.gethostname()
             address = join_address(login.host, login.port)
-            sessions = Sessions(address, owner, topics_in.patterns, mqtt_client_id)
+            sessions = MqttSessions(address, owner, topics_in.patterns, mqtt_client_id)
             client_id = sessions.current.client_id
             click.get_current_context().call_on_close(sessions.close)
         session_s = SESSION_S if sessions else 0
-        server = Server(**login._asdict(), client_id=client_id, session_s=session_s)
+        server = MqttServer(**login._asdict(), client_id=client_id, session_s=session_s)
         return MqttAdapter(
             topics_in,
             topics_out,

@@ -11,7 +11,7 @@ import msgspec
 
 from orderwire._compiled import VARIABLE as INTERPRETED_VARIABLE
 from orderwire._compiled import why_interpreted
-from orderwire.aio.monitoring.families import Source
+from orderwire.aio.monitoring.families import MetricSource
 from orderwire.aio.net.deployment import address_from_environment
 from orderwire.bridges.adapter import Adapter
 from orderwire.bridges.black_box import Triggers
@@ -21,7 +21,7 @@ from orderwire.bridges.report import Report
 from orderwire.cli.bridge.config import ANNOUNCES, IS_TIED
 from orderwire.cli.bridge.flow import DURABILITIES
 from orderwire.cli.bridge.flow import PREFIX_BYTES_MAX as PREFIX_BYTES_MAX
-from orderwire.cli.bridge.flow import Flow as Flow
+from orderwire.cli.bridge.flow import BridgeFlow as BridgeFlow
 from orderwire.cli.bridge.flow import carries_topics as carries_topics
 from orderwire.cli.bridge.naming import default_name
 from orderwire.cli.bridge.spooling import source_options, with_default_spool
@@ -40,10 +40,10 @@ ANNOUNCE_S_MAX = 10.0
 _READY_POLL_S = 0.05
 
 
-def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> None:
+def run_bridge(joining: Joining, flow: BridgeFlow, create: Callable[[], Adapter]) -> None:
     """Run the adapter until Ctrl-C or SIGTERM, and exit with status 1 if any message was lost.
 
-    `flow` must be the result of `Flow.with_kept_patterns` if it keeps topics.
+    `flow` must be the result of `BridgeFlow.with_kept_patterns` if it keeps topics.
     """
     if (flow.durability == "persistent" or flow.position) and not _has_log(joining):
         raise click.UsageError(
@@ -80,7 +80,7 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
                 from orderwire.aio.monitoring.monitor import Monitor
 
                 monitor = Monitor(joining.http, bridge.certificates, waits=True)
-                monitor.attach(Source(bridge.metrics, unready=bridge.unready))
+                monitor.attach(MetricSource(bridge.metrics, unready=bridge.unready))
                 if monitor.is_listening:
                     progress(f"serving metrics on http://{monitor.address}/metrics")
         announcing = None
@@ -116,7 +116,7 @@ def _report_interpreted() -> None:
         progress(f"note: this bridge runs interpreted and needs more CPU: {reason}")
 
 
-def _participant_name(kind: str, joining: Joining, flow: Flow) -> str | None:
+def _participant_name(kind: str, joining: Joining, flow: BridgeFlow) -> str | None:
     if joining.me or joining.members:
         return joining.me
     patterns = sorted(flow.patterns_in), sorted(flow.patterns_out)
@@ -131,7 +131,7 @@ def _has_log(joining: Joining) -> bool:
     return bool(joining.brokers or joining.address or address_from_environment())
 
 
-def _report_risks(report: Report, joining: Joining, flow: Flow) -> None:
+def _report_risks(report: Report, joining: Joining, flow: BridgeFlow) -> None:
     """Fail /readyz if the bridge keeps less than its options suggest, unless they accept that."""
     if not flow.has_input or not _has_log(joining):
         return
@@ -161,7 +161,7 @@ def _report_risks(report: Report, joining: Joining, flow: Flow) -> None:
         )
 
 
-def _warn_of_download(adapter: Adapter, flow: Flow) -> None:
+def _warn_of_download(adapter: Adapter, flow: BridgeFlow) -> None:
     """Warn if --position would download the whole Kafka topic that the bridge records to.
 
     A reader of the log fetches every shared Kafka topic that may have one of its topics.
@@ -179,7 +179,7 @@ def _warn_of_download(adapter: Adapter, flow: Flow) -> None:
             return
 
 
-def _settings(kind: str, joining: Joining, flow: Flow, adapter: Adapter) -> BridgeSettings:
+def _settings(kind: str, joining: Joining, flow: BridgeFlow, adapter: Adapter) -> BridgeSettings:
     prefix = flow.prefix and f"{flow.prefix}/"
     patterns = tuple(sorted(prefix + each for each in adapter.topics_in.patterns))
     keeping = flow.keeping

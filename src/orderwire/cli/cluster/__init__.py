@@ -17,8 +17,8 @@ from orderwire.aio.cluster.status import STATUS_WAIT_S, find_brokers, query_curr
 from orderwire.aio.cluster.zookeeper_assignments import Assignments
 from orderwire.aio.launch.local_cluster import LocalCluster, start_cluster
 from orderwire.aio.launch.service import ChildError
-from orderwire.aio.monitoring.children import CHILD_OPTION, Children
-from orderwire.aio.monitoring.families import Source
+from orderwire.aio.monitoring.children import CHILD_OPTION, ChildMonitor
+from orderwire.aio.monitoring.families import MetricSource
 from orderwire.aio.net.addresses import is_bindable, split_address
 from orderwire.aio.server.history_options import HISTORY_TOPIC
 from orderwire.aio.zookeeper.client import ZookeeperClient
@@ -176,10 +176,10 @@ def up(
             )
             if (cluster := await _started(stop, start, folder)) is not None:
                 brokers = cluster.brokers
-                children = Children(
+                children = ChildMonitor(
                     lambda: {one.name: one.listening.get("http") for one in brokers}
                 )
-                http = monitor(Source(children.metrics, children.unready), stop)
+                http = monitor(MetricSource(children.metrics, children.unready), stop)
                 _print_addresses(cluster, http, as_json=as_json)
                 await stop.wait()
         return EXIT_GOOD

@@ -22,7 +22,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     as_json: bool
 
 
-class Plan(Reassignment):
+class ReassignmentPlan(Reassignment):
     """A reassignment that reports to the terminal."""
 
     refusal = click.ClickException
@@ -34,7 +34,7 @@ class Plan(Reassignment):
     @classmethod
     async def read(
         cls, client: ZookeeperClient, options: RunOptions, stop: asyncio.Event
-    ) -> "Plan":
+    ) -> "ReassignmentPlan":
         """Read the cluster. Raises click.ClickException if no broker is running."""
         plan = cls(client, options, stop)
         await plan.load()

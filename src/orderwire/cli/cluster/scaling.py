@@ -12,7 +12,7 @@ from orderwire.aio.net.addresses import is_bindable, split_address
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.broker.coordination.balance import TooFewBrokers
 from orderwire.broker.coordination.layout import BROKER_ID_MAX
-from orderwire.cli.cluster.plan import Plan, RunOptions
+from orderwire.cli.cluster.plan import ReassignmentPlan, RunOptions
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.hosts import host_data_option, metadata_of
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
@@ -54,7 +54,7 @@ def _planning(work: Callable[..., Awaitable[int]]) -> Callable[..., None]:
             access = ZookeeperOptions(**secrets).access()
             async with ZookeeperClient(ensemble, access=access) as client:
                 try:
-                    return await work(await Plan.read(client, run, stop), **options)
+                    return await work(await ReassignmentPlan.read(client, run, stop), **options)
                 except TooFewBrokers as error:
                     raise click.ClickException(str(error)) from None
 
@@ -80,7 +80,7 @@ async def _ensemble_of(address: str | None) -> str:
     sections={"Connection": "--address --zookeeper"},
 )
 @_planning
-async def rebalance(plan: Plan) -> int:
+async def rebalance(plan: ReassignmentPlan) -> int:
     """Even out replicas and leaders over the live brokers.
 
     Spreads each partition over racks and moves as few replicas as it can, while clients continue.
@@ -105,7 +105,7 @@ async def rebalance(plan: Plan) -> int:
 @click.argument("broker", metavar="ID", type=click.IntRange(0, BROKER_ID_MAX))
 @click.option("--undo", is_flag=True, help="Let the broker get new replicas again.")
 @_planning
-async def decommission(plan: Plan, broker: int, undo: bool) -> int:
+async def decommission(plan: ReassignmentPlan, broker: int, undo: bool) -> int:
     """Move all replicas off a live or dead broker, and keep new ones off it.
 
     Changes nothing if too few brokers would remain or records would be lost. Run it again to resume

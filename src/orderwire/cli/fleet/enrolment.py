@@ -31,7 +31,7 @@ from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.names import reader_pattern
 from orderwire.cli.shell.output import emit, emit_json, progress
 from orderwire.cli.topic import Servers
-from orderwire.fleet.access import Access, FleetError, own_topics
+from orderwire.fleet.access import FleetError, RobotAccess, own_topics
 from orderwire.fleet.enrolment_file import Enrolment
 from orderwire.kernel.names import is_name, overlap
 from orderwire.persistence.enrolled import SAMPLES_PREFIX, samples_topic
@@ -187,9 +187,9 @@ def revoke(name: str, bootstrap: str, client_config: dict[str, str], as_json: bo
 
 
 @contextmanager
-def _access(action: str, name: str, servers: Servers) -> Iterator[Access]:
+def _access(action: str, name: str, servers: Servers) -> Iterator[RobotAccess]:
     try:
-        with closing(Access(servers, name)) as access:
+        with closing(RobotAccess(servers, name)) as access:
             yield access
     except FleetError as error:
         raise click.ClickException(str(error)) from None

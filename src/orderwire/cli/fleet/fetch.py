@@ -16,9 +16,9 @@ from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.cli.topic import Servers
 from orderwire.fleet.access import FleetError
-from orderwire.fleet.fetch import NAMES_SHOWN, Progress, Robot
+from orderwire.fleet.fetch import NAMES_SHOWN, FetchProgress, RobotStatus
 from orderwire.kernel import NS_PER_S
-from orderwire.persistence.requests import PATTERNS_MAX, Request
+from orderwire.persistence.requests import PATTERNS_MAX, UploadRequest
 
 AHEAD_S_MAX = 3_600
 """How far --end may lie in the future."""
@@ -78,7 +78,7 @@ def fetch(
     servers = Servers(bootstrap, client_config)
     try:
         with closing(servers.client(StatusFollower)) as follower:
-            watched = Robot(robot.strip("/"), follower)
+            watched = RobotStatus(robot.strip("/"), follower)
             _check_times(watched, end_ns)
             request = watched.request(servers, start_ns, end_ns, _patterns(watched, topics))
             result = _follow(watched, request, wait)
@@ -92,7 +92,7 @@ def fetch(
     _report(watched, request, result, as_json=as_json)
 
 
-def _check_times(robot: Robot, end_ns: int) -> None:
+def _check_times(robot: RobotStatus, end_ns: int) -> None:
     now_ns = robot.now_ns()
     if end_ns > now_ns + AHEAD_S_MAX * NS_PER_S:
         raise click.UsageError(
@@ -107,7 +107,7 @@ def _check_times(robot: Robot, end_ns: int) -> None:
         )
 
 
-def _patterns(robot: Robot, topics: tuple[str, ...]) -> tuple[str, ...]:
+def _patterns(robot: RobotStatus, topics: tuple[str, ...]) -> tuple[str, ...]:
     patterns = []
     for topic in topics:
         if not (found := robot.patterns_for(topic)):
@@ -121,16 +121,16 @@ def _patterns(robot: Robot, topics: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(patterns)
 
 
-def _follow(robot: Robot, request: Request, wait: bool | None) -> Progress:
-    def show(result: Progress) -> None:
+def _follow(robot: RobotStatus, request: UploadRequest, wait: bool | None) -> FetchProgress:
+    def show(result: FetchProgress) -> None:
         progress(_describe(robot.name, result))
 
     if wait is False:
-        return Progress("requested")
+        return FetchProgress("requested")
     return robot.follow(request, show, waits_offline=bool(wait))
 
 
-def _describe(name: str, result: Progress) -> str:
+def _describe(name: str, result: FetchProgress) -> str:
     left = f"{result.waiting:,} samples ({result.waiting_bytes / 2**20:,.1f} MiB) are left"
     if not result.has_match:
         text = "it has no record of kept samples from that time; check the times and the topics"
@@ -145,7 +145,9 @@ def _describe(name: str, result: Progress) -> str:
     return escape_controls(f"{name}: {text}")
 
 
-def _report(robot: Robot, request: Request, result: Progress, *, as_json: bool) -> None:
+def _report(
+    robot: RobotStatus, request: UploadRequest, result: FetchProgress, *, as_json: bool
+) -> None:
     gaps = robot.losses(request) if result.state == "finished" else []
     if as_json:
         summary: dict[str, Any] = {

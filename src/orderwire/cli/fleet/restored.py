@@ -7,7 +7,7 @@ import click
 from orderwire.aio.storage.restored_logins import (
     ADVICE,
     REFUSED_MAX,
-    Change,
+    LoginChange,
     RestoredLogins,
     identify_broker,
     read_users,
@@ -71,7 +71,7 @@ def _report(data: Path, replaced: Path | None, *, as_json: bool) -> None:
     reports = [each.changes(current, before) for each in brokers.values()]
     changes = {
         kind: sorted({name for report in reports for name in report.get(kind, ())})
-        for kind in Change
+        for kind in LoginChange
     }
     valid = sorted(name for name in current if any(one.value in current[name] for one in SCRAM))
     if any(each.is_truncated for each in brokers.values()):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from orderwire.aio.monitoring.families import Family, Source, by, counter, gauge
+from orderwire.aio.monitoring.families import Family, MetricSource, by, counter, gauge
 from orderwire.cli.options.server import monitor
 from orderwire.cli.shell import output
 from orderwire.cli.shell.running import become_permanent, end_with_input
@@ -120,7 +120,7 @@ def serving(*, follow: bool, tied: bool) -> Iterator[IngestService]:
         if tied:
             end_with_input(loop, stopping)
         with context.scope(cleanup=False):
-            return monitor(Source(service.metrics, service.unready), stopping)
+            return monitor(MetricSource(service.metrics, service.unready), stopping)
 
     def run_loop() -> None:
         loop.run_until_complete(stopping.wait())

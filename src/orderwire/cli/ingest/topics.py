@@ -22,7 +22,7 @@ from orderwire.pipeline.maintenance.settings import Maintenance
 from orderwire.pipeline.storage.lake import Lake
 
 
-class Summary(msgspec.Struct, frozen=True, kw_only=True):
+class IngestSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The output of --json. The mappings are by table."""
 
     lake: str
@@ -34,7 +34,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     expired: dict[str, int]
 
 
-def ingest(spark: Any, given: Mapping[str, Any], service: IngestService) -> Summary:
+def ingest(spark: Any, given: Mapping[str, Any], service: IngestService) -> IngestSummary:
     """Run the ingest that the command's arguments describe."""
     options = _options(given, service)
     lake = Lake(given["lake_path"])
@@ -57,7 +57,7 @@ def ingest(spark: Any, given: Mapping[str, Any], service: IngestService) -> Summ
         skipped = raw.skipped
     with lake.pinned():
         versions = {name: lake.existing(name).version() for name in lake.tables()}
-    return Summary(
+    return IngestSummary(
         lake=str(lake.root),
         added=added,
         versions=versions,
@@ -108,7 +108,7 @@ def _maintenance(given: Mapping[str, Any]) -> Maintenance:
     )
 
 
-def show(summary: Summary, *, as_json: bool) -> None:
+def show(summary: IngestSummary, *, as_json: bool) -> None:
     """Print what an ingest has done."""
     if as_json:
         emit_json(msgspec.structs.asdict(summary))

@@ -16,7 +16,7 @@ _LOG = logging.getLogger(__name__)
 _SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 
 
-class Changes:
+class InitChanges:
     """The changes so far, each with the step that undoes it. Its methods raise OSError."""
 
     def __init__(self) -> None:
@@ -61,13 +61,13 @@ class Changes:
 
 
 @contextmanager
-def all_or_nothing() -> Iterator[Changes]:
+def all_or_nothing() -> Iterator[InitChanges]:
     """Undo the changes if the block raises, or if Ctrl-C, SIGTERM or a hang-up ends it."""
 
     def interrupt(_number: int, _frame: FrameType | None) -> None:
         raise KeyboardInterrupt
 
-    changes = Changes()
+    changes = InitChanges()
     is_main = threading.current_thread() is threading.main_thread()
     before = {each: signal.signal(each, interrupt) for each in _SIGNALS if is_main}
     try:

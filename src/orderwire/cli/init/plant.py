@@ -9,14 +9,14 @@ from pathlib import Path
 import click
 
 from orderwire.aio.net.addresses import join_address
-from orderwire.bridges.mqtt.connection import RefusedError, Server
+from orderwire.bridges.mqtt.connection import MqttRefusedError, MqttServer
 from orderwire.bridges.mqtt.names import check_shared, is_shared, pattern_of
 from orderwire.bridges.mqtt.probe import Probed, probe
 from orderwire.bridges.mqtt.retained import random_client_id
 from orderwire.cli.init import set_up
 from orderwire.cli.init.installation import install, print_command, print_start
 from orderwire.cli.init.services import java_environment
-from orderwire.cli.init.set_up import UP_START_S, File, Ports, Service, SetUp
+from orderwire.cli.init.set_up import UP_START_S, NewFile, PortChooser, SetUp, SystemdService
 from orderwire.cli.init.toml_files import Key, example, toml_file
 from orderwire.cli.options import mqtt_login
 from orderwire.cli.options.mqtt_login import PASSWORD_VARIABLE, MqttLogin
@@ -73,15 +73,17 @@ def plant(
     patterns = _accepted_patterns(login, patterns)
 
     login_keys, files = _login_files(login, mqtt_ca, mqtt_cert, mqtt_key)
-    ports = Ports()
+    ports = PortChooser()
     broker = ports.local("the broker", set_up.BROKER_PORT)
     console = ports.local("the console", 8092)
     sql = ports.local("the SQL service", 3307)
-    up = Service("up", ports.local("/metrics", 9100), UP_START_S, java_environment())
+    up = SystemdService("up", ports.local("/metrics", 9100), UP_START_S, java_environment())
     services = [up]
     bridge_keys = _bridge_keys(url, login_keys, patterns, broker, systemd=systemd)
     if systemd:  # its own unit limits it, and lets it record while `up` is stopped
-        bridge = Service("bridge", ports.local("the bridge's /metrics", 9101), BRIDGE_START_S)
+        bridge = SystemdService(
+            "bridge", ports.local("the bridge's /metrics", 9101), BRIDGE_START_S
+        )
         services.append(bridge)
         bridge_keys.append(set_up.http_key(bridge.http))
     settings = {
@@ -89,7 +91,7 @@ def plant(
         "bridge.toml": toml_file("bridge mqtt", *bridge_keys),
         "ingest.toml": toml_file("ingest", *_ingest_keys(systemd=systemd)),
     }
-    files |= {name: File(text.encode()) for name, text in settings.items()}
+    files |= {name: NewFile(text.encode()) for name, text in settings.items()}
     files |= set_up.prometheus_files([each.http for each in services], "server", "fleet", "device")
     described = SetUp(
         files=files, services=services, data_folders=("data", "lake", "spool"), notes=ports.notes
@@ -110,7 +112,7 @@ def _accepted_patterns(login: MqttLogin, given: tuple[str, ...]) -> tuple[str, .
     try:
         try:
             probed = _probe(login, patterns)
-        except (RefusedError, ConnectionError):  # a server may also disconnect for a filter
+        except (MqttRefusedError, ConnectionError):  # a server may also disconnect for a filter
             if given:
                 raise
             patterns = EVERY_TOPIC
@@ -133,14 +135,14 @@ def _probe(login: MqttLogin, texts: Sequence[str]) -> Probed:
         check_shared(patterns)
     except LocalProtocolError as error:
         raise click.BadParameter(str(error), param_hint="--in") from None
-    server = Server(**login._asdict(), client_id=random_client_id(), session_s=0)
+    server = MqttServer(**login._asdict(), client_id=random_client_id(), session_s=0)
     return asyncio.run(asyncio.wait_for(probe(server, patterns, LISTEN_S), PROBE_S))
 
 
 def _remedy(error: OSError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return "; give its CA as --mqtt-ca, and in --url a name that its certificate has"
-    if isinstance(error, RefusedError):
+    if isinstance(error, MqttRefusedError):
         return (
             f". A login is USER@ in --url, with --password-file or ${PASSWORD_VARIABLE}, and the "
             "server's ACL must let it read --in"
@@ -150,7 +152,7 @@ def _remedy(error: OSError) -> str:
 
 def _login_files(
     login: MqttLogin, ca: Path | None, cert: Path | None, key: Path | None
-) -> tuple[list[Key], dict[str, File]]:
+) -> tuple[list[Key], dict[str, NewFile]]:
     """Return the bridge's keys for the login, and the files that they name."""
     keys = []
     files = {}
@@ -158,7 +160,7 @@ def _login_files(
     has_password = bool(login.username and login.password)
     keys.append(Key("password-file", "mqtt-password", comment, is_set=has_password))
     if has_password:
-        files["mqtt-password"] = File(f"{login.password}\n".encode(), is_secret=True)
+        files["mqtt-password"] = NewFile(f"{login.password}\n".encode(), is_secret=True)
     for option, path, name, comment in (
         ("mqtt-ca", ca, "mqtt-ca.pem", "The authority of the MQTT server's certificate."),
         ("mqtt-cert", cert, "mqtt-client.pem", "The bridge's certificate for the MQTT server."),
@@ -167,7 +169,7 @@ def _login_files(
         if path is not None:
             keys.append(Key(option, name, comment))
             data = path.read_bytes()
-            files[name] = File(data, is_secret=b"PRIVATE KEY" in data)
+            files[name] = NewFile(data, is_secret=b"PRIVATE KEY" in data)
     return keys, files
 
 

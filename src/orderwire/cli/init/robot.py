@@ -9,7 +9,7 @@ import click
 
 from orderwire.cli.init import set_up
 from orderwire.cli.init.installation import install, print_start
-from orderwire.cli.init.set_up import File, Ports, Service, SetUp
+from orderwire.cli.init.set_up import NewFile, PortChooser, SetUp, SystemdService
 from orderwire.cli.init.toml_files import Key, example, toml_file
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, progress
@@ -74,16 +74,16 @@ def robot(folder: Path, systemd: bool, enrolment_file: Path, dds_domain: int) ->
         _try_login(enrolment)
 
     environment = {name: os.environ[name] for name in _ROS_VARIABLES if os.environ.get(name)}
-    ports = Ports()
+    ports = PortChooser()
     http = ports.local("the bridge's /metrics", 9101)
     ca = Path(os.path.abspath(folder), _CA_FILE)
     settings = _bridge_file(enrolment, dds_domain, http, systemd=systemd)
     files = {
-        "bridge.toml": File(settings.encode()),
+        "bridge.toml": NewFile(settings.encode()),
         _LOGIN_FILE: set_up.client_file(enrolment.user, enrolment.password, ca),
-        _CA_FILE: File(enrolment.ca.encode()),
+        _CA_FILE: NewFile(enrolment.ca.encode()),
     }
-    bridge = Service("bridge", http, BRIDGE_START_S, environment)
+    bridge = SystemdService("bridge", http, BRIDGE_START_S, environment)
     described = SetUp(files=files, services=[bridge], data_folders=["spool"], notes=ports.notes)
     install(described, folder, systemd=systemd)
     progress(f"{enrolment.source} records ROS domain {dds_domain}; delete {enrolment_file} now")

@@ -15,7 +15,7 @@ from orderwire.aio.net.addresses import is_assigned, is_wildcard, join_address, 
 from orderwire.cli.init import set_up
 from orderwire.cli.init.installation import install, print_command, print_start
 from orderwire.cli.init.services import java_environment
-from orderwire.cli.init.set_up import UP_START_S, File, Ports, Service, SetUp
+from orderwire.cli.init.set_up import UP_START_S, NewFile, PortChooser, SetUp, SystemdService
 from orderwire.cli.init.toml_files import Key, toml_file
 from orderwire.cli.options.server_folder import ADMIN_FILE, BROKER_FILE, ROBOTS_LISTENER, UP_FILE
 from orderwire.cli.shell.help import SectionedCommand
@@ -76,7 +76,7 @@ def server(folder: Path, systemd: bool, host: _Host) -> None:
     """
     set_up.require_server_programs("cryptography")
     absolute = Path(os.path.abspath(folder))
-    ports = Ports()
+    ports = PortChooser()
     interface = host.name if host.is_own else "::" if ":" in host.name else "0.0.0.0"
     port = _robots_port(host, interface, ports)
     settings = {}
@@ -94,10 +94,10 @@ def server(folder: Path, systemd: bool, host: _Host) -> None:
         ]
         settings[BROKER_FILE] = _listener_file(interface, host.name, port)
     console = ports.local("the console", 8092)
-    up = Service("up", ports.local("/metrics", 9100), UP_START_S, java_environment())
+    up = SystemdService("up", ports.local("/metrics", 9100), UP_START_S, java_environment())
     settings[UP_FILE] = _up_file(listen_keys, console, up.http, systemd=systemd)
     settings["ingest.toml"] = _ingest_file(systemd=systemd)
-    files = {name: File(text.encode()) for name, text in settings.items()}
+    files = {name: NewFile(text.encode()) for name, text in settings.items()}
     files |= _certificates(host.name) | _administrator(absolute)
     files |= set_up.prometheus_files([up.http], "server", "fleet")
     described = SetUp(
@@ -114,7 +114,7 @@ def server(folder: Path, systemd: bool, host: _Host) -> None:
     print_command("while it runs, enrol each robot:", *enrol)
 
 
-def _robots_port(host: _Host, interface: str, ports: Ports) -> int:
+def _robots_port(host: _Host, interface: str, ports: PortChooser) -> int:
     if host.port is None:
         return ports.choose("the broker", set_up.BROKER_PORT, interface)
     if not set_up.is_free(interface, host.port):
@@ -139,22 +139,22 @@ def _warn_if_unknown(name: str, port: int) -> None:
         )
 
 
-def _certificates(host: str) -> dict[str, File]:
+def _certificates(host: str) -> dict[str, NewFile]:
     from orderwire.aio.security.authority import LOOPBACK_HOSTS, Authority
 
     with tempfile.TemporaryDirectory() as scratch:
         hosts = list(dict.fromkeys((host, *LOOPBACK_HOSTS)))
         Authority.create(Path(scratch)).issue("server", hosts=hosts)
         return {
-            f"keys/{path.name}": File(path.read_bytes(), is_secret=path.suffix == ".key")
+            f"keys/{path.name}": NewFile(path.read_bytes(), is_secret=path.suffix == ".key")
             for path in sorted(Path(scratch).iterdir())
         }
 
 
-def _administrator(folder: Path) -> dict[str, File]:
+def _administrator(folder: Path) -> dict[str, NewFile]:
     password = secrets.token_hex(16)
     return {
-        "users.txt": File(f"admin={password}\n".encode(), is_secret=True),
+        "users.txt": NewFile(f"admin={password}\n".encode(), is_secret=True),
         ADMIN_FILE: set_up.client_file("admin", password, folder / "keys/ca.pem"),
     }
 

@@ -19,8 +19,8 @@ from pathlib import Path
 
 import click
 
-from orderwire.cli.init.changes import Changes
-from orderwire.cli.init.set_up import STATE, Service, contents, packaged
+from orderwire.cli.init.changes import InitChanges
+from orderwire.cli.init.set_up import STATE, SystemdService, contents, packaged
 from orderwire.cli.shell.output import progress
 from orderwire.kernel.files import is_readable_by_all
 
@@ -40,7 +40,7 @@ _POLL_S = 0.5
 _JOURNAL_LINES = 60
 
 
-def check(services: Sequence[Service], folder: Path) -> None:
+def check(services: Sequence[SystemdService], folder: Path) -> None:
     """Raise click.UsageError for what would keep these services from running."""
     if os.geteuid() != 0:
         raise click.UsageError("--systemd needs root; run it with sudo, or leave --systemd out")
@@ -77,7 +77,7 @@ def java_environment() -> dict[str, str]:
 
 
 def install(
-    services: Sequence[Service], folder: Path, secrets: Sequence[Path], changes: Changes
+    services: Sequence[SystemdService], folder: Path, secrets: Sequence[Path], changes: InitChanges
 ) -> None:
     """Create the user and the units, and start each service. Raises OSError."""
     _create_user(changes)
@@ -96,7 +96,7 @@ def install(
         _start(service, changes)
 
 
-def drop_in_text(service: Service, folder: Path) -> str:
+def drop_in_text(service: SystemdService, folder: Path) -> str:
     """Return the unit's lines for this installation and this folder."""
     settings = folder / f"{service.name}.toml"
     command = [sys.executable, "-P", "-m", "orderwire", service.name, "--config", str(settings)]
@@ -116,11 +116,11 @@ def _quoted(text: str) -> str:
     return f'"{text.translate(str.maketrans(escapes))}"'
 
 
-def _unit(service: Service) -> str:
+def _unit(service: SystemdService) -> str:
     return f"orderwire@{service.name}"
 
 
-def _drop_in(service: Service) -> Path:
+def _drop_in(service: SystemdService) -> Path:
     return UNITS / f"{_unit(service)}.service.d" / "20-paths.conf"
 
 
@@ -135,7 +135,7 @@ def _require_visible(path: Path, what: str, remedy: str) -> None:
             )
 
 
-def _create_user(changes: Changes) -> None:
+def _create_user(changes: InitChanges) -> None:
     with suppress(KeyError):
         pwd.getpwnam(USER)
         return
@@ -143,7 +143,7 @@ def _create_user(changes: Changes) -> None:
     changes.on_failure(partial(_run, "userdel", USER))
 
 
-def _install_unless_present(name: str, changes: Changes) -> None:
+def _install_unless_present(name: str, changes: InitChanges) -> None:
     shipped = packaged("systemd", *name.split("/"))
     if not os.path.lexists(UNITS / name):
         changes.create_file(UNITS / name, shipped)
@@ -151,7 +151,7 @@ def _install_unless_present(name: str, changes: Changes) -> None:
         progress(f"note: {UNITS / name} differs from this release's, and stays as it is")
 
 
-def _start(service: Service, changes: Changes) -> None:
+def _start(service: SystemdService, changes: InitChanges) -> None:
     unit = _unit(service)
     began = f"@{time.time():.6f}"
     changes.on_failure(partial(_remove, service, had_state=(STATE / service.name).exists()))
@@ -168,7 +168,7 @@ def _start(service: Service, changes: Changes) -> None:
         progress(f"warning: {unit} runs, but is not ready: {problem}")
 
 
-def _await_ready(service: Service) -> str:
+def _await_ready(service: SystemdService) -> str:
     """Return why it is not ready in time, or "". Raises OSError if it has ended."""
     deadline = time.monotonic() + service.start_s
     while True:
@@ -193,7 +193,7 @@ def _why_unready(http: str) -> str:
         return f"{http} does not respond"
 
 
-def _remove(service: Service, *, had_state: bool) -> None:
+def _remove(service: SystemdService, *, had_state: bool) -> None:
     """Stop a service, and remove its state, in which `check` has found nothing."""
     _run("systemctl", "disable", "--now", _unit(service))
     with suppress(OSError):  # unless it has failed, systemd has already forgotten it

@@ -25,7 +25,7 @@ UP_START_S = 300.0
 _PORT_ATTEMPTS = 100
 
 
-class File(NamedTuple):
+class NewFile(NamedTuple):
     """The content of a new file."""
 
     data: bytes
@@ -33,7 +33,7 @@ class File(NamedTuple):
     """A secret has mode 0600, and belongs to the services' user."""
 
 
-class Service(NamedTuple):
+class SystemdService(NamedTuple):
     """A command that systemd runs as `orderwire@NAME`, with the file `NAME.toml`."""
 
     name: str
@@ -47,9 +47,9 @@ class Service(NamedTuple):
 class SetUp(msgspec.Struct, frozen=True, kw_only=True):
     """A folder's files, and the services that use them."""
 
-    files: Mapping[str, File]
+    files: Mapping[str, NewFile]
     """By their path in the folder."""
-    services: Sequence[Service]
+    services: Sequence[SystemdService]
     """In the order of their start. Without systemd, the user runs the first one."""
     data_folders: Sequence[str]
     """What the services create in the folder if they run without systemd."""
@@ -105,7 +105,7 @@ def is_free(host: str, port: int) -> bool:
     return True
 
 
-class Ports:
+class PortChooser:
     """Chooses each listener's usual port, or the next one that is free."""
 
     def __init__(self) -> None:
@@ -180,11 +180,11 @@ def client_login(user: str, password: str) -> dict[str, str]:
     }
 
 
-def client_file(user: str, password: str, ca: Path) -> File:
+def client_file(user: str, password: str, ca: Path) -> NewFile:
     """Return that login as a --client-config. `ca` is absolute, because librdkafka opens it."""
     properties = client_login(user, password) | {"ssl.ca.location": str(ca)}
     lines = (f"{key}={value}\n" for key, value in properties.items())
-    return File("".join(lines).encode(), is_secret=True)
+    return NewFile("".join(lines).encode(), is_secret=True)
 
 
 def packaged(*path: str) -> bytes:
@@ -192,7 +192,7 @@ def packaged(*path: str) -> bytes:
     return resources.files(__package__).joinpath(*path).read_bytes()
 
 
-def prometheus_files(targets: Sequence[str], *subjects: str) -> dict[str, File]:
+def prometheus_files(targets: Sequence[str], *subjects: str) -> dict[str, NewFile]:
     """Return Prometheus's settings, with the alert rules of these subjects."""
     rules = [f"{each}-rules.yml" for each in subjects]
     settings = (
@@ -206,5 +206,5 @@ def prometheus_files(targets: Sequence[str], *subjects: str) -> dict[str, File]:
         "    static_configs:\n"
         f"      - targets: {msgspec.json.encode(targets).decode()}\n"
     )
-    files = {name: File(packaged("prometheus", name)) for name in rules}
-    return {"prometheus.yml": File(settings.encode()), **files}
+    files = {name: NewFile(packaged("prometheus", name)) for name in rules}
+    return {"prometheus.yml": NewFile(settings.encode()), **files}

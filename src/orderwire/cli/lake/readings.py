@@ -9,7 +9,7 @@ from orderwire.cli.options.times import ZONE, instant_ns, moment, time_ns, time_
 from orderwire.cli.shell.output import escape_controls, progress
 
 if TYPE_CHECKING:
-    from orderwire.pipeline.erasure.readings import Readings
+    from orderwire.pipeline.erasure.readings import ErasedReadings
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _OPTIONS = (
@@ -55,9 +55,9 @@ def options(command: _Command) -> _Command:
     return command
 
 
-def selected(series: tuple[tuple[str, str], ...] = (), **given: Any) -> "Readings | None":
+def selected(series: tuple[tuple[str, str], ...] = (), **given: Any) -> "ErasedReadings | None":
     """Return None without --readings. Raises OptionError."""
-    from orderwire.pipeline.erasure.readings import Readings
+    from orderwire.pipeline.erasure.readings import ErasedReadings
 
     used = [name for name, value in given.items() if value is not None and value is not False]
     if not series:
@@ -68,10 +68,12 @@ def selected(series: tuple[tuple[str, str], ...] = (), **given: Any) -> "Reading
         raise click.UsageError("--at is a range of its own; omit it, or --start and --end")
     bounds = given["at"] or (given["start"], given["end"])
     start, end = (None if each is None else moment(each) for each in bounds)
-    return Readings(series, start=start, end=end, value=given["value"], future=given["future"])
+    return ErasedReadings(
+        series, start=start, end=end, value=given["value"], future=given["future"]
+    )
 
 
-def show_examples(readings: "Readings", count: int) -> None:
+def show_examples(readings: "ErasedReadings", count: int) -> None:
     """Print some of the selected rows, by which a wrong zone or tag shows."""
     zone = click.get_current_context().meta[ZONE]
     for at, topic, tag, number, text in readings.examples:

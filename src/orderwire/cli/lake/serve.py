@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from orderwire.aio.monitoring.families import Source
+from orderwire.aio.monitoring.families import MetricSource
 from orderwire.aio.net.addresses import is_loopback, join_address, looked_up, split_address
 from orderwire.aio.waiting import first_of
 from orderwire.cli.options.client_config import CLIENT_CONFIG
@@ -28,7 +28,7 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.sql.limits import Limits
 
 if TYPE_CHECKING:
-    from orderwire.sql.handshake import Access
+    from orderwire.sql.handshake import SqlAccess
 
 _DEFAULTS = Limits()
 
@@ -125,8 +125,8 @@ def command(
     check_options(listen=listen, **given)
     sys.meta_path.insert(0, _WithoutPandas())
     with optional_imports("spark"):
-        from orderwire.sql.engine import Engine
-        from orderwire.sql.server import Server
+        from orderwire.sql.engine import SqlEngine
+        from orderwire.sql.server import SqlServer
 
     try:
         lake = Lake(location)
@@ -142,13 +142,13 @@ def command(
         progress(f"{lake.root} does not exist yet; its tables will appear as they are created")
     logging.getLogger("sqlglot").setLevel(logging.CRITICAL)
 
-    async def serve(engine: Engine, stop: asyncio.Event) -> None:
+    async def serve(engine: SqlEngine, stop: asyncio.Event) -> None:
         try:
             await engine.probe()
         except OrderwireError as error:
             raise click.ClickException(f"no query can run: {error}") from None
-        server = Server(engine, access, listener)
-        http = monitor(Source(server.metrics, lambda: engine.unready), stop)
+        server = SqlServer(engine, access, listener)
+        http = monitor(MetricSource(server.metrics, lambda: engine.unready), stop)
         if as_json:
             emit_json({"listen": listen, "database": DATABASE} | http)
         else:
@@ -158,7 +158,7 @@ def command(
     async def work(stop: asyncio.Event) -> int:
         if tied:
             end_with_input(asyncio.get_running_loop(), stop)
-        engine = Engine(lake, limits, memory_mib)
+        engine = SqlEngine(lake, limits, memory_mib)
         failure = asyncio.create_task(engine.failure())
         await first_of(serve(engine, stop), asyncio.wait([failure]), stop.wait())
         has_failed = not failure.cancel()
@@ -217,12 +217,12 @@ def check_options(
         )
 
 
-def _access(listen: str, **given: Any) -> "Access":
+def _access(listen: str, **given: Any) -> "SqlAccess":
     from orderwire.aio.net.renewal import TlsFiles
-    from orderwire.sql.handshake import Access
+    from orderwire.sql.handshake import SqlAccess
     from orderwire.web.logins import Logins
 
     accounts = _read_users(given["users"])
     logins = Logins(accounts, given["table_users"], given["client_config"], given["brokers"])
     tls = TlsFiles(given["tls_cert"], given["tls_key"]).server if given["tls_cert"] else None
-    return Access(logins, tls, requires_tls=not is_loopback(split_address(listen)[0]))
+    return SqlAccess(logins, tls, requires_tls=not is_loopback(split_address(listen)[0]))

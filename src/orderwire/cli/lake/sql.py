@@ -131,11 +131,11 @@ def _check_dialect(dialect: str) -> None:
 async def _with_duckdb(lake: Lake, statement: str, time_zone: str) -> Rows:
     from mysql_mimic.errors import MysqlError
 
-    from orderwire.sql.engine import Engine
+    from orderwire.sql.engine import SqlEngine
     from orderwire.sql.session import SqlSession
 
     logging.getLogger("sqlglot").setLevel(logging.CRITICAL)
-    engine = Engine(lake, UNLIMITED, given_memory_mib())
+    engine = SqlEngine(lake, UNLIMITED, given_memory_mib())
     connection = SqlSession(engine, 1, kill=lambda _number, _only_query: None)
     connection.variables.set("time_zone", time_zone)
     try:

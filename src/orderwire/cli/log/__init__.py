@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from orderwire.aio.storage.repair import Decisions, Report, repair_directory
+from orderwire.aio.storage.repair import Decisions, RepairReport, repair_directory
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json
 from orderwire.kernel import OrderwireError
 
@@ -95,7 +95,7 @@ def repair(
     if both := set(commit) & set(abort):
         raise click.UsageError(f"{_names(both)}: pass either --commit or --abort")
     decisions = Decisions(dict.fromkeys(commit, True) | dict.fromkeys(abort, False), dict(recreate))
-    reports: list[Report] = []
+    reports: list[RepairReport] = []
     try:
         for directory in directories:
             for report in repair_directory(
@@ -127,7 +127,7 @@ def _names(positions: set[tuple[str, int]]) -> str:
     return ", ".join(f"{partition}:{offset}" for partition, offset in sorted(positions))
 
 
-def _has_failed(report: Report) -> bool:
+def _has_failed(report: RepairReport) -> bool:
     """While offsets are only missing, another replica may make a decision unnecessary."""
     is_lost = any(each["state"] == "lost" for each in report.damaged)
     return report.error is not None or (is_lost and bool(report.undecided))
@@ -143,7 +143,7 @@ def _undecided_line(transaction: dict[str, Any]) -> str:
     )
 
 
-def _lines(report: Report) -> list[str]:
+def _lines(report: RepairReport) -> list[str]:
     ranges = (
         f"offsets {each['from']} to {each['to'] - 1} {_STATES[each['state']]}: {each['reason']}"
         for each in report.damaged

@@ -101,7 +101,7 @@ class ConfiguredCommand(SectionedCommand):
         return None
 
 
-class Table(click.ParamType):  # type: ignore[type-arg, unused-ignore]
+class TableOption(click.ParamType):  # type: ignore[type-arg, unused-ignore]
     """The type of an option that a file can give as `[[key]]` tables."""
 
     def from_table(self, table: dict[str, Any], directory: Path) -> Any:
@@ -175,7 +175,7 @@ def _value(option: click.Option, value: Any, directory: Path) -> Any:
         return list(_pairs(value))
     return [
         option.type.from_table(item, directory)
-        if isinstance(item, dict) and isinstance(option.type, Table)
+        if isinstance(item, dict) and isinstance(option.type, TableOption)
         else text_of(item, base)
         for item in (value if isinstance(value, list) else [value])
     ]

@@ -7,7 +7,7 @@ import click
 
 from orderwire.cli.options.server import is_monitored
 from orderwire.kernel import LocalProtocolError
-from orderwire.web.gauges.selection import SERIES_MAX, Selection
+from orderwire.web.gauges.selection import SERIES_MAX, GaugeSelection
 
 
 def gauge_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -38,11 +38,11 @@ def gauge_options(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
-def checked_gauges(gauges: tuple[str, ...], lists: tuple[str, ...] = ()) -> Selection:
+def checked_gauges(gauges: tuple[str, ...], lists: tuple[str, ...] = ()) -> GaugeSelection:
     """Parse the values of --gauge. Raises click.UsageError."""
     if gauges and not is_monitored():
         raise click.UsageError("--gauge needs --http HOST:PORT, which serves the metrics")
     try:
-        return Selection(gauges, lists)
+        return GaugeSelection(gauges, lists)
     except LocalProtocolError as error:
         raise click.UsageError(str(error)) from None

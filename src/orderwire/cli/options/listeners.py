@@ -12,7 +12,7 @@ from orderwire.aio.net.addresses import is_loopback, join_address, split_address
 from orderwire.aio.server.listener import Listener
 from orderwire.broker.security.credentials import Mechanism
 from orderwire.cli.options.broker_security import server_tls
-from orderwire.cli.options.config_file import Table, text_of, unknown_key
+from orderwire.cli.options.config_file import TableOption, text_of, unknown_key
 from orderwire.kernel import LocalProtocolError
 
 _KEYS = dict.fromkeys(("name", "listen", "advertise", "tls-cert", "tls-key", "sasl", "insecure"))
@@ -30,7 +30,7 @@ def parse_address(text: str, option: str) -> tuple[str, int]:
     raise click.UsageError(f"{option} is {text!r}; expected HOST:PORT, as in 127.0.0.1:9092")
 
 
-class _SettingsType(Table):
+class _SettingsType(TableOption):
     name = "listener"
 
     def from_table(self, table: dict[str, Any], directory: Path) -> Settings:

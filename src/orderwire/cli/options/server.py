@@ -10,7 +10,7 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.monitoring.families import Source
+from orderwire.aio.monitoring.families import MetricSource
 from orderwire.cli.options.config_file import ConfiguredCommand
 from orderwire.cli.shell.output import log_to_stderr, progress
 from orderwire.cli.shell.running import become_permanent
@@ -42,7 +42,7 @@ def is_monitored() -> bool:
     return "monitor" in click.get_current_context().meta.get(_SETTINGS, ())
 
 
-def monitor(source: Source, stop: asyncio.Event) -> dict[str, str]:
+def monitor(source: MetricSource, stop: asyncio.Event) -> dict[str, str]:
     """End the state "starting" of --http. Returns its address, for the command's JSON output."""
     if not is_monitored():
         return {}

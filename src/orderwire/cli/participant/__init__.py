@@ -16,7 +16,7 @@ import msgspec
 
 from orderwire.aio.waiting import first_of
 from orderwire.cli.options.joining import Joining, joins_group
-from orderwire.cli.shell.decoding import Decoder
+from orderwire.cli.shell.decoding import DisplayDecoder
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 from orderwire.cli.shell.output import EXIT_GOOD, emit_json, escape_controls, progress
@@ -116,7 +116,7 @@ class SamplePrinter:
         self._as_json = as_json
         self._raw = raw
         self._terminal = sys.stdout.isatty()
-        self._decoder = Decoder()
+        self._decoder = DisplayDecoder()
 
     def __call__(self, sample: Sample) -> None:
         """Print one sample."""

@@ -22,7 +22,7 @@ from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.paths import local_path
 from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Dropped, Fifo, Order, Sample
-from orderwire.participant.recording import Recorder, RecordingError
+from orderwire.participant.recording import RecordingError, RecordingWriter
 from orderwire.participant.subscriber.commands import adopt_writers, subscribe
 
 FLUSH_INTERVAL_S = 1.0
@@ -105,11 +105,11 @@ def command(
             raise click.UsageError("--count and --seconds cannot be combined with --start or --end")
         with optional_imports():
             from orderwire.cli.record.window import save_window
-            from orderwire.incidents.excerpt import Request
+            from orderwire.incidents.excerpt import ExcerptRequest
 
         read = [*map(bridged_name, patterns)]
         left_out = [*map(bridged_name, excluded)]
-        request = Request(read, start_ns, end_ns, scan_all, left_out)
+        request = ExcerptRequest(read, start_ns, end_ns, scan_all, left_out)
         raise SystemExit(
             save_window(joining, file, request, overwrite=overwrite, as_json=as_json, robot=robot)
         )
@@ -197,13 +197,13 @@ def command(
 
 def _open_recorder(
     path: Path, order: Order, robot: RobotTopics | None, *, overwrite: bool
-) -> Recorder | McapRecorder:
+) -> RecordingWriter | McapRecorder:
     if path.suffix == ".arrow":
-        return Recorder(path, order, overwrite=overwrite)
+        return RecordingWriter(path, order, overwrite=overwrite)
     return McapRecorder(path, order, overwrite=overwrite, robot=robot.name if robot else None)
 
 
-def _warn_of_playback(robot: RobotTopics, recorder: Recorder | McapRecorder) -> None:
+def _warn_of_playback(robot: RobotTopics, recorder: RecordingWriter | McapRecorder) -> None:
     warnings = robot.warnings()
     if isinstance(recorder, McapRecorder):
         warnings += recorder.ros2_warnings()

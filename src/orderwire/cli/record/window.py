@@ -15,7 +15,7 @@ from orderwire.cli.record.robot_topics import RobotTopics
 from orderwire.cli.shell.gap_output import gap_json, gap_table, gap_totals, has_only_startups
 from orderwire.cli.shell.mcap_files import McapRecorder
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit_json, progress
-from orderwire.incidents.excerpt import END_WAIT_S, Excerpt, Request, read_window
+from orderwire.incidents.excerpt import END_WAIT_S, Excerpt, ExcerptRequest, read_window
 from orderwire.kernel import NS_PER_S, LocalProtocolError, OrderwireError
 from orderwire.kernel.files import replacing
 from orderwire.participant import Fifo
@@ -39,7 +39,7 @@ class _Saved(NamedTuple):
 def save_window(
     joining: Joining,
     file: str,
-    request: Request,
+    request: ExcerptRequest,
     *,
     overwrite: bool,
     as_json: bool,
@@ -70,7 +70,7 @@ def save_window(
     return EXIT_FAILED if any(gap.state not in _NO_FAILURE for gap in excerpt.gaps) else EXIT_GOOD
 
 
-def _check(path: Path, request: Request) -> None:
+def _check(path: Path, request: ExcerptRequest) -> None:
     if path.suffix != ".mcap":
         raise click.UsageError(f"--start and --end save an MCAP file: end {str(path)!r} with .mcap")
     start_ns = request.start_ns
@@ -118,7 +118,9 @@ def _write(recorder: McapRecorder, excerpt: Excerpt) -> _Saved:
     return _Saved(recorder.samples, recorder.data_bytes, displaced, latched)
 
 
-def _report(file: str, request: Request, excerpt: Excerpt, saved: _Saved, *, as_json: bool) -> None:
+def _report(
+    file: str, request: ExcerptRequest, excerpt: Excerpt, saved: _Saved, *, as_json: bool
+) -> None:
     gaps = excerpt.gaps
     warnings = list(excerpt.warnings)
     start = time_text(request.start_ns)

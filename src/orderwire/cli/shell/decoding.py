@@ -13,7 +13,7 @@ from orderwire.schemas import Schema, SchemaError, jsonable
 _WARNINGS_MAX = 100
 
 
-class Decoder:
+class DisplayDecoder:
     """Decodes payloads for display, and explains once per schema why it cannot."""
 
     def __init__(self) -> None:

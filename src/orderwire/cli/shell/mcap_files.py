@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from orderwire.bags.blocks import Details
+from orderwire.bags.blocks import SampleDetails
 from orderwire.bags.layout import QOS, ROBOT, TYPE_HASH, BagChannel, BagError
 from orderwire.bags.recorder import DURABILITY, ORDER, McapWriter, without_includes
 from orderwire.bags.transforms import child_frames, is_transforms
@@ -41,7 +41,7 @@ class _ChannelKey(NamedTuple):
 
 
 class McapRecorder(Closing):
-    """Writes samples to an MCAP file. It has the interface of `Recorder`."""
+    """Writes samples to an MCAP file. It has the interface of `RecordingWriter`."""
 
     def __init__(
         self, path: Path, order: Order, *, overwrite: bool = True, robot: str | None = None
@@ -67,7 +67,7 @@ class McapRecorder(Closing):
         is_latched = is_latched or is_last_value(sample)
         key = _ChannelKey(sample.topic, schema, order, is_latched, _undefined_hash(sample))
         headers = dict(sample.headers) if sample.headers else None
-        details = Details(sample.source, sample.key, headers, sample.lifetime_ns)
+        details = SampleDetails(sample.source, sample.key, headers, sample.lifetime_ns)
         publish_ns: int = sample.stamp
         if headers and (bridged_ns := published_ns(headers)):
             details.stamp_ns = sample.stamp

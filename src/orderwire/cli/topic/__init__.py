@@ -20,7 +20,7 @@ from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.times import TIME_HELP, time_ns
-from orderwire.cli.shell.decoding import Decoder
+from orderwire.cli.shell.decoding import DisplayDecoder
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.cli.topic.retention import AGE_KEYS, warn_of_restore
@@ -34,8 +34,8 @@ from orderwire.pipeline.decoding.csv_header import with_csv_header
 from orderwire.schemas import json_text
 
 if TYPE_CHECKING:
-    from orderwire.aio.net.kafka_groups import Groups
-    from orderwire.cli.topic.losses import Losses
+    from orderwire.aio.net.kafka_groups import GroupClient
+    from orderwire.cli.topic.losses import TopicLosses
 
 REQUEST_SECONDS = 15.0
 """How long an administrative request may take."""
@@ -73,17 +73,17 @@ class Servers(msgspec.Struct, frozen=True):
             raise click.UsageError(f"--client-config: {error.args[0].str()}") from None
 
     @contextmanager
-    def groups(self) -> Iterator["Groups"]:
+    def groups(self) -> Iterator["GroupClient"]:
         """Yield a client for consumer groups, whose failures raise click.ClickException."""
-        from orderwire.aio.net.kafka_connection import RequestError
-        from orderwire.aio.net.kafka_groups import Groups
+        from orderwire.aio.net.kafka_connection import KafkaRequestError
+        from orderwire.aio.net.kafka_groups import GroupClient
 
         _admin(self)  # librdkafka validates the settings
         settings = {"bootstrap.servers": self.bootstrap} | self.more
         try:
-            with closing(Groups(settings, REQUEST_SECONDS)) as groups:
+            with closing(GroupClient(settings, REQUEST_SECONDS)) as groups:
                 yield groups
-        except RequestError as error:
+        except KafkaRequestError as error:
             raise click.ClickException(f"{self.bootstrap}: {error}") from None
 
 
@@ -658,7 +658,7 @@ def read(
 
     If the brokers have lost offsets to corruption, it names them and exits with status 1.
     """
-    from orderwire.cli.topic.losses import Losses
+    from orderwire.cli.topic.losses import TopicLosses
 
     check_output(out, overwrite=overwrite)
     existing = _topics(_admin(servers), servers)
@@ -675,7 +675,7 @@ def read(
         sink = out.open("wb")
     count = size = 0
     show = None if raw or out is not None else _decoding(servers)
-    losses = Losses({"bootstrap.servers": servers.bootstrap, **servers.more})
+    losses = TopicLosses({"bootstrap.servers": servers.bootstrap, **servers.more})
     try:
         for message in _messages(servers, wanted, follow=follow, losses=losses):
             if shared and message.topic() in shared and not name.matches(message.key()):
@@ -734,7 +734,7 @@ def _holders(servers: Servers, name: str, existing: Container[str]) -> tuple[lis
 def _decoding(servers: Servers) -> Callable[[Any], bytes | None]:
     """Return a function from a message to a line of JSON, if it has a binary schema."""
     schemas = LogSchemas(lambda: servers.client(KafkaReader))
-    decoder = Decoder()
+    decoder = DisplayDecoder()
 
     def show(message: Any) -> bytes | None:
         try:
@@ -754,7 +754,7 @@ def _messages(
     partitions: list[tuple[str, int]],
     *,
     follow: bool,
-    losses: "Losses | None" = None,
+    losses: "TopicLosses | None" = None,
 ) -> Iterator[Any]:
     corrupt: list[str] = []
 

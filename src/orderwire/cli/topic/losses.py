@@ -11,7 +11,7 @@ from orderwire.pipeline.log.kafka_client import FIXED_SETTINGS, KafkaClient, Pol
 from orderwire.pipeline.log.offsets import OffsetRange, TopicPartition, refuse_unanswered
 
 
-class Losses:
+class TopicLosses:
     """Follows a consumer that starts at the beginning. It connects only after a gap."""
 
     def __init__(self, config: Mapping[str, str]) -> None:

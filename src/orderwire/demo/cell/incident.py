@@ -16,7 +16,7 @@ TABLE = "cell"
 GAPS_PAGE = "gaps.html"
 
 
-class Row(msgspec.Struct, frozen=True, kw_only=True):
+class CellRow(msgspec.Struct, frozen=True, kw_only=True):
     """A row of the cell's table. The columns of other topics are None."""
 
     source: str = msgspec.field(name="_source")
@@ -42,18 +42,18 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     """The lake's answers. Rows are sorted by time, as all devices share one clock."""
 
     shift: Shift
-    rows: list[Row]
-    causes: list[Row]
+    rows: list[CellRow]
+    causes: list[CellRow]
     gaps: list[dict[str, Any]]
     """As `orderwire lake gaps --json` lists them."""
 
     @property
-    def alarms(self) -> list[Row]:
+    def alarms(self) -> list[CellRow]:
         """The rows of the monitor."""
         return [row for row in self.rows if row.alarm is not None]
 
     @property
-    def recent_causes(self) -> list[Row]:
+    def recent_causes(self) -> list[CellRow]:
         """The alarm's causes from the last command on."""
         commands = [at for at, row in enumerate(self.causes) if row.speed_percent is not None]
         return self.causes[max(commands, default=0) :]
@@ -85,8 +85,8 @@ def investigate(spark: Any, lake: Lake, shift: Shift, folder: Path) -> Incident:
     )
 
 
-def _collect(frame: Any) -> list[Row]:
-    rows = [msgspec.convert(row.asDict(), Row) for row in frame.collect()]
+def _collect(frame: Any) -> list[CellRow]:
+    rows = [msgspec.convert(row.asDict(), CellRow) for row in frame.collect()]
     return sorted(rows, key=lambda row: row.stamp_ns)
 
 
@@ -131,7 +131,7 @@ def incident_failures(incident: Incident) -> list[str]:
     return failures
 
 
-def _expected_causes(rows: list[Row]) -> list[Row]:
+def _expected_causes(rows: list[CellRow]) -> list[CellRow]:
     causes = []
     for row in rows:
         if row.source in ("controller", "arm"):

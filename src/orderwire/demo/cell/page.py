@@ -6,18 +6,18 @@ from matplotlib.figure import Figure
 
 from orderwire.demo.cell.incident import GAPS_PAGE, Incident, incident_failures
 from orderwire.kernel import NS_PER_S
-from orderwire.report.html import Section, Table, Verdict
+from orderwire.report.html import Headline, Section, Table
 from orderwire.report.style import ALARM, GREY, INK, ORDERED, save, styled
 
 
-def incident_verdicts(incident: Incident) -> list[Verdict]:
+def incident_verdicts(incident: Incident) -> list[Headline]:
     """Return the cards that account for the cell's samples."""
     good = not incident_failures(incident)
     return [
-        Verdict(label="samples written", value=f"{sum(incident.shift.written.values()):,}"),
-        Verdict(label="rows in the table", value=f"{len(incident.rows):,}", good=good),
-        Verdict(label="erased on purpose", value=f"{incident.shift.destroyed:,}"),
-        Verdict(label="reported as lost", value=f"{incident.lost.total():,}", good=good),
+        Headline(label="samples written", value=f"{sum(incident.shift.written.values()):,}"),
+        Headline(label="rows in the table", value=f"{len(incident.rows):,}", good=good),
+        Headline(label="erased on purpose", value=f"{incident.shift.destroyed:,}"),
+        Headline(label="reported as lost", value=f"{incident.lost.total():,}", good=good),
     ]
 
 

@@ -10,8 +10,8 @@ import msgspec
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.demo.cell.devices import DOMAIN, Cell
 from orderwire.demo.cell.messages import Shift
-from orderwire.demo.cell.uplink import Uplink
-from orderwire.demo.children import Leader
+from orderwire.demo.cell.uplink import DemoUplink
+from orderwire.demo.children import Parent
 from orderwire.demo.conference import open_domain
 
 _CYCLE_S = 0.1
@@ -32,7 +32,7 @@ async def _overheat(cell: Cell) -> None:
     await _work(cell, 20, inspects=False)
 
 
-async def _shift(cell: Cell, uplink: Uplink, broker: str) -> Shift:
+async def _shift(cell: Cell, uplink: DemoUplink, broker: str) -> Shift:
     uplink.connect(broker)
     await cell.start()
     await cell.flush()
@@ -63,10 +63,10 @@ async def _shift(cell: Cell, uplink: Uplink, broker: str) -> Shift:
     )
 
 
-async def _run(leader: Leader) -> None:
+async def _run(leader: Parent) -> None:
     folder = Path(msgspec.json.decode(await leader.settings(), type=str))
     async with AsyncExitStack() as stack:
-        uplink = await stack.enter_async_context(Uplink())
+        uplink = await stack.enter_async_context(DemoUplink())
         broker = stack.enter_context(
             BrokerProcess.start(folder / "broker", f"--advertise={uplink.address}", tied=True)
         )
@@ -79,4 +79,4 @@ async def _run(leader: Leader) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_run(Leader()))
+    asyncio.run(_run(Parent()))

@@ -9,7 +9,7 @@ from orderwire.aio.net.forwarding import copy_stream
 _HOST = "127.0.0.1"
 
 
-class Uplink:
+class DemoUplink:
     """Forwards connections to a server. It is down until `connect` is called."""
 
     def __init__(self) -> None:
@@ -17,7 +17,7 @@ class Uplink:
         self._server_port: int | None = None
         self._connections: set[asyncio.Task[None]] = set()
 
-    async def __aenter__(self) -> "Uplink":
+    async def __aenter__(self) -> "DemoUplink":
         self._listener = await asyncio.start_server(self._accept, _HOST, 0)
         self.address = f"{_HOST}:{self._listener.sockets[0].getsockname()[1]}"
         return self

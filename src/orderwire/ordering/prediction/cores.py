@@ -1,24 +1,24 @@
-"""Chooses a core's predictor, and has those of `Unordered` and `Fifo`."""
+"""Chooses a core's predictor, and has those of `UnorderedCore` and `FifoCore`."""
 
 from typing import Any
 
 from orderwire.kernel import ProcessId
 from orderwire.ordering.bounded_jang import BoundedJang
-from orderwire.ordering.fifo import Fifo, incarnation_of
+from orderwire.ordering.fifo import FifoCore, incarnation_of
 from orderwire.ordering.prediction.base import Addressees, Predictor
 from orderwire.ordering.prediction.causal import CausalPredictor
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.ordering.stamps import StampClock
-from orderwire.ordering.unordered import Unordered
+from orderwire.ordering.unordered import UnorderedCore
 
 
 def predictor_for(core: object, me: ProcessId, settings: OrderingSettings) -> Predictor | None:
     """Return the predictor of a core, if there is one for its algorithm and settings."""
     if settings.quiet_until_ns:
         return None
-    if type(core) is Unordered:
+    if type(core) is UnorderedCore:
         return UnorderedPredictor(core, me, settings)
-    if type(core) is Fifo:
+    if type(core) is FifoCore:
         return FifoPredictor(core, me, settings)
     if type(core) is BoundedJang and settings.tag_bytes_max is None and settings.floor_cap is None:
         return CausalPredictor(core, me, settings)
@@ -48,7 +48,7 @@ class ClockedPredictor(Predictor):
 class UnorderedPredictor(ClockedPredictor):
     """Expects any message that is not a duplicate."""
 
-    def __init__(self, core: Unordered, me: ProcessId, settings: OrderingSettings) -> None:
+    def __init__(self, core: UnorderedCore, me: ProcessId, settings: OrderingSettings) -> None:
         ClockedPredictor.__init__(self, core._clock, me, settings)
         self._is_duplicate = core._is_duplicate
 
@@ -68,7 +68,7 @@ class UnorderedPredictor(ClockedPredictor):
 class FifoPredictor(ClockedPredictor):
     """Expects the next sequence number of a source that has no gap."""
 
-    def __init__(self, core: Fifo, me: ProcessId, settings: OrderingSettings) -> None:
+    def __init__(self, core: FifoCore, me: ProcessId, settings: OrderingSettings) -> None:
         ClockedPredictor.__init__(self, core._clock, me, settings)
         self._core = core
 

@@ -6,7 +6,7 @@ from orderwire.kernel import Effects, Indicate, Instant, ProcessId
 from orderwire.ordering.total.pdu import Suspected
 
 
-class Asked:
+class AwaitedResponses:
     """Tracks since when each member's response is outstanding. Disabled if `fail_ns` is None."""
 
     def __init__(self, me: ProcessId, fail_ns: int | None) -> None:

@@ -24,7 +24,7 @@ from orderwire.kernel import (
     members_of,
 )
 from orderwire.ordering.pdu import Delivered, Multicast, Sent
-from orderwire.ordering.total.asked import Asked
+from orderwire.ordering.total.asked import AwaitedResponses
 from orderwire.ordering.total.pdu import (
     ChangeView,
     Data,
@@ -107,7 +107,7 @@ class DataTransferBase:
         """Set by a runtime whose channel has yet to return the last poll. Another poll would only
         lengthen the queue that delays the responses."""
         self._repeated_at: dict[int, Instant] = {}
-        self._response_timeouts = Asked(me, settings.fail_ns)
+        self._response_timeouts = AwaitedResponses(me, settings.fail_ns)
         self._last_null: Data | None = None
         """This member's last PDU, if that is a NULL."""
         self._null_repeated_at = Instant(-NEVER)

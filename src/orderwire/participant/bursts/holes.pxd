@@ -1,11 +1,11 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-from orderwire.aio.pubsub.prediction.state cimport InboundState, LaneState
+from orderwire.aio.pubsub.prediction.state cimport InboundState, LaneBase
 
 @cython.final
-cdef class Tally:
-    cdef LaneState lane
+cdef class HoleTally:
+    cdef LaneBase lane
     cdef InboundState inbound
     cdef int64_t accounted, next_number, last_stamp, after_jump
 
@@ -19,16 +19,16 @@ cdef class HoleCheck:
     cdef set _suspects
     cdef object _lanes, _call_soon, _is_idle, _report
 
-    @cython.locals(tally=Tally)
-    cpdef Tally enter(self, source, int64_t samples, int64_t first, int64_t messages, int64_t stamp)
+    @cython.locals(tally=HoleTally)
+    cpdef HoleTally enter(self, source, int64_t samples, int64_t first, int64_t messages, int64_t stamp)
 
-    @cython.locals(tally=Tally, counted=int64_t)
+    @cython.locals(tally=HoleTally, counted=int64_t)
     cpdef account(self, source, samples)
 
-    @cython.locals(tally=Tally)
-    cdef Tally _tally(self, source)
+    @cython.locals(tally=HoleTally)
+    cdef HoleTally _tally(self, source)
 
     cdef _suspect(self, source)
 
-    @cython.locals(tally=Tally, missing=int64_t)
+    @cython.locals(tally=HoleTally, missing=int64_t)
     cpdef _confirm(self)

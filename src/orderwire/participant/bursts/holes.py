@@ -19,7 +19,7 @@ NUMBER_MASK = (1 << 62) - 1
 """Keeps a faulty peer's numbers within the compiled integers."""
 
 
-class Tally:
+class HoleTally:
     """The samples of one member."""
 
     def __init__(self, lane: Lane) -> None:
@@ -58,12 +58,12 @@ class HoleCheck:
         """The total size of all holes."""
         self._lanes, self._call_soon = lanes, call_soon
         self._is_idle, self._report = is_idle, report
-        self._tallies: dict[ProcessId, Tally] = {}
+        self._tallies: dict[ProcessId, HoleTally] = {}
         self._suspects: set[ProcessId] = set()
 
     def enter(
         self, source: ProcessId, samples: int, first: int, messages: int, stamp: int
-    ) -> Tally:
+    ) -> HoleTally:
         """Count the samples of a burst that is about to enter readers.
 
         `first` is its first message number, `messages` how many numbers it takes.
@@ -86,10 +86,10 @@ class HoleCheck:
         tally, counted = self._tally(source), samples & NUMBER_MASK
         tally.accounted += counted
 
-    def _tally(self, source: ProcessId) -> Tally:
+    def _tally(self, source: ProcessId) -> HoleTally:
         tally = self._tallies.get(source)
         if tally is None:
-            tally = self._tallies[source] = Tally(self._lanes[source])
+            tally = self._tallies[source] = HoleTally(self._lanes[source])
         elif tally.inbound is not tally.lane.inbound:
             # A restart. The samples that the former incarnation still has in flight carry over.
             tally.accounted = -tally.missing()

@@ -5,7 +5,7 @@ from orderwire.aio.pubsub.prediction.sending cimport SendPredictor
 from orderwire.aio.pubsub.prediction.state cimport HostState
 from orderwire.ordering.bursts cimport BurstCursor
 from orderwire.ordering.prediction.base cimport Addressees, Encoder, Predictor
-from orderwire.participant.bursts.holes cimport HoleCheck, Tally
+from orderwire.participant.bursts.holes cimport HoleCheck, HoleTally
 
 cdef Py_ssize_t _LARGE_BYTES, _FRONT_BYTES, _ENTRY_BYTES_MAX
 cdef dict _NO_ROUTES
@@ -56,5 +56,5 @@ cdef class LoneReceiver:
     @cython.locals(routes=dict)
     cdef _route(self, source, bytes field)
 
-    @cython.locals(cursor=BurstCursor, tally=Tally, viewed=bint)
+    @cython.locals(cursor=BurstCursor, tally=HoleTally, viewed=bint)
     cdef bint _deliver(self, source, int64_t number, int64_t stamp, now, payload) except -1

@@ -170,7 +170,7 @@ class LoneReceiver:
         routes: The domain's routes.
         postponed: The bursts that wait for a declaration.
         holding: The readers with `Overflow.HOLD`.
-        by_name: As for `Delivery`.
+        by_name: As for `BurstDelivery`.
         observe: Takes samples with metadata, if the order is causal.
     """
 

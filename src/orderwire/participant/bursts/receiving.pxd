@@ -6,7 +6,7 @@ from orderwire.ordering.bursts cimport BurstCursor
 cdef Py_ssize_t _LARGE_BYTES
 
 @cython.final
-cdef class Delivery:
+cdef class BurstDelivery:
     cdef readonly dict samples, unrouted
     cdef readonly list labelled
     cdef readonly int64_t delivered, unclaimed, late, entering, numbers

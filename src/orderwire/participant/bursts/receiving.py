@@ -21,7 +21,7 @@ ByNumber = Callable[[int], _Route | None]
 ByName = Callable[[int, str, int, int], _Route | None]
 
 
-class Delivery:
+class BurstDelivery:
     """The samples of one burst, by reader. Raises RemoteProtocolError.
 
     Args:

@@ -15,7 +15,7 @@ from orderwire.aio.discovery.gateway_host import GatewayHost
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net.addresses import resolved
 from orderwire.aio.net.tls import Credentials
-from orderwire.discovery.commands import Refused
+from orderwire.discovery.commands import JoinRefused
 from orderwire.discovery.effects import Address
 from orderwire.discovery.entrance import IdSource, SeedIdSource, ServerIdSource
 from orderwire.discovery.fdp import FdpNode
@@ -167,7 +167,7 @@ class Backbones:
 
     def note(self, indication: object) -> None:
         """Warn if a backbone is full, or is not joined soon after the gateway becomes active."""
-        if isinstance(indication, OnBackbone) and isinstance(indication.told, Refused):
+        if isinstance(indication, OnBackbone) and isinstance(indication.told, JoinRefused):
             _LOG.warning("cannot get an id on backbone %s: it is full", indication.backbone)
         elif isinstance(indication, RoleChanged) and indication.is_gateway:
             loop = asyncio.get_running_loop()

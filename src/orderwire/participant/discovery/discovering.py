@@ -16,7 +16,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from orderwire.aio.discovery.faults import Fault, Refusal
+from orderwire.aio.discovery.faults import LinkFault, LinkRefusal
 from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
 from orderwire.aio.discovery.local import LocalRegistry, registry_path
 from orderwire.aio.discovery.transport import DiscoveryTransport
@@ -41,9 +41,9 @@ from orderwire.discovery.commands import (
     Granted,
     IdWanted,
     Joined,
+    JoinRefused,
     Learnt,
     Meet,
-    Refused,
     Start,
     Unreachable,
 )
@@ -72,8 +72,8 @@ from orderwire.participant.discovery.peers import (
     means,
 )
 from orderwire.participant.discovery.refusals import AddressInUseError as AddressInUseError
+from orderwire.participant.discovery.refusals import JoinRefusals
 from orderwire.participant.discovery.refusals import JoinRefusedError as JoinRefusedError
-from orderwire.participant.discovery.refusals import Refusals
 from orderwire.participant.discovery.settling import await_announcements, settle_id
 from orderwire.participant.discovery.trace import DiscoveryJournal, DiscoveryRecorder, run_settings
 from orderwire.participant.samples import DiscoveryCounters
@@ -135,7 +135,7 @@ class Discovering:
         self._registry_path = registry_path(settings.domain) if settings.is_local else None
         self.backbones: Backbones | None = None
         """Set if this member is a gateway candidate."""
-        self._refusals = Refusals(name, settings.domain)
+        self._refusals = JoinRefusals(name, settings.domain)
         self._joined: asyncio.Future[None] = self._loop.create_future()
         self._gone = asyncio.Event()
         self._has_failed = False
@@ -278,7 +278,7 @@ class Discovering:
         hosts = [await interface_to(each) for each in servers]
         return min(hosts, key=is_loopback)
 
-    def _on_refused(self, contact: str, refusal: Refusal) -> None:
+    def _on_refused(self, contact: str, refusal: LinkRefusal) -> None:
         """End the wait to join if retrying is pointless. A seed may start the domain alone."""
         any_port = not split_address(self._settings.listen)[1]
         self._refusals.on_handshake(contact, refusal, any_port=any_port)
@@ -444,7 +444,7 @@ class Discovering:
         """Return the traffic and error counters, including those of backbones."""
         assert self._host is not None
         hosts = self._host.hosts
-        faults = Counter[Fault]()
+        faults = Counter[LinkFault]()
         refusals = Counter[str]()
         for each in hosts:
             faults.update(each.transport.faults)
@@ -640,7 +640,7 @@ class Discovering:
         elif isinstance(indication, IdWanted):
             assert self._registry is not None
             self._registry.wanted(indication)
-        elif isinstance(indication, Refused):
+        elif isinstance(indication, JoinRefused):
             self._refusals.on_id_request(indication)
         elif isinstance(indication, Gone):
             self._gone.set()

@@ -8,16 +8,16 @@ from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.discovery.settling import ANNOUNCEMENTS_S
 from orderwire.participant.matching import Matching
-from orderwire.participant.members import Members
+from orderwire.participant.members import GroupMembers
 from orderwire.participant.samples import DiscoveryCounters
 
 
-class Finding:
+class DiscoveryReports:
     """The part of `Participant` that reports what discovery has found."""
 
     name: str
     """Name of this participant."""
-    _members: Members | Discovering
+    _members: GroupMembers | Discovering
     _matching: Matching | None
 
     def _opened(self) -> Endpoint:

@@ -30,7 +30,7 @@ from orderwire.kernel.errors import SettingsProblem
 from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
 from orderwire.participant.discovery.locating import locate
-from orderwire.participant.discovery.refusals import JoinRefusedError, Refusals
+from orderwire.participant.discovery.refusals import JoinRefusals, JoinRefusedError
 from orderwire.participant.samples import DiscoveryCounters
 
 _LOG = logging.getLogger(__name__)
@@ -135,7 +135,7 @@ class LateJoin(Discovering):
         """Undo a failed `open`, so that it can be called again."""
         self._host = self._core = self._registry = self._mdns = self.backbones = None
         self._joined = self._loop.create_future()
-        self._refusals = Refusals(self._name, self._settings.domain)
+        self._refusals = JoinRefusals(self._name, self._settings.domain)
         self.expiries.endpoint = endpoint
         for peer in list(self.peers.values()):
             self.table.remove(peer.id, peer.inc)

@@ -2,8 +2,8 @@
 
 import logging
 
-from orderwire.aio.discovery.faults import Reason, Refusal
-from orderwire.discovery.commands import Refused
+from orderwire.aio.discovery.faults import LinkRefusal, Reason
+from orderwire.discovery.commands import JoinRefused
 
 _LOG = logging.getLogger("orderwire.participant.discovery.discovering")
 
@@ -16,24 +16,24 @@ class AddressInUseError(JoinRefusedError):
     """A member behind another NAT has the same private address and port."""
 
 
-class Refusals:
+class JoinRefusals:
     """The reasons why one participant has not joined its domain."""
 
     def __init__(self, name: str, domain: str) -> None:
         self._name, self._domain = name, domain
         self.contacts: tuple[str, ...] = ()
         """The resolved bootstrap server or seeds."""
-        self._final: dict[str, Refusal] = {}
+        self._final: dict[str, LinkRefusal] = {}
         """By contact: handshake refusals that a retry would only repeat."""
         self.temporary = ""
         """Why the latest request for an id was deferred."""
 
-    def on_handshake(self, contact: str, refusal: Refusal, *, any_port: bool) -> None:
+    def on_handshake(self, contact: str, refusal: LinkRefusal, *, any_port: bool) -> None:
         """Record a refusal if it is final. With `any_port`, another port resolves a conflict."""
         if refusal.reason is Reason.PERMANENT or (refusal.reason is Reason.IN_USE and any_port):
             self._final[contact] = refusal
 
-    def on_id_request(self, refused: Refused) -> None:
+    def on_id_request(self, refused: JoinRefused) -> None:
         """Record why no id was issued, and warn when the reason changes."""
         before = self.temporary
         self.temporary = (

@@ -13,7 +13,7 @@ from orderwire.participant.domains import Domains
 from orderwire.participant.matching import Matching
 from orderwire.participant.persistent.endpoints import PersistentEndpoints
 from orderwire.participant.routing.control_plane import ControlPlane
-from orderwire.participant.services.exchange import Exchange
+from orderwire.participant.services.exchange import ServiceExchange
 from orderwire.participant.transient.transfers import Transfers
 
 
@@ -24,7 +24,7 @@ class Renumbering:
     _control: ControlPlane
     _domains: Domains | None
     _endpoint: Endpoint | None
-    _exchange: Exchange | None
+    _exchange: ServiceExchange | None
     _matching: Matching | None
     _persistent: PersistentEndpoints
     _transfers: Transfers
@@ -47,6 +47,6 @@ class Renumbering:
                 _renumber_services(self._exchange, new)
 
 
-def _renumber_services(exchange: Exchange, new: ProcessId) -> None:
+def _renumber_services(exchange: ServiceExchange, new: ProcessId) -> None:
     exchange._me = exchange.caller.me = exchange.courier._me = new
     exchange.courier._outlet.cache_clear()  # type: ignore[attr-defined]

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from orderwire.aio.pubsub.channel import Channel
 from orderwire.kernel import BufferFullError, Destinations, Instant, ProcessId, members_of
 from orderwire.participant.control import PERSISTENT
-from orderwire.participant.flow.flushing import Losses
+from orderwire.participant.flow.flushing import MemberLosses
 from orderwire.participant.flow.holding import Holding
 from orderwire.participant.flow.pace import Pace, Paces
 from orderwire.participant.lifetimes import TICK_NS
@@ -154,7 +154,7 @@ class Backpressure:
             self.failed += samples
             self._missed[self._names[member]] += samples
 
-    def take_losses(self, sent_live: Counter[ProcessId] | None = None) -> Losses:
+    def take_losses(self, sent_live: Counter[ProcessId] | None = None) -> MemberLosses:
         """Return what each member has missed since the last call.
 
         `sent_live` counts the samples for readers without a log, if there may have been others.
@@ -173,7 +173,7 @@ class Backpressure:
             if new:
                 away = self._members.get(member)
                 self._missed[away.name if away and away.absent_from else self._names[member]] += new
-        losses = Losses(+self._missed, self._unraised)
+        losses = MemberLosses(+self._missed, self._unraised)
         self._missed = Counter()
         self._unraised = Counter()
         return losses

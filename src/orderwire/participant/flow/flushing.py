@@ -10,7 +10,7 @@ from orderwire.kernel import MessagesDroppedError
 _LOG = logging.getLogger(__name__)
 
 
-class Losses(NamedTuple):
+class MemberLosses(NamedTuple):
     """Samples by member name."""
 
     missed: Counter[str]
@@ -19,7 +19,7 @@ class Losses(NamedTuple):
     """The part that the default `slow_member` policy dropped, which is always an error."""
 
 
-def report_losses(losses: Iterable[Losses], strict: bool) -> dict[str, int]:
+def report_losses(losses: Iterable[MemberLosses], strict: bool) -> dict[str, int]:
     """Log and return the missed samples, or raise MessagesDroppedError."""
     missed, skipped = Counter[str](), Counter[str]()
     for each in losses:

@@ -18,7 +18,7 @@ GAPS_MAX = 1_024
 TOTALS_MAX = 65_536
 
 
-class Source(NamedTuple):
+class WritingMember(NamedTuple):
     """A writing member, as in `Sample.source` and `Sample.incarnation`."""
 
     name: str
@@ -39,7 +39,7 @@ class ReaderGaps:
         self.has_ended: Callable[[int], bool] = lambda incarnation: False
         self._lock = Lock()
 
-    def add(self, source: Source, samples: int, stamp: int, delivered: int) -> None:
+    def add(self, source: WritingMember, samples: int, stamp: int, delivered: int) -> None:
         """Record a gap before the source's first sample with at least these times."""
         with self._lock:
             gaps = self.pending.setdefault(source.name, {}).setdefault(source.incarnation, deque())

@@ -20,8 +20,8 @@ from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
 from orderwire.participant.total.group_domain import GroupDomain
-from orderwire.participant.transient.history import History
-from orderwire.participant.transient.keeper import Keeper
+from orderwire.participant.transient.history import TransientHistory
+from orderwire.participant.transient.keeper import HistoryKeeper
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.persistence.durability import Durability, Persistent, Position, SpoolSettings, Start
 from orderwire.persistence.journal import ReaderJournal
@@ -95,14 +95,14 @@ class PersistentEndpoints:
         """Set before the participant is opened, if it is a recording bridge."""
         self.stores_first = False
         """Whether a `Recorder` opens and closes this, so that it outlasts the participant."""
-        self._carried_over: dict[int, History] = {}
+        self._carried_over: dict[int, TransientHistory] = {}
         """By stream id, the histories that the stream's next writer continues."""
         self._status: StatusReporter | None = None
         self._continued: set[str] = set()
         """The ordering domains whose past includes the samples found in the spool."""
         self._streams: dict[tuple[str, str, Persistent, Schema | None], Stream] = {}
         self._wall: WallTime
-        self._keepers: dict[int, Keeper] = {}
+        self._keepers: dict[int, HistoryKeeper] = {}
         self._own: set[int] = set()
         """The ids of this participant's streams, which readers with `own=False` ignore."""
         self._reading: set[asyncio.Task[None]] = set()
@@ -209,7 +209,7 @@ class PersistentEndpoints:
 
     def _stream_of(
         self, domain: TopicDomain, topic: Topic, process: int, transfers: Transfers
-    ) -> tuple[Stream, Callable[[Outlet], Keeper]]:
+    ) -> tuple[Stream, Callable[[Outlet], HistoryKeeper]]:
         """Return a topic's stream, opened if need be, and a function that returns its keeper."""
         assert isinstance(topic.durability, Persistent)
         status = self.start_status(f"persistent topic {topic.name!r}")
@@ -249,12 +249,14 @@ class PersistentEndpoints:
                 traced = stream if self.spool is None else self.spool.backlog_of(stream)
                 domain.streams.append(traced.progress)
         depth = topic.durability.history_depth
-        history = History(stream.id, topic.name, depth, persistent=True, first=stream.written + 1)
+        history = TransientHistory(
+            stream.id, topic.name, depth, persistent=True, first=stream.written + 1
+        )
         history = self._carried_over.pop(stream.id, history)
 
-        def keeper_of(outlet: Outlet) -> Keeper:
+        def keeper_of(outlet: Outlet) -> HistoryKeeper:
             if outlet.writers == 1:
-                self._keepers[history.id] = Keeper(domain, outlet, history, transfers)
+                self._keepers[history.id] = HistoryKeeper(domain, outlet, history, transfers)
             return self._keepers[history.id]
 
         if isinstance(domain, GroupDomain):

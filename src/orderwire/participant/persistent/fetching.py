@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from orderwire.persistence.entries import Partition
+from orderwire.persistence.entries import ReadState
 from orderwire.persistence.lost_offsets import RepairPendingError, find_lost_offsets
 from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, kafka
 from orderwire.recorder.upload.worker import Worker
@@ -37,7 +37,7 @@ class Fetcher:
         self,
         brokers: Brokers,
         consumer: Any,
-        partitions: Mapping[Key, Partition],
+        partitions: Mapping[Key, ReadState],
         report: Callable[[Any], None],
         batch_records: int = FETCH_RECORDS,
     ) -> None:

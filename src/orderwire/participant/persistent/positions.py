@@ -23,7 +23,7 @@ from orderwire.persistence.marks import BYTES_MAX, PAGE_GROUP, Pages, shortened
 from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, is_denied, kafka
 
 if TYPE_CHECKING:
-    from orderwire.aio.net.kafka_groups import Groups
+    from orderwire.aio.net.kafka_groups import GroupClient
 
 _LOG = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ _RETRIED = ("COORD", "TIMED", "TRANSPORT", "UNKNOWN_TOPIC", "_AUTHENTICATION")
 """Parts of the names of temporary commit errors. A login can fail while a broker restarts."""
 
 
-class Commit(NamedTuple):
+class PartitionCommit(NamedTuple):
     """The position in one partition."""
 
     offset: int
@@ -45,7 +45,7 @@ class Commit(NamedTuple):
     leader_epoch: int = -1
 
 
-_Groups = dict[str, dict[Key, Commit]]
+_Groups = dict[str, dict[Key, PartitionCommit]]
 """Commits by group id and partition."""
 _USERS: "WeakValueDictionary[tuple[str | None, str, Key], PositionStore]" = WeakValueDictionary()
 """This process's newest reader, by brokers, position and partition."""
@@ -65,7 +65,7 @@ class PositionStore:
         self._name = name
         self._consumer = consumer
         self._call = call
-        self._groups: Groups | None = None
+        self._groups: GroupClient | None = None
         """The client for pages, which few positions have."""
         self._stored: _Groups = {name: {}}
         """What this reader last read or wrote."""
@@ -96,7 +96,7 @@ class PositionStore:
             self._call(self._groups.close)
         self._groups = None
 
-    async def load(self, keys: Sequence[Key]) -> dict[Key, Commit]:
+    async def load(self, keys: Sequence[Key]) -> dict[Key, PartitionCommit]:
         """Return the commits that exist, with their whole metadata. Raises KafkaException."""
         for key in keys:
             other = _USERS.get(use := (self._brokers.servers, self._name, key), self)
@@ -123,7 +123,7 @@ class PositionStore:
                 self._stored.setdefault(group, {}).update(commits)
             return {key: commit for key, commit in whole.items() if commit is not None}
 
-    async def store(self, commits: Mapping[Key, Commit]) -> bool:
+    async def store(self, commits: Mapping[Key, PartitionCommit]) -> bool:
         """Commit the position; return `False` if that must be retried. Raises PersistenceError."""
         async with self._writing:
             try:
@@ -142,7 +142,7 @@ class PositionStore:
             self._commits += 1
             return True
 
-    def _check_sharing(self, current: Mapping[Key, Commit]) -> None:
+    def _check_sharing(self, current: Mapping[Key, PartitionCommit]) -> None:
         self._check_at = time.monotonic() + CHECK_S
         own = self._stored[self._name]
         for key, commit in current.items():
@@ -190,7 +190,7 @@ class PositionStore:
         if unchanged:
             await self._commit(unchanged)
 
-    async def _store(self, commits: Mapping[Key, Commit]) -> None:
+    async def _store(self, commits: Mapping[Key, PartitionCommit]) -> None:
         before = self._stored[self._name]
         own = {key: it._replace(metadata=shortened(it.metadata)) for key, it in commits.items()}
         long = {key: it for key, it in commits.items() if len(it.metadata) > BYTES_MAX}
@@ -203,23 +203,23 @@ class PositionStore:
         await self._commit(own)
         self._stored = pages | {self._name: own}
         emptied = {
-            group: {key: Commit(own[key].offset, "") for key in keys}
+            group: {key: PartitionCommit(own[key].offset, "") for key in keys}
             for group, keys in self._pages_of({k: before[k] for k in own if k in before}).items()
         }
         with contextlib.suppress(kafka().KafkaException):  # they only take space
             await self._write(emptied)
 
     def _split(
-        self, long: Mapping[Key, Commit], before: Mapping[Key, Commit]
-    ) -> tuple[dict[Key, Commit], _Groups]:
-        references: dict[Key, Commit] = {}
+        self, long: Mapping[Key, PartitionCommit], before: Mapping[Key, PartitionCommit]
+    ) -> tuple[dict[Key, PartitionCommit], _Groups]:
+        references: dict[Key, PartitionCommit] = {}
         pages: _Groups = {}
         for key, commit in long.items():
             in_use = Pages.decode(before[key].metadata) if key in before else None
             reference, parts = Pages.split(commit.metadata, in_use)
             references[key] = commit._replace(metadata=reference.encode())
             for group, part in zip(reference.groups(self._name), parts, strict=True):
-                pages.setdefault(group, {})[key] = Commit(commit.offset, part)
+                pages.setdefault(group, {})[key] = PartitionCommit(commit.offset, part)
         return references, pages
 
     async def _write_pages(self, pages: _Groups) -> bool:
@@ -239,7 +239,7 @@ class PositionStore:
             )
         return self._may_use_pages
 
-    def _pages_of(self, commits: Mapping[Key, Commit]) -> dict[str, list[Key]]:
+    def _pages_of(self, commits: Mapping[Key, PartitionCommit]) -> dict[str, list[Key]]:
         """Return the partitions for which each group has a page of these commits."""
         groups: dict[str, list[Key]] = {}
         for key, commit in commits.items():
@@ -248,30 +248,30 @@ class PositionStore:
                     groups.setdefault(group, []).append(key)
         return groups
 
-    def _joined(self, key: Key, commit: Commit, pages: _Groups) -> Commit | None:
+    def _joined(self, key: Key, commit: PartitionCommit, pages: _Groups) -> PartitionCommit | None:
         if (reference := Pages.decode(commit.metadata)) is None:
             return commit
         found = (pages[group].get(key) for group in reference.groups(self._name))
         text = reference.join([page.metadata for page in found if page is not None])
         return None if text is None else commit._replace(metadata=text)
 
-    async def _committed(self, keys: Iterable[Key]) -> dict[Key, Commit]:
+    async def _committed(self, keys: Iterable[Key]) -> dict[Key, PartitionCommit]:
         request = [kafka().TopicPartition(*key) for key in keys]
         return _commits(await self._call(self._consumer.committed, request, REQUEST_S))
 
-    async def _commit(self, commits: Mapping[Key, Commit]) -> None:
+    async def _commit(self, commits: Mapping[Key, PartitionCommit]) -> None:
         request = _partitions(commits)
         by_key(await self._call(self._consumer.commit, offsets=request, asynchronous=False))
 
     async def _read(self, groups: Mapping[str, Sequence[Key]]) -> _Groups:
-        def by_consumer(consumer: Any, group: str) -> dict[Key, Commit]:
+        def by_consumer(consumer: Any, group: str) -> dict[Key, PartitionCommit]:
             request = [kafka().TopicPartition(*key) for key in groups[group]]
             return _commits(consumer.committed(request, 5 * REQUEST_S))
 
         found = await self._request(groups, lambda client: client.commits(groups), by_consumer)
         return {
             group: {
-                key: Commit(commit.offset, commit.metadata or "")
+                key: PartitionCommit(commit.offset, commit.metadata or "")
                 for key, commit in found[group].items()
                 if key in keys
             }
@@ -288,7 +288,7 @@ class PositionStore:
     async def _request(
         self,
         names: Collection[str],
-        directly: Callable[["Groups"], Any],
+        directly: Callable[["GroupClient"], Any],
         by_consumer: Callable[[Any, str], Any],
     ) -> Any:
         """Return a result for each group of pages. Raises KafkaException.
@@ -297,32 +297,32 @@ class PositionStore:
         """
         if not names:
             return {}
-        from orderwire.aio.net.kafka_connection import RequestError, UnsupportedMechanismError
-        from orderwire.aio.net.kafka_groups import Groups
+        from orderwire.aio.net.kafka_connection import KafkaRequestError, UnsupportedMechanismError
+        from orderwire.aio.net.kafka_groups import GroupClient
 
         def with_consumer(group: str) -> Any:
             settings = {"group.id": group, "enable.auto.commit": False, "session.timeout.ms": 6_000}
             with closing(self._brokers.client(kafka().Consumer, settings)) as consumer:
                 return by_consumer(consumer, group)
 
-        self._groups = self._groups or self._brokers.client(Groups, {})
+        self._groups = self._groups or self._brokers.client(GroupClient, {})
         try:
             return (await self._call(directly, self._groups)).complete()
         except UnsupportedMechanismError:
             return {group: await self._call(with_consumer, group) for group in names}
-        except RequestError as error:
+        except KafkaRequestError as error:
             code = error.code or kafka().KafkaError._TRANSPORT
             raise kafka().KafkaException(kafka().KafkaError(code, str(error))) from None
 
 
-def _partitions(commits: Mapping[Key, Commit]) -> list[Any]:
+def _partitions(commits: Mapping[Key, PartitionCommit]) -> list[Any]:
     return [kafka().TopicPartition(*key, *commit) for key, commit in commits.items()]
 
 
-def _commits(partitions: list[Any]) -> dict[Key, Commit]:
+def _commits(partitions: list[Any]) -> dict[Key, PartitionCommit]:
     """Return the commits in a response. Raises KafkaException if a partition has an error."""
     return {
-        key: Commit(
+        key: PartitionCommit(
             it.offset, it.metadata or "", -1 if it.leader_epoch is None else it.leader_epoch
         )
         for key, it in by_key(partitions).items()

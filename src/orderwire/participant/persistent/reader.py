@@ -22,12 +22,12 @@ from orderwire.participant.persistent.meta import decode_meta, decode_run
 from orderwire.participant.persistent.runs import add_to_journal
 from orderwire.participant.persistent.tail import Tail
 from orderwire.participant.reader import Reader
-from orderwire.participant.samples import Cursor, MemberChange, Sample
+from orderwire.participant.samples import JournalCursor, MemberChange, Sample
 from orderwire.participant.subscriber.callbacks import placeholder
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.persistence.merge import ENTRY_BYTES, Checkpoint, Entry, Merge
+from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge, ReaderCheckpoint
 from orderwire.persistence.one_history import NO_STREAM, Stop
-from orderwire.persistence.total_merge import Hole
+from orderwire.persistence.total_merge import MergeHole
 from orderwire.persistence.unread import Unread
 
 _LOG = logging.getLogger(__name__)
@@ -193,7 +193,7 @@ class PersistentReader(Reader):
             )
             if released:
                 index = journal.add(stream, sequence, sequence)
-                force_setattr(sample, "cursor", Cursor(journal.page, index, sequence))
+                force_setattr(sample, "cursor", JournalCursor(journal.page, index, sequence))
                 self.counters.delivered += 1
                 self._bytes_in += len(sample.data)
                 queue.append(sample)
@@ -225,7 +225,7 @@ class PersistentReader(Reader):
         page = self._journal.page
         add = self._journal.add
         for entry in entries:
-            if type(entry.sample) is Hole:
+            if type(entry.sample) is MergeHole:
                 self._add_hole(entry)
                 continue
             if type(entry.sample) is Stop:
@@ -237,7 +237,7 @@ class PersistentReader(Reader):
                 entry.preceding[0].cursor.page.release(page, add(entry.stream, first, sequence - 1))
             index = add(entry.stream, sequence, sequence)
             if entry.sample is not None:
-                force_setattr(entry.sample, "cursor", Cursor(page, index, sequence))
+                force_setattr(entry.sample, "cursor", JournalCursor(page, index, sequence))
 
     def _add_hole(self, entry: Entry) -> None:
         """Add a hole to the journal, and replace it with what the application gets."""
@@ -463,7 +463,7 @@ class PersistentReader(Reader):
             )
             raise TimeoutError("; ".join([problem, *self._tail.unreadable.values()])) from None
 
-    def _checkpoint(self, issued: Unread) -> Checkpoint | None:
+    def _checkpoint(self, issued: Unread) -> ReaderCheckpoint | None:
         """Return what to commit, or `None` if any commit would hide an incomplete start."""
         self._check_losses()
         unread = len(self._queue)

@@ -5,11 +5,11 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-from orderwire.aio.net.kafka_reader import NO_END, KafkaReader, Key, Scan, key_of
+from orderwire.aio.net.kafka_reader import NO_END, KafkaReader, Key, RangeScan, key_of
 from orderwire.kernel import PersistenceError
 from orderwire.persistence.one_history import MARKED
 from orderwire.persistence.records import RecordHeader
-from orderwire.persistence.tokens import Token
+from orderwire.persistence.tokens import ReaderToken
 from orderwire.recorder.spool.scan import group_of, header_of
 from orderwire.recorder.upload.brokers import Brokers
 from orderwire.recorder.upload.worker import worker_for
@@ -19,7 +19,7 @@ class Resumption:
     """The start of one reader at a token. Its checks raise `PersistenceError`."""
 
     def __init__(
-        self, token: Token, brokers: Brokers, is_total: bool, matches: Callable[[str], bool]
+        self, token: ReaderToken, brokers: Brokers, is_total: bool, matches: Callable[[str], bool]
     ) -> None:
         self.token = token
         self.starts = {(each.kafka_topic, each.number): each for each in token.partitions}
@@ -120,7 +120,7 @@ class Resumption:
         return True
 
     @asynccontextmanager
-    async def _scan(self, ranges: Mapping[Key, range], *, waits: bool) -> AsyncIterator[Scan]:
+    async def _scan(self, ranges: Mapping[Key, range], *, waits: bool) -> AsyncIterator[RangeScan]:
         reader = self._brokers.client(partial(KafkaReader, is_strict=True), {})
         async with worker_for(reader):
             yield reader.scan(ranges, waits=waits)

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import force_setattr
 
 from orderwire.participant.persistent.decoding import Schemas
-from orderwire.participant.samples import Cursor, Sample
+from orderwire.participant.samples import JournalCursor, Sample
 from orderwire.persistence.journal import PendingRun, ReaderJournal
 from orderwire.persistence.merge import Entry, Merge
 from orderwire.persistence.records import (
@@ -32,7 +32,7 @@ _BACKOFF = 4
 _DIGIT_0, _DIGIT_9, _MINUS = b"09-"
 _TENTH_MAX = (1 << 63) // 10
 _Sample: Any = Sample
-_Cursor: Any = Cursor
+_Cursor: Any = JournalCursor
 _NONE_DROPPED = _NO_INCARNATION = _NO_INDEX = 0
 _NO_LIFETIME = _NO_META = _NO_SCHEMA = None
 _REPLAYED = True
@@ -134,7 +134,7 @@ def add_to_journal(
     page = journal.page
     index = journal.add(stream, first, first + len(samples) - 1)
     for sequence, sample in enumerate(samples, first):
-        force_setattr(sample, "cursor", Cursor(page, index, sequence))
+        force_setattr(sample, "cursor", JournalCursor(page, index, sequence))
 
 
 def _begins_run(entry: Entry, merge: Merge) -> bool:

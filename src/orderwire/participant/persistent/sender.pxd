@@ -3,9 +3,9 @@ from libc.stdint cimport int64_t
 
 from orderwire.participant.bursts.sending cimport Coalescer, OutletState
 from orderwire.participant.persistent.by_name cimport ByName
-from orderwire.recorder.record cimport Record
+from orderwire.recorder.record cimport SampleRecord
 from orderwire.recorder.stream cimport Stream
-from orderwire.participant.transient.history cimport History
+from orderwire.participant.transient.history cimport TransientHistory
 from orderwire.persistence.past cimport PastBase
 
 cdef int64_t _HEADER_FRAMING_BYTES
@@ -14,25 +14,25 @@ cdef int64_t _HEADER_FRAMING_BYTES
 cdef int64_t _headers_size(headers) except -1
 
 @cython.final
-cdef class Sender:
+cdef class PersistentSender:
     cdef object _backlog, _ranks, _send_live, _clock, _monotonic_ns, _domain
     cdef ByName _by_name
     cdef public bint stores_first
     cdef readonly Coalescer coalescer
     cdef OutletState _outlet
     cdef Stream _stream
-    cdef History _history
+    cdef TransientHistory _history
     cdef PastBase _past
     cdef tuple _causes
     cdef bytes _encoded_causes
     cdef bint _agreed, _keeps, _has_warned
     cdef int64_t _overhead, _version, _causes_bytes, _repeated
 
-    @cython.locals(stream=Stream, coalescer=Coalescer, outlet=OutletState, record=Record, size=int64_t)
+    @cython.locals(stream=Stream, coalescer=Coalescer, outlet=OutletState, record=SampleRecord, size=int64_t)
     cpdef send_one(self, bytes data, bytes key, bytes headers, lifetime_ns)
 
     @cython.locals(stream=Stream, sizes=list, at=Py_ssize_t, count=Py_ssize_t, place=Py_ssize_t,
-                   record=Record, stamp=int64_t, number=int64_t)
+                   record=SampleRecord, stamp=int64_t, number=int64_t)
     cpdef send(self, envelopes, lifetime_ns)
 
     @cython.locals(by_name=ByName)

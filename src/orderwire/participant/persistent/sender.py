@@ -13,11 +13,11 @@ from orderwire.participant.qos import Unordered
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.participant.transient.keeper import Keeper
+from orderwire.participant.transient.keeper import HistoryKeeper
 from orderwire.persistence.past import REPEATED
 from orderwire.persistence.records import RESERVED_HEADERS, Cause, encode_header
 from orderwire.persistence.samples import FIXED, TAG, Envelope, decode_headers
-from orderwire.recorder.record import Record
+from orderwire.recorder.record import SampleRecord
 from orderwire.recorder.stream import Stream
 
 _LOG = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ def _headers_size(headers: dict[str, bytes]) -> int:
     return size
 
 
-class Sender:
+class PersistentSender:
     """One writer's path into a stream. Causes are computed once per run of its samples."""
 
     def __init__(
@@ -50,7 +50,7 @@ class Sender:
         domain: TopicDomain,
         outlet: Outlet,
         stream: Stream,
-        keeper: Keeper,
+        keeper: HistoryKeeper,
         backlog: Callable[[], str],
         by_name: ByName | None = None,
     ) -> None:
@@ -116,7 +116,7 @@ class Sender:
         outlet = self._outlet
         assert coalescer is not None
         self._begin()
-        record = Record.__new__(Record)
+        record = SampleRecord.__new__(SampleRecord)
         record.data = data
         record.key = key
         record.envelope = None
@@ -165,7 +165,7 @@ class Sender:
             stream.stamp = stamp = self._now() if written is None else written.stamp
             for place in range(count):
                 stream.reserve(sizes[at])
-                record = Record.__new__(Record)
+                record = SampleRecord.__new__(SampleRecord)
                 record.hold(envelopes[at])
                 record.sequence = stream.written
                 record.number = number

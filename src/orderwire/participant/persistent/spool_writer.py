@@ -12,7 +12,7 @@ from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
-from orderwire.participant.transient.keeper import Keeper
+from orderwire.participant.transient.keeper import HistoryKeeper
 from orderwire.persistence.samples import Envelope
 from orderwire.recorder.stream import Stream
 
@@ -29,7 +29,7 @@ class SpoolWriter(PersistentWriter):
         topic: Topic,
         appender: "SpoolAppender",
         stream: Stream,
-        keeper_of: Callable[[Outlet], Keeper],
+        keeper_of: Callable[[Outlet], HistoryKeeper],
         by_name: ByName | None,
     ) -> None:
         super().__init__(domain, topic, appender, stream, keeper_of, by_name)
@@ -37,7 +37,7 @@ class SpoolWriter(PersistentWriter):
         self._has_drained = False
         """The write after `drain` is accepted, even if the space has been taken meanwhile."""
 
-    def _use(self, stream: Stream, keeper_of: Callable[[Outlet], Keeper]) -> None:
+    def _use(self, stream: Stream, keeper_of: Callable[[Outlet], HistoryKeeper]) -> None:
         super()._use(stream, keeper_of)
         self._send_admitted = self._send
         self._send = self._admit  # type: ignore[method-assign]

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from orderwire.participant.discovery.finding import Finding
+from orderwire.participant.discovery.finding import DiscoveryReports
 from orderwire.participant.discovery.late_join import LateJoin
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.persistent.endpoints import PersistentEndpoints
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from orderwire.recorder.ring.recorder import Ring
 
 
-class Spooling(Finding):
+class Spooling(DiscoveryReports):
     """Waits for the spool and reports its state."""
 
     _owner: LoopThread

@@ -33,12 +33,12 @@ from orderwire.participant.persistent.fetching import (
     by_key,
 )
 from orderwire.participant.persistent.fetching import Key as _Key
-from orderwire.participant.persistent.positions import Commit, PositionStore
+from orderwire.participant.persistent.positions import PartitionCommit, PositionStore
 from orderwire.participant.persistent.resuming import Resumption
 from orderwire.participant.persistent.runs import decode_runs
 from orderwire.participant.persistent.schemas import SchemaResolver
 from orderwire.persistence.decompression import describe_failure
-from orderwire.persistence.epochs import Verdict
+from orderwire.persistence.epochs import EpochVerdict
 from orderwire.persistence.journal import ReaderJournal
 from orderwire.persistence.lost_offsets import RepairPendingError
 from orderwire.persistence.marks import (
@@ -49,12 +49,12 @@ from orderwire.persistence.marks import (
     encode_marks,
     has_all_marks,
 )
-from orderwire.persistence.merge import Checkpoint, Entry, Merge, Partition
+from orderwire.persistence.merge import Entry, Merge, ReaderCheckpoint, ReadState
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.one_history import OneHistoryMerge
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.sightings import Sightings
-from orderwire.persistence.tokens import Mark, Token
+from orderwire.persistence.tokens import Mark, ReaderToken
 from orderwire.recorder.upload.brokers import (
     REQUEST_S,
     RETRY_S,
@@ -111,7 +111,7 @@ class Tail:
         since: int | None,
         group: str | None,
         journal: ReaderJournal,
-        token: Token | None,
+        token: ReaderToken | None,
     ) -> None:
         """Read all topics that match, or `only` one topic from its Kafka topic."""
         self.brokers = brokers
@@ -143,7 +143,7 @@ class Tail:
         """Whether the brokers have been asked about such a loss."""
         self._names: dict[str, str] = {}
         """Kafka topic → the topic under which its plain records appear."""
-        self._partitions: dict[_Key, Partition] = {}
+        self._partitions: dict[_Key, ReadState] = {}
         self._listed: set[_Key] = set()
         """The partitions that the brokers listed in the last search."""
         self._deleted: set[_Key] = set()
@@ -365,8 +365,8 @@ class Tail:
                 else:
                     self._report(error)
                 continue
-            if verdict is not Verdict.CONSISTENT:
-                if verdict is Verdict.DIVERGED:
+            if verdict is not EpochVerdict.CONSISTENT:
+                if verdict is EpochVerdict.DIVERGED:
                     self._diverged[key] = offset
                 partition.rewound = True
                 break
@@ -666,7 +666,7 @@ class Tail:
         starts = await self._offsets(list(ends), time_ms)
         return {key: start if start >= 0 else ends[key] for key, start in starts.items()}
 
-    def _add_partition(self, key: _Key, start: int, end: int) -> Partition:
+    def _add_partition(self, key: _Key, start: int, end: int) -> ReadState:
         home = self._partitions.get((key[0], PARTITION))
         partition = self._partitions[key] = self._merge.add_partition(start, end, home)
         self._paused.add(key)
@@ -686,7 +686,7 @@ class Tail:
         if self.group and not self._merge.attached:
             await self._warn_if_expired(committed, starts, ends)
         incomplete: dict[str, str] = {}
-        resumed: dict[str, dict[Partition, dict[int, int]]] = {}
+        resumed: dict[str, dict[ReadState, dict[int, int]]] = {}
         for key in keys:
             start = starts[key]
             low = start if since is None else 0
@@ -745,7 +745,7 @@ class Tail:
                 self.sightings.waive(stream, consumed[stream])
 
     async def _warn_if_expired(
-        self, committed: dict[_Key, Commit], starts: dict[_Key, int], ends: dict[_Key, int]
+        self, committed: dict[_Key, PartitionCommit], starts: dict[_Key, int], ends: dict[_Key, int]
     ) -> None:
         """Report a start at old records: brokers do not distinguish expired from new positions."""
         known = {log for log, _ in committed}
@@ -793,23 +793,23 @@ class Tail:
         partition.rewound = True
         self._out_of_range.discard(key)
 
-    async def commit(self, checkpoint: Checkpoint) -> bool:
+    async def commit(self, checkpoint: ReaderCheckpoint) -> bool:
         """Store a position in the consumer group; return `False` if that must be retried."""
         for topic in set(checkpoint.topics.values()) - {"", *self._merge.homes}:
             if self._searches < self._awaited.setdefault(topic, self._searches + CREATION_SEARCHES):
                 return False
-        logs: dict[str, dict[_Key, Partition]] = {}
+        logs: dict[str, dict[_Key, ReadState]] = {}
         for key, partition in self._partitions.items():
             if key not in self._deleted:
                 logs.setdefault(key[0], {})[key] = partition
-        commits: dict[_Key, Commit] = {}
+        commits: dict[_Key, PartitionCommit] = {}
         for partitions in logs.values():
             commits |= self._commits(checkpoint, partitions)
         return not commits or await self._positions.store(commits)
 
     def _commits(
-        self, checkpoint: Checkpoint, partitions: dict[_Key, Partition]
-    ) -> dict[_Key, Commit]:
+        self, checkpoint: ReaderCheckpoint, partitions: dict[_Key, ReadState]
+    ) -> dict[_Key, PartitionCommit]:
         """Return what to commit for the partitions of one Kafka topic."""
         first = next(iter(partitions.values())).siblings[0]
         topics = {topic for topic, home in self._merge.homes.items() if home is first}
@@ -823,7 +823,7 @@ class Tail:
             topic_id = self._topic_ids.get(key[0], "")
             metadata = encode_marks(plain, marks, topic_id, epochs, needed, self._positions.id)
             epoch = next((e for e, end in epochs.items() if end >= offset), max(epochs, default=-1))
-            commits[key] = Commit(offset, metadata, epoch)
+            commits[key] = PartitionCommit(offset, metadata, epoch)
         return commits
 
 

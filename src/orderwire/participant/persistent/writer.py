@@ -12,13 +12,13 @@ from orderwire.participant.control import PERSISTENT
 from orderwire.participant.flow.flushing import report_losses
 from orderwire.participant.persistent.by_name import ByName
 from orderwire.participant.persistent.meta import encode_past
-from orderwire.participant.persistent.sender import Sender
+from orderwire.participant.persistent.sender import PersistentSender
 from orderwire.participant.process.waits import Waits
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
-from orderwire.participant.transient.keeper import Keeper
+from orderwire.participant.transient.keeper import HistoryKeeper
 from orderwire.participant.writer import Writer
 from orderwire.persistence.samples import Envelope
 from orderwire.recorder.failures import Failure, Superseded
@@ -68,7 +68,7 @@ class PersistentWriter(Writer):
         topic: Topic,
         appender: Appender,
         stream: Stream,
-        keeper_of: Callable[[Outlet], Keeper],
+        keeper_of: Callable[[Outlet], HistoryKeeper],
         by_name: ByName | None = None,
     ) -> None:
         super().__init__(domain, topic, stream.id)
@@ -79,16 +79,16 @@ class PersistentWriter(Writer):
         self._by_name = by_name
         self._log_waits = Waits()
         self._former_streams: list[Stream] = []
-        self.next_stream: Callable[[], tuple[Stream, Callable[[Outlet], Keeper]]]
+        self.next_stream: Callable[[], tuple[Stream, Callable[[Outlet], HistoryKeeper]]]
         """Internal: with total order, returns the arguments for the next membership."""
         self._use(stream, keeper_of)
 
-    def _use(self, stream: Stream, keeper_of: Callable[[Outlet], Keeper]) -> None:
+    def _use(self, stream: Stream, keeper_of: Callable[[Outlet], HistoryKeeper]) -> None:
         self._keeper = keeper_of(self._outlet)
         self._stream = stream
         domain = self._topic_domain
         appender = self._appender
-        self._sender = sender = Sender(
+        self._sender = sender = PersistentSender(
             domain, self._outlet, stream, self._keeper, lambda: appender.backlog, self._by_name
         )
         self._send = sender.send  # type: ignore[method-assign]

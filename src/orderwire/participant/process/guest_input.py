@@ -20,7 +20,7 @@ WAIT_S_MAX = 1e6
 _LINUX: Any = select, os
 
 
-class Loop(Protocol):
+class SleeperLoop(Protocol):
     """The part of `SharedLoop` that a sleeper uses."""
 
     guest_input: "GuestInput | None"
@@ -78,7 +78,7 @@ class GuestInput:
 class Sleeper:
     """One wait of one thread, which the event loop or one of its guests ends with `wake`."""
 
-    def __init__(self, loop: Loop | None) -> None:
+    def __init__(self, loop: SleeperLoop | None) -> None:
         self._loop = loop
         self._input = None if loop is None else loop.guest_input
         self._woken = False

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from orderwire.kernel import LocalProtocolError
 
 
-class Patience(NamedTuple):
+class StallTimeouts(NamedTuple):
     """How long a caller waits for a blocked loop, in seconds."""
 
     usual_s: float
@@ -26,8 +26,8 @@ class Patience(NamedTuple):
     """While the garbage collector is in a finalizer."""
 
 
-WRITE = Patience(1.0, 0.1)
-CALL = Patience(60.0, 5.0)
+WRITE = StallTimeouts(1.0, 0.1)
+CALL = StallTimeouts(60.0, 5.0)
 POLLS = 5
 """Per `collecting_s`. Polls are counted, so that a suspended process does not seem blocked."""
 BUSY_SHARE = 0.02
@@ -61,7 +61,7 @@ def watch_collector() -> None:
 class StallWatch:
     """Watches an event loop during one wait. Call `check` every `poll_s`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, patience: Patience) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, patience: StallTimeouts) -> None:
         self.poll_s = patience.collecting_s / POLLS
         self._loop, self._stall_timeouts = loop, patience
         self._responded = True

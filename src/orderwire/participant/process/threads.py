@@ -10,7 +10,7 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
-from orderwire.participant.process.guest_input import Loop, Sleeper
+from orderwire.participant.process.guest_input import Sleeper, SleeperLoop
 
 _LOG = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ class DaemonExecutor(Executor):
     input needs no thread switch. The pool must then be used only on that loop.
     """
 
-    def __init__(self, threads_max: int, name: str, loop: Loop | None = None) -> None:
+    def __init__(self, threads_max: int, name: str, loop: SleeperLoop | None = None) -> None:
         self._threads_max = threads_max
         self._name = name
         self._loop = loop

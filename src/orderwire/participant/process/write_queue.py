@@ -26,18 +26,20 @@ RETRY_S = 0.005
 """Pause between attempts while a send buffer is full."""
 
 
-class Sender(Protocol):
+class QueueSender(Protocol):
     """The part of a writer that the queue uses."""
 
     topic: Topic
 
-    def _send_once(self, batch: "Batch") -> object: ...
+    def _send_once(self, batch: "WriteBatch") -> object: ...
 
 
-class Batch:
+class WriteBatch:
     """The validated samples of one write."""
 
-    def __init__(self, writer: Sender, envelopes: list[Envelope], lifetime_ns: int | None) -> None:
+    def __init__(
+        self, writer: QueueSender, envelopes: list[Envelope], lifetime_ns: int | None
+    ) -> None:
         self.writer = writer
         self.envelopes = envelopes
         self.claim = threading.Lock()
@@ -54,13 +56,13 @@ class WriteQueue:
     """
 
     def __init__(self) -> None:
-        self.batches: deque[Batch] = deque()
+        self.batches: deque[WriteBatch] = deque()
         self._failure: Exception | None = None
         self._dropped = 0
         """The first error and the samples dropped since the last `flush`."""
         self._retry: asyncio.TimerHandle | None = None
 
-    def add(self, batch: Batch) -> None:
+    def add(self, batch: WriteBatch) -> None:
         """Queue a write. Raises `BufferFullError`."""
         first = last = batch
         with contextlib.suppress(IndexError):
@@ -94,7 +96,7 @@ class WriteQueue:
         except BufferFullError:
             self._retry = asyncio.get_running_loop().call_later(RETRY_S, self.keep_sending)
 
-    def close(self, writer: Sender) -> None:
+    def close(self, writer: QueueSender) -> None:
         """Send what fits, and drop the other writes of a writer that is closing."""
         try:
             self.send()
@@ -122,7 +124,7 @@ class WriteQueue:
             self._failure, self._dropped = None, 0
             raise failure
 
-    def _drop(self, batches: list[Batch], error: Exception) -> None:
+    def _drop(self, batches: list[WriteBatch], error: Exception) -> None:
         samples = sum(len(each.envelopes) for each in batches if each.claim.acquire(False))
         self._dropped += samples
         if samples and self._failure is None:  # once, because a handler may publish the record

@@ -39,7 +39,7 @@ def id_of(headers: Mapping[str, bytes]) -> CommandId | None:
     return CommandId(found[1].decode(), int(found[2]), int(found[3])) if found else None
 
 
-class Verdict(Enum):
+class CommandVerdict(Enum):
     """Only a `NEW` command is applied."""
 
     NEW = auto()
@@ -58,16 +58,16 @@ class Repeats(msgspec.Struct):
     sessions: dict[str, tuple[int, int]] = {}
     """Session → the number and position of its last command, in the order of the positions."""
 
-    def admit(self, command: CommandId) -> Verdict:
+    def admit(self, command: CommandId) -> CommandVerdict:
         """Check the next command in the group's order, and remember it if it is new."""
         if (last := self.sessions.get(command.session)) is not None:
             if command.number <= last[0]:
-                return Verdict.REPEAT
+                return CommandVerdict.REPEAT
             del self.sessions[command.session]
         elif command.since < self.forgotten:
-            return Verdict.TOO_OLD
+            return CommandVerdict.TOO_OLD
         self.position += 1
         self.sessions[command.session] = command.number, self.position
         for _, (_, position) in trim(self.sessions, SESSIONS_MAX):
             self.forgotten = position
-        return Verdict.NEW
+        return CommandVerdict.NEW

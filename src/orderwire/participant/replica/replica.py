@@ -25,9 +25,9 @@ from orderwire.kernel import (
 )
 from orderwire.participant.participant import Participant
 from orderwire.participant.qos import SelectiveTotal
-from orderwire.participant.replica.repeats import CommandId, Repeats, Verdict, id_of
-from orderwire.participant.replica.session import CHECK_S, Session
-from orderwire.participant.replica.snapshots import Progress, SnapshotFile, encode_snapshot
+from orderwire.participant.replica.repeats import CommandId, CommandVerdict, Repeats, id_of
+from orderwire.participant.replica.session import CHECK_S, ReplicaSession
+from orderwire.participant.replica.snapshots import SnapshotFile, SnapshotProgress, encode_snapshot
 from orderwire.participant.samples import Sample
 from orderwire.participant.topics import Topic
 from orderwire.persistence.durability import Persistent
@@ -99,7 +99,7 @@ class Replica(Generic[State]):
         self._file = None if snapshot is None else SnapshotFile(snapshot, topic.name, type(state))
         self._snapshot_s = snapshot_s
         self._skip = skip
-        self._start = Progress(topic.name, None, Repeats())
+        self._start = SnapshotProgress(topic.name, None, Repeats())
         """The progress of the loaded snapshot, or of the initial state."""
         self._last: Sample | None = None
         """The last sample that was read, also if it was a repeat; None before the first."""
@@ -122,7 +122,7 @@ class Replica(Generic[State]):
         from orderwire.participant.total.hub.domain import VoterDomain  # loaded on first use
 
         find = partial(self._find_logged, domain) if isinstance(domain, VoterDomain) else None
-        self._session = Session(self._participant, self._topic, self._repeats, find)
+        self._session = ReplicaSession(self._participant, self._topic, self._repeats, find)
         for work in self._follow, self._send, self._save_periodically:
             self._tasks.append(task := asyncio.create_task(work()))
             task.add_done_callback(self._task_ended)
@@ -281,9 +281,9 @@ class Replica(Generic[State]):
     def _apply(self, sample: Sample) -> None:
         self._last = sample
         command = id_of(sample.headers)
-        verdict = Verdict.NEW if command is None else self._repeats.admit(command)
+        verdict = CommandVerdict.NEW if command is None else self._repeats.admit(command)
         own = self._session.awaiting(command)
-        if verdict is not Verdict.NEW:
+        if verdict is not CommandVerdict.NEW:
             if own is not None:
                 self._session.renumber(own)
             return
@@ -305,7 +305,9 @@ class Replica(Generic[State]):
         return self._start.token if self._last is None else self._last.token
 
     def _encode(self) -> bytes:
-        return encode_snapshot(Progress(self._topic.name, self._token, self._repeats), self.state)
+        return encode_snapshot(
+            SnapshotProgress(self._topic.name, self._token, self._repeats), self.state
+        )
 
     async def _save_changes(self) -> None:
         if self._file is not None and (last := self._last) is not self._saved:

@@ -39,7 +39,7 @@ class Submission:
     finished: asyncio.Future[None] = field(default_factory=asyncio.Future)
 
 
-class Session:
+class ReplicaSession:
     """The unfinished commands of one replica."""
 
     def __init__(

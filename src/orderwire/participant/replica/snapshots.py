@@ -1,7 +1,7 @@
 """A replica's snapshot file.
 
 Its first line has the format's name, its version and the CRC-32 of the rest. The second line is a
-`Progress` as JSON. The state follows, encoded like a payload of `Topic(type=...)`.
+`SnapshotProgress` as JSON. The state follows, encoded like a payload of `Topic(type=...)`.
 """
 
 import re
@@ -22,7 +22,7 @@ _FIRST_LINE = re.compile(rb"orderwire-snapshot (\d{1,9}) (.*)")
 _REMEDY = "copy another replica's snapshot there, or delete it to replay the whole log"
 
 
-class Progress(msgspec.Struct, frozen=True):
+class SnapshotProgress(msgspec.Struct, frozen=True):
     """Which commands a snapshot includes."""
 
     topic: str
@@ -31,7 +31,7 @@ class Progress(msgspec.Struct, frozen=True):
     repeats: Repeats
 
 
-def encode_snapshot(progress: Progress, state: Any) -> bytes:
+def encode_snapshot(progress: SnapshotProgress, state: Any) -> bytes:
     """Raises PayloadTypeError for a state that would not be loaded whole."""
     encode, _ = codec_for(type(state))
     rest = msgspec.json.encode(progress) + b"\n" + encode(state)
@@ -55,7 +55,7 @@ class SnapshotFile:
             make_directories(self.path.parent)
             write_atomically(self.path, snapshot, sync=True)
 
-    def read(self) -> tuple[Progress, Any] | None:
+    def read(self) -> tuple[SnapshotProgress, Any] | None:
         """Return the progress and the state, or `None` if there is no file."""
         try:
             first, _, rest = self.path.read_bytes().partition(b"\n")
@@ -69,7 +69,7 @@ class SnapshotFile:
             raise self._unusable("is corrupt: its checksum is wrong")
         line, _, encoded = rest.partition(b"\n")
         try:
-            progress = msgspec.json.decode(line, type=Progress)
+            progress = msgspec.json.decode(line, type=SnapshotProgress)
             state = self._decode(encoded)
         except Exception as error:  # the state's class may raise anything
             raise self._unusable(f"does not fit {self._kind.__name__}: {error}") from error

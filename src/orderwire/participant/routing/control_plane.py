@@ -19,7 +19,7 @@ from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.discovery.seeking import Seeking
 from orderwire.participant.discovery.sponsors import Sponsors
 from orderwire.participant.matching import Matching
-from orderwire.participant.members import Members
+from orderwire.participant.members import GroupMembers
 from orderwire.participant.permissions import Permissions
 from orderwire.participant.quiet import VACANCY_PREFIX, Quiet
 from orderwire.participant.total.hub.links import HUB_PREFIX, HubLinks
@@ -48,7 +48,11 @@ class ControlPlane:
         """The number of invalid control messages."""
 
     def open(
-        self, endpoint: Endpoint, members: Members | Discovering, matching: Matching, clocks: Clocks
+        self,
+        endpoint: Endpoint,
+        members: GroupMembers | Discovering,
+        matching: Matching,
+        clocks: Clocks,
     ) -> None:
         """Receive the endpoint's events. The caller closes `quiet` and `voting`."""
         self._endpoint = endpoint

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import msgspec
 
 from orderwire.kernel import ProcessId
-from orderwire.participant.control import Batch, encode
+from orderwire.participant.control import ControlBatch, encode
 
 IMMEDIATE_MAX = 4
 """Messages per member and loop iteration that are sent at once, ahead of any data written next."""
@@ -19,7 +19,7 @@ class _Queue(msgspec.Struct):
     messages: list[bytes] = []
 
 
-class Outbox:
+class MemberOutbox:
     """Keeps the order of the messages to each member."""
 
     def __init__(self, send: Callable[[ProcessId, bytes], None]) -> None:
@@ -54,5 +54,5 @@ class Outbox:
 
     def _send_batch(self, member: ProcessId, queue: _Queue) -> None:
         if queue.messages:
-            batch, queue.messages, queue.size = Batch(queue.messages), [], 0
+            batch, queue.messages, queue.size = ControlBatch(queue.messages), [], 0
             self._send(member, encode(batch))

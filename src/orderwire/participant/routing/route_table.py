@@ -31,7 +31,7 @@ RETIRED_MAX = TOPICS_MAX
 """Withdrawn topics per member whose last messages are still accepted."""
 
 
-class Receiver(Protocol):
+class RouteReceiver(Protocol):
     """The end of a route."""
 
     def put(self, samples: Sequence[Sample]) -> None:
@@ -39,7 +39,7 @@ class Receiver(Protocol):
         ...
 
 
-class Subscriber(Receiver, Protocol):
+class Subscriber(RouteReceiver, Protocol):
     """The part of a reader that matching uses."""
 
     @property
@@ -62,7 +62,7 @@ class Subscriber(Receiver, Protocol):
 
 
 WriterState = Literal["matched", "closed", "disconnected"]
-Route = tuple[str, tuple[Receiver, ...], Schema | None]
+Route = tuple[str, tuple[RouteReceiver, ...], Schema | None]
 Routes = dict[ProcessId, dict[int, Route]]
 """Writer's member → topic number → topic name, the local readers and the schema."""
 
@@ -109,7 +109,7 @@ class RouteTable:
         """Readers that request history but also match writers that keep none."""
         self.routes: dict[str, Routes] = {}
         """By ordering domain. Only topics with a local reader have a route."""
-        self.inboxes: dict[str, Receiver] = {}
+        self.inboxes: dict[str, RouteReceiver] = {}
         """Domain → the receiver of all its messages, for domains without declared topics."""
 
     def renumber(self, me: ProcessId) -> None:

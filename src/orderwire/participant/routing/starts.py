@@ -3,19 +3,20 @@
 Samples are addressed to members, so a new reader may see some that were meant for another one, or
 that a joining writer sent to its whole group. The writer may have skipped the member since then.
 Such a reader sets `Subscribe.asks_start`. Each writer then keeps the member as a destination, and
-responds with a `Start` from its `Skips`. The reader's `Gate` applies the responses.
+responds with a `SequenceStart` from its `Skips`. The reader's `Gate` applies the responses.
 
 A reader without an order subscribes in an ordering domain only when it meets a topic of it. Its own
-advertisement asks for a `Start` too: a member's response follows all its earlier declarations, so
-its later topics never skip this member, and a later part of the reader need not ask it again. It
-must if the response is not 0, which means that topics have skipped this member and then closed.
+advertisement asks for a `SequenceStart` too: a member's response follows all its earlier
+declarations, so its later topics never skip this member, and a later part of the reader need not
+ask it again. It must if the response is not 0, which means that topics have skipped this member and
+then closed.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
 from orderwire.kernel import ProcessId
-from orderwire.participant.control import Start, Subscribe, encode
+from orderwire.participant.control import SequenceStart, Subscribe, encode
 from orderwire.participant.routing.gate import Gate
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.routing.skips import Skips
@@ -23,7 +24,7 @@ from orderwire.participant.routing.topic_index import NameIndex
 from orderwire.participant.subscriptions import ANY_DOMAIN
 
 
-class Group(Protocol):
+class RoutedGroup(Protocol):
     """A total-order group, whose members are not those of the direct connections."""
 
     is_fixed: bool
@@ -53,7 +54,7 @@ class Starts:
         self._me, self._members, self._connected = me, members, connected
         self._incarnations, self._outlets, self._send = incarnations, outlets, send
         self.skips: dict[str, Skips] = {}
-        self.groups: dict[str, Group] = {}
+        self.groups: dict[str, RoutedGroup] = {}
         self.gates: dict[str, dict[int, Gate]] = {}
         """By ordering domain and the reader's token."""
         self.withdrawn_ns: dict[str, int] = {}
@@ -103,7 +104,7 @@ class Starts:
         if reader.asks_start:
             number = self._first_number(member, reader.pattern, reader.domain)
             if number is not None:
-                self._send(member, encode(Start(reader.token, number)))
+                self._send(member, encode(SequenceStart(reader.token, number)))
 
     def _first_number(self, member: ProcessId, pattern: str, domain: str) -> int | None:
         declared = set()
@@ -116,7 +117,7 @@ class Starts:
         skips = self.groups.get(domain) or self.skips.get(domain)
         return 0 if skips is None else skips.first_number(member, pattern)
 
-    def receive(self, member: ProcessId, start: Start) -> None:
+    def receive(self, member: ProcessId, start: SequenceStart) -> None:
         """Take a response."""
         if start.token in self.unaware and not start.number:
             self.unaware[start.token].discard(member)

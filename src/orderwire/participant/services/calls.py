@@ -21,7 +21,7 @@ from orderwire.kernel import LocalProtocolError, OrderwireError, ProcessId
 from orderwire.participant.bursts.writing import wrap
 from orderwire.participant.envelopes import HeaderValues, Key
 from orderwire.participant.samples import Sample
-from orderwire.participant.services.messages import META, Courier, Kind, Meta
+from orderwire.participant.services.messages import META, CallKind, Courier, Meta
 from orderwire.participant.services.service import (
     HandlerError,
     NoRespondersError,
@@ -37,13 +37,13 @@ REQUEST_TIMEOUT_S = 10.0
 AVOID_S, AVOID_S_MAX = 5.0, 60.0
 """How long a responder that left a request unanswered is the last choice. It doubles each time."""
 _RECORDS_MAX = 65_536
-_REFUSALS: dict[int, str] = {Kind.CLOSED: "has closed", Kind.OVERLOADED: "is overloaded"}
+_REFUSALS: dict[int, str] = {CallKind.CLOSED: "has closed", CallKind.OVERLOADED: "is overloaded"}
 
 Address = tuple[ProcessId, int]
 """A responder's member and token."""
 
 
-class Request:
+class CallRequest:
     """The validated arguments of a request. Any thread may create it and read its outcomes."""
 
     def __init__(
@@ -119,9 +119,11 @@ class _Call:
     source: str
     record: _Record
 
-    def __init__(self, caller: "Caller", request: Request, candidates: list[Address]) -> None:
+    def __init__(
+        self, caller: "ServiceCaller", request: CallRequest, candidates: list[Address]
+    ) -> None:
         self._caller = caller
-        self.request: Request | None = request
+        self.request: CallRequest | None = request
         """None once it has an outcome or is abandoned."""
         self.name = request.name
         self.candidates = candidates
@@ -133,7 +135,7 @@ class _Call:
             return None
         if (left_s := request.deadline - self._caller.time()) <= 0:
             return None
-        meta = META.pack(Kind.REQUEST, self._caller.me, self.id, self.token, left_s)
+        meta = META.pack(CallKind.REQUEST, self._caller.me, self.id, self.token, left_s)
         return replace(request.envelope, meta=meta)
 
     def left(self, error: OrderwireError | None) -> None:
@@ -141,7 +143,7 @@ class _Call:
             self._caller.finish(self, error)
 
 
-class Caller:
+class ServiceCaller:
     """The outstanding requests of one participant. No method waits, so a request needs no task."""
 
     def __init__(
@@ -156,7 +158,9 @@ class Caller:
         """How each responder has served this caller, by member and token."""
         self._ids = itertools.count(secrets.randbits(62))  # a restart must not reuse them
 
-    def start(self, request: Request, found: list[Address], finished: Callable[[], object]) -> None:
+    def start(
+        self, request: CallRequest, found: list[Address], finished: Callable[[], object]
+    ) -> None:
         """Send a request. `finished` is called once it has all its outcomes."""
         if request.to_all:
             request.calls = [_Call(self, request, [each]) for each in found]
@@ -168,7 +172,7 @@ class Caller:
         for call in request.calls:
             self._send(call)
 
-    def abandon(self, request: Request) -> None:
+    def abandon(self, request: CallRequest) -> None:
         """Stop waiting for a request, which has timed out or was cancelled."""
         request.finished = int
         now = self.time()
@@ -184,11 +188,11 @@ class Caller:
         """Take a responder's message. It sends nothing, so a delivery may call it."""
         if (call := self.pending.get(meta.sender, {}).get(meta.request)) is None:
             return
-        if meta.kind in (Kind.REPLY, Kind.ERROR):
+        if meta.kind in (CallKind.REPLY, CallKind.ERROR):
             call.record.avoid_s = call.record.avoided_until = 0.0
-            self.finish(call, reply if meta.kind == Kind.REPLY else _handler_error(call, reply))
+            self.finish(call, reply if meta.kind == CallKind.REPLY else _handler_error(call, reply))
             return
-        if meta.kind == Kind.EXPIRED and not call.candidates:
+        if meta.kind == CallKind.EXPIRED and not call.candidates:
             # The group time has stepped or differs by more than the time that is left.
             if call.retried:
                 return

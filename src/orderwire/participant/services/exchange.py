@@ -22,8 +22,8 @@ from orderwire.kernel import (
     ProcessId,
 )
 from orderwire.participant.samples import Sample
-from orderwire.participant.services.calls import Address, Caller, Request
-from orderwire.participant.services.messages import META, Courier, Kind, Meta
+from orderwire.participant.services.calls import Address, CallRequest, ServiceCaller
+from orderwire.participant.services.messages import META, CallKind, Courier, Meta
 from orderwire.participant.services.responder import Handler, Responder
 from orderwire.participant.services.service import NoRespondersError, Service, topics_of
 from orderwire.participant.subscriptions import REQUESTS as REQUESTS
@@ -58,11 +58,11 @@ class _Job:
 
     def __init__(
         self,
-        exchange: "Exchange",
+        exchange: "ServiceExchange",
         request: Sample,
         meta: Meta,
         backlog: _Backlog,
-        refusal: Kind | None,
+        refusal: CallKind | None,
     ) -> None:
         self._exchange = exchange
         self.request, self.meta, self.backlog, self.refusal = request, meta, backlog, refusal
@@ -71,7 +71,7 @@ class _Job:
         self.size = len(request.data)
         self._reply: Envelope | None = None
 
-    def reply(self, kind: Kind, data: bytes = b"") -> None:
+    def reply(self, kind: CallKind, data: bytes = b"") -> None:
         exchange = self._exchange
         if exchange.ended is None:
             meta = META.pack(kind, exchange.caller.me, self.meta.request, 0, 0.0)
@@ -88,14 +88,14 @@ class _Job:
         self._exchange.release(self)
 
 
-class Exchange:
+class ServiceExchange:
     """One participant's responders and outstanding requests."""
 
     def __init__(self, me: ProcessId, domain: TopicDomain, joining: Callable[[], bool]) -> None:
         """`joining()` is true while a new participant is still connecting to other members."""
         self._loop = asyncio.get_running_loop()
         self.courier = Courier(me, domain)
-        self.caller = Caller(me, domain, self.courier, self._loop.time)
+        self.caller = ServiceCaller(me, domain, self.courier, self._loop.time)
         self.ended: LocalProtocolError | None = None
         """The error that later requests raise; None until `end`."""
         self._me = me
@@ -161,7 +161,7 @@ class Exchange:
                 f"{name!r} has {found} responders after {timeout_s} s, waited for {count}"
             )
 
-    def start(self, request: Request, finished: Callable[[], object]) -> bool:
+    def start(self, request: CallRequest, finished: Callable[[], object]) -> bool:
         """Send a request, or return false if no responder is known. Raises LocalProtocolError."""
         self._require_open()
         name = request.name
@@ -173,7 +173,7 @@ class Exchange:
             self.caller.start(request, found, finished)
         return bool(found)
 
-    def _recipients(self, request: Request) -> list[Address]:
+    def _recipients(self, request: CallRequest) -> list[Address]:
         """A request to all spends up to half its time on the connections that are opening."""
         found = self._find(request.name)
         if request.to_all and self._matching.seeking and self._is_connecting(request.name):
@@ -186,7 +186,7 @@ class Exchange:
         seeking = self._matching.seeking
         return self._joining() if seeking is None else seeking.awaits_responders(name)
 
-    async def run(self, request: Request) -> None:
+    async def run(self, request: CallRequest) -> None:
         """Send a request and wait for its outcomes or its timeout. Raises `NoRespondersError`."""
         finished = self._loop.create_future()
 
@@ -207,7 +207,7 @@ class Exchange:
             if request.unanswered:
                 self.caller.abandon(request)
 
-    async def _await_responder(self, request: Request) -> None:
+    async def _await_responder(self, request: CallRequest) -> None:
         assert request.deadline is not None
         name, wait_s = request.name, min(ADVERTISEMENT_S, request.deadline - self._loop.time())
         await self._matching.wait_until(lambda: self.ended or self._recipients(request), wait_s)
@@ -238,7 +238,7 @@ class Exchange:
             meta = Meta(*META.unpack(sample.meta))
             if not self.is_from(meta.sender, sample):
                 continue
-            if meta.kind != Kind.REQUEST:
+            if meta.kind != CallKind.REQUEST:
                 self.caller.receive(meta, replace(sample, meta=None))
             elif self.ended is None:
                 self._accept(sample, meta)
@@ -246,9 +246,9 @@ class Exchange:
     def _accept(self, request: Sample, meta: Meta) -> None:
         backlog, refusal = self._backlogs.get(meta.responder), None
         if backlog is None:
-            backlog, refusal = self._misdirected, Kind.CLOSED
+            backlog, refusal = self._misdirected, CallKind.CLOSED
         elif backlog.is_full:
-            refusal = Kind.OVERLOADED
+            refusal = CallKind.OVERLOADED
         if backlog.requests >= 2 * ACCEPTED_MAX:  # not even the refusals leave
             return
         data = request.data if refusal is None else b""
@@ -302,7 +302,7 @@ class Exchange:
         elif job.refusal is not None:
             job.reply(job.refusal)
         elif responder is None or not responder.pattern.matches(job.name):
-            job.reply(Kind.CLOSED)
+            job.reply(CallKind.CLOSED)
         else:
             responder.answer(job)
 

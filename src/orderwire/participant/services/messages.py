@@ -18,7 +18,7 @@ META = struct.Struct("<BHQQd")
 _OUTLETS_MAX = 1_024
 
 
-class Kind(IntEnum):
+class CallKind(IntEnum):
     """What a message is. After the last three, the handler has not run."""
 
     REQUEST = 0
@@ -40,7 +40,7 @@ class Meta(NamedTuple):
     """Counted from the request's timestamp."""
 
 
-class Message(Protocol):
+class CallMessage(Protocol):
     """A request or a reply."""
 
     member: ProcessId
@@ -62,10 +62,10 @@ class Courier:
         assert domain.coalescer is not None
         self._bursts = domain.coalescer
         self._loop = asyncio.get_running_loop()
-        self._queues: dict[ProcessId, tuple[deque[Message], asyncio.Task[None]]] = {}
+        self._queues: dict[ProcessId, tuple[deque[CallMessage], asyncio.Task[None]]] = {}
         self._outlet: Callable[[ProcessId, str], Outlet] = lru_cache(_OUTLETS_MAX)(self._new_outlet)
 
-    def send(self, message: Message) -> None:
+    def send(self, message: CallMessage) -> None:
         """Send or queue a message. It is dropped if its member is not connected."""
         if (waiting := self._queues.get(message.member)) is not None:
             waiting[0].append(message)
@@ -87,7 +87,7 @@ class Courier:
         outlet.expect(member)
         return outlet
 
-    def _write(self, message: Message) -> bool:
+    def _write(self, message: CallMessage) -> bool:
         """Return false if the message must wait."""
         envelope, failure = message.envelope(), None
         if envelope is not None and self._domain.matching.is_known(message.member):
@@ -104,7 +104,7 @@ class Courier:
         message.left(failure)
         return True
 
-    async def _drain(self, queue: deque[Message]) -> None:
+    async def _drain(self, queue: deque[CallMessage]) -> None:
         member = queue[0].member
         while queue:
             await asyncio.sleep(RETRY_PAUSE_S)

@@ -10,8 +10,8 @@ from orderwire.participant.process.guest_input import Sleeper
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.process.stalls import LoopBlockedError
 from orderwire.participant.samples import Sample
-from orderwire.participant.services.calls import REQUEST_TIMEOUT_S, Request
-from orderwire.participant.services.exchange import Exchange
+from orderwire.participant.services.calls import REQUEST_TIMEOUT_S, CallRequest
+from orderwire.participant.services.exchange import ServiceExchange
 from orderwire.participant.services.responder import CONCURRENCY, Handler, Responder
 from orderwire.participant.services.service import Service
 
@@ -19,10 +19,10 @@ from orderwire.participant.services.service import Service
 class Requesting(ABC):
     """Base class of `Participant` for request/reply."""
 
-    _exchange: Exchange | None
+    _exchange: ServiceExchange | None
 
     @abstractmethod
-    def _opened_exchange(self) -> Exchange: ...
+    def _opened_exchange(self) -> ServiceExchange: ...
 
     def responder(
         self,
@@ -76,7 +76,7 @@ class Requesting(ABC):
             TimeoutError: No reply arrived in time.
             LocalProtocolError: An argument is invalid, or the participant is not open.
         """
-        request = Request(service, data, key, headers, timeout_s, to_all=False)
+        request = CallRequest(service, data, key, headers, timeout_s, to_all=False)
         await self._opened_exchange().run(request)
         return request.reply()
 
@@ -98,7 +98,7 @@ class Requesting(ABC):
             NoRespondersError: The service has no responder.
             LocalProtocolError: An argument is invalid, or the participant is not open.
         """
-        request = Request(service, data, key, headers, timeout_s, to_all=True)
+        request = CallRequest(service, data, key, headers, timeout_s, to_all=True)
         await self._opened_exchange().run(request)
         return request.outcomes()
 
@@ -108,7 +108,7 @@ class Requesting(ABC):
         """Wait until a service has at least `count` responders, or raise `TimeoutError`."""
         await self._opened_exchange().wait_responders(service, count, timeout_s)
 
-    def _request_blocking(self, owner: LoopThread, request: Request) -> Request:
+    def _request_blocking(self, owner: LoopThread, request: CallRequest) -> CallRequest:
         """Send a request from this thread, as a guest of a shared loop, and wait until it ends."""
         owner.require_guest()
         loop, exchange = cast(SharedLoop, owner.loop), self._exchange

@@ -18,7 +18,7 @@ from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.process.threads import DaemonExecutor
 from orderwire.participant.samples import Sample
-from orderwire.participant.services.messages import Kind
+from orderwire.participant.services.messages import CallKind
 from orderwire.participant.services.service import Service, to_bytes, topics_of
 from orderwire.participant.topics import Topic
 
@@ -35,14 +35,14 @@ _Result = bytes | BaseException | Awaitable[Any] | None
 """The outcome of a handler call; None if the request had expired."""
 
 
-class Job(Protocol):
+class ResponderJob(Protocol):
     """An accepted request."""
 
     request: Sample
     deadline_ns: float
     """In group time."""
 
-    def reply(self, kind: Kind, data: bytes = b"") -> None:
+    def reply(self, kind: CallKind, data: bytes = b"") -> None:
         """Send the outcome."""
 
 
@@ -92,7 +92,7 @@ class Responder:
         self._threads = (
             DaemonExecutor(concurrency, "orderwire-handler", self._shared) if in_thread else None
         )
-        self._waiting: deque[Job] = deque()
+        self._waiting: deque[ResponderJob] = deque()
         self._expiry: asyncio.TimerHandle | None = None
         self._running = 0
         self._starting = False
@@ -106,7 +106,7 @@ class Responder:
             self._withdraw()
             self._start_waiting()
 
-    def answer(self, job: Job) -> None:
+    def answer(self, job: ResponderJob) -> None:
         """Internal: run the handler as soon as `concurrency` allows, unless the request expires."""
         self._waiting.append(job)
         self._start_waiting()
@@ -132,7 +132,7 @@ class Responder:
                 self._waiting.append(job)
             else:
                 self.expired += 1
-                job.reply(Kind.EXPIRED)
+                job.reply(CallKind.EXPIRED)
         if self._waiting:
             self._expiry = self._owner.loop.call_later(EXPIRY_PAUSE_S, self._expire_waiting)
 
@@ -156,7 +156,7 @@ class Responder:
         if self.closed and not self._running and self._threads is not None:
             self._threads.shutdown()
 
-    def _run(self, job: Job, caught: tuple[type[BaseException], ...]) -> _Result:
+    def _run(self, job: ResponderJob, caught: tuple[type[BaseException], ...]) -> _Result:
         request = job.request
         try:
             if self._requests is not None and self._requests.decode is not None:
@@ -170,20 +170,20 @@ class Responder:
         except caught as error:
             return error
 
-    def _run_in_thread(self, job: Job) -> None:
+    def _run_in_thread(self, job: ResponderJob) -> None:
         settle = partial(self._settle, job, self._run(job, (BaseException,)))
         if self._shared is not None:
             self._shared.visit_or_post(settle)
         else:
             self._owner.post(settle)
 
-    def _settle(self, job: Job, result: _Result) -> None:
+    def _settle(self, job: ResponderJob, result: _Result) -> None:
         if isinstance(result, bytes):
             self.handled += 1
-            job.reply(Kind.REPLY, result)
+            job.reply(CallKind.REPLY, result)
         elif result is None:
             self.expired += 1
-            job.reply(Kind.EXPIRED)
+            job.reply(CallKind.EXPIRED)
         elif isinstance(result, BaseException):
             if not isinstance(result, asyncio.CancelledError):
                 self.failed += 1
@@ -192,7 +192,7 @@ class Responder:
             text = type(result).__name__
             with contextlib.suppress(Exception):  # its __str__ may fail too
                 text += f": {result}"
-            job.reply(Kind.ERROR, text[:ERROR_CHARACTERS_MAX].encode(errors="replace"))
+            job.reply(CallKind.ERROR, text[:ERROR_CHARACTERS_MAX].encode(errors="replace"))
         else:
             task = asyncio.ensure_future(self._await(job, result), loop=self._owner.loop)
             self._tasks.add(task)
@@ -202,13 +202,15 @@ class Responder:
         if self._waiting or self.closed:
             self._start_waiting()
 
-    async def _await(self, job: Job, result: Awaitable[Any]) -> bytes | None:
+    async def _await(self, job: ResponderJob, result: Awaitable[Any]) -> bytes | None:
         # A coroutine function's body begins only now, perhaps after others have blocked the loop.
         if self._is_coroutine and not self._now() <= job.deadline_ns:
             return None
         return to_bytes(self._replies, await result, "reply")
 
-    def _awaited(self, job: Job, result: Awaitable[Any], task: asyncio.Future[Any]) -> None:
+    def _awaited(
+        self, job: ResponderJob, result: Awaitable[Any], task: asyncio.Future[Any]
+    ) -> None:
         self._tasks.discard(task)
         if inspect.iscoroutine(result):
             result.close()  # it may never have begun

@@ -14,7 +14,7 @@ from typing import Any
 from orderwire.aio.net.clock import GroupClock
 from orderwire.kernel import NS_PER_S, LocalProtocolError, ProcessId
 from orderwire.participant.control import Declare
-from orderwire.participant.flow.gaps import Source
+from orderwire.participant.flow.gaps import WritingMember
 from orderwire.participant.matching import Matching
 from orderwire.participant.qos import Order, Unordered
 from orderwire.participant.reader import TURN_S, Reader
@@ -32,7 +32,7 @@ ANY_ORDER = Unordered(domain="any order")
 """Stands in where an order is needed. Expiry is left to the parts."""
 
 
-class Following:
+class FollowingDomain:
     """Takes the place of the ordering domain of a reader without an order, and opens its parts.
 
     Args:
@@ -125,7 +125,7 @@ class LivePart(Reader):
         if self._parent is not None:
             self._parent.put(samples)
 
-    def missed(self, source: Source, samples: int, stamp: int, delivered: int) -> None:
+    def missed(self, source: WritingMember, samples: int, stamp: int, delivered: int) -> None:
         """Internal: gaps are filled from the log."""
 
 

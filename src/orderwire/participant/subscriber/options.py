@@ -13,7 +13,7 @@ from orderwire.participant.topics import Decode, Topic
 from orderwire.persistence.durability import Durability, TransientLocal, Volatile
 
 
-class Asked(NamedTuple):
+class ReaderRequest(NamedTuple):
     """The pattern, order and decoder that a reader requests."""
 
     pattern: Pattern
@@ -21,7 +21,7 @@ class Asked(NamedTuple):
     decode: Decode | None
 
 
-def asked_for(pattern: Topic | str, order: Order | None, decode: Decode | None) -> Asked:
+def asked_for(pattern: Topic | str, order: Order | None, decode: Decode | None) -> ReaderRequest:
     """Resolve a reader's topic or pattern, order and decoder. Raises LocalProtocolError."""
     if isinstance(pattern, Topic):
         if order is not None or decode is not None:
@@ -29,14 +29,14 @@ def asked_for(pattern: Topic | str, order: Order | None, decode: Decode | None) 
                 f"reader of topic {pattern.name!r}: order= and decode= have no effect, they"
                 " come from the topic"
             )
-        return Asked(Pattern(pattern.name), pattern.order, pattern.decode)
+        return ReaderRequest(Pattern(pattern.name), pattern.order, pattern.decode)
     if not isinstance(order, Order | None):
         raise LocalProtocolError(
             f"order={order!r} of reader({pattern!r}) must be Unordered(), Fifo(), "
             "DeltaCausal(lifetime_ms=…), Published(algorithm=…) or SelectiveTotal(); omit it to "
             "follow the writers' order"
         )
-    return Asked(Pattern(pattern), ANY_ORDER if order is None else order, decode)
+    return ReaderRequest(Pattern(pattern), ANY_ORDER if order is None else order, decode)
 
 
 def wants_history(pattern: Topic | str, durability: Durability | None) -> bool:
@@ -58,7 +58,7 @@ def wants_history(pattern: Topic | str, durability: Durability | None) -> bool:
 def check_options(
     callback: Callable[..., Any] | None,
     on_error: Callable[..., Any] | None,
-    asked: Asked,
+    asked: ReaderRequest,
     overflow: Overflow | None,
     queue_samples_max: int,
     in_thread: bool,

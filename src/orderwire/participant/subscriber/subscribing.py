@@ -13,7 +13,7 @@ from orderwire.kernel import (
 from orderwire.participant.clocks import Clocks
 from orderwire.participant.control import PERSISTENT, VOLATILE
 from orderwire.participant.discovery.adoption import order_from_key
-from orderwire.participant.discovery.finding import Finding
+from orderwire.participant.discovery.finding import DiscoveryReports
 from orderwire.participant.domains import Domains
 from orderwire.participant.drops import DropWatch
 from orderwire.participant.loop_thread import LoopThread
@@ -34,7 +34,7 @@ from orderwire.participant.reader import (
 from orderwire.participant.serialization import decoder_of_views
 from orderwire.participant.subscriber.following import (
     ANY_ORDER,
-    Following,
+    FollowingDomain,
     FollowingReader,
     LivePart,
 )
@@ -58,7 +58,7 @@ CANNOT_HOLD_WARNING = (
 )
 
 
-class Subscribing(Finding):
+class Subscribing(DiscoveryReports):
     """The part of `Participant` that creates readers."""
 
     id: ProcessId
@@ -164,13 +164,13 @@ class Subscribing(Finding):
         }
         domains = self._opened_domains()
         self.matching.table.require_reader_capacity(asked.pattern.text)
-        domain: TopicDomain | Following
+        domain: TopicDomain | FollowingDomain
         if asked.order is ANY_ORDER:
             part = partial(LivePart if persistent else create, **options)
             open_part = partial(self._open_part, part, overflow)
             names = self._members.names
             clock = self._clocks.clock
-            domain = Following(names, clock, self.matching, open_part)
+            domain = FollowingDomain(names, clock, self.matching, open_part)
             create = create if persistent else FollowingReader
         else:
             domain = domains.of(asked.order)
@@ -197,7 +197,7 @@ class Subscribing(Finding):
         return reader
 
     def _subscribe(
-        self, domain: TopicDomain | Following, reader: Reader, status: ReaderStatus | None
+        self, domain: TopicDomain | FollowingDomain, reader: Reader, status: ReaderStatus | None
     ) -> None:
         if status is not None:
             reader.report_to(status)
@@ -213,7 +213,7 @@ class Subscribing(Finding):
         """Add a reader, with a gate if samples from before a gap may still arrive."""
         starts = self.matching.starts
         parent = reader._parent
-        following = None if parent is None else cast(Following, parent._domain)
+        following = None if parent is None else cast(FollowingDomain, parent._domain)
         withdrawn_ns = starts.last_withdrawn_ns(domain.key)
         newest = {}
         if following is None or following.is_opening:  # a later part's topics are new

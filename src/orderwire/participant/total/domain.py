@@ -23,7 +23,7 @@ from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
 from orderwire.participant.total.durable.group_log import GroupLog
 from orderwire.participant.total.durable.log_access import LogAccess
-from orderwire.participant.total.durable.reports import Report, encode_report
+from orderwire.participant.total.durable.reports import DurableReport, encode_report
 from orderwire.participant.total.durable.splitting import (
     BODIES,
     SPLIT_BYTES_MIN,
@@ -32,7 +32,7 @@ from orderwire.participant.total.durable.splitting import (
     header_samples,
     is_header,
 )
-from orderwire.participant.total.founding import Founding
+from orderwire.participant.total.founding import FoundingDomain
 from orderwire.participant.total.fragments import fragments
 from orderwire.participant.total.group import TotalGroup
 from orderwire.participant.total.group_domain import HOLD_PAUSE_S as HOLD_PAUSE_S
@@ -42,7 +42,7 @@ from orderwire.participant.total.joining import join_group
 from orderwire.participant.total.payload import (
     HANDOVER_TOPIC,
     HOLDS_SAMPLES,
-    Entry,
+    WriteEntry,
     encode_stamp,
     head,
 )
@@ -62,7 +62,7 @@ TAKEOVER_LINGERS = 5
 _ONE_MESSAGE = 1
 
 
-class TotalDomain(Founding):
+class TotalDomain(FoundingDomain):
     """The topics of one total-order group without voters."""
 
     def __init__(
@@ -119,7 +119,7 @@ class TotalDomain(Founding):
 
     @property
     def own_streams(self) -> dict[int, Stream]:
-        """See `Membership`."""
+        """See `ViewMembership`."""
         return self.log.own.current
 
     def add_stream(self, stream: Stream, appender: Appender) -> None:
@@ -143,7 +143,7 @@ class TotalDomain(Founding):
             self.matching.incarnations.get(seat.participant, 0) if self._is_connected(seat) else 0
         )
 
-    def _write_report(self, report: Report) -> bool:
+    def _write_report(self, report: DurableReport) -> bool:
         group = self._group
         members = None
         if group is None or not self._term.joined.is_set():
@@ -195,7 +195,9 @@ class TotalDomain(Founding):
         )
         if self._schemas.is_due(*described):
             self._queue(
-                group, EVERYBODY, self._schemas.announce(*described) + encode_report(Report())
+                group,
+                EVERYBODY,
+                self._schemas.announce(*described) + encode_report(DurableReport()),
             )
         mask = EVERYBODY
         may_split = size >= SPLIT_BYTES_MIN or self._split.group is not None
@@ -257,7 +259,7 @@ class TotalDomain(Founding):
         self._bodies[message.source] = decode_bodies(payload, message.number)
         return 1
 
-    def _take_entry(self, message: TotalMessage, entry: Entry, *, own: bool) -> None:
+    def _take_entry(self, message: TotalMessage, entry: WriteEntry, *, own: bool) -> None:
         source = message.source
         if entry.topic == HANDOVER_TOPIC:
             self._take_handover(source, entry)
@@ -268,7 +270,7 @@ class TotalDomain(Founding):
                 if self._may_publish(source, entry.topic) and (last := sample_at(entry, 0)):
                     self._count_sample(last)
                 return
-            entry = Entry(entry.topic, entry.stamp, (), unpack_envelopes(body, 0))
+            entry = WriteEntry(entry.topic, entry.stamp, (), unpack_envelopes(body, 0))
         if own and entry.envelopes and origin_of(entry.envelopes[0].meta):
             self._returned_number = message.number
         self._take_samples(message, entry, own=own)
@@ -281,7 +283,7 @@ class TotalDomain(Founding):
         message: TotalMessage,
         last: Cause,
         readers: Sequence[Reader],
-        entry: Entry,
+        entry: WriteEntry,
         schema: Schema | None,
     ) -> None:
         seat = self._seats.at(message.source)
@@ -301,7 +303,7 @@ class TotalDomain(Founding):
         last: Cause,
         readers: Sequence[Reader],
         seat: Seat,
-        entry: Entry,
+        entry: WriteEntry,
         number: int,
         schema: Schema | None,
     ) -> None:

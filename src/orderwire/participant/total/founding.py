@@ -18,7 +18,7 @@ from orderwire.participant.control import PERSISTENT
 from orderwire.participant.persistent.agreed import AgreedOrder, beyond, may_omit, merged
 from orderwire.participant.total.durable.group_log import GroupLog
 from orderwire.participant.total.durable.log_tail import find_last_samples
-from orderwire.participant.total.durable.reports import Report, decode_report, encode_report
+from orderwire.participant.total.durable.reports import DurableReport, decode_report, encode_report
 from orderwire.participant.total.fragments import fragments
 from orderwire.participant.total.group_domain import GroupDomain
 from orderwire.participant.total.groups import Group
@@ -27,8 +27,8 @@ from orderwire.participant.total.payload import (
     KNOWS_PAST,
     SENDS_PAST,
     TAKES_HEADERS,
-    Entry,
     Greeting,
+    WriteEntry,
 )
 from orderwire.persistence.records import Cause
 
@@ -39,7 +39,7 @@ REUNION_S = 5.0
 _POLL_S = 0.02
 
 
-class Founding(GroupDomain):
+class FoundingDomain(GroupDomain):
     """The part of `TotalDomain` that continues the order of persistent samples.
 
     States and transitions:
@@ -98,7 +98,7 @@ class Founding(GroupDomain):
     def _handover(self) -> list[bytes]:
         handover = self.agreed.handover()
         if unordered := self.agreed.unordered:
-            handover.append(encode_report(Report(unordered=unordered)))
+            handover.append(encode_report(DurableReport(unordered=unordered)))
         return handover
 
     async def _send_handshake(
@@ -115,7 +115,7 @@ class Founding(GroupDomain):
             for payload in handover:
                 group.write_parts(fragments(payload), joined)
             if claims := self.log.takeovers.claimed:
-                group.write_parts(fragments(encode_report(Report(claims=claims))), processes)
+                group.write_parts(fragments(encode_report(DurableReport(claims=claims))), processes)
             group.write_parts(fragments(self._own_handshake()), processes)
             if (report := self.log.own.introductions()).streams:
                 group.write_parts(fragments(encode_report(report)), processes)
@@ -184,7 +184,7 @@ class Founding(GroupDomain):
     def _send_past(self, past: tuple[Cause, ...]) -> None:
         if self._owes_past:
             self._owes_past = False
-            self.log.channel.send(Report(past=past))
+            self.log.channel.send(DurableReport(past=past))
 
     def _check_continuity(self) -> None:
         """Handle a group that was founded without knowing this member's last samples."""
@@ -192,7 +192,7 @@ class Founding(GroupDomain):
         missed = tuple(it for it in beyond(self._former_unlogged, past) if not may_omit(past, it))
         if not missed:
             return
-        self.log.channel.send(Report(missed=missed))
+        self.log.channel.send(DurableReport(missed=missed))
         newer = beyond(past, self._former_past)
         for reader in [each for each in self.readers if each.durability == PERSISTENT]:
             matches = reader.pattern.matches
@@ -205,7 +205,7 @@ class Founding(GroupDomain):
                 _LOG.error("%s", why)
                 reader.lose(why)
 
-    def _take_handover(self, source: ProcessId, entry: Entry) -> None:
+    def _take_handover(self, source: ProcessId, entry: WriteEntry) -> None:
         """Process a message of another member's handover. Raises RemoteProtocolError."""
         if source in self._rejected_members:
             return

@@ -3,7 +3,7 @@
 from typing import TypeAlias
 
 from orderwire.participant.total.group import TotalGroup
-from orderwire.participant.total.hub.session import Session
+from orderwire.participant.total.hub.session import HubSession
 
-Group: TypeAlias = TotalGroup | Session
+Group: TypeAlias = TotalGroup | HubSession
 """A member of the view, or in a group with voters a client of their hubs."""

@@ -13,7 +13,7 @@ from orderwire.participant.total.payload import Greeting
 CACHED_TOPICS_MAX = 65_536
 
 
-class Interests:
+class ReaderInterests:
     """The announced readers of the other members, by member id in the view."""
 
     def __init__(self) -> None:

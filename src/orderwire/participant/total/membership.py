@@ -37,7 +37,7 @@ from orderwire.participant.total.holding import (
     FullReaders,
     HeldTopics,
 )
-from orderwire.participant.total.interests import Interests
+from orderwire.participant.total.interests import ReaderInterests
 from orderwire.participant.total.joining import TotalPlace
 from orderwire.participant.total.payload import (
     COMPLETE_VERSION,
@@ -73,7 +73,7 @@ class Queued(NamedTuple):
 
 
 @dataclass
-class Term:
+class MembershipTerm:
     """The writes of one membership, from the first attempt to join until the exclusion."""
 
     joined: asyncio.Event = field(default_factory=asyncio.Event)
@@ -89,7 +89,7 @@ class Term:
     """The number of fragments, which is also the number of the backlog's last message."""
 
 
-class Membership(TopicDomain):
+class ViewMembership(TopicDomain):
     """The part of `GroupDomain` that knows the members of the view and their readers."""
 
     tells_changes = True
@@ -123,12 +123,12 @@ class Membership(TopicDomain):
 
     def _begin_term(self) -> None:
         """Reset everything that belongs to one membership."""
-        self._term = Term()
+        self._term = MembershipTerm()
         self._group: Group | None = None
         self._view: tuple[Member, ...] = ()
         """The members as of the last event that was read; `_group.view` may be newer."""
         self._seats = Seats()
-        self._interests = Interests()
+        self._interests = ReaderInterests()
         self._rejected_members: set[ProcessId] = set()
         """Members that are ignored, because their greeting or certificate was rejected."""
         self._identities: dict[ProcessId, Identity] = {}

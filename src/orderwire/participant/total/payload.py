@@ -25,7 +25,7 @@ from orderwire.kernel import (
     read_varint,
 )
 from orderwire.ordering.wire import encode_varint
-from orderwire.participant.control import Start, Subscribe
+from orderwire.participant.control import SequenceStart, Subscribe
 from orderwire.participant.envelopes import pack_envelopes, unpack_envelopes
 from orderwire.participant.topics import NAME_BYTES_MAX
 from orderwire.persistence.samples import Envelope
@@ -34,7 +34,7 @@ BURST = b"\x05**"
 """The header of a burst (see `bursts`), which is that of an invalid topic name."""
 
 STARTS = b"\x0d*start"
-"""The header of a list of `Start`s, which is also that of an invalid topic name."""
+"""The header of a list of `SequenceStart`s, which is also that of an invalid topic name."""
 COMPLETE_VERSION = (-1, -2)
 """In a first greeting's `closed`, unless the sender's version is `INCOMPLETE`."""
 TAKES_HEADERS = -3
@@ -65,7 +65,7 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     """The tokens of readers that were closed. In a first greeting, the sender's feature flags."""
 
 
-class Entry(NamedTuple):
+class WriteEntry(NamedTuple):
     """The samples of one write to a topic."""
 
     topic: str
@@ -77,7 +77,7 @@ class Entry(NamedTuple):
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Greeting)
-_starts_decoder = msgspec.msgpack.Decoder(list[Start])
+_starts_decoder = msgspec.msgpack.Decoder(list[SequenceStart])
 
 
 def digest(order: str, participants: str) -> bytes:
@@ -95,14 +95,16 @@ def is_greeting(payload: bytes) -> bool:
     return payload[:1] == b"\x00"
 
 
-def encode_starts(starts: list[Start]) -> bytes:
+def encode_starts(starts: list[SequenceStart]) -> bytes:
     """Return the message with these responses."""
     return STARTS + _encoder.encode(starts)
 
 
-def decode_starts(payload: bytes) -> list[Start]:
+def decode_starts(payload: bytes) -> list[SequenceStart]:
     """Return the responses that follow `STARTS`.  Raises RemoteProtocolError."""
-    starts: list[Start] = parsed(_starts_decoder.decode, payload[len(STARTS) :], "readers' starts")
+    starts: list[SequenceStart] = parsed(
+        _starts_decoder.decode, payload[len(STARTS) :], "readers' starts"
+    )
     return starts
 
 
@@ -131,7 +133,7 @@ def decode_burst(payload: bytes) -> tuple[Instant, bytes]:
     return _STAMP.unpack_from(payload, len(BURST))[0], payload[len(BURST) + _STAMP.size :]
 
 
-def decode(payload: bytes) -> Greeting | Entry:
+def decode(payload: bytes) -> Greeting | WriteEntry:
     """Decode a member's message. Raises RemoteProtocolError."""
     first, at = read_varint(payload, 0)
     if not first:
@@ -150,6 +152,6 @@ def decode(payload: bytes) -> Greeting | Entry:
         raise RemoteProtocolError(f"topic name is not valid UTF-8: {error}") from None
     (stamp,) = _STAMP.unpack_from(payload, at + length)
     if not first & 1:
-        return Entry(topic, Instant(stamp), (payload[begin:],))
+        return WriteEntry(topic, Instant(stamp), (payload[begin:],))
     envelopes = unpack_envelopes(payload, begin)
-    return Entry(topic, Instant(stamp), [each.data for each in envelopes], envelopes)
+    return WriteEntry(topic, Instant(stamp), [each.data for each in envelopes], envelopes)

@@ -14,9 +14,9 @@ from orderwire.kernel import (
     RemoteProtocolError,
 )
 from orderwire.ordering.pdu import Delivered
-from orderwire.participant.bursts.receiving import Delivery, samples_of
+from orderwire.participant.bursts.receiving import BurstDelivery, samples_of
 from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE
-from orderwire.participant.flow.gaps import Source
+from orderwire.participant.flow.gaps import WritingMember
 from orderwire.participant.permissions import allows
 from orderwire.participant.persistent.meta import decode_meta
 from orderwire.participant.reader import Reader
@@ -26,12 +26,12 @@ from orderwire.participant.total.groups import Group
 from orderwire.participant.total.holding import (
     FULL_READERS,
 )
-from orderwire.participant.total.membership import Membership
+from orderwire.participant.total.membership import ViewMembership
 from orderwire.participant.total.payload import (
     BURST,
     STARTS,
-    Entry,
     Greeting,
+    WriteEntry,
     decode,
     decode_burst,
     decode_starts,
@@ -48,10 +48,10 @@ ROUTES_MAX = 4_096
 _NO_CONTROL_BYTES = 0
 _NO_LIFETIME = None
 _NEVER_LATE = 0
-"""The `not_before` with which a `Delivery` leaves out no message."""
+"""The `not_before` with which a `BurstDelivery` leaves out no message."""
 
 
-class Receiving(Membership):
+class Receiving(ViewMembership):
     """The part of `GroupDomain` that decodes delivered messages."""
 
     def _begin_term(self) -> None:
@@ -80,7 +80,7 @@ class Receiving(Membership):
         self._counters.lost += samples
         for reader in self.readers:
             if reader.durability == VOLATILE or reader in self.matching.table.accepts_volatile:
-                source = Source(seat.name, seat.incarnation)
+                source = WritingMember(seat.name, seat.incarnation)
                 reader.missed(source, samples, stamp=0, delivered=self.clock.now())
 
     def _deliver(self, group: Group, message: TotalMessage) -> int:
@@ -107,7 +107,9 @@ class Receiving(Membership):
             self._take_single(group, message, decode(payload))
         return 1
 
-    def _take_single(self, group: Group, message: TotalMessage, decoded: Greeting | Entry) -> None:
+    def _take_single(
+        self, group: Group, message: TotalMessage, decoded: Greeting | WriteEntry
+    ) -> None:
         source = message.source
         if isinstance(decoded, Greeting):
             if self._authenticate(group, source, decoded.name):
@@ -118,7 +120,7 @@ class Receiving(Membership):
             self._take_entry(message, decoded, own=source == group.me)
 
     @abstractmethod
-    def _take_entry(self, message: TotalMessage, entry: Entry, *, own: bool) -> None:
+    def _take_entry(self, message: TotalMessage, entry: WriteEntry, *, own: bool) -> None:
         """Process the samples of one write. Raises RemoteProtocolError."""
 
     def _may_publish(self, source: ProcessId, topic: str) -> bool:
@@ -126,7 +128,7 @@ class Receiving(Membership):
             return source not in self._rejected_members
         return allows(self._identities[source].publish, topic)
 
-    def _take_samples(self, message: TotalMessage, entry: Entry, *, own: bool) -> None:
+    def _take_samples(self, message: TotalMessage, entry: WriteEntry, *, own: bool) -> None:
         source = message.source
         counters = self._counters
         durable = self._count_durable(message, entry.envelopes)
@@ -151,7 +153,7 @@ class Receiving(Membership):
         message: TotalMessage,
         last: Cause,
         readers: Sequence[Reader],
-        entry: Entry,
+        entry: WriteEntry,
         schema: Schema | None,
     ) -> None:
         """Give a persistent message its causes, and pass it to these readers."""
@@ -160,7 +162,7 @@ class Receiving(Membership):
         self,
         readers: Sequence[Reader],
         seat: Seat,
-        entry: Entry,
+        entry: WriteEntry,
         number: int,
         schema: Schema | None,
     ) -> None:
@@ -203,7 +205,7 @@ class Receiving(Membership):
             source, message.number, stamp, now, burst, message.destinations, _NO_CONTROL_BYTES
         )
         name, incarnation = (seat.name, seat.incarnation) if seat else ("", 0)
-        delivery = Delivery(
+        delivery = BurstDelivery(
             whole, name, incarnation, now, _NO_LIFETIME, _NEVER_LATE, lambda _: None, route
         )
         counters.delivered += delivery.delivered
@@ -247,14 +249,14 @@ class Receiving(Membership):
         return readers
 
 
-def with_causes(entry: Entry, causes: bytes) -> Entry:
+def with_causes(entry: WriteEntry, causes: bytes) -> WriteEntry:
     """Add encoded causes to the metadata of a persistent message."""
     first, *rest = entry.envelopes
     first = msgspec.structs.replace(first, meta=(first.meta or b"") + causes)
-    return Entry(entry.topic, entry.stamp, (), [first, *rest])
+    return WriteEntry(entry.topic, entry.stamp, (), [first, *rest])
 
 
-def sample_at(entry: Entry, index: int) -> Cause | None:
+def sample_at(entry: WriteEntry, index: int) -> Cause | None:
     """Identify a message's sample, if it is persistent."""
     meta = decode_meta(entry.envelopes[index].meta)
     return None if meta is None else Cause(meta[0], meta[1], entry.topic, entry.stamp)

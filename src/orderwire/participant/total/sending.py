@@ -22,7 +22,7 @@ from orderwire.participant.samples import Written
 from orderwire.participant.total.authorising import Samples
 from orderwire.participant.total.fragments import fragment_count
 from orderwire.participant.total.groups import Group
-from orderwire.participant.total.membership import Membership, Queued
+from orderwire.participant.total.membership import Queued, ViewMembership
 from orderwire.participant.total.payload import (
     encode_stamp,
     head,
@@ -39,7 +39,7 @@ BACKLOG_BYTES_MAX = 2 << 20
 _ONE_MESSAGE = 1
 
 
-class Sending(Membership):
+class Sending(ViewMembership):
     """The part of `GroupDomain` that writers use."""
 
     def _begin_term(self) -> None:

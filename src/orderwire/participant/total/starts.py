@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from orderwire.kernel import ProcessId
 from orderwire.ordering.total.pdu import Member
-from orderwire.participant.control import Start, Subscribe
+from orderwire.participant.control import SequenceStart, Subscribe
 from orderwire.participant.routing.gate import Gate
 from orderwire.participant.routing.skips import Skips
 from orderwire.participant.total.seats import Seat, Seats, incarnation_of
@@ -77,15 +77,15 @@ class GroupStarts:
 
     def responses(
         self, process: ProcessId, readers: Iterable[Subscribe], may_read: Callable[[str], bool]
-    ) -> list[Start]:
+    ) -> list[SequenceStart]:
         """Return the responses to an announcement, which may come long after the match."""
         return [
-            Start(each.token, self.skips.first_number(process, each.pattern, may_read))
+            SequenceStart(each.token, self.skips.first_number(process, each.pattern, may_read))
             for each in readers
             if each.asks_start
         ]
 
-    def receive(self, process: ProcessId, starts: Iterable[Start]) -> None:
+    def receive(self, process: ProcessId, starts: Iterable[SequenceStart]) -> None:
         """Take a member's responses."""
         member = self._seats.member(process)
         for start in starts:

@@ -20,7 +20,7 @@ from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.ordering.total.voting.messages import Message, decode, encode
 from orderwire.ordering.total.voting.service import Disconnected, VotingSettings
 from orderwire.participant.discovery.discovering import Discovering
-from orderwire.participant.members import Members
+from orderwire.participant.members import GroupMembers
 from orderwire.participant.qos import SelectiveTotal
 from orderwire.participant.total.payload import digest
 
@@ -30,9 +30,11 @@ _HEADER_BYTES = 9
 
 
 class _Links:
-    """The connections of one group. See `Links`."""
+    """The connections of one group. See `VoterLinks`."""
 
-    def __init__(self, endpoint: Endpoint, members: Members | Discovering, order: SelectiveTotal):
+    def __init__(
+        self, endpoint: Endpoint, members: GroupMembers | Discovering, order: SelectiveTotal
+    ):
         self.host = endpoint.address[0]
         self.credentials = endpoint.connections.credentials
         self.header = VOTING_PREFIX + digest(f"{_VERSION}\n{order.key}", members.group)
@@ -63,7 +65,7 @@ class _Links:
 class VotingGroups:
     """A participant's nodes, one for each group in which it is a voter."""
 
-    def __init__(self, endpoint: Endpoint, members: Members | Discovering) -> None:
+    def __init__(self, endpoint: Endpoint, members: GroupMembers | Discovering) -> None:
         self.directory: Path | None = None
         """Where the nodes keep their state; None if they keep it only in memory."""
         self._endpoint = endpoint
@@ -84,7 +86,9 @@ class VotingGroups:
         """Raise LocalProtocolError if this participant cannot join the group, or use its state."""
         members = self._members
         credentials = self._endpoint.connections.credentials
-        if isinstance(members, Members) and (unknown := set(order.voters) - set(members.names)):
+        if isinstance(members, GroupMembers) and (
+            unknown := set(order.voters) - set(members.names)
+        ):
             raise LocalProtocolError(
                 f"the voters {sorted(unknown)} are not in members=, which lists "
                 f"{', '.join(members.names)}; add them there, or correct voters="

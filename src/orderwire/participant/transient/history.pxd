@@ -6,7 +6,7 @@ cdef int64_t _OVERHEAD_BYTES, _RUN_BYTES_MAX
 cdef int64_t _size(envelope) except -1
 
 @cython.final
-cdef class History:
+cdef class TransientHistory:
     cdef public object id, depth, first, on_next_add
     cdef public int64_t end
     cdef object _topic, _samples

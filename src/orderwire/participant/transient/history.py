@@ -51,7 +51,7 @@ class Deferred(Protocol):
         """Convert it."""
 
 
-class Snapshot(msgspec.Struct, frozen=True, array_like=True):
+class HistorySnapshot(msgspec.Struct, frozen=True, array_like=True):
     """A history at the moment when a reader was matched."""
 
     history: int
@@ -72,7 +72,7 @@ def _size(envelope: Envelope) -> int:
     return size + SAMPLE_OVERHEAD_BYTES
 
 
-class History:
+class TransientHistory:
     """The last `depth` samples per key, in write order. Samples without a key share one."""
 
     def __init__(
@@ -156,7 +156,7 @@ class History:
         if not same_key:
             del self._by_key[key]
 
-    def snapshot(self, now: Instant) -> Snapshot:
+    def snapshot(self, now: Instant) -> HistorySnapshot:
         """Return the current contents."""
         self._store_run()
         if self._evicted and not self._warned:
@@ -174,9 +174,11 @@ class History:
                 kept = self._samples[kept.sequence] = replace(kept, stamp=now)
             now = kept.stamp
             samples.append(kept)
-        return Snapshot(self.id, self._topic, self.end, samples[::-1], self.depth, self.first)
+        return HistorySnapshot(
+            self.id, self._topic, self.end, samples[::-1], self.depth, self.first
+        )
 
-    def repair(self, ranges: Sequence[tuple[int, int]]) -> Snapshot:
+    def repair(self, ranges: Sequence[tuple[int, int]]) -> HistorySnapshot:
         """Return the samples in these ascending ranges of sequence numbers."""
         self._store_run()
         samples = self._samples
@@ -189,7 +191,7 @@ class History:
                 if (at := bisect_right(ranges, n, key=itemgetter(0))) and n < ranges[at - 1][1]
             ]
         kept = [samples[n] for n in wanted]
-        return Snapshot(self.id, self._topic, 0, kept, self.depth, self.first, repair=True)
+        return HistorySnapshot(self.id, self._topic, 0, kept, self.depth, self.first, repair=True)
 
     def clear(self) -> None:
         """Free all samples."""

@@ -11,26 +11,26 @@ from orderwire.kernel import ProcessId
 from orderwire.participant.control import TRANSIENT_LOCAL
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.participant.transient.history import History, Snapshot
+from orderwire.participant.transient.history import HistorySnapshot, TransientHistory
 from orderwire.participant.transient.transfers import Transfers
 
 FORMER_MAX = 16
 """Ended histories that a writer keeps for their last values. Beyond that, the oldest is evicted."""
 
 
-class Ended(NamedTuple):
+class EndedHistory(NamedTuple):
     """What a writer passes on when it continues with a new history."""
 
-    histories: list[Snapshot]
+    histories: list[HistorySnapshot]
     evicted: int
     """The writer's `evicted` count so far."""
 
 
-class Keeper:
+class HistoryKeeper:
     """Shared by the writers of one outlet."""
 
     def __init__(
-        self, domain: TopicDomain, outlet: Outlet, history: History, transfers: Transfers
+        self, domain: TopicDomain, outlet: Outlet, history: TransientHistory, transfers: Transfers
     ) -> None:
         self.history = domain.histories[history.id] = history
         self._domain = domain
@@ -51,7 +51,7 @@ class Keeper:
         """
         self.is_carried_over = False
         """Whether another writer continues the history."""
-        self._former: list[Snapshot] = []
+        self._former: list[HistorySnapshot] = []
         """The histories of the writer's earlier memberships of a group, the oldest first."""
         self._former_evicted = 0
         self._announcing = False
@@ -67,18 +67,18 @@ class Keeper:
         self._retained()
         return self._former_evicted + self.history.evicted
 
-    def ended(self) -> Ended:
+    def ended(self) -> EndedHistory:
         """Return what a writer that continues with a new history passes to its `inherit`."""
         own = self._described(self.history.snapshot(self._domain.clock.now()))
         histories = self._retained()
-        return Ended([*histories, own] if own.samples else histories, self.evicted)
+        return EndedHistory([*histories, own] if own.samples else histories, self.evicted)
 
-    def inherit(self, ended: Ended) -> None:
+    def inherit(self, ended: EndedHistory) -> None:
         """Also serve these histories' samples, until newer ones replace them."""
         self._former, self._former_evicted = ended
         self._evict_former(keep=FORMER_MAX)
 
-    def _retained(self) -> list[Snapshot]:
+    def _retained(self) -> list[HistorySnapshot]:
         """Return the former histories, without the samples that are replaced or evicted."""
         self._remove_replaced()
         if self.history.evicted:  # an older value must not stand in for an evicted one
@@ -123,7 +123,7 @@ class Keeper:
             snapshot = self._described(self.history.repair(ranges))
             self._transfers.offer(member, token, snapshot, lambda: None)
 
-    def _described(self, snapshot: Snapshot) -> Snapshot:
+    def _described(self, snapshot: HistorySnapshot) -> HistorySnapshot:
         return replace(snapshot, schema=self._outlet.schema) if snapshot.samples else snapshot
 
     async def sent(self) -> None:
@@ -171,7 +171,7 @@ class Keeper:
         for reader in readers - self._served:
             history = self.history
             if reader[0] in self._adopters or (reader in self._early and reader[0] in reached):
-                snapshot = Snapshot(
+                snapshot = HistorySnapshot(
                     history.id,
                     self._outlet.name,
                     live_from=0,

@@ -11,7 +11,7 @@ ANNOUNCEMENTS_MAX = 1_024
 """Beyond this, the newest announcement replaces the one before it."""
 
 
-class Progress:
+class HistoryProgress:
     """A reader's progress in one history. Sequence numbers are consecutive from 1."""
 
     def __init__(self) -> None:

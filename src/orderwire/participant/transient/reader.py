@@ -23,12 +23,12 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_S, ProcessId
 from orderwire.participant.control import TOPICS_MAX, TRANSIENT_LOCAL
-from orderwire.participant.flow.gaps import Source
+from orderwire.participant.flow.gaps import WritingMember
 from orderwire.participant.reader import QUEUE_SAMPLES_MAX, Overflow, Reader
 from orderwire.participant.samples import NO_HEADERS, Headers, MemberChange, Sample
-from orderwire.participant.transient.history import META, TAG, Snapshot, origin_of
+from orderwire.participant.transient.history import META, TAG, HistorySnapshot, origin_of
 from orderwire.participant.transient.last_values import LastValues
-from orderwire.participant.transient.progress import Progress
+from orderwire.participant.transient.progress import HistoryProgress
 from orderwire.persistence.samples import Kept
 
 _LOG = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ class TransientReader(Reader):
         if self._limit == QUEUE_SAMPLES_MAX:
             self._limit = REPLAY_QUEUE_SAMPLES_MAX
         self._joining = joining
-        self._positions: dict[int, Progress] = {}
+        self._positions: dict[int, HistoryProgress] = {}
         """What has been received of each history, by its id."""
         self._positions_max = CLOSED_WRITERS_MAX
         self._held: deque[Sample | MemberChange] = deque()
@@ -87,7 +87,7 @@ class TransientReader(Reader):
         self.request: Callable[[ProcessId, int, list[tuple[int, int]]], None] = lambda *_: None
         """Internal: requests ranges of a member's history."""
         self._last = LastValues(agreed=self._domain.tells_changes)
-        self._incomplete: dict[int, Progress] = {}
+        self._incomplete: dict[int, HistoryProgress] = {}
         """Histories with announced samples that have not arrived."""
         self._open: Collection[int] | None = None
         """The histories of the matched writers, if known."""
@@ -156,7 +156,7 @@ class TransientReader(Reader):
         elif self._wants_changes:
             self._held.append(change)
 
-    def add_history(self, member: ProcessId, snapshot: Snapshot) -> None:
+    def add_history(self, member: ProcessId, snapshot: HistorySnapshot) -> None:
         """Internal: accept a history or a repair, except the samples that were received before."""
         history, position = snapshot.history, self._position(snapshot.history)
         requested, position.requested = position.requested, 0
@@ -194,7 +194,7 @@ class TransientReader(Reader):
         if self._replay_bytes > self._bytes_max:
             self._queue_replay()
 
-    def _replayed(self, member: ProcessId, snapshot: Snapshot, kept: Kept) -> Sample:
+    def _replayed(self, member: ProcessId, snapshot: HistorySnapshot, kept: Kept) -> Sample:
         now, envelope = self._clock.now(), kept.envelope
         return Sample(
             snapshot.topic,
@@ -236,9 +236,9 @@ class TransientReader(Reader):
         count = len(self._held)
         return count > self._limit or (count > 1 and self._held_bytes > self._bytes_max)
 
-    def _position(self, history: int) -> Progress:
+    def _position(self, history: int) -> HistoryProgress:
         if (position := self._positions.get(history)) is None:
-            position = self._positions[history] = Progress()
+            position = self._positions[history] = HistoryProgress()
         return position
 
     def _hold(self) -> None:
@@ -372,10 +372,12 @@ class TransientReader(Reader):
         self._recover_soon()
         return True
 
-    def _lose(self, name: str, position: Progress, samples: int) -> None:
+    def _lose(self, name: str, position: HistoryProgress, samples: int) -> None:
         if samples:
             self.counters.lost += samples
-            super().missed(Source(name, position.incarnation), samples, 0, self._queued_at + 1)
+            super().missed(
+                WritingMember(name, position.incarnation), samples, 0, self._queued_at + 1
+            )
 
     def announce(self, member: ProcessId, history: int, end: int) -> None:
         """Internal: a writer has written all samples below `end`."""
@@ -388,7 +390,7 @@ class TransientReader(Reader):
                 self._incomplete[history] = position
                 self._recover_soon()
 
-    def missed(self, source: Source, samples: int, stamp: int, delivered: int) -> None:
+    def missed(self, source: WritingMember, samples: int, stamp: int, delivered: int) -> None:
         """Internal: also stop waiting for the other missing samples of this source."""
         super().missed(source, samples, stamp, delivered)
         self.expect_gaps(source.incarnation)
@@ -438,7 +440,7 @@ class TransientReader(Reader):
             super().put((sample,))
         return self.counters.delivered != before
 
-    def _is_unmatched(self, history: int, position: Progress) -> bool:
+    def _is_unmatched(self, history: int, position: HistoryProgress) -> bool:
         """Return whether a history's writer is no longer matched, and update `withdrawn`."""
         matching, member = self._domain.matching, position.member
         if self._open is None:

@@ -21,7 +21,7 @@ from orderwire.participant.control import (
 )
 from orderwire.participant.matching import Matching
 from orderwire.participant.topics import SCHEMA_BYTES_MAX
-from orderwire.participant.transient.history import HISTORY_BYTES_MAX, Snapshot
+from orderwire.participant.transient.history import HISTORY_BYTES_MAX, HistorySnapshot
 from orderwire.participant.transient.reader import TransientReader
 
 CHUNK_BYTES = 32 << 10
@@ -30,9 +30,9 @@ WINDOW_CHUNKS = 16
 ANNOUNCE_S = 0.1
 """How long after a write its readers learn the end of the history, and so detect a loss."""
 
-_decode = msgspec.msgpack.Decoder(Snapshot).decode
+_decode = msgspec.msgpack.Decoder(HistorySnapshot).decode
 
-_Offer = tuple[Snapshot, Callable[[], None]]
+_Offer = tuple[HistorySnapshot, Callable[[], None]]
 """A snapshot, and what to call if its transfer is interrupted."""
 _Announcement = Callable[[], tuple[int, int, Iterable[tuple[ProcessId, int]]]]
 """Returns a history's id, its end, and the member and token of each of its readers."""
@@ -97,7 +97,11 @@ class Transfers:
         self.start()
 
     def offer(
-        self, member: ProcessId, token: int, snapshot: Snapshot, interrupted: Callable[[], None]
+        self,
+        member: ProcessId,
+        token: int,
+        snapshot: HistorySnapshot,
+        interrupted: Callable[[], None],
     ) -> None:
         """Queue a history for one reader."""
         outgoing = self._outgoing.setdefault(member, _Outgoing())
@@ -210,7 +214,7 @@ class Transfers:
         self._deliver(member, message.token, snapshot, complete=message.ends_transfer)
 
     def _deliver(
-        self, member: ProcessId, token: int, snapshot: Snapshot | None, *, complete: bool
+        self, member: ProcessId, token: int, snapshot: HistorySnapshot | None, *, complete: bool
     ) -> None:
         reader = self._readers.get(token)
         if reader is None or reader.closed:

@@ -9,8 +9,8 @@ from orderwire.participant.flow.flushing import report_losses
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
-from orderwire.participant.transient.history import META, TAG, History
-from orderwire.participant.transient.keeper import Keeper
+from orderwire.participant.transient.history import META, TAG, TransientHistory
+from orderwire.participant.transient.keeper import HistoryKeeper
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.participant.writer import Writer
 from orderwire.persistence.samples import Envelope, Kept
@@ -20,11 +20,11 @@ class TransientWriter(Writer):
     """The writer of a `TransientLocal` topic."""
 
     def __init__(self, domain: TopicDomain, topic: Topic, depth: int, transfers: Transfers) -> None:
-        self._history = History(secrets.randbits(63) + 1, topic.name, depth)
+        self._history = TransientHistory(secrets.randbits(63) + 1, topic.name, depth)
         super().__init__(domain, topic, self._history.id)
         self._coalescer = None
         self._transfers, self._now = transfers, domain.clock.now
-        self._keeper = Keeper(domain, self._outlet, self._history, transfers)
+        self._keeper = HistoryKeeper(domain, self._outlet, self._history, transfers)
 
     @property
     def evicted(self) -> int:

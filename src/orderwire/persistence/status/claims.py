@@ -5,12 +5,12 @@ from collections.abc import Container
 from msgspec.structs import replace
 
 from orderwire.persistence.enrolled import FORBIDDEN_NAME, is_own, owner_of
-from orderwire.persistence.status.records import Drop, Heartbeat, Identity, Page, StatusRecord
+from orderwire.persistence.status.records import Drop, Page, RunHeartbeat, RunIdentity, StatusRecord
 
 
 def believed(record: StatusRecord, source: str | None, enrolled: Container[str]) -> StatusRecord:
     """Return a record of this source's status topic, or of the common one, as it may be used."""
-    if isinstance(record, Heartbeat):
+    if isinstance(record, RunHeartbeat):
         if source is None and record.source in enrolled:
             return replace(record, source=f"{record.source} (unverified)")
         if source in enrolled and record.continuity.renamed_from:
@@ -44,7 +44,7 @@ def _own_page(page: Page, source: str) -> Page:
     return replace(page, streams=tuple(streams), drops=tuple(drops), identity=identity, kept=kept)
 
 
-def _own_identity(identity: Identity, source: str) -> Identity:
+def _own_identity(identity: RunIdentity, source: str) -> RunIdentity:
     patterns = (each if is_own(source, each) else f"{source}/**" for each in identity.patterns)
     kafka_topic = identity.kafka_topic if _may_use(source, identity.kafka_topic) else ""
     return replace(identity, patterns=tuple(dict.fromkeys(patterns)), kafka_topic=kafka_topic)

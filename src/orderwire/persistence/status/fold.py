@@ -9,8 +9,8 @@ import msgspec
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.caches import trim
 from orderwire.persistence.status.claims import believed
-from orderwire.persistence.status.records import Heartbeat, Page, StatusRecord, decode_status
-from orderwire.persistence.status.runs import Run, Source, renamings
+from orderwire.persistence.status.records import Page, RunHeartbeat, StatusRecord, decode_status
+from orderwire.persistence.status.runs import Run, StatusSource, renamings
 from orderwire.persistence.status.topics import source_of
 
 RUNS_MAX = 20_000
@@ -40,7 +40,7 @@ class TopicStatus(msgspec.Struct):
                 run.confirm()
         trim(self.early_pages, RUNS_MAX)
 
-    def add_heartbeat(self, heartbeat: Heartbeat, offset: int, logged_ms: int) -> None:
+    def add_heartbeat(self, heartbeat: RunHeartbeat, offset: int, logged_ms: int) -> None:
         """Keep a heartbeat unless a later one is known."""
         run = self.runs.get(heartbeat.run)
         if run is None:
@@ -63,14 +63,14 @@ class TopicStatus(msgspec.Struct):
         kafka_topic: str,
         retired: Mapping[str, int] = _NONE,
         renamed: Mapping[int, Run] = _NONE,
-    ) -> list[Source]:
+    ) -> list[StatusSource]:
         """Return the sources of this topic, given its name."""
         owner = source_of(kafka_topic)
         by_name: dict[str, list[Run]] = {}
         for run in self.runs.values():
             by_name.setdefault(owner or run.heartbeat.source, []).append(run)
         return [
-            Source(name, owner is not None, runs, retired.get(name), renamed)
+            StatusSource(name, owner is not None, runs, retired.get(name), renamed)
             for name, runs in by_name.items()
         ]
 
@@ -107,12 +107,12 @@ class StatusFold(msgspec.Struct):
     def add_record(self, kafka_topic: str, record: StatusRecord) -> None:
         """Include the record that `add` has decoded. Subclasses extend this."""
         topic = self.topics[kafka_topic]
-        if isinstance(record, Heartbeat):
+        if isinstance(record, RunHeartbeat):
             topic.add_heartbeat(record, topic.position - 1, topic.logged_ms)
         else:
             topic.add_page(record)
 
-    def sources(self, kafka_topics: Iterable[str] | None = None) -> list[Source]:
+    def sources(self, kafka_topics: Iterable[str] | None = None) -> list[StatusSource]:
         """Return the sources of these status topics, or of all, ordered by name.
 
         A run in the common topic never joins a stable source, even if it has the same name.

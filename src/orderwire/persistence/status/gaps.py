@@ -10,9 +10,9 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.kernel.names import includes, overlap
-from orderwire.persistence.requests import Request
+from orderwire.persistence.requests import UploadRequest
 from orderwire.persistence.status.records import TRIGGER_STORM
-from orderwire.persistence.status.runs import Source
+from orderwire.persistence.status.runs import StatusSource
 
 State = Literal[
     "lost",
@@ -40,7 +40,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     entered_ns: int
 
 
-class Scope(msgspec.Struct, frozen=True):
+class TopicScope(msgspec.Struct, frozen=True):
     """The part of a shared Kafka topic that a table takes, as Orderwire names and patterns."""
 
     selected: tuple[str, ...] = ("**",)
@@ -74,7 +74,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     backfilled: tuple[str, ...] = ()
     """The topics of its pattern that bags have supplied, so that it no longer concerns them."""
     explanation: Explanation | None = None
-    scope: Scope | None = None
+    scope: TopicScope | None = None
     """If it concerns only some topics of its pattern: their `selected` and `excluded` patterns."""
 
     @property
@@ -96,12 +96,12 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
         return (start_ns is None or start_ns <= end) and (end_ns is None or start <= end_ns)
 
 
-def kept_patterns(source: Source) -> set[str]:
+def kept_patterns(source: StatusSource) -> set[str]:
     """Return the patterns of `--keep` in any run of a source."""
     return {pattern for run in source.runs if run.ring for pattern in run.ring.patterns}
 
 
-def window_losses(source: Source, request: Request) -> list[Gap]:
+def window_losses(source: StatusSource, request: UploadRequest) -> list[Gap]:
     """Return the drops and downtimes that may concern a requested window."""
     kept = kept_patterns(source)
     gaps = []

@@ -1,7 +1,7 @@
 """The format of status records, version 1.
 
 A *run* is one participant, from its first persistent writer until it closes. Its status consists of
-a `Heartbeat` and of `Page`s, which are sent when they change. Every record is cumulative, and
+a `RunHeartbeat` and of `Page`s, which are sent when they change. Every record is cumulative, and
 replaces the one with the same key, so compaction loses nothing. Times are record times.
 
 A value is the version byte followed by a MessagePack array. Readers ignore further trailing items.
@@ -44,7 +44,7 @@ RunState: TypeAlias = Literal["running", "stopped", "killed"]
 """`killed` is set by the next process with the run's spool."""
 
 
-class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RunIdentity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The participant of a run, and what it records. Page 0 has it."""
 
     participant: _Name
@@ -126,7 +126,7 @@ class Drop(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.reason == STARTUP and not self.stream
 
 
-class Backlog(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class BacklogStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The samples that wait for the log, in the spool or in memory."""
 
     samples: _Count = 0
@@ -221,7 +221,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     number: Annotated[int, msgspec.Meta(ge=0, lt=PAGES_MAX)]
     streams: tuple[StreamStatus, ...] = ()
     drops: tuple[Drop, ...] = ()
-    identity: Identity | None = None
+    identity: RunIdentity | None = None
     ring: RingStatus | None = None
     kept: tuple[KeptInterval, ...] = ()
     windows: tuple[WindowStatus, ...] = ()
@@ -230,7 +230,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     writers: tuple[WriterPresence, ...] = ()
 
 
-class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
+class RunHeartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
     """States that a run has recorded since its start, except as its pages report."""
 
     run: _Count
@@ -248,7 +248,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
     """The next heartbeat is due within this time."""
     written: _Count = 0
     """All samples that the run's writers have accepted."""
-    backlog: Backlog = Backlog()
+    backlog: BacklogStatus = BacklogStatus()
     clock_offset_ms: _Signed | None = None
     """Record time minus the brokers' time, once it has been measured."""
     source: _Name = ""
@@ -258,7 +258,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
     continuity: Continuity = Continuity()
 
 
-StatusRecord: TypeAlias = Heartbeat | Page
+StatusRecord: TypeAlias = RunHeartbeat | Page
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder: msgspec.msgpack.Decoder[StatusRecord] = msgspec.msgpack.Decoder(StatusRecord)

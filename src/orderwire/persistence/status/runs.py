@@ -22,11 +22,11 @@ from orderwire.persistence.status.records import (
     SERVER_QUEUE,
     SESSION_LOST,
     Drop,
-    Heartbeat,
-    Identity,
     KeptInterval,
     Page,
     RingStatus,
+    RunHeartbeat,
+    RunIdentity,
     StreamStatus,
     WindowStatus,
     WriterPresence,
@@ -46,7 +46,7 @@ LONG_SHUTDOWN = "long_shutdown"
 """The reason of the time after that excuse has expired."""
 _CLOCK_STEP_MS = 60_000
 _DELAYED_MS = 10_000
-_ANONYMOUS = Identity("")
+_ANONYMOUS = RunIdentity("")
 _SERVER_LOSSES = (SERVER_QUEUE, SESSION_LOST, "lost")
 """Drops with these reasons disprove the trust in an MQTT server for their time."""
 
@@ -54,7 +54,7 @@ _SERVER_LOSSES = (SERVER_QUEUE, SESSION_LOST, "lost")
 class Run(msgspec.Struct):
     """The latest records of one run."""
 
-    heartbeat: Heartbeat
+    heartbeat: RunHeartbeat
     logged_ms: int
     """When the heartbeat was appended, by the brokers' clock."""
     offset: int
@@ -70,7 +70,7 @@ class Run(msgspec.Struct):
         return self.heartbeat.run
 
     @property
-    def identity(self) -> Identity:
+    def identity(self) -> RunIdentity:
         """The run's identity, whose fields are empty while page 0 is missing."""
         page = self.pages.get(0)
         return _ANONYMOUS if page is None or page.identity is None else page.identity
@@ -271,7 +271,7 @@ class Uncovered(NamedTuple):
     """Why it is no failure: `shutdown`, `retired` or `TRUSTED_SESSION`."""
 
 
-class Source:
+class StatusSource:
     """The runs with one name. Several can be concurrent, such as two bridges with one prefix."""
 
     def __init__(
@@ -481,7 +481,7 @@ def _sent_ms(run: Run) -> int:
 
 def _successors(runs: list[Run]) -> dict[int, Run]:
     successors = {}
-    following: dict[Identity, Run] = {}  # the nearest is last
+    following: dict[RunIdentity, Run] = {}  # the nearest is last
     for run in reversed(runs):
         for later in reversed(following.values()):
             if _replaces(later, run):

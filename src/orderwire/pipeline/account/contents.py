@@ -30,7 +30,7 @@ from orderwire.tabular.locations import locate
 _NAMES_MAX = 5
 
 
-class Contents:
+class IngestContents:
     """The evidence that an ingest's tables, dead letters and stored account provide.
 
     The constructor reads all attributes. It raises PipelineError or FileNotFoundError.

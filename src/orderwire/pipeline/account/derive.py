@@ -7,13 +7,13 @@ from dataclasses import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
 from orderwire.persistence.status.gaps import Gap, kept_patterns
-from orderwire.persistence.status.runs import Source
+from orderwire.persistence.status.runs import StatusSource
 from orderwire.pipeline.account.amendments.backfills import with_backfills
 from orderwire.pipeline.account.evidence import Evidence, announced_streams
 from orderwire.pipeline.account.publishers import refined
 from orderwire.pipeline.account.report import Assumption, Coverage, GapReport
 from orderwire.pipeline.account.sources import SourceAccount
-from orderwire.pipeline.account.topics import Ingested, TopicAccount
+from orderwire.pipeline.account.topics import IngestedSamples, TopicAccount
 from orderwire.pipeline.sequences.spans import NO_TIME, Numbers, Series, Span, has_expired, joined
 
 
@@ -59,7 +59,9 @@ def _is_relevant(gap: Gap, evidence: Evidence) -> bool:
     return not evidence.excludes(gap.topic)
 
 
-def _since_upgrades(ingested: list[Ingested], sources: Sequence[Source]) -> list[Ingested]:
+def _since_upgrades(
+    ingested: list[IngestedSamples], sources: Sequence[StatusSource]
+) -> list[IngestedSamples]:
     """Begin the account of an upgraded source with its status records. Its earlier rows count."""
     spans = {
         source.name: (
@@ -137,7 +139,7 @@ def _with_publishers(
 
 
 def _coverage(
-    ingested: Iterable[Ingested], gaps: Sequence[Gap], sources: Sequence[Source]
+    ingested: Iterable[IngestedSamples], gaps: Sequence[Gap], sources: Sequence[StatusSource]
 ) -> tuple[Coverage, ...]:
     bridges = {each.name for each in sources if any(run.identity.kind for run in each.runs)}
     states: dict[str, set[str]] = defaultdict(set)

@@ -12,11 +12,11 @@ from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.status.gaps import Gap, State
 from orderwire.persistence.status.records import Drop, StreamStatus
-from orderwire.persistence.status.runs import Source
+from orderwire.persistence.status.runs import StatusSource
 from orderwire.pipeline.sequences.spans import Numbers, Series, Span
 
 
-class Settled(msgspec.Struct, frozen=True, array_like=True):
+class SettledSurvey(msgspec.Struct, frozen=True, array_like=True):
     """The last survey of a Kafka topic whose records an ingest did not let wait."""
 
     ends: dict[int, int]
@@ -33,7 +33,7 @@ class TopicLog:
     """The end offsets, from after the status records were read."""
     is_compacted: bool = False
     is_deleted: bool = False
-    settled: Settled | None = None
+    settled: SettledSurvey | None = None
     """Only if the ingest defers its commits, so that it is rarely caught up."""
 
     @property
@@ -80,7 +80,7 @@ class LetterRun(NamedTuple):
     """The reason of the first dead letter."""
 
 
-class Fault(NamedTuple):
+class RowFault(NamedTuple):
     """Samples of one topic that have reached the log, and whose rows are missing or wrong."""
 
     topic: str
@@ -121,9 +121,9 @@ class Evidence:
     """Returns the runs of dead letters among some numbers of a series."""
     rows: Numbers | None = None
     """What the tables and their dead letters hold now, if they were read."""
-    faults: Mapping[Series, Sequence[Fault]] = field(default_factory=dict)
+    faults: Mapping[Series, Sequence[RowFault]] = field(default_factory=dict)
     """In place of `rows`, if Spark has compared them with the log. The series have no names."""
-    sources: Sequence[Source] = ()
+    sources: Sequence[StatusSource] = ()
     read_ms: int = 0
     """When the status records were read."""
     clock_offset_ms: int = 0
@@ -156,7 +156,7 @@ class Announced(NamedTuple):
     """Whether no run can append to it any more."""
 
 
-def announced_streams(sources: Iterable[Source]) -> list[Announced]:
+def announced_streams(sources: Iterable[StatusSource]) -> list[Announced]:
     """Return each stream once, although a copied spool makes several sources list it.
 
     The owner of its Kafka topic is believed first, and then a source that ACLs can protect. Among
@@ -174,7 +174,7 @@ def announced_streams(sources: Iterable[Source]) -> list[Announced]:
     return list(found.values())
 
 
-def _announced_by(source: Source) -> Iterator[Announced]:
+def _announced_by(source: StatusSource) -> Iterator[Announced]:
     drops = defaultdict(list)
     covered = {}
     active = set()
@@ -205,7 +205,7 @@ def shown_topic(stream_topic: str) -> str:
     return stream_topic if shared is None else shared[0]
 
 
-class Hole(NamedTuple):
+class AccountHole(NamedTuple):
     """A gap that still has its numbers. Its span has the times and offsets of its neighbours."""
 
     source: str

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel.names import EMPTY, overlap
 from orderwire.persistence.names import spellings, topic_name
-from orderwire.persistence.status.gaps import Gap, Scope
+from orderwire.persistence.status.gaps import Gap, TopicScope
 from orderwire.pipeline.account.report import GapReport
 
 
@@ -33,7 +33,7 @@ def select(
         return not names or any(source == name or fnmatchcase(source, name) for name in names)
 
     @cache
-    def has_topic(source: str, topic: str, scope: Scope | None = None) -> bool:
+    def has_topic(source: str, topic: str, scope: TopicScope | None = None) -> bool:
         if not patterns:
             return True
         prefixes = [source] if source else known_sources

@@ -16,7 +16,7 @@ from orderwire.pipeline.journal.ingest_records import own_states
 from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.lineage import effective_own_commit, effective_record
 from orderwire.pipeline.journal.log import decode_commit
-from orderwire.pipeline.journal.records import APPLICATION, RECORDS, Record, decode_record
+from orderwire.pipeline.journal.records import APPLICATION, RECORDS, CommitRecord, decode_record
 from orderwire.pipeline.journal.state import IngestCommit, Skipped
 from orderwire.pipeline.sequences.scans import DataFile
 from orderwire.pipeline.sequences.segments import Account
@@ -40,7 +40,7 @@ class Holdings:
         self.lake = journal.lake
         self.table = journal.table
         self.root = self.lake.path(self.table)
-        self.record: Record | None = journal.last
+        self.record: CommitRecord | None = journal.last
         self._removals = journal.removals
         if not journal.is_typed:
             version = self.lake.version(self.table) or 0
@@ -116,7 +116,7 @@ class Holdings:
             if position and each.end <= position.end:
                 yield each
 
-    def _fleet_ledger(self) -> fleet_migration.Ledger | None:
+    def _fleet_ledger(self) -> fleet_migration.FleetLedger | None:
         return (
             fleet_migration.read_ledger(self.lake.root)
             if fleet_layout.is_position(self.journal)
@@ -140,7 +140,7 @@ class Holdings:
         return concurrently(lake.root, member, self.fleet_tables())
 
     def pinned(self) -> AbstractContextManager[None]:
-        """Read the `members` and their dead letters as they were opened; see `Catalog.pinned`."""
+        """Read the `members` and their dead letters as opened; see `TableCatalog.pinned`."""
         tables = [name for each in self.members for name in (each.table, each._dead_table)]
         return (self.members or [self])[0].lake.pinned(known=tables)
 

@@ -10,11 +10,11 @@ from orderwire.persistence.status.records import (
     OVERWRITTEN,
     KeptInterval,
 )
-from orderwire.persistence.status.runs import Run, Source
+from orderwire.persistence.status.runs import Run, StatusSource
 from orderwire.pipeline.account.evidence import shown_topic
 
 
-def unrequested(source: Source) -> Iterator[KeptInterval]:
+def unrequested(source: StatusSource) -> Iterator[KeptInterval]:
     """Yield the intervals of a source's kept topics that no window has requested.
 
     Only a bridge's latest run knows what its ring has now. Everything else that any run has listed
@@ -51,7 +51,7 @@ def _listed_from_ns(run: Run | None) -> int | None:
     return run.ring.listed_from_ns
 
 
-def _requested(source: Source) -> dict[str, list[Interval]]:
+def _requested(source: StatusSource) -> dict[str, list[Interval]]:
     times: dict[str, list[Interval]] = defaultdict(list)
     for run in source.runs:
         windows = [each for each in run.streams() if each.is_window]

@@ -10,13 +10,13 @@ from orderwire.persistence.names import kafka_name
 from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account import horizon
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
-from orderwire.pipeline.account.contents import Contents
+from orderwire.pipeline.account.contents import IngestContents
 from orderwire.pipeline.account.derive import derive, in_order
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.missing_status import unlisted_streams, unread_sources
-from orderwire.pipeline.account.readings import STOPPED, Reading, Readings, status_folder
+from orderwire.pipeline.account.readings import STOPPED, ReadingFiles, StatusReading, status_folder
 from orderwire.pipeline.account.report import ANY_SOURCE, Coverage, GapReport, unknown
 from orderwire.pipeline.account.subsets import restricted
 from orderwire.pipeline.account.topics import DELETED
@@ -138,13 +138,13 @@ def combined(reports: Sequence[GapReport]) -> GapReport:
 
 def _table_report(lake: Lake, table: str, run: RunTasks, recompute: bool) -> GapReport:
     # The status comes first, so that a running ingest has passed its end offsets.
-    stores = [Readings(folder) for folder in status_folder(lake.path(table)).glob("*")]
+    stores = [ReadingFiles(folder) for folder in status_folder(lake.path(table)).glob("*")]
     readings = {store.folder.name: store.load() for store in stores}
     holdings = Holdings(CommitJournal(lake, table))
     if not (readings or holdings.states or table == RAW):
         return GapReport()  # one of a fleet's tables
     announced = (stream for reading in readings.values() for stream in reading.streams())
-    contents = Contents(holdings, run, announced, recompute=recompute)
+    contents = IngestContents(holdings, run, announced, recompute=recompute)
     left = {*holdings.states, *(series.kafka_topic for series in contents.arrived)} - {""}
     left.update(topic for reading in readings.values() for topic in reading.logs)
     parts: list[GapReport] = []
@@ -153,7 +153,9 @@ def _table_report(lake: Lake, table: str, run: RunTasks, recompute: bool) -> Gap
         if (topics := left & reading.logs.keys()) or not parts:
             parts.append(_derived(topics, selection, reading, holdings, contents))
             left -= topics
-    report = combined([*parts, _derived(left, horizon.WHOLE_TABLE, Reading(), holdings, contents)])
+    report = combined(
+        [*parts, _derived(left, horizon.WHOLE_TABLE, StatusReading(), holdings, contents)]
+    )
     warnings = [*contents.warnings, *report.warnings]
     warnings += [store.corruption for store in stores if store.corruption]
     name = "" if fleet_layout.is_position(holdings.journal) else table
@@ -168,7 +170,11 @@ def _table_report(lake: Lake, table: str, run: RunTasks, recompute: bool) -> Gap
 
 
 def _derived(
-    topics: Iterable[str], selection: str, reading: Reading, holdings: Holdings, contents: Contents
+    topics: Iterable[str],
+    selection: str,
+    reading: StatusReading,
+    holdings: Holdings,
+    contents: IngestContents,
 ) -> GapReport:
     logs = {}
     exclusion = Exclusion(reading.excluded)
@@ -238,7 +244,7 @@ def _without_status(coverage: Sequence[Coverage]) -> set[str]:
     }
 
 
-def _unlocated(report: GapReport, contents: Contents) -> Iterator[Gap]:
+def _unlocated(report: GapReport, contents: IngestContents) -> Iterator[Gap]:
     """Yield a gap if another program has removed rows, and the remaining rows do not show which."""
     changes = contents.changes
     if contents.rows is not None:

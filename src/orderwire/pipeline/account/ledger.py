@@ -24,9 +24,9 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.account.holdings import Holdings, changed
-from orderwire.pipeline.account.trimming import Trimming
+from orderwire.pipeline.account.trimming import AccountTrimming
 from orderwire.pipeline.journal.journal import EVENTS, CommitJournal
-from orderwire.pipeline.journal.records import Record
+from orderwire.pipeline.journal.records import CommitRecord
 from orderwire.pipeline.journal.state import IngestCommit, Skipped
 from orderwire.pipeline.log.offsets import OffsetRange
 from orderwire.pipeline.sequences.arrivals import (
@@ -63,7 +63,7 @@ class AccountLedger:
         journal: CommitJournal,
         compacted: Callable[[Collection[str]], Mapping[str, bool]] = lambda _: {},
     ) -> None:
-        """`compacted` is `Brokers.compacted`."""
+        """`compacted` is `BrokerProbes.compacted`."""
         self.journal = journal
         self._compacted = compacted
         self._segments = Segments(journal.lake.path(journal.table))
@@ -71,7 +71,7 @@ class AccountLedger:
         """Set by a fleet that continues although one of its tables was deleted or restored."""
         self.is_filtered = False
         """Set by an ingest that leaves out some topics of a shared Kafka topic."""
-        self.trimming: Trimming | None = None
+        self.trimming: AccountTrimming | None = None
         """Set by retention, for the next commit."""
         self.checks: list[Callable[[Sequence[Series]], None]] = []
         """Each gets the streams of a batch that has any, and may raise to prevent its commit."""
@@ -80,7 +80,7 @@ class AccountLedger:
         self,
         ranges: Sequence[OffsetRange],
         parcels: Sequence[Parcel] | None,
-        record: Record,
+        record: CommitRecord,
         files: Iterable[str],
     ) -> Account | None:
         """Return the account that a commit must record. Without `parcels`, its files are read."""
@@ -147,7 +147,7 @@ class AccountLedger:
             {Series("compacted", topic): [_MARK] for topic in topics if found.get(topic, True)}
         )
 
-    def _counted(self, holdings: Holdings, record: Record) -> Account:
+    def _counted(self, holdings: Holdings, record: CommitRecord) -> Account:
         account = changed(holdings.account()) if self.has_lost_tables else holdings.account()
         letters = account.dead_letters + sum(record.dead_letters.values())
         if record.retried:
@@ -159,7 +159,7 @@ class AccountLedger:
         return replace(account, dead_letters=letters, is_derived=is_derived)
 
     def _added(
-        self, account: Account, new: list[Arrivals], record: Record, batch: Arrivals
+        self, account: Account, new: list[Arrivals], record: CommitRecord, batch: Arrivals
     ) -> Account:
         if record.skipped:
             stored = union(map(_plain_records, self._segments.parts(account)))

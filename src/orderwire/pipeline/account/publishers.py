@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel.names import overlap
 from orderwire.persistence.status.gaps import Gap
-from orderwire.pipeline.account.evidence import Hole
+from orderwire.pipeline.account.evidence import AccountHole
 from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.sequences.spans import Span, joined, without
 
@@ -27,7 +27,7 @@ def refined(
     for (topic, _), spans in publishers.items():
         known = joined(spans)
         for span in without([Span(known[0].first, known[-1].last)], known):
-            jumps.append(Hole(source, topic, span, "lost", span.size).gap())
+            jumps.append(AccountHole(source, topic, span, "lost", span.size).gap())
     result: list[Gap] = []
     for own_gaps, own_jumps in _concurrent(gaps, jumps):
         result += _named(own_gaps, own_jumps)

@@ -6,8 +6,8 @@ same result in any order, so two writers at once lose nothing.
 
 A merge moves the runs that are over into archive files, which are never merged again. Only queries
 and erasures decode those, so an ingest's memory and work do not depend on the number of past runs.
-An archive is a `Reading` too, with the serial 0. If one of its runs reports again, as from an old
-spool, the new records are stored like any others, and `merged` combines the two.
+An archive is a `StatusReading` too, with the serial 0. If one of its runs reports again, as from an
+old spool, the new records are stored like any others, and `merged` combines the two.
 """
 
 import hashlib
@@ -20,9 +20,9 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.fold import StatusFold, TopicStatus
 from orderwire.persistence.status.records import StreamStatus
-from orderwire.persistence.status.runs import REPLACED_RUNS_KEPT, Run, Source
+from orderwire.persistence.status.runs import REPLACED_RUNS_KEPT, Run, StatusSource
 from orderwire.persistence.status.topics import COMMON_TOPIC, source_of
-from orderwire.pipeline.account.evidence import Settled
+from orderwire.pipeline.account.evidence import SettledSurvey
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.sequences import packing
 from orderwire.pipeline.sequences.spans import has_expired
@@ -36,7 +36,7 @@ ARCHIVED_RUNS_MIN = 256
 OPEN_RUNS_MAX = 2_000
 """Per status topic. A killed program with a generated name never gets a successor."""
 STOPPED = "the ingest has stopped"
-"""Begins the `Reading.problem` of an ingest that was denied any topic."""
+"""Begins the `StatusReading.problem` of an ingest that was denied any topic."""
 _ARCHIVE = ".past.bin"
 
 
@@ -45,10 +45,10 @@ class Surveyed(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
 
     ends: dict[int, int]
     is_deleted: bool = False
-    settled: Settled | None = None
+    settled: SettledSurvey | None = None
 
 
-class Reading(msgspec.Struct, kw_only=True):
+class StatusReading(msgspec.Struct, kw_only=True):
     """The status records and end offsets that one selection's ingests have read, or a part."""
 
     serial: int = 0
@@ -65,7 +65,7 @@ class Reading(msgspec.Struct, kw_only=True):
     retired: dict[str, int] = {}
     """See `StatusFold.retired`. The keys are the results of `name_digest`."""
 
-    def sources(self) -> list[Source]:
+    def sources(self) -> list[StatusSource]:
         """Return the sources of its status topics."""
         names = {source_of(name) or "" for name in self.topics}
         if common := self.topics.get(COMMON_TOPIC):
@@ -88,9 +88,9 @@ def name_digest(source: str) -> str:
     return hashlib.sha256(source.encode()).hexdigest()[:32]
 
 
-def merged(readings: Iterable[Reading]) -> Reading:
+def merged(readings: Iterable[StatusReading]) -> StatusReading:
     """Combine readings without changing them."""
-    result = Reading()
+    result = StatusReading()
     for reading in sorted(readings, key=lambda each: each.serial):
         topics = result.topics
         for name, newer in reading.topics.items():
@@ -125,11 +125,11 @@ def _with_early_pages(topic: TopicStatus) -> TopicStatus:
 
 
 def status_folder(table: Location) -> Location:
-    """Return the folder that has a `Readings` for each selection."""
+    """Return the folder that has a `ReadingFiles` for each selection."""
     return table / packing.FOLDER / "status"
 
 
-class Readings:
+class ReadingFiles:
     """The files that store the readings of one selection."""
 
     def __init__(self, folder: Location) -> None:
@@ -141,13 +141,13 @@ class Readings:
         self.corruption = ""
         """Describes a file that was left out of a result."""
 
-    def load(self) -> Reading:
+    def load(self) -> StatusReading:
         """Return the merged reading of all files, including archives. Raises PipelineError."""
         reading = self._load(with_archives=True)
         topics = {name: _with_early_pages(topic) for name, topic in reading.topics.items()}
         return replace(reading, topics=topics)
 
-    def resume(self) -> Reading:
+    def resume(self) -> StatusReading:
         """Return the reading that an ingest continues from. Raises PipelineError.
 
         If a file is corrupt, it is removed, and the status topics are to be read from their starts.
@@ -167,7 +167,7 @@ class Readings:
             self.replace_all(remaining)
         return remaining
 
-    def _load(self, *, with_archives: bool) -> Reading:
+    def _load(self, *, with_archives: bool) -> StatusReading:
         contents: dict[Location, bytes] = {}
         for attempt in range(LIST_ATTEMPTS_MAX):
             names = sorted(file.name for file in self.folder.glob("[0-9]*.bin"))
@@ -184,14 +184,14 @@ class Readings:
                     break
         raise InterferenceError(f"the files in {self.folder} keep changing; run again")
 
-    def _decoded(self, file: Location, content: bytes) -> Reading:
+    def _decoded(self, file: Location, content: bytes) -> StatusReading:
         try:
-            return packing.unpack(content, str(file), Reading)
+            return packing.unpack(content, str(file), StatusReading)
         except packing.CorruptAccountError as error:
             self.corruption = str(error)
-            return Reading()
+            return StatusReading()
 
-    def add(self, reading: Reading) -> None:
+    def add(self, reading: StatusReading) -> None:
         """Store a reading of changes, merged with the newest files of up to twice its size."""
         content = packing.pack(reading)
         replaced = []
@@ -199,7 +199,9 @@ class Readings:
             if size > max(SMALL_BYTES, 2 * len(content)):
                 break
             try:
-                reading = merged([packing.unpack(file.read_bytes(), str(file), Reading), reading])
+                reading = merged(
+                    [packing.unpack(file.read_bytes(), str(file), StatusReading), reading]
+                )
             except FileNotFoundError:  # another writer has merged it
                 pass
             except packing.CorruptAccountError:  # the next `load` reports it
@@ -210,7 +212,7 @@ class Readings:
             content = packing.pack(remaining)
         self._write(reading.serial, content, replaced)
 
-    def replace_all(self, reading: Reading) -> None:
+    def replace_all(self, reading: StatusReading) -> None:
         """Store a reading in place of the files that `load` or `resume` has read it from."""
         self._write(reading.serial, packing.pack(self._archived(reading)), list(self._sizes))
         while self._archives:
@@ -229,7 +231,7 @@ class Readings:
                 file.unlink(missing_ok=True)
         return finished
 
-    def _archived(self, reading: Reading) -> Reading:
+    def _archived(self, reading: StatusReading) -> StatusReading:
         """Archive a reading's past runs and return the rest, or the reading if they are too few."""
         past: list[tuple[str, Run]] = []
         topics = {}
@@ -240,7 +242,7 @@ class Readings:
         if not (file_count := len(past) // ARCHIVED_RUNS_MIN):
             return reading
         for number in range(file_count):
-            archive = Reading()
+            archive = StatusReading()
             for name, run in past[number::file_count]:
                 archive.topics.setdefault(name, TopicStatus()).runs[run.id] = run
             file = self.folder / f"{archive.serial:016}-{uuid.uuid4().hex}{_ARCHIVE}"

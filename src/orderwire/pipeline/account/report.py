@@ -3,7 +3,7 @@
 import msgspec
 
 from orderwire.persistence.status.gaps import Explanation as Explanation  # for old pickles
-from orderwire.persistence.status.gaps import Gap, Scope, State
+from orderwire.persistence.status.gaps import Gap, State, TopicScope
 
 INTENDED: tuple[State, ...] = "stopped", "kept", "overwritten"
 """The states in which nothing was meant to reach the lake."""
@@ -69,7 +69,7 @@ class Coverage(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the source has stopped in order. Unlike a bridge, an application then misses none."""
     has_ended: bool = False
     """Whether the source was retired or renamed, so that nothing later is expected of it."""
-    scope: Scope | None = None
+    scope: TopicScope | None = None
     """As in `Gap`. The totals still count all topics of the pattern."""
 
 

@@ -10,11 +10,11 @@ from orderwire.persistence.names import kafka_name
 from orderwire.persistence.status.assumptions import TRUSTED_SESSION, describe
 from orderwire.persistence.status.gaps import Gap
 from orderwire.persistence.status.records import Drop
-from orderwire.persistence.status.runs import Run, Source, Uncovered
+from orderwire.persistence.status.runs import Run, StatusSource, Uncovered
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
 from orderwire.pipeline.account.kept import unrequested
 from orderwire.pipeline.account.report import AFTER_ACCOUNT, Assumption
-from orderwire.pipeline.account.topics import Ingested
+from orderwire.pipeline.account.topics import IngestedSamples
 from orderwire.pipeline.sequences.spans import has_expired
 
 _WEEKEND_MS = 3 * 86_400_000
@@ -27,7 +27,7 @@ class SourceAccount:
     """The gaps, assumptions and covered times of one source, within the topics that are read."""
 
     def __init__(
-        self, source: Source, evidence: Evidence, since_ms: Mapping[str, int | None]
+        self, source: StatusSource, evidence: Evidence, since_ms: Mapping[str, int | None]
     ) -> None:
         """`since_ms` has the `TopicAccount.since_ms` of each Kafka topic."""
         self._source = source
@@ -128,7 +128,7 @@ class SourceAccount:
         is_next = successor.heartbeat.started_ns // NS_PER_MS < expired_ms + _WEEKEND_MS
         return is_next and has_expired(run.covered_ns // NS_PER_MS, expired_ms)
 
-    def covered(self) -> Iterator[Ingested]:
+    def covered(self) -> Iterator[IngestedSamples]:
         """Yield the time of each run for each of its topics, including the silent ones."""
         for run in self._source.runs:
             for pattern in _topics_of(run):
@@ -139,7 +139,7 @@ class SourceAccount:
                     start_ms = max(start_ms, self._since_ms[kafka_topic] or start_ms)
                     end_ms = run.covered_ns // NS_PER_MS
                     if start_ms <= end_ms:
-                        yield Ingested(
+                        yield IngestedSamples(
                             self._source.name,
                             topic,
                             rows=0,

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.gaps import State
-from orderwire.pipeline.account.evidence import Announced, Hole, TopicLog, shown_topic
+from orderwire.pipeline.account.evidence import AccountHole, Announced, TopicLog, shown_topic
 from orderwire.pipeline.sequences.spans import (
     NO_TIME,
     Kind,
@@ -28,7 +28,7 @@ NOT_INGESTED = "not_ingested"
 
 
 @dataclass
-class Stream:
+class AccountStream:
     """A stream that has records, a status, or both."""
 
     series: Series
@@ -54,7 +54,7 @@ class Stream:
         self._overtaken = self._last_overtaken()
         """No missing number up to this one can still arrive, whatever the status records say."""
 
-    def holes(self) -> Iterator[Hole]:
+    def holes(self) -> Iterator[AccountHole]:
         """Yield the stream's holes, up to the last number that has arrived or was announced."""
         if self._is_complete():  # as most streams of an old account are
             return
@@ -73,7 +73,7 @@ class Stream:
         known = joined([*self.spans, *self.arrived.get(self.series.erased(), ())])
         ascending = sorted(cuts)
         for missing in without([expected], known):
-            holes: list[Hole] = []
+            holes: list[AccountHole] = []
             for part in split_after(missing, ascending):
                 hole = self._hole(part, is_head=missing.first == 1)
                 if hole is None:
@@ -90,7 +90,7 @@ class Stream:
         status = self.announced.status
         return self.spans[0].last >= max(status.last, status.held)
 
-    def _hole(self, span: Span, *, is_head: bool) -> Hole | None:
+    def _hole(self, span: Span, *, is_head: bool) -> AccountHole | None:
         state, reason = self._state(span)
         if self.started_ms is not None and self._may_precede(span, self.started_ms, is_head):
             if not is_head:
@@ -100,7 +100,7 @@ class Stream:
             # Its last sample is newer than the start, but nothing shows how many others are.
             span = span._replace(first_ms=self.started_ms)
             state = "unknown"
-        return Hole(self.source, self.topic, span, state, span.size, reason)
+        return AccountHole(self.source, self.topic, span, state, span.size, reason)
 
     def _may_precede(self, span: Span, started_ms: int, is_head: bool) -> bool:
         """Return whether the log may have had these numbers before the start position."""

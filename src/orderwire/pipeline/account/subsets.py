@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import includes, overlap
 from orderwire.persistence.names import kafka_name, spellings
-from orderwire.persistence.status.gaps import Gap, Scope
+from orderwire.persistence.status.gaps import Gap, TopicScope
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
 from orderwire.pipeline.account.report import Coverage, GapReport, unknown
 from orderwire.pipeline.journal.state import IngestCommit
@@ -48,7 +48,7 @@ def within_subsets(report: GapReport, evidence: Evidence, own: Mapping[str, Subs
     homes = _kafka_topics(evidence)
 
     @cache
-    def scope_of(topic: str) -> Scope | None:
+    def scope_of(topic: str) -> TopicScope | None:
         found = homes.get(topic) or {t for p in homes if overlap(p, topic) for t in homes[p]}
         found = found | ({kafka_name(topic)} & own.keys())
         subsets = {own.get(each, WHOLE) for each in found}
@@ -72,7 +72,7 @@ def takes_all(subset: Subset, written: str) -> bool:
     return not additions(subset, WHOLE, written)
 
 
-def additions(old: Subset, new: Subset, written: str) -> dict[str, Scope]:
+def additions(old: Subset, new: Subset, written: str) -> dict[str, TopicScope]:
     """Return the parts of a writer's pattern that only the new subset may have."""
     scope = _scope(new)
     candidates = []
@@ -90,9 +90,9 @@ def additions(old: Subset, new: Subset, written: str) -> dict[str, Scope]:
     return found
 
 
-def _scope(subset: Subset) -> Scope:
+def _scope(subset: Subset) -> TopicScope:
     selected = ("**",) if subset.wanted is None else _patterns(subset.wanted)
-    return Scope(selected, _patterns(subset.excluded))
+    return TopicScope(selected, _patterns(subset.excluded))
 
 
 def _patterns(given: Iterable[str]) -> tuple[str, ...]:

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.names import topic_name
-from orderwire.pipeline.account.evidence import Announced, Evidence, Hole
+from orderwire.pipeline.account.evidence import AccountHole, Announced, Evidence
 from orderwire.pipeline.account.report import ANY_SOURCE
-from orderwire.pipeline.account.streams import NOT_INGESTED, Stream
+from orderwire.pipeline.account.streams import NOT_INGESTED, AccountStream
 from orderwire.pipeline.sequences.spans import (
     NO_OFFSET,
     NO_TIME,
@@ -31,7 +31,7 @@ A span's `records` counts those of its offsets that have rows nevertheless.
 """
 
 
-class Ingested(NamedTuple):
+class IngestedSamples(NamedTuple):
     """The samples of a stream or a partition that have rows, and the times that it covers."""
 
     source: str
@@ -68,7 +68,7 @@ class TopicAccount:
         self.since_ms = min(starts, default=None)
         self.streams = self._streams(announced)
         self.holes = [hole for stream in self.streams for hole in stream.holes()]
-        self.ingested: list[Ingested] = []
+        self.ingested: list[IngestedSamples] = []
         for kind in _SKIPPED:
             self._add_skipped(kind)
         self._add_unread()
@@ -86,7 +86,7 @@ class TopicAccount:
         series = (each for kind in kinds for each in self._series[kind])
         return [span for each in series for span in self._evidence.arrived[each]]
 
-    def _streams(self, announced: Iterable[Announced]) -> list[Stream]:
+    def _streams(self, announced: Iterable[Announced]) -> list[AccountStream]:
         by_id = {each.status.id: each for each in announced}
         series = {
             stream: Series("stream", self._kafka_topic, stream=stream, topic=each.status.topic)
@@ -94,7 +94,7 @@ class TopicAccount:
         }
         series |= {each.stream: each for each in self._series["stream"]}
         return [
-            Stream(each, self._evidence.arrived, by_id.get(stream), self._log, self.since_ms)
+            AccountStream(each, self._evidence.arrived, by_id.get(stream), self._log, self.since_ms)
             for stream, each in series.items()
         ]
 
@@ -135,7 +135,7 @@ class TopicAccount:
                     if taken < hole.samples:
                         holes.append(hole._replace(samples=hole.samples - taken))
                 if left:
-                    holes.append(Hole(ANY_SOURCE, self._name, skipped, "lost", left, kind))
+                    holes.append(AccountHole(ANY_SOURCE, self._name, skipped, "lost", left, kind))
                 self.holes = holes
 
     def _add_unread(self) -> None:
@@ -149,10 +149,10 @@ class TopicAccount:
         if self._log.is_deleted:
             tails = [hole for hole in self.holes if hole.span.last_offset == NO_OFFSET]
             lag -= sum(hole.samples for hole in tails if hole.reason is None)
-            unread = Hole(ANY_SOURCE, self._name, span, "lost", lag, "topic_deleted")
+            unread = AccountHole(ANY_SOURCE, self._name, span, "lost", lag, "topic_deleted")
         else:
             lag -= sum(hole.samples for hole in self.holes if hole.state == "pending")
-            unread = Hole(ANY_SOURCE, self._name, span, "pending", lag, NOT_INGESTED)
+            unread = AccountHole(ANY_SOURCE, self._name, span, "pending", lag, NOT_INGESTED)
         if lag > 0:
             self.holes.append(unread)
 
@@ -196,13 +196,13 @@ class TopicAccount:
             names = {(hole.source, hole.topic) for hole in doubtful}
             source, topic = names.pop() if len(names) == 1 else (ANY_SOURCE, self._name)
             span = _around([hole.span for hole in doubtful])
-            self.holes.append(Hole(source, topic, span, "lost", lost))
+            self.holes.append(AccountHole(source, topic, span, "lost", lost))
 
-    def _add_stream(self, stream: Stream) -> None:
+    def _add_stream(self, stream: AccountStream) -> None:
         source = stream.source
         topic = stream.topic
         holes, absent = self._without_rows(stream.series, stream.spans, source, topic)
-        holes += [Hole(source, topic, span, "lost", span.size, DELETED) for span in absent]
+        holes += [AccountHole(source, topic, span, "lost", span.size, DELETED) for span in absent]
         self.holes += [*holes, *self._duplicates(stream)]
         times = [time for span in stream.spans for time in (span.first_ms, span.last_ms)]
         times = [time for time in times if time >= stream.unjudged_ms]
@@ -213,14 +213,14 @@ class TopicAccount:
             if not stream.spans and self.since_ms is not None and times[0] < self.since_ms:
                 return
         rows = size_of(stream.spans) - _missing(holes)
-        self.ingested.append(Ingested(source, topic, rows, times, announced is not None))
+        self.ingested.append(IngestedSamples(source, topic, rows, times, announced is not None))
 
-    def _duplicates(self, stream: Stream) -> Iterator[Hole]:
+    def _duplicates(self, stream: AccountStream) -> Iterator[AccountHole]:
         marks = self._evidence.arrived.get(Series("repeated", stream=stream.series.stream), ())
         for span in () if self._evidence.has_upserts else stream.spans:
             if (surplus := span.records - span.size) > 0:
                 where = _around(overlapping(marks, span.first, span.last) or [span])
-                yield Hole(stream.source, stream.topic, where, "duplicate", surplus)
+                yield AccountHole(stream.source, stream.topic, where, "duplicate", surplus)
 
     def _add_plain(self, series: Series) -> None:
         (whole,) = self._evidence.arrived[series]
@@ -232,49 +232,53 @@ class TopicAccount:
         holes, absent = self._without_rows(offsets, spans, ANY_SOURCE, name)
         # Transaction markers and the records of streams take offsets too.
         if not (others := max(0, size_of(spans) - whole.records)):
-            holes += [Hole(ANY_SOURCE, name, span, "lost", span.size, DELETED) for span in absent]
+            holes += [
+                AccountHole(ANY_SOURCE, name, span, "lost", span.size, DELETED) for span in absent
+            ]
         elif (deleted := size_of(absent) - others) > 0:
-            holes.append(Hole(ANY_SOURCE, name, _around(absent), "lost", deleted, DELETED))
+            holes.append(AccountHole(ANY_SOURCE, name, _around(absent), "lost", deleted, DELETED))
         self.holes += holes
         if self._evidence.rereads_batches and whole.records > whole.size:
             self.holes.append(self._reread(series, whole))
         rows = whole.records - _missing(holes)
         times_ms = whole.first_ms, whole.last_ms
-        self.ingested.append(Ingested(ANY_SOURCE, name, rows, times_ms, has_status=False))
+        self.ingested.append(IngestedSamples(ANY_SOURCE, name, rows, times_ms, has_status=False))
 
-    def _reread(self, series: Series, whole: Span) -> Hole:
+    def _reread(self, series: Series, whole: Span) -> AccountHole:
         """Return an uncounted duplicate for the plain records that were read twice.
 
         Plain records have no numbers, so nothing shows which of them these are.
         """
         key = Series("repeated", series.kafka_topic, series.partition, series.stream)
         where = _around(self._evidence.arrived.get(key) or [whole])
-        return Hole(
+        return AccountHole(
             ANY_SOURCE, self._plain_name, where, "duplicate", samples=0, reason="changed_topic"
         )
 
     def _without_rows(
         self, series: Series, spans: Sequence[Span], source: str, topic: str
-    ) -> tuple[list[Hole], list[Span]]:
+    ) -> tuple[list[AccountHole], list[Span]]:
         """Return the numbers that are withheld, and those that are nowhere in the lake."""
         evidence = self._evidence
         holes = []
         for state, reason, numbers in evidence.withheld:
             if series in numbers:
                 found = within(numbers[series], spans)
-                holes += [Hole(source, topic, span, state, span.size, reason) for span in found]
+                holes += [
+                    AccountHole(source, topic, span, state, span.size, reason) for span in found
+                ]
                 spans = without(spans, found)
         for name, span, count, reason in evidence.dead_letters(series, spans):
-            holes.append(Hole(source, name or topic, span, "dead_letter", count, reason))
+            holes.append(AccountHole(source, name or topic, span, "dead_letter", count, reason))
         for name, span, state, why in evidence.faults.get(series._replace(topic="", source=""), ()):
-            holes.append(Hole(source, name or topic, span, state, span.records, why))
+            holes.append(AccountHole(source, name or topic, span, state, span.records, why))
         if evidence.rows is None:
             return holes, []
         erased = evidence.arrived.get(series.erased(), ())
         return holes, without(spans, joined([*evidence.rows.get(series, ()), *erased]))
 
 
-def _missing(holes: Iterable[Hole]) -> int:
+def _missing(holes: Iterable[AccountHole]) -> int:
     return sum(hole.samples for hole in holes if hole.state != "duplicate")
 
 

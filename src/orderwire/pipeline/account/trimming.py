@@ -11,7 +11,7 @@ _OF_STREAMS = ("repeated", "share", "acknowledged", "partitions")
 
 
 @dataclass
-class Trimming:
+class AccountTrimming:
     """Removes the expired spans and the ended streams from an account."""
 
     before_ms: int

@@ -5,7 +5,7 @@ from time import time_ns
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.records import RecordHeader, SpreadHeader
-from orderwire.persistence.status.runs import Source
+from orderwire.persistence.status.runs import StatusSource
 from orderwire.pipeline.account.derive import derive
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
 from orderwire.pipeline.account.report import GapReport
@@ -14,7 +14,7 @@ from orderwire.pipeline.sequences.spans import Series, Span, joined, stream_seri
 _UNJOINED_MIN = 10_000
 
 
-class Window:
+class AccountWindow:
     """Each stream is expected from number 1, so the records that were not added are gaps too."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Window:
 
     def report(
         self,
-        sources: Sequence[Source],
+        sources: Sequence[StatusSource],
         kafka_topics: Iterable[str],
         selects: Callable[[str], bool] = lambda _: True,
     ) -> GapReport:

@@ -17,11 +17,11 @@ from pyspark.sql import functions as F
 
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.analysis.metrics_model import (
-    Counts,
+    DurationSpread,
+    MessageCounts,
+    MetricsWindow,
     RunMetrics,
-    Spread,
-    Waiting,
-    Window,
+    WaitingTime,
     nice_window_ns,
 )
 from orderwire.pipeline.ingestion.trace_records import set_bits
@@ -278,7 +278,7 @@ def _measure(
     for row in settled_copies(steps).collect():
         counts = Counter({name: row[name] for name in ("delivered", *DROPS)})
         settled[row.run_id][row.process] = counts
-    members: dict[str, dict[int, Counts]] = {run_id: {} for run_id in of_run}
+    members: dict[str, dict[int, MessageCounts]] = {run_id: {} for run_id in of_run}
     for row in rows:
         if row.process is not None:
             meant = written.get(row.run_id, {}).pop(row.process, 0)
@@ -290,7 +290,7 @@ def _measure(
     }
     longest = max((row.last_ns - row.first_ns for row in of_run.values()), default=0)
     window_ns = window_ns or nice_window_ns(longest)
-    windows: dict[str, list[Window]] = {run_id: [] for run_id in of_run}
+    windows: dict[str, list[MetricsWindow]] = {run_id: [] for run_id in of_run}
     for row in window_totals(steps, window_ns).orderBy("window_start_ns").collect():
         windows[row.run_id].append(_window(row))
     waited = {row.run_id: _waiting(row) for row in run_waiting(events).collect()} if waiting else {}
@@ -319,8 +319,8 @@ def _measure(
     ]
 
 
-def _counts(row: Row, written: int, settled: Counter[str]) -> Counts:
-    return Counts(
+def _counts(row: Row, written: int, settled: Counter[str]) -> MessageCounts:
+    return MessageCounts(
         **{name: row[name] for name in _SUMS if name != "deliveries"},
         **{name: settled[name] for name in ("delivered", *DROPS)},
         written=written,
@@ -331,19 +331,19 @@ def _counts(row: Row, written: int, settled: Counter[str]) -> Counts:
     )
 
 
-def _untraced_counts(written: int) -> Counts:
+def _untraced_counts(written: int) -> MessageCounts:
     """Return the counts of a member that was sent copies but has no trace."""
-    zero: dict[str, Any] = dict.fromkeys(Counts.__struct_fields__, 0)
+    zero: dict[str, Any] = dict.fromkeys(MessageCounts.__struct_fields__, 0)
     zero |= {"written": written, "lost": written, "delay_ms": None, "hold_ms": None}
-    return Counts(**zero)
+    return MessageCounts(**zero)
 
 
-def _spread(row: Row, name: str) -> Spread | None:
+def _spread(row: Row, name: str) -> DurationSpread | None:
     if not row[f"{name}_samples"]:
         return None
     ms = partial(_ms, per=_US_PER_MS)
     p50, p90, p99 = (ms(value) for value in row[f"{name}_quantiles"])
-    return Spread(
+    return DurationSpread(
         samples=row[f"{name}_samples"],
         min=ms(row[f"{name}_min"]),
         p50=p50,
@@ -354,8 +354,8 @@ def _spread(row: Row, name: str) -> Spread | None:
     )
 
 
-def _window(row: Row) -> Window:
-    return Window(
+def _window(row: Row) -> MetricsWindow:
+    return MetricsWindow(
         start_ns=row.window_start_ns,
         messages=row.messages,
         copies=row.copies,
@@ -371,9 +371,9 @@ def _window(row: Row) -> Window:
     )
 
 
-def _waiting(row: Row) -> Waiting:
+def _waiting(row: Row) -> WaitingTime:
     ms = partial(_ms, per=_NS_PER_MS)
-    return Waiting(
+    return WaitingTime(
         deliveries=row.deliveries,
         forced_mean_ms=ms(row.forced_mean),
         forced_max_ms=ms(row.forced_max),

@@ -10,7 +10,7 @@ from orderwire.pipeline.storage.tables import TABLES
 _NS_PER_MS = 1_000_000
 
 
-class Spread(msgspec.Struct, frozen=True, kw_only=True):
+class DurationSpread(msgspec.Struct, frozen=True, kw_only=True):
     """The distribution of a duration, in milliseconds with microsecond precision."""
 
     samples: int
@@ -22,7 +22,7 @@ class Spread(msgspec.Struct, frozen=True, kw_only=True):
     mean: float
 
 
-class Counts(msgspec.Struct, frozen=True, kw_only=True):
+class MessageCounts(msgspec.Struct, frozen=True, kw_only=True):
     """Counts of sent messages and their outcomes, for one member or a whole run.
 
     `messages`, `copies`, `control_bytes_sent`, `payload_bytes_sent` and `payload_bytes` describe
@@ -70,12 +70,12 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     """Payload of the copies that were delivered, in bytes."""
     held: int
     """Deliveries of other members' messages that waited at least a microsecond."""
-    delay_ms: Spread | None
+    delay_ms: DurationSpread | None
     """Time from timestamp to delivery by the receiver's clock, for other members' messages.
 
     With clock skew, each delay has an error of at most ε.
     """
-    hold_ms: Spread | None
+    hold_ms: DurationSpread | None
     """Time from arrival to delivery, for other members' messages."""
 
     @property
@@ -99,7 +99,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
         return self.payload_bytes / self.messages if self.messages else None
 
 
-class Waiting(msgspec.Struct, frozen=True, kw_only=True):
+class WaitingTime(msgspec.Struct, frozen=True, kw_only=True):
     """Waiting time in milliseconds, split into what causal order forced and what was avoidable."""
 
     deliveries: int
@@ -111,7 +111,7 @@ class Waiting(msgspec.Struct, frozen=True, kw_only=True):
     """Deliveries made before a causal predecessor had been delivered or had expired."""
 
 
-class Window(msgspec.Struct, frozen=True, kw_only=True):
+class MetricsWindow(msgspec.Struct, frozen=True, kw_only=True):
     """A run's metrics for one time window."""
 
     start_ns: int
@@ -142,11 +142,11 @@ class RunMetrics(msgspec.Struct, frozen=True, kw_only=True):
     lifetime_ms: float | None
     first_ns: int
     last_ns: int
-    total: Counts
-    members: dict[int, Counts]
+    total: MessageCounts
+    members: dict[int, MessageCounts]
     window_ns: int
-    windows: list[Window]
-    waiting: Waiting | None = None
+    windows: list[MetricsWindow]
+    waiting: WaitingTime | None = None
     """None unless it was requested."""
 
 
@@ -220,7 +220,7 @@ def _run(run: RunMetrics) -> dict[str, object]:
     }
 
 
-def _counts(counts: Counts) -> dict[str, object]:
+def _counts(counts: MessageCounts) -> dict[str, object]:
     return {
         **msgspec.structs.asdict(counts),
         "held_share": counts.held_share,
@@ -230,7 +230,7 @@ def _counts(counts: Counts) -> dict[str, object]:
     }
 
 
-def _values(counts: Counts) -> Iterator[tuple[str, str, float | None, int]]:
+def _values(counts: MessageCounts) -> Iterator[tuple[str, str, float | None, int]]:
     for name in (
         "messages", "copies", "written", "delivered", "delivered_again", "late", "expired",
         "overtaken", "lost", "lost_reported", "duplicates", "future", "full",

@@ -51,7 +51,7 @@ RESULTS = pa.schema(
 )
 
 
-class Work(msgspec.Struct, frozen=True, kw_only=True):
+class SweepWork(msgspec.Struct, frozen=True, kw_only=True):
     """One row of work."""
 
     key: str
@@ -64,7 +64,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The command that reruns this row."""
 
 
-class Result(msgspec.Struct, frozen=True, kw_only=True):
+class SweepResult(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of one row of work."""
 
     key: str
@@ -80,13 +80,13 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 def sweep(
     spark: SparkSession,
-    work: Sequence[Work],
+    work: Sequence[SweepWork],
     run: Callable[[str], str],
     folder: Path,
     *,
     limit_s: float,
     tell: Callable[[str], None] = lambda text: None,
-) -> list[Result]:
+) -> list[SweepResult]:
     """Run the rows without a successful result in `folder`; return all results in `work`'s order.
 
     `run` receives a row's `spec`. It must be picklable, or importable in Spark's workers; this
@@ -103,11 +103,11 @@ def sweep(
     progress = _Progress(left, len(work), tell)
     tag = f"orderwire-sweep-{os.getpid()}-{time.monotonic_ns()}"
 
-    def act(job: Sequence[Work]) -> list[Result]:
+    def act(job: Sequence[SweepWork]) -> list[SweepResult]:
         spark.sparkContext.addJobTag(tag)
         return _job(spark, job, run, limit_s)
 
-    running: dict[Future[list[Result]], list[Work]] = {}
+    running: dict[Future[list[SweepResult]], list[SweepWork]] = {}
     with ThreadPoolExecutor(cores + 1) as pool:  # A queued job keeps the cores busy.
         try:
             while left or running:
@@ -126,12 +126,12 @@ def sweep(
     return [kept[each.key] for each in work]
 
 
-def results(folder: Path) -> list[Result]:
+def results(folder: Path) -> list[SweepResult]:
     """Return each key's first successful result in this folder, or else its newest result."""
-    found: dict[str, Result] = {}
+    found: dict[str, SweepResult] = {}
     for path in sorted(folder.glob("part-*.parquet")):
         for row in pq.read_table(path).to_pylist():
-            each = msgspec.convert(row, Result)
+            each = msgspec.convert(row, SweepResult)
             if each.key not in found or found[each.key].status != "ok":
                 found[each.key] = each
     return list(found.values())
@@ -140,7 +140,7 @@ def results(folder: Path) -> list[Result]:
 class _Progress:
     """Estimates the remaining rows' duration from the finished rows' time per unit of cost."""
 
-    def __init__(self, left: Sequence[Work], total: int, tell: Callable[[str], None]) -> None:
+    def __init__(self, left: Sequence[SweepWork], total: int, tell: Callable[[str], None]) -> None:
         self._report_progress = tell
         self._total = total
         self._finished = total - len(left)
@@ -148,7 +148,7 @@ class _Progress:
         self._spent = self._seconds = 0.0
         self._began = self._reported_at = time.monotonic()
 
-    def next_job(self, left: list[Work]) -> list[Work]:
+    def next_job(self, left: list[SweepWork]) -> list[SweepWork]:
         """Take about `JOB_SECONDS` of rows from `left`, and at least one row.
 
         Until a job has finished, one unit of cost is assumed to take `JOB_SECONDS`.
@@ -163,7 +163,7 @@ class _Progress:
         del left[:count]
         return job
 
-    def done(self, job: Sequence[Work], found: Sequence[Result]) -> None:
+    def done(self, job: Sequence[SweepWork], found: Sequence[SweepResult]) -> None:
         """Record a finished job, and report progress periodically and at the end."""
         self._finished += len(job)
         self._spent += sum(each.cost for each in job)
@@ -183,11 +183,11 @@ def _duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 90 else f"{seconds / 60:.0f} min"
 
 
-def _with_replay(each: Result, replays: dict[str, str]) -> Result:
+def _with_replay(each: SweepResult, replays: dict[str, str]) -> SweepResult:
     return msgspec.structs.replace(each, replay=replays[each.key])
 
 
-def _left(spark: SparkSession, work: Sequence[Work], folder: Path) -> list[Work]:
+def _left(spark: SparkSession, work: Sequence[SweepWork], folder: Path) -> list[SweepWork]:
     """Return the rows without a successful result, the most expensive first."""
     keys = {each.key for each in work}
     done = [each.key for each in results(folder) if each.status == "ok"]
@@ -200,8 +200,8 @@ def _left(spark: SparkSession, work: Sequence[Work], folder: Path) -> list[Work]
 
 
 def _job(
-    spark: SparkSession, job: Sequence[Work], run: Callable[[str], str], limit_s: float
-) -> list[Result]:
+    spark: SparkSession, job: Sequence[SweepWork], run: Callable[[str], str], limit_s: float
+) -> list[SweepResult]:
     """Run these rows as one job, with one task per row."""
     table = pa.table(
         [
@@ -222,7 +222,7 @@ def _job(
 
     schema = ", ".join(f"{name} {_SQL[kind]}" for name, kind in zip(*_columns(), strict=True))
     rows = frame.mapInArrow(each_batch, schema).toArrow().to_pylist()
-    return [msgspec.convert(row, Result) for row in rows]
+    return [msgspec.convert(row, SweepResult) for row in rows]
 
 
 _SQL = {pa.string(): "string", pa.float64(): "double"}
@@ -232,7 +232,7 @@ def _columns() -> tuple[list[str], list[pa.DataType]]:
     return RESULTS.names, RESULTS.types
 
 
-def _append(folder: Path, found: Sequence[Result]) -> None:
+def _append(folder: Path, found: Sequence[SweepResult]) -> None:
     """Write a result file atomically, under a name that no other sweep uses."""
     number = len(list(folder.glob("part-*.parquet")))
     path = folder / f"part-{number:06}-{os.getpid()}.parquet"
@@ -241,7 +241,7 @@ def _append(folder: Path, found: Sequence[Result]) -> None:
         pq.write_table(table, temporary)
 
 
-def run_apart(run: Callable[[str], str], key: str, spec: str, limit_s: float) -> Result:
+def run_apart(run: Callable[[str], str], key: str, spec: str, limit_s: float) -> SweepResult:
     """Run one row in a forked process and return its outcome."""
     began = time.monotonic()
     reads, writes = os.pipe()
@@ -267,7 +267,7 @@ def run_apart(run: Callable[[str], str], key: str, spec: str, limit_s: float) ->
         status = "ok" if data[:1] == b"+" else "failed"
         text = data[1:].decode()
     good = status == "ok"
-    return Result(
+    return SweepResult(
         key=key,
         spec=spec,
         status=status,

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 
 from orderwire.kernel.names import NAME_BYTES_MAX
 from orderwire.pipeline.decoding.kinds import VALUE_TEXT, Kind, is_stored, split_key
-from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes, of_kind
+from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark, of_kind
 from orderwire.tabular.locations import Location, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
@@ -67,9 +67,9 @@ NO_KEY = (
 """The reason of a change event's dead letter that no retry can decode."""
 
 
-def oversized(topic: bytes) -> Note:
+def oversized(topic: bytes) -> Remark:
     """Return the note for a record of which some fields get no column."""
-    return Note(NoteKind.OVERSIZED, topic[:NAME_BYTES_MAX].decode(errors="replace") or "unknown")
+    return Remark(NoteKind.OVERSIZED, topic[:NAME_BYTES_MAX].decode(errors="replace") or "unknown")
 
 
 def note_text_columns(rows: pa.Table, record: Kind, notes: Notes) -> None:
@@ -77,10 +77,10 @@ def note_text_columns(rows: pa.Table, record: Kind, notes: Notes) -> None:
     if not len(rows):
         return
     for name, texts in _text_columns(rows.columns[:-1], record, prefix=""):
-        if Note(NoteKind.WORDS, name) in notes or texts.null_count == len(texts):
+        if Remark(NoteKind.WORDS, name) in notes or texts.null_count == len(texts):
             continue
         only_numbers = _are_numbers(texts[:16]) and _are_numbers(texts)
-        notes[Note(NoteKind.NUMBERS if only_numbers else NoteKind.WORDS, name)] += 1
+        notes[Remark(NoteKind.NUMBERS if only_numbers else NoteKind.WORDS, name)] += 1
 
 
 def _are_numbers(texts: pa.ChunkedArray) -> bool:

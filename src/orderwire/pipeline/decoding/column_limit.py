@@ -37,7 +37,7 @@ is_data_key = re.compile(
 ).fullmatch
 
 
-class Share(NamedTuple):
+class FieldShare(NamedTuple):
     """One topic's claim to a table's fields."""
 
     total: int = 0
@@ -60,26 +60,26 @@ class Share(NamedTuple):
         return self.total >= self.large_fields_max
 
 
-class Shares:
+class FieldShares:
     """The share of each topic in a record's type. Topics are the results of `owner_id`."""
 
     def __init__(self, table: Kind) -> None:
         self._table = table
 
-    def of(self, owner: int) -> Share:
+    def of(self, owner: int) -> FieldShare:
         """Return a topic's share."""
         total, owned = self._counts
-        return Share(total, owned[owner])
+        return FieldShare(total, owned[owner])
 
     @cached_property
     def _counts(self) -> tuple[int, Counter[int]]:
         return field_count(self._table), Counter(self._table.owners.values())
 
 
-def writers_share(table: Kind) -> Share:
+def writers_share(table: Kind) -> FieldShare:
     """Return the share of all writers' schemas together."""
     total = field_count(table)
-    return Share(total, total - len(table.owners))
+    return FieldShare(total, total - len(table.owners))
 
 
 def owner_id(topic: bytes) -> int:
@@ -117,7 +117,7 @@ def is_large_object(struct: Kind) -> bool:
     return len(struct.fields) + sum(size for size in sizes if size <= LARGE_FIELDS) > LARGE_FIELDS
 
 
-def is_oversized(table: Kind, record: Kind, share: Share) -> bool:
+def is_oversized(table: Kind, record: Kind, share: FieldShare) -> bool:
     """Return whether a record is large, and has new fields that do not all fit."""
     if field_count(record) <= LARGE_FIELDS:
         return False
@@ -125,7 +125,7 @@ def is_oversized(table: Kind, record: Kind, share: Share) -> bool:
     return needed > max(share.large_fields_max, field_count(table))
 
 
-def with_oversized(table: Kind, record: Kind, share: Share) -> Kind:
+def with_oversized(table: Kind, record: Kind, share: FieldShare) -> Kind:
     """Widen the table's fields for an oversized record, but add only its top-level scalars."""
     scalars = {
         name: (column, kind)
@@ -168,7 +168,7 @@ def _is_within_limits(wider: Kind, before: Kind) -> bool:
     if _data_keys(wider) > max(DATA_KEYS_MAX, _data_keys(before)):
         return False
     owners = {owner for path, owner in wider.owners.items() if path not in before.owners}
-    shares = list(map(Shares(wider).of, owners)) or [writers_share(wider)]
+    shares = list(map(FieldShares(wider).of, owners)) or [writers_share(wider)]
     return all(share.total <= share.large_fields_max for share in shares)
 
 

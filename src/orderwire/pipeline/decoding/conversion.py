@@ -39,13 +39,13 @@ class InexactError(ValueError):
 class Narrowing(NamedTuple):
     """Collects the rows with a value that a narrower type does not hold."""
 
-    rows: columns.Rows
+    rows: columns.ValueRows
     counts: Counter[tuple[ColumnPath, str, bool]]
 
     def inside(self, lists: pa.Array) -> "Narrowing":
         """Return the collector for the items of these lists."""
         of_item = self.rows.of_value.repeat(np.diff(lists.offsets))
-        return Narrowing(columns.Rows(of_item, self.rows.lossy), self.counts)
+        return Narrowing(columns.ValueRows(of_item, self.rows.lossy), self.counts)
 
 
 def converted(
@@ -141,7 +141,7 @@ def with_strays(
                 texts = [n if n is None else repr(n).removesuffix(".0") for n in numbers]
                 strays = pa.array(texts, pa.string())
                 kind = new
-            unused = columns.Rows(np.arange(len(strays)), np.zeros(len(strays), bool))
+            unused = columns.ValueRows(np.arange(len(strays)), np.zeros(len(strays), bool))
             fitting = _narrowed(strays, kind, new, path, Narrowing(unused, Counter()))
             values = pc.coalesce(values, fitting)
             if narrowing:

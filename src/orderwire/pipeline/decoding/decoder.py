@@ -17,7 +17,7 @@ from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
 from orderwire.persistence.names import split_key
 from orderwire.pipeline.decoding import column_limit, kinds, unexpected
 from orderwire.pipeline.decoding.advice import oversized
-from orderwire.pipeline.decoding.evolution import Writer, with_writer
+from orderwire.pipeline.decoding.evolution import SchemaType, with_writer
 from orderwire.pipeline.decoding.inference import bare_payloads, screening
 from orderwire.pipeline.decoding.inference.layouts import count_new_fields
 from orderwire.pipeline.decoding.inference.places import Places
@@ -33,7 +33,7 @@ from orderwire.pipeline.decoding.kinds import (
     struct_of,
     widen,
 )
-from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
+from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
 from orderwire.pipeline.decoding.numbers import joined_lines, rounded_records
 from orderwire.pipeline.decoding.text_values import parse_text
 from orderwire.pipeline.decoding.time_zones import zone_of_key
@@ -68,7 +68,7 @@ class TooManyCellsError(Exception):
 
 
 class _Batch(NamedTuple):
-    """Some of the values of a call to `Decoder.decode`, with its arguments."""
+    """Some of the values of a call to `RecordDecoder.decode`, with its arguments."""
 
     values: pa.Array
     places: Places
@@ -88,12 +88,12 @@ class _Batch(NamedTuple):
         )
 
 
-class Decoder:
+class RecordDecoder:
     """Decodes record values, and extends `kind` with the fields of those that it accepts."""
 
     def __init__(self, kind: Kind, *, declared_only: bool = False) -> None:
         self._declared_only = declared_only
-        self.writers: list[Writer] = []
+        self.writers: list[SchemaType] = []
         """The writers' types that were declared, in order."""
         self.notes = Notes()
         """What the driver should warn about; see `advice`."""
@@ -107,7 +107,7 @@ class Decoder:
     def declare(self, kind: Kind, *, text: bool = True, is_ros: bool = False) -> None:
         """Add the fields of a writer's schema, whose values are JSON if `text`."""
         if kind.fields:
-            if (writer := Writer(kind, text, is_ros)) not in self.writers:
+            if (writer := SchemaType(kind, text, is_ros)) not in self.writers:
                 self.writers.append(writer)
             evolved = with_writer(self.kind, writer, declared_only=self._declared_only)
             if evolved != self.kind:
@@ -168,7 +168,7 @@ class Decoder:
 
     def _convert_as(self, kind: Kind) -> None:
         self.kind = kind
-        self._shares = column_limit.Shares(kind)
+        self._shares = column_limit.FieldShares(kind)
         new_fields: NewFields = "ignore" if self._declared_only else "refuse"
         self._converter = Converter(kind, new_fields, self.inference)
         """For a record whose new fields the table can take. The next one is for the others."""
@@ -291,7 +291,7 @@ class Decoder:
             return None
         if self._has_strays:
             self.notes.update(
-                {Note(NoteKind.STRAY, c): n for c, n in screening.counted(columns, self.kind)}
+                {Remark(NoteKind.STRAY, c): n for c, n in screening.counted(columns, self.kind)}
             )
         return pa.table([*columns, pc.if_else(lossy, whole, None)], self._schema)
 
@@ -330,7 +330,7 @@ class Decoder:
             self._configure_parser()
         return _table_of(rows, self._schema)
 
-    def _parse(self, value: bytes, notes: list[Note], *, words: bool) -> tuple[Any, bool]:
+    def _parse(self, value: bytes, notes: list[Remark], *, words: bool) -> tuple[Any, bool]:
         """Return a record, and whether it is exact. A declared `VALUE` also takes plain text."""
         try:
             record = parse(value)
@@ -351,7 +351,7 @@ class Decoder:
         return record, True
 
     def _row(self, index: int, value: bytes, topic: bytes, batch: _Batch) -> dict[str, Any]:
-        notes: list[Note] = []
+        notes: list[Remark] = []
         if batch.text:
             record, exact = parse_text(value, of_value(self.kind))
             record = {kinds.VALUE: record} if of_value(self.kind).declared else record

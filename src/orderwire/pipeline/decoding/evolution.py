@@ -20,7 +20,7 @@ _PROMOTIONS = (("int", "long", "float", "double"), ("string", "bytes"))
 """Avro reads each of these types as the later ones."""
 
 
-class Writer(NamedTuple):
+class SchemaType(NamedTuple):
     """The type in a writer's schema."""
 
     kind: Kind
@@ -35,7 +35,7 @@ class Writer(NamedTuple):
         return versions.with_strays(written, stored) if self.is_ros else written
 
 
-def with_writer(stored: Kind, writer: Writer, *, declared_only: bool = False) -> Kind:
+def with_writer(stored: Kind, writer: SchemaType, *, declared_only: bool = False) -> Kind:
     """Return the type of a table that also holds a writer's records."""
     written = kinds.as_written(writer.keyed_for(stored))
     evolved = _evolved(

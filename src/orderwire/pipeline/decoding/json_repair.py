@@ -22,7 +22,7 @@ _CONSTANTS = {"true": "true", "false": "false", "null": "null", "none": "null"}
 _ESCAPES = {"\\'": "'", '"': '\\"'}
 
 
-class Repaired(NamedTuple):
+class RepairedJson(NamedTuple):
     """The result of `repaired`."""
 
     text: str
@@ -31,7 +31,7 @@ class Repaired(NamedTuple):
     """The fields whose values were replaced by null, such as `t` in `{"t": ovf}`."""
 
 
-def repaired(text: str, *, comma: bool = False) -> Repaired:
+def repaired(text: str, *, comma: bool = False) -> RepairedJson:
     """Correct quotes, the spelling of numbers and constants, trailing commas and a terminator."""
     bare = text.rstrip(" \t\r\n\0,;")
     is_container = bare.endswith(("}", "]"))
@@ -57,7 +57,7 @@ def repaired(text: str, *, comma: bool = False) -> Repaired:
                 return _literal(found[0]) or found[0]
         return found[0]
 
-    return Repaired(_TOKEN.sub(corrected, bare if is_container else text), unreadable)
+    return RepairedJson(_TOKEN.sub(corrected, bare if is_container else text), unreadable)
 
 
 def _literal(word: str) -> str | None:

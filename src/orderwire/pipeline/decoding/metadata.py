@@ -6,7 +6,7 @@ What depends only on the record is computed once, and then repeated for each of 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.decoding.formats.base import Rows
+from orderwire.pipeline.decoding.formats.base import DecodedRows
 from orderwire.pipeline.decoding.kinds import DATE, NAME_COLUMNS, SOURCE_COLUMNS, Kind
 from orderwire.pipeline.decoding.name_columns import name_columns
 from orderwire.pipeline.decoding.notes import Notes
@@ -16,7 +16,7 @@ from orderwire.pipeline.decoding.source_columns import row_days, source_columns
 from orderwire.pipeline.log.order_columns import order_columns
 
 
-def with_metadata(decoding: Decoding, kind: Kind, decoded: Rows, notes: Notes) -> pa.Table:
+def with_metadata(decoding: Decoding, kind: Kind, decoded: DecodedRows, notes: Notes) -> pa.Table:
     """Return whole rows, given their fields of type `kind`. Unusable times are added to `notes`."""
     fields = decoded.fields
     of_records = _record_columns(decoding, decoded.records)
@@ -64,7 +64,10 @@ def _record_columns(decoding: Decoding, records: pa.RecordBatch) -> dict[str, pa
 
 
 def _selected(
-    schema: pa.Schema, decoded: Rows, of_records: dict[str, pa.Array], sources: list[pa.Array]
+    schema: pa.Schema,
+    decoded: DecodedRows,
+    of_records: dict[str, pa.Array],
+    sources: list[pa.Array],
 ) -> pa.Table:
     """Return the rows of a format with `table_columns`, which have no headers and no causes.
 

@@ -44,14 +44,14 @@ class NoteKind(Enum):
     """The subject lists the columns of some change events' keys, as a sorted JSON array."""
 
 
-class Note(NamedTuple):
+class Remark(NamedTuple):
     """One observation, and what it concerns."""
 
     kind: NoteKind
     subject: str = ""
 
 
-Notes: TypeAlias = Counter[Note]
+Notes: TypeAlias = Counter[Remark]
 
 
 def of_kind(notes: Notes, kind: NoteKind) -> dict[str, int]:

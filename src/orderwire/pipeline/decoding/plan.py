@@ -6,7 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from orderwire.pipeline.decoding.encodings.framing import Framing, Reference
+from orderwire.pipeline.decoding.encodings.framing import Framing, SchemaReference
 from orderwire.pipeline.decoding.formats.base import PayloadFormat
 from orderwire.pipeline.decoding.formats.by_schema import BySchema
 from orderwire.pipeline.decoding.kinds import (
@@ -30,7 +30,7 @@ class Decoding:
     partition_by: tuple[str, ...] = ()
     upsert: bool = False
     """Records need a key, and are divided into partitions later."""
-    schemas: Mapping[Reference, Schema | str] = field(default_factory=dict)
+    schemas: Mapping[SchemaReference, Schema | str] = field(default_factory=dict)
     value_framing: Framing = ""
     key_framing: Framing = ""
     extra: tuple[pa.Field, ...] = ()
@@ -42,7 +42,7 @@ class Decoding:
     key_defaults: Mapping[str, str] = field(default_factory=dict)
     """See `KeyDecoding.defaults`."""
     occupied: frozenset[str] = frozenset()
-    """See `Target.occupied_names`."""
+    """See `TargetTable.occupied_names`."""
 
     @property
     def decodes_keys(self) -> bool:

@@ -15,7 +15,7 @@ from orderwire.pipeline.decoding import unexpected
 from orderwire.pipeline.decoding.decoder import PIECES
 from orderwire.pipeline.decoding.encodings.framing import Grouper
 from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder
-from orderwire.pipeline.decoding.formats.base import Refused, Rows
+from orderwire.pipeline.decoding.formats.base import DecodedRows, RefusedRecords
 from orderwire.pipeline.decoding.metadata import with_metadata
 from orderwire.pipeline.decoding.name_columns import forbidden_names, header_arrays, topic_keys
 from orderwire.pipeline.decoding.notes import Notes
@@ -55,17 +55,17 @@ class RowMaker:
                     yield records.slice(start, len(values))
                     start += len(values)
 
-    def decode(self, batch: pa.RecordBatch) -> list[pa.Table | Refused]:
+    def decode(self, batch: pa.RecordBatch) -> list[pa.Table | RefusedRecords]:
         """Return the rows and the refused records. They are incomplete if `grouper.missing`."""
         return list(self.pieces(batch))
 
-    def pieces(self, batch: pa.RecordBatch) -> Iterator[pa.Table | Refused]:
+    def pieces(self, batch: pa.RecordBatch) -> Iterator[pa.Table | RefusedRecords]:
         """Like `decode`, without holding all rows, which can be far larger than their records."""
         if REFUSAL in batch.schema.names:
-            yield Refused(batch, batch[REFUSAL].to_pylist())
+            yield RefusedRecords(batch, batch[REFUSAL].to_pylist())
             return
         if (forbidden := forbidden_names(batch)).true_count:
-            yield Refused(batch.filter(forbidden), [FORBIDDEN_NAME] * forbidden.true_count)
+            yield RefusedRecords(batch.filter(forbidden), [FORBIDDEN_NAME] * forbidden.true_count)
             batch = batch.filter(pc.invert(forbidden))
         if len(batch):
             for group in in_groups(self._isolating(batch)):
@@ -76,13 +76,13 @@ class RowMaker:
         """The notes that the decoder and the format have counted so far."""
         return self._notes + self.decoder.notes
 
-    def _isolating(self, records: pa.RecordBatch) -> Iterator[pa.Table | Refused]:
+    def _isolating(self, records: pa.RecordBatch) -> Iterator[pa.Table | RefusedRecords]:
         """Decode records, and after an unexpected error narrow down which of them cause it.
 
         A record is decoded once per level of the division, so at most 8 times in a million.
         `TooManyCellsError` divides the records in the same way.
         """
-        pieces: list[pa.Table | Refused] | None
+        pieces: list[pa.Table | RefusedRecords] | None
         try:
             pieces = self._attempt(records)
         except Exception as error:
@@ -96,11 +96,11 @@ class RowMaker:
         for at in range(0, len(records), step):
             yield from self._isolating(records.slice(at, step))
 
-    def _refusal(self, record: pa.RecordBatch, error: Exception) -> Refused:
+    def _refusal(self, record: pa.RecordBatch, error: Exception) -> RefusedRecords:
         name, _ = split_key(topic_keys(record, shared=self.decoding.shared)[0].as_py())
-        return Refused(record, [unexpected.reason_for(error, name or self.grouper.topic)])
+        return RefusedRecords(record, [unexpected.reason_for(error, name or self.grouper.topic)])
 
-    def _attempt(self, records: pa.RecordBatch) -> list[pa.Table | Refused]:
+    def _attempt(self, records: pa.RecordBatch) -> list[pa.Table | RefusedRecords]:
         """Decode all of these records, or raise and remember nothing about them."""
         self.grouper.topic = records["topic"][0].as_py() or ""
         with self.decoder.transaction():
@@ -114,7 +114,7 @@ class RowMaker:
             self.kinds.append(self.decoder.kind)
         return [decoded.refused, rows] if decoded.refused else [rows]
 
-    def rows(self, decoded: Rows) -> pa.Table:
+    def rows(self, decoded: DecodedRows) -> pa.Table:
         """Add the metadata columns."""
         return with_metadata(self.decoding, self.decoder.kind, decoded, self.decoder.notes)
 
@@ -138,13 +138,15 @@ class RowMaker:
         return with_values(records, pc.if_else(pc.and_(empty, cleared), None, records["value"]))
 
 
-def in_groups(pieces: Iterable[pa.Table | Refused]) -> Iterator[list[pa.Table | Refused]]:
+def in_groups(
+    pieces: Iterable[pa.Table | RefusedRecords],
+) -> Iterator[list[pa.Table | RefusedRecords]]:
     """End a group once its rows have `BATCH_BYTES`."""
-    group: list[pa.Table | Refused] = []
+    group: list[pa.Table | RefusedRecords] = []
     size = 0
     for piece in pieces:
         group.append(piece)
-        size += 0 if isinstance(piece, Refused) else piece.get_total_buffer_size()
+        size += 0 if isinstance(piece, RefusedRecords) else piece.get_total_buffer_size()
         if size >= BATCH_BYTES:
             yield group
             group = []
@@ -152,19 +154,19 @@ def in_groups(pieces: Iterable[pa.Table | Refused]) -> Iterator[list[pa.Table | 
     yield group
 
 
-def _joined(pieces: Iterable[pa.Table | Refused]) -> Iterator[pa.Table | Refused]:
+def _joined(pieces: Iterable[pa.Table | RefusedRecords]) -> Iterator[pa.Table | RefusedRecords]:
     """Join the neighbouring pieces of each sort that have the same columns."""
     refusals = []
     tables = []
     for piece in pieces:
-        if isinstance(piece, Refused):
+        if isinstance(piece, RefusedRecords):
             refusals.append(piece)
         else:
             tables.append(piece)
     if len(refusals) > 1:
         records = [each.records.select(range(len(RECORD))) for each in refusals]
         reasons = [reason for each in refusals for reason in each.reasons]
-        refusals = [Refused(pa.concat_batches(records), reasons)]
+        refusals = [RefusedRecords(pa.concat_batches(records), reasons)]
     yield from refusals
     for _, (first, *others) in groupby(tables, lambda table: table.schema):
         yield pa.concat_tables([first, *others]).combine_chunks() if others else first

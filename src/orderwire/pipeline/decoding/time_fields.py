@@ -35,7 +35,7 @@ from orderwire.pipeline.decoding.kinds import (
     Notation,
     is_stored,
 )
-from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
+from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
 from orderwire.pipeline.decoding.text_values import normalized
 from orderwire.pipeline.decoding.values import UndecodableError, parse_leniently
 
@@ -105,11 +105,11 @@ def stated_times(
         is_usable = are_plausible(times, recorded[rows])
         chosen[rows[is_usable]] = times[is_usable]
         wrong_in[rows[~is_usable]] = index
-        _count(notes, Note(NoteKind.UNSURE_TIME, name), is_unsure & is_usable)
+        _count(notes, Remark(NoteKind.UNSURE_TIME, name), is_unsure & is_usable)
         left = left[chosen[left] == MISSING]
     for index, name in enumerate(notation.time_fields):
-        _count(notes, Note(NoteKind.WRONG_TIME, name), wrong_in[left] == index)
-    no_time = Note(NoteKind.NO_TIME, " or ".join(notation.time_fields))
+        _count(notes, Remark(NoteKind.WRONG_TIME, name), wrong_in[left] == index)
+    no_time = Remark(NoteKind.NO_TIME, " or ".join(notation.time_fields))
     _count(notes, no_time, wrong_in[left] == MISSING)
     return chosen
 
@@ -156,7 +156,7 @@ def _occurrences(text: str, zone: str, unit: str) -> tuple[int, int]:
     return time - before, time - after
 
 
-def _count(notes: Notes, note: Note, mask: np.ndarray) -> None:
+def _count(notes: Notes, note: Remark, mask: np.ndarray) -> None:
     if mask.any():
         notes[note] += int(mask.sum())
 

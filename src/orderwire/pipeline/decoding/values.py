@@ -15,7 +15,7 @@ import numpy as np
 
 from orderwire.kernel.timestamps import EPOCH_MICROSECONDS, parse_date, parse_moment
 from orderwire.pipeline.decoding.advice import INVALID_JSON
-from orderwire.pipeline.decoding.inference.layouts import Layout
+from orderwire.pipeline.decoding.inference.layouts import RecordLayout
 from orderwire.pipeline.decoding.inference.places import is_earlier
 from orderwire.pipeline.decoding.inference.rules import NOT_TEXT, Inference
 from orderwire.pipeline.decoding.json_repair import repaired
@@ -34,7 +34,7 @@ from orderwire.pipeline.decoding.kinds import (
     takes_strays,
     type_name,
 )
-from orderwire.pipeline.decoding.notes import Note, NoteKind
+from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.numbers import (
     exact_integer,
     nearest_float,
@@ -114,7 +114,7 @@ def parse(value: bytes) -> Any:
         raise UndecodableError(f"{INVALID_JSON}{error}{advice}") from None
 
 
-def parse_leniently(value: bytes, *, comma: bool = False, notes: list[Note] | None = None) -> Any:
+def parse_leniently(value: bytes, *, comma: bool = False, notes: list[Remark] | None = None) -> Any:
     """Also accept duplicate fields, and what `json_repair` corrects. Raises ValueError.
 
     It adds to `notes` for each value that it cannot read.
@@ -126,7 +126,7 @@ def parse_leniently(value: bytes, *, comma: bool = False, notes: list[Note] | No
     except (ArithmeticError, RecursionError) as error:
         raise ValueError(error) from None
     if notes is not None:
-        notes += [Note(NoteKind.UNREADABLE, name[:_SHOWN_MAX]) for name in unreadable]
+        notes += [Remark(NoteKind.UNREADABLE, name[:_SHOWN_MAX]) for name in unreadable]
     return record
 
 
@@ -150,7 +150,7 @@ class Converter:
         """The cells that the current record's arrays take, which `ARRAY_CELLS_MAX` limits."""
         self.lacked_room = False
         """Whether a limit has kept a value of the last record out of the columns."""
-        self.notes: list[Note] = []
+        self.notes: list[Remark] = []
         """What the last record's columns do not hold as it was meant."""
         self.problems: list[str] = []
         """Why columns of the last record are null although it has values for them."""
@@ -200,7 +200,7 @@ class Converter:
 
     def _note(self, kind: NoteKind, path: str) -> None:
         self._complete = False
-        self.notes.append(Note(kind, path.removeprefix("$.")))
+        self.notes.append(Remark(kind, path.removeprefix("$.")))
 
     def _explain(self, problem: UndecodableError | str) -> None:
         if len(self.problems) < _PROBLEMS_MAX:
@@ -272,7 +272,7 @@ class Converter:
         Paths consist of the names of fields, and `prefix` of those of the enclosing columns.
         """
         fields: dict[str, tuple[str, Kind, Convert]] = {}  # on demand: the type may change often
-        layout = Layout(kind, is_nested=bool(prefix))
+        layout = RecordLayout(kind, is_nested=bool(prefix))
         inference = self._inference
         own_fields: set[str] = set()
         """Those that need no search for a field in another case."""
@@ -312,7 +312,7 @@ class Converter:
                 if field.since and inference.overrules(value, field):
                     raise UndecodableError(f"{path}.{name} has an earlier value")
                 row[column] = convert_field(value)
-                self.notes.append(Note(NoteKind.STRAY, prefix + column))
+                self.notes.append(Remark(NoteKind.STRAY, prefix + column))
 
         def convert(record: dict[str, Any]) -> dict[str, Any]:
             row: dict[str, Any] = {}
@@ -338,7 +338,7 @@ class Converter:
 
         return convert
 
-    def _without_column(self, name: str, path: str, layout: Layout) -> None:
+    def _without_column(self, name: str, path: str, layout: RecordLayout) -> None:
         if self._new_fields == "ignore":
             return
         if NOT_TEXT.search(name):

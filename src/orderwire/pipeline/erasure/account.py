@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from orderwire.persistence.status.records import Page
 from orderwire.persistence.status.runs import Run
 from orderwire.pipeline.account.holdings import Holdings, changed
-from orderwire.pipeline.account.readings import Reading, Readings, status_folder
+from orderwire.pipeline.account.readings import ReadingFiles, StatusReading, status_folder
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.journal.journal import CommitJournal
-from orderwire.pipeline.journal.records import Record
+from orderwire.pipeline.journal.records import CommitRecord
 from orderwire.pipeline.sequences.arrivals import Arrivals, union
 from orderwire.pipeline.sequences.packing import CorruptAccountError
 from orderwire.pipeline.sequences.segments import Account, Segments, erased_folder, load_erased
@@ -48,7 +48,7 @@ class AccountErasure:
         for series, spans in rows.numbers().items():
             if series.kind in ("stream", "offsets"):
                 erased[series.erased()] = joined([*erased.get(series.erased(), ()), *spans])
-        stores = [Readings(folder) for folder in status_folder(self.holdings.root).glob("*")]
+        stores = [ReadingFiles(folder) for folder in status_folder(self.holdings.root).glob("*")]
         readings = [store.load() for store in stores]
         for stream, last in self._whole_streams(erased, readings).items():
             self._streams.add(stream)
@@ -61,7 +61,7 @@ class AccountErasure:
         for store, reading in zip(stores, readings, strict=True):
             store.replace_all(self._scrubbed(reading))
 
-    def account_after(self, record: Record, _files: Iterable[str]) -> Account | None:
+    def account_after(self, record: CommitRecord, _files: Iterable[str]) -> Account | None:
         """Return what the erasure's commit records. Its dead letters have been erased by then."""
         if not self._has_account:
             return None
@@ -78,7 +78,7 @@ class AccountErasure:
         return self._forget_offsets and self._is_named(kafka_topic)
 
     def _whole_streams(
-        self, erased: dict[Series, list[Span]], readings: Iterable[Reading]
+        self, erased: dict[Series, list[Span]], readings: Iterable[StatusReading]
     ) -> dict[int, int]:
         """Return the last number of each stream of which no row remains."""
         found = {}
@@ -122,7 +122,7 @@ class AccountErasure:
         for file in earlier:
             file.unlink()
 
-    def _scrubbed(self, reading: Reading) -> Reading:
+    def _scrubbed(self, reading: StatusReading) -> StatusReading:
         topics = {}
         for name, topic in reading.topics.items():
             runs = {
@@ -138,7 +138,7 @@ class AccountErasure:
         reading = replace(reading, topics=topics, logs=logs, patterns=patterns, excluded=excluded)
         return replace(reading, serial=reading.serial + 1)
 
-    def _is_erased(self, run: Run, reading: Reading) -> bool:
+    def _is_erased(self, run: Run, reading: StatusReading) -> bool:
         streams = {each.id for each in run.streams()}
         ingested = {each.id for each in run.streams() if each.kafka_topic in reading.logs}
         if patterns := run.identity.patterns:

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from orderwire.kernel import names as bridged
 from orderwire.kernel.wire import encode_varint
 from orderwire.persistence.names import kafka_name
-from orderwire.pipeline.erasure.values import Value, is_bytes, is_text, variants_as_json
+from orderwire.pipeline.erasure.values import ErasedValue, is_bytes, is_text, variants_as_json
 from orderwire.pipeline.errors import LakeError
 
 DECOMPRESSED_BYTES_MAX = 1 << 30
@@ -36,11 +36,11 @@ _ESCAPE = re.compile(r'(?:\\u[0-9A-Fa-f]{4}|\\["\\/bfnrt])+')
 _EXPONENT = re.compile(rf"(?<![{_WORD}.])-?\d+(?:\.\d+)?[eE][-+]?\d{{1,3}}(?![{_WORD}])")
 
 
-class Texts:
+class SearchTexts:
     """The texts to search for. Each must be a whole word, except in binary data."""
 
     def __init__(self, texts: Sequence[str]) -> None:
-        self._values = [Value(text) for text in texts]
+        self._values = [ErasedValue(text) for text in texts]
         self._numbers = {_magnitude(v.number) for v in self._values if v.number is not None}
         words = b"|".join(_literal(each) for value in self._values for each in _spellings(value))
         self._words = b"(^|[^%b])(%b)([^%b]|$)" % (_WORD.encode(), words, _WORD.encode())
@@ -114,7 +114,7 @@ def _magnitude(number: Decimal | str) -> Decimal:
     return Decimal(number).copy_abs()
 
 
-def _spellings(value: Value) -> set[bytes]:
+def _spellings(value: ErasedValue) -> set[bytes]:
     """Return a text as it appears in JSON, paths, topic names and Windows' character set."""
     text = value.bytes.decode(errors="replace")
     topic = bridged.topic_name(text)
@@ -127,7 +127,7 @@ def _spellings(value: Value) -> set[bytes]:
     return found
 
 
-def _binary_forms(value: Value) -> set[bytes]:
+def _binary_forms(value: ErasedValue) -> set[bytes]:
     """Return a value's encodings in Avro, Protobuf, CDR and the like. Any byte may adjoin them."""
     forms = {value.bytes, value.text.encode("utf-16-le", errors="replace")[:-1], *_numeric(value)}
     with suppress(ValueError):
@@ -135,7 +135,7 @@ def _binary_forms(value: Value) -> set[bytes]:
     return {form for form in forms if len(set(form)) >= DISTINCT_BYTES_MIN}
 
 
-def _numeric(value: Value) -> Iterator[bytes]:
+def _numeric(value: ErasedValue) -> Iterator[bytes]:
     if value.number is not None:
         yield from (struct.pack(f"{order}d", float(value.number)) for order in "<>")
     if (integer := value.integer) is not None and 0 <= integer < 2**64:

@@ -17,7 +17,7 @@ from orderwire.pipeline.ingestion.typed.debezium import mirror
 from orderwire.pipeline.journal import fleet_layout, fleet_migration
 from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.key_order import KEYS
-from orderwire.pipeline.journal.records import RECORDS, Records, decode_record
+from orderwire.pipeline.journal.records import RECORDS, CommitRecords, decode_record
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.tabular.locations import Location, files_under, put, remove_folder
 
@@ -83,7 +83,7 @@ def applications_of(root: Location, device: Device) -> set[str]:
 
 def drop_earlier_accounts(lake: Lake, name: str) -> None:
     """Remove the account from the superseded commit records that a vacuum keeps for their gaps."""
-    records = Records(lake, name)
+    records = CommitRecords(lake, name)
     for file in records.folder.glob("*.json"):
         record = decode_record(file.read_bytes(), str(file))
         if record.account and record.skipped and record.batch != records.newest():
@@ -92,7 +92,7 @@ def drop_earlier_accounts(lake: Lake, name: str) -> None:
 
 def forget_in_table(lake: Lake, name: str, device: Device, applications: Collection[str]) -> None:
     """Remove the device's topics from the commit records that a vacuum has kept."""
-    for file in Records(lake, name).folder.glob("*.json"):
+    for file in CommitRecords(lake, name).folder.glob("*.json"):
         record = decode_record(file.read_bytes(), str(file))
         kept = replace(
             record,

@@ -19,7 +19,7 @@ from orderwire.pipeline.erasure import copies, history
 from orderwire.pipeline.erasure.account import AccountErasure
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.messages import MatchingMessages
-from orderwire.pipeline.erasure.readings import Readings
+from orderwire.pipeline.erasure.readings import ErasedReadings
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
@@ -126,12 +126,12 @@ def erase_readings(
         PipelineError: An argument is invalid, or the table cannot be changed.
     """
     text = None if value is None else str(value)
-    readings = Readings([(topic, tag)], start=start, end=end, value=text, future=future)
+    readings = ErasedReadings([(topic, tag)], start=start, end=end, value=text, future=future)
     return erase_from_tag_tables(lake, [table], readings, dry_run=dry_run)[table]
 
 
 def erase_from_tag_tables(
-    lake: Lake, tables: Sequence[str], readings: Readings, *, dry_run: bool = False
+    lake: Lake, tables: Sequence[str], readings: ErasedReadings, *, dry_run: bool = False
 ) -> dict[str, int]:
     """Like `erase`, for those of the tables that are tag tables. No fleet has such a table.
 

@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.erasure.values import Value, is_text, variants_as_json
+from orderwire.pipeline.erasure.values import ErasedValue, is_text, variants_as_json
 from orderwire.pipeline.storage.masks import as_mask, where
 
 _PATH = b"orderwire.path"
@@ -33,7 +33,7 @@ class Match:
 
     def __init__(self, path: str, text: str) -> None:
         self.path = path
-        self._value = Value(text)
+        self._value = ErasedValue(text)
         self._names = {path.lower(), path.lower().rpartition(".")[2]}
         self._hint = _hint(self._value)
         self.was_in_payload = False
@@ -162,7 +162,7 @@ def _field_of(tag: str) -> str:
     return re.sub(r"\[\d+\]", "", tag)
 
 
-def _hint(value: Value) -> str:
+def _hint(value: ErasedValue) -> str:
     """Return an expression that any JSON with the value matches, so that little is parsed."""
     text = value.text
     if value.number is not None:

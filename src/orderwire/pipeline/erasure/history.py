@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 from orderwire.pipeline.storage import checkpoints
 from orderwire.pipeline.storage.delta_log import log_file
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.retention import LogFiles, delete
+from orderwire.pipeline.storage.retention import LogListing, delete
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.tabular.locations import Location, files_under, put, remove_folder
 
@@ -25,7 +25,7 @@ def discard(lake: Lake, name: str, applications: Collection[str]) -> None:
     checkpoints.checkpoint(before.root, version)
     _trim_checkpoint(before.root, version, applications)
     table = lake.existing(name, version)
-    delete(LogFiles(table).before(version))
+    delete(LogListing(table).before(version))
     delete((table.root / "_delta_log").glob(".*.tmp*"))
     _delete_unused(table)
 

@@ -14,7 +14,7 @@ from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.decoding.formats.tags.readings import AHEAD_MS_MAX
 from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.erasure.device import Device, Keys
-from orderwire.pipeline.erasure.values import Value
+from orderwire.pipeline.erasure.values import ErasedValue
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.maintenance.old_rows import bounds_ms
 from orderwire.pipeline.storage.masks import as_mask, where
@@ -28,7 +28,7 @@ _STATISTICS_MARGIN = timedelta(minutes=1)
 _EPOCH = datetime.fromtimestamp(0, UTC)
 
 
-class Readings(Device):
+class ErasedReadings(Device):
     """Some readings to erase. They have no topics of their own, so all names and other tags stay.
 
     `series` pairs topics with tags. See `erase_readings` for these and the other arguments.
@@ -58,7 +58,7 @@ class Readings(Device):
         self.examples: dict[tuple[Any, ...], None] = {}
         """The time, topic, tag, number and text of some rows that were selected."""
         self._series = [(_expression(topic), tag) for topic, tag in series]
-        self._value = None if value is None else Value(value)
+        self._value = None if value is None else ErasedValue(value)
         self._now_ms = time.time_ns() // NS_PER_MS if future else None
 
     def has_topic(self, topic: str) -> bool:

@@ -11,7 +11,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from orderwire.pipeline.erasure.contents import Texts
+from orderwire.pipeline.erasure.contents import SearchTexts
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.records import APPLICATION, RECORDS, decode_record
 from orderwire.pipeline.sequences import packing
@@ -40,7 +40,7 @@ def files_with(root: Location, texts: Sequence[str]) -> list[str]:
     """
     if not texts:
         return []
-    wanted, found = Texts(texts), []
+    wanted, found = SearchTexts(texts), []
     for file in _all_files(root):
         name = str(file).removeprefix(f"{root}/")
         try:
@@ -78,7 +78,7 @@ def _all_files(root: Location) -> Iterator[Location]:
         yield from filter(Path.is_file, (Path(folder, name) for name in sorted(names)))
 
 
-def _contains(file: Location, wanted: Texts) -> bool:
+def _contains(file: Location, wanted: SearchTexts) -> bool:
     with open_input(file) as opened:
         start = opened.read(8)
         opened.seek(0)

@@ -16,7 +16,7 @@ _NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+([eE][-+]?\d{1,3})?|[eE][-+]\d{1,3})?
 """Text such as `007` or `12e3` is an identifier, and must not select the number of another."""
 
 
-class Value:
+class ErasedValue:
     """Text, which may also be a number, a boolean, a time or bytes."""
 
     def __init__(self, text: str) -> None:

@@ -19,7 +19,7 @@ PROBES_MAX = 32
 """Probes that stay connected."""
 
 
-class Brokers:
+class BrokerProbes:
     """Queries each topic through its own probe."""
 
     def __init__(self, connect: Callable[[str], TopicProbe]) -> None:
@@ -70,7 +70,7 @@ class Brokers:
             self._probes.popitem()[1].close()
 
 
-class NativeBrokers(Brokers):
+class NativeBrokers(BrokerProbes):
     """Queries all topics through one client, in a constant number of requests."""
 
     def __init__(self, settings: Mapping[str, str]) -> None:

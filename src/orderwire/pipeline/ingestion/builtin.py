@@ -19,14 +19,14 @@ from orderwire.pipeline.ingestion.checkpoints import application_of as applicati
 from orderwire.pipeline.ingestion.checkpoints import release_after
 from orderwire.pipeline.ingestion.failures import ATTEMPTS_MAX as ATTEMPTS_MAX
 from orderwire.pipeline.ingestion.failures import restarting as restarting
-from orderwire.pipeline.ingestion.loop import Destination, Loop
+from orderwire.pipeline.ingestion.loop import Destination, IngestLoop
 from orderwire.pipeline.ingestion.options import IngestOptions
 from orderwire.pipeline.ingestion.progress import Progress
 from orderwire.pipeline.ingestion.raw import RawMessages
 from orderwire.pipeline.ingestion.raw import raw_rows as raw_rows
 from orderwire.pipeline.ingestion.resume import Recovery as Recovery
 from orderwire.pipeline.ingestion.selection import NO_MATCH as NO_MATCH
-from orderwire.pipeline.ingestion.selection import Wanted
+from orderwire.pipeline.ingestion.selection import WantedTopics
 from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT as OWN_FORMAT
 from orderwire.pipeline.ingestion.topic_source import TopicSource as TopicSource
 from orderwire.pipeline.ingestion.traces import REJECTED as REJECTED
@@ -96,7 +96,7 @@ def start_ingest(
     queries = []
     with ExitStack() as started:
         for topic, destination in work:
-            loop = Loop(spark, replace(options, stop=Event()))
+            loop = IngestLoop(spark, replace(options, stop=Event()))
             queries.append(_start_query(loop, topic, destination, every))
             started.callback(queries[-1].stop)
         started.pop_all()
@@ -104,7 +104,7 @@ def start_ingest(
 
 
 def _start_query(
-    loop: Loop, topic: str, destination: RawMessages, every: str | None
+    loop: IngestLoop, topic: str, destination: RawMessages, every: str | None
 ) -> StreamingQuery:
     """Start a query that polls the loop at its start, and then whenever the topic has grown.
 
@@ -123,7 +123,7 @@ def _start_query(
             pass
 
     with ExitStack() as held:
-        poll = held.enter_context(loop.polled_by_caller((Wanted([topic]), destination)))
+        poll = held.enter_context(loop.polled_by_caller((WantedTopics([topic]), destination)))
         checkpoint = Path(held.enter_context(TemporaryDirectory(prefix="orderwire-ingest-")))
         held.callback(finish)
         held.callback(stop.set)
@@ -199,12 +199,12 @@ def follow_ingest(
 
 def run_builtin(spark: SparkSession, lake: Lake, options: IngestOptions) -> Ingested:
     """Internal: `ingest` and `follow_ingest`, with their options as one value."""
-    work: list[tuple[Wanted, Destination]] = []
+    work: list[tuple[WantedTopics, Destination]] = []
     if options.topics or options.topic_pattern is not None:
         work.append((options.wanted(), RawMessages(spark, options.source, lake)))
     if options.trace_topics:
-        work.append((Wanted(options.trace_topics), Traces(spark, options.source, lake)))
-    loop = Loop(spark, options)
+        work.append((WantedTopics(options.trace_topics), Traces(spark, options.source, lake)))
+    loop = IngestLoop(spark, options)
     if work:
         loop.run(*work)
     rows = loop.totals.rows

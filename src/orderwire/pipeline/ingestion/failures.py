@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable
 
 from orderwire.pipeline.errors import DataLossError
-from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.progress import IngestTotals
 from orderwire.pipeline.log.outages import STUCK_READS, is_outage
 from orderwire.pipeline.spark.failures import FAILURES, WORKER_TIMEOUT, cause_of
 
@@ -22,7 +22,7 @@ _STORE_OUTAGE = re.compile(
 """The messages of Arrow's S3 client and of Rust's `object_store`. Neither has a class for them."""
 
 
-def restarting(attempt: Callable[[], None], totals: Totals) -> None:
+def restarting(attempt: Callable[[], None], totals: IngestTotals) -> None:
     """Repeat an attempt to ingest after the failures that a restart may overcome.
 
     A restart examines tables and topics again, and then either continues or names the cause.

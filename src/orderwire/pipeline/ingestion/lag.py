@@ -15,10 +15,15 @@ from typing import Self
 from confluent_kafka import Consumer, KafkaError, KafkaException
 from confluent_kafka import TopicPartition as ClientPartition
 
-from orderwire.persistence.ingest_groups import GROUP_PREFIX, HEARTBEAT_S, Heartbeat, IngestState
+from orderwire.persistence.ingest_groups import (
+    GROUP_PREFIX,
+    HEARTBEAT_S,
+    IngestHeartbeat,
+    IngestState,
+)
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.planner import Planner
-from orderwire.pipeline.ingestion.selection import Wanted
+from orderwire.pipeline.ingestion.selection import WantedTopics
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.journal.state import named
 from orderwire.pipeline.log.offsets import Offsets, TopicPartition
@@ -62,7 +67,7 @@ class LagReporter:
         for sender in self._senders.values():
             sender.join(max(0, deadline - time.monotonic()))
 
-    def watch(self, wanted: Wanted, planner: Planner) -> None:
+    def watch(self, wanted: WantedTopics, planner: Planner) -> None:
         """Report on this planner, instead of that of an earlier attempt."""
         self._planners[_ingest_name(wanted, planner)] = planner
 
@@ -81,7 +86,7 @@ class LagReporter:
                 self._senders[name] = sender
 
 
-def _ingest_name(wanted: Wanted, planner: Planner) -> str:
+def _ingest_name(wanted: WantedTopics, planner: Planner) -> str:
     """Name an ingest by its table. Several can write to a built-in one, from different topics."""
     journal = planner.journal
     name = str(journal.lake.root / journal.table)
@@ -126,11 +131,13 @@ class _Sender(Thread):
                 self.ending.wait(HEARTBEAT_S)
             self._send(consumer)
 
-    def _heartbeat(self) -> Heartbeat:
+    def _heartbeat(self) -> IngestHeartbeat:
         now = time.time()
         self._number += 1
         behind_ms = max(0, int((now - self.caught_up_at) * 1_000))
-        return Heartbeat(1, self._started_ms, self._number, int(now * 1_000), behind_ms, self.state)
+        return IngestHeartbeat(
+            1, self._started_ms, self._number, int(now * 1_000), behind_ms, self.state
+        )
 
     def _send(self, consumer: Consumer) -> None:
         if time.monotonic() >= self._renew_at:

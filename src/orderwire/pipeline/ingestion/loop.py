@@ -20,14 +20,14 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.errors import DataLossError, InterferenceError
 from orderwire.pipeline.ingestion.auto.trigger import POLL_S, AutoTrigger
-from orderwire.pipeline.ingestion.brokers import Brokers, NativeBrokers
+from orderwire.pipeline.ingestion.brokers import BrokerProbes, NativeBrokers
 from orderwire.pipeline.ingestion.failures import is_stuck_read, outage_of, restarting
 from orderwire.pipeline.ingestion.lag import LagReporter
 from orderwire.pipeline.ingestion.options import IngestOptions
-from orderwire.pipeline.ingestion.planner import Batch, Planner
-from orderwire.pipeline.ingestion.progress import Progress, Totals
+from orderwire.pipeline.ingestion.planner import IngestBatch, Planner
+from orderwire.pipeline.ingestion.progress import IngestTotals, Progress
 from orderwire.pipeline.ingestion.resume import Resume
-from orderwire.pipeline.ingestion.selection import Selection, Wanted
+from orderwire.pipeline.ingestion.selection import TopicSelection, WantedTopics
 from orderwire.pipeline.ingestion.status_watch import StatusWatch
 from orderwire.pipeline.journal.journal import EVENTS
 from orderwire.pipeline.log import names, offsets
@@ -35,7 +35,7 @@ from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import Offsets, TopicPartition, describe_offsets
 from orderwire.pipeline.log.outages import OUTAGE_RETRY_SECONDS
 from orderwire.pipeline.maintenance.expiry import Expiry
-from orderwire.pipeline.maintenance.upkeep import Pace, Upkeep
+from orderwire.pipeline.maintenance.upkeep import Upkeep, UpkeepPace
 from orderwire.pipeline.spark.failures import FAILURES
 from orderwire.pipeline.spark.jobs import described
 from orderwire.pipeline.spark.pools import check_usable
@@ -61,7 +61,7 @@ class Destination(ABC):
         """The name of the tables that get the rows, for the descriptions of jobs."""
 
     @abstractmethod
-    def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
+    def lock(self, selection: TopicSelection, held: ExitStack) -> tuple[Lake, str]:
         """Keep a second ingest from wasting work, and return the table that holds the position."""
 
     @abstractmethod
@@ -77,7 +77,7 @@ class Destination(ABC):
         """Return where the next batch ends, given the backlog."""
 
     @abstractmethod
-    def land(self, batch: Batch) -> None:
+    def land(self, batch: IngestBatch) -> None:
         """Turn a batch into rows, and commit it through the planner. It may have no ranges."""
 
     def retry_defined(self) -> None:  # noqa: B027 (a raw table has no dead letters)
@@ -116,7 +116,7 @@ def admit_per_topic(
 
 
 class _Feed(NamedTuple):
-    selection: Selection
+    selection: TopicSelection
     planner: Planner
     destination: Destination
     status: StatusWatch | None
@@ -126,7 +126,7 @@ class _Feed(NamedTuple):
 
 
 @dataclass
-class Loop:
+class IngestLoop:
     """One run of an ingest. With `interval_s` it polls until `stop`, also through outages.
 
     A run is a series of attempts, and is in one of these states:
@@ -144,11 +144,11 @@ class Loop:
 
     spark: SparkSession
     options: IngestOptions
-    totals: Totals = field(default_factory=Totals)
+    totals: IngestTotals = field(default_factory=IngestTotals)
 
     def __post_init__(self) -> None:
         self._upkeep = Upkeep(self.options.maintenance, self.spark)
-        self._pace = Pace()
+        self._pace = UpkeepPace()
         self._maintained_batches = 0
         """The value of `totals.batches` at the last maintenance."""
         self._skipped_maintenance = False
@@ -158,7 +158,7 @@ class Loop:
         self._poll_s = POLL_S if isinstance(interval_s, str) else interval_s
         """None for a run of a single poll."""
         self._expiries: dict[str, Expiry] = {}
-        """By `Wanted.id`."""
+        """By `WantedTopics.id`."""
         self._lag = 0
         """This and the next three are reported in `Progress`, which documents them."""
         self._caught_up_at = time.time()
@@ -170,7 +170,7 @@ class Loop:
         """Whether a step has succeeded in this run. `outage_of` depends on that."""
         self._lag_reporter = LagReporter(self.options.source, follows=self.options.follows)
 
-    def run(self, *work: tuple[Wanted, Destination]) -> None:
+    def run(self, *work: tuple[WantedTopics, Destination]) -> None:
         """Ingest each selection of topics into its destination. Raises PipelineError."""
         prepare_executors(self.spark)
         titles = " and ".join(destination.title for _, destination in work)
@@ -178,7 +178,9 @@ class Loop:
             self._run_through_outages(work)
 
     @contextmanager
-    def polled_by_caller(self, *work: tuple[Wanted, Destination]) -> Iterator[Callable[[], None]]:
+    def polled_by_caller(
+        self, *work: tuple[WantedTopics, Destination]
+    ) -> Iterator[Callable[[], None]]:
         """Open one attempt, and yield the function that polls. Raises PipelineError.
 
         The caller decides when to poll, from any one thread at a time. Nothing is restarted.
@@ -189,7 +191,7 @@ class Loop:
                 self._survey(feed)
             yield partial(self._poll, feeds)
 
-    def _run_through_outages(self, work: Sequence[tuple[Wanted, Destination]]) -> None:
+    def _run_through_outages(self, work: Sequence[tuple[WantedTopics, Destination]]) -> None:
         while True:
             try:
                 return restarting(lambda: self._attempt(work), self.totals)
@@ -206,12 +208,12 @@ class Loop:
                 return None
 
     @contextmanager
-    def _opened(self, work: Sequence[tuple[Wanted, Destination]]) -> Iterator[list[_Feed]]:
+    def _opened(self, work: Sequence[tuple[WantedTopics, Destination]]) -> Iterator[list[_Feed]]:
         with ExitStack() as held:
             brokers = held.enter_context(closing(self.options.source.brokers(self.spark)))
             yield [self._open(*each, brokers, held) for each in work]
 
-    def _attempt(self, work: Sequence[tuple[Wanted, Destination]]) -> None:
+    def _attempt(self, work: Sequence[tuple[WantedTopics, Destination]]) -> None:
         with self._opened(work) as feeds:
             try:
                 self._poll_until_stopped(feeds)
@@ -239,15 +241,17 @@ class Loop:
             self._commit_waiting(feeds)
 
     def _open(
-        self, wanted: Wanted, destination: Destination, brokers: Brokers, held: ExitStack
+        self, wanted: WantedTopics, destination: Destination, brokers: BrokerProbes, held: ExitStack
     ) -> _Feed:
         catalog = None
         if isinstance(brokers, NativeBrokers):
-            catalog = names.Catalog(brokers.client)
+            catalog = names.TopicCatalog(brokers.client)
         elif wanted.pattern is not None:
             client = KafkaClient(self.options.source.native_settings().items())
-            catalog = names.Catalog(held.enter_context(closing(client)))
-        selection = Selection(self.options.source, wanted, catalog, follows=self.options.follows)
+            catalog = names.TopicCatalog(held.enter_context(closing(client)))
+        selection = TopicSelection(
+            self.options.source, wanted, catalog, follows=self.options.follows
+        )
         lake, table = destination.lock(selection, held)
         planner = Planner(lake, table, brokers, self.options.recovery, self.totals)
         planner.shared = frozenset(catalog.shared if catalog else ())
@@ -275,7 +279,7 @@ class Loop:
             trigger = AutoTrigger(selection, planner, status, self.options.alarm_topics)
         return _Feed(selection, planner, destination, status, expiry, trigger)
 
-    def _expiry(self, wanted: Wanted) -> Expiry | None:
+    def _expiry(self, wanted: WantedTopics) -> Expiry | None:
         """Return a selection's `Expiry`; None without `keep_days`.
 
         It outlasts an attempt, because it only remembers the clock and immutable files.

@@ -16,7 +16,7 @@ from orderwire.pipeline.decoding.options import PayloadOptions, fields_among
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.progress import Progress
 from orderwire.pipeline.ingestion.resume import Recovery
-from orderwire.pipeline.ingestion.selection import Wanted
+from orderwire.pipeline.ingestion.selection import WantedTopics
 from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
 from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.maintenance.settings import Maintenance
@@ -108,9 +108,9 @@ class IngestOptions:
         if not self.topics and self.topic_pattern is None:
             raise OptionError("topics is empty; name at least one topic or pattern")
 
-    def wanted(self, *, may_appear: bool = False) -> Wanted:
+    def wanted(self, *, may_appear: bool = False) -> WantedTopics:
         """Return the selected topics, apart from `trace_topics`. Raises OptionError."""
         is_strict = self.payload.payload_format == "sparkplug"  # others would be dead letters
-        return Wanted(
+        return WantedTopics(
             self.topics, self.topic_pattern, may_appear, Exclusion(self.exclude), is_strict
         )

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.errors import InterferenceError
-from orderwire.pipeline.ingestion.brokers import Brokers
-from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.brokers import BrokerProbes
+from orderwire.pipeline.ingestion.progress import IngestTotals
 from orderwire.pipeline.ingestion.resume import (
     Recovery,
     Resume,
@@ -28,22 +28,28 @@ from orderwire.pipeline.ingestion.resume import (
     resume_topics,
 )
 from orderwire.pipeline.journal.journal import Append, CommitJournal
-from orderwire.pipeline.journal.state import IngestCommit, Position, Skipped, named, replaced_logs
+from orderwire.pipeline.journal.state import (
+    CommitPosition,
+    IngestCommit,
+    Skipped,
+    named,
+    replaced_logs,
+)
 from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log.exclusion import RecordFilter, all_records
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, RecordBytes, TopicPartition
 from orderwire.pipeline.log.shares import Share
-from orderwire.pipeline.log.surveys import Survey, Surveyor
+from orderwire.pipeline.log.surveys import Surveyor, TopicSurvey
 from orderwire.pipeline.log.topic_probe import RecordDigest
 from orderwire.pipeline.sequences.arrivals import Parcel
 from orderwire.pipeline.storage.lake import Appended, Lake
 
 _LOG = logging.getLogger(__name__)
-_BEGINNING = Position(first=0, start=0, end=0)
+_BEGINNING = CommitPosition(first=0, start=0, end=0)
 
 
 @dataclass
-class Batch:
+class IngestBatch:
     """The records of one commit."""
 
     ranges: list[OffsetRange]
@@ -80,7 +86,12 @@ class Planner:
     """
 
     def __init__(
-        self, lake: Lake, table: str, brokers: Brokers, recovery: Recovery, totals: Totals
+        self,
+        lake: Lake,
+        table: str,
+        brokers: BrokerProbes,
+        recovery: Recovery,
+        totals: IngestTotals,
     ) -> None:
         self.brokers = brokers
         self.recovery = recovery
@@ -92,7 +103,7 @@ class Planner:
         self.must_commit = self.journal.is_restored or bool(self.journal.removals)
         self.shared: frozenset[str] = frozenset()
         self.record_filter: RecordFilter = all_records
-        self.surveyed = Survey({}, {})
+        self.surveyed = TopicSurvey({}, {})
         self._surveyor = Surveyor(brokers.topic_ids)
 
     def survey(
@@ -145,7 +156,7 @@ class Planner:
                 self.unrecorded.add(topic)
                 self.must_commit = True
 
-    def position(self, where: TopicPartition) -> Position:
+    def position(self, where: TopicPartition) -> CommitPosition:
         """Return where a partition continues. One that has appeared since starts at 0."""
         return self.states[where.topic].partitions.get(where.partition, _BEGINNING)
 
@@ -159,14 +170,16 @@ class Planner:
                 ends[where] = marks.high
         return starts, ends
 
-    def plan(self, ends: Offsets) -> Batch:
+    def plan(self, ends: Offsets) -> IngestBatch:
         """Return the batch up to these offsets. Its last records are identified before any task."""
         bounds = named(self.surveyed.bounds)
         old = {p: at for p in sorted(ends) if (at := self.position(p)).end != ends[p]}
         for where, at in old.items():
             if where not in bounds or not at.end < ends[where] <= bounds[where].high:
                 raise InterferenceError(f"{where} was truncated during the ingest; run again")
-        batch = Batch([OffsetRange(*where, at.end, ends[where]) for where, at in old.items()], {})
+        batch = IngestBatch(
+            [OffsetRange(*where, at.end, ends[where]) for where, at in old.items()], {}
+        )
         floors = {where: max(at.end, bounds[where].low) for where, at in old.items()}
         found = anchors.find(self.brokers.last_records, floors, {p: ends[p] for p in old})
         batch.record_bytes = self.brokers.record_bytes()
@@ -193,7 +206,7 @@ class Planner:
         known = self.ledger.known_samples(topics)
         return [Share(share.client, share.ranges, known.removed_from) for share in shares]
 
-    def include(self, batch: Batch, topic: str, **changes: Any) -> None:
+    def include(self, batch: IngestBatch, topic: str, **changes: Any) -> None:
         """Let a batch record a topic's state, with these fields changed."""
         if (state := batch.states.get(topic)) is None:
             state = self.states[topic]
@@ -201,7 +214,7 @@ class Planner:
             state = replace(state, partitions=unmoved)
         batch.states[topic] = replace(state, **changes)
 
-    def commit(self, batch: Batch, number: int, append: Append, **more: Any) -> Appended:
+    def commit(self, batch: IngestBatch, number: int, append: Append, **more: Any) -> Appended:
         """Commit a batch under a claimed number; see `CommitJournal.commit`."""
         journal = self.journal
         verify = partial(self._after_reading, batch)
@@ -221,11 +234,11 @@ class Planner:
         self.totals.batches += 1
         return appended
 
-    def _after_reading(self, batch: Batch) -> None:
+    def _after_reading(self, batch: IngestBatch) -> None:
         self.verify(batch)
         self._include_losses(batch)
 
-    def _include_losses(self, batch: Batch) -> None:
+    def _include_losses(self, batch: IngestBatch) -> None:
         """Record the offsets that the batch's readers have passed after `orderwire log repair`."""
         for each in self.brokers.lost_offsets(batch.ranges):
             lost = Skipped(**each._asdict(), records=each.end - each.start, reason="corrupt")
@@ -233,7 +246,7 @@ class Planner:
             if lost not in known:
                 self.include(batch, each.topic, skipped=(*known, lost))
 
-    def verify(self, batch: Batch) -> None:
+    def verify(self, batch: IngestBatch) -> None:
         """Check, after a batch was read, that the logs are still those that it was planned from."""
         ids = self.brokers.topic_ids(batch.topics)
         for topic in batch.topics:
@@ -246,7 +259,9 @@ class Planner:
             after = {p: batch.states[p.topic].partitions[p.partition] for p in moved}
             self._check_logs(after, bounds)
 
-    def _check_logs(self, positions: Mapping[TopicPartition, Position], bounds: Bounds) -> None:
+    def _check_logs(
+        self, positions: Mapping[TopicPartition, CommitPosition], bounds: Bounds
+    ) -> None:
         if changed := replaced_logs(self.brokers.last_records, positions, bounds):
             where, why = min(changed.items())
             raise InterferenceError(

@@ -7,7 +7,7 @@ import msgspec
 from orderwire.pipeline.journal.state import Skipped
 
 
-class Totals:
+class IngestTotals:
     """What the commits of a run have added and skipped. `Progress` documents the fields."""
 
     def __init__(self) -> None:

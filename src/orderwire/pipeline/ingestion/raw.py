@@ -12,10 +12,10 @@ from pyspark.sql import functions as F
 
 from orderwire.pipeline.errors import InterferenceError, OptionError, PipelineError
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination, admit_per_topic
-from orderwire.pipeline.ingestion.planner import Batch, Planner
+from orderwire.pipeline.ingestion.planner import IngestBatch, Planner
 from orderwire.pipeline.ingestion.replaced_commits import commit_again
 from orderwire.pipeline.ingestion.resume import Resume
-from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.selection import TopicSelection
 from orderwire.pipeline.ingestion.shares import copy_records
 from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
 from orderwire.pipeline.journal.journal import RAW, Append
@@ -74,7 +74,7 @@ class RawMessages(Destination):
         """See `Destination.title`."""
         return f"table {self.table}"
 
-    def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
+    def lock(self, selection: TopicSelection, held: ExitStack) -> tuple[Lake, str]:
         """See `Destination.lock`."""
         locks = {}
         for pattern in selection.patterns:
@@ -106,7 +106,7 @@ class RawMessages(Destination):
         """See `Destination.tables`."""
         return [(self.lake, table) for table in self.planner.journal.tables]
 
-    def land(self, batch: Batch) -> None:
+    def land(self, batch: IngestBatch) -> None:
         """Commit a batch. Raises PipelineError, or else StreamingQueryException; see `ingest`."""
         try:
             if not batch.ranges:
@@ -125,7 +125,7 @@ class RawMessages(Destination):
         except Exception as error:
             raise StreamingQueryException(traceback.format_exc()) from error
 
-    def land_frame(self, batch: Batch, messages: DataFrame | None) -> None:
+    def land_frame(self, batch: IngestBatch, messages: DataFrame | None) -> None:
         """Commit a batch whose records, if it has any, a data source reads."""
         rows = None if messages is None else raw_rows(messages)
         with self.lake.files_lock(RAW):
@@ -138,7 +138,7 @@ class RawMessages(Destination):
             return partial(self.lake.append_batch, self.table, rows)
         return partial(self.lake.append_files, self.table, TABLES[self.table].schema, lambda _: ())
 
-    def _copy(self, batch: Batch) -> None:
+    def _copy(self, batch: IngestBatch) -> None:
         planner = self.planner
         journal = self.planner.journal
         number = journal.claim()

@@ -11,7 +11,7 @@ from itertools import islice, takewhile
 
 from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.journal.journal import CommitJournal
-from orderwire.pipeline.journal.records import Record, batch_in
+from orderwire.pipeline.journal.records import CommitRecord, batch_in
 from orderwire.pipeline.storage.batches import takes_files_of
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS
 from orderwire.tabular.locations import Location
@@ -45,7 +45,7 @@ def commit_again(journal: CommitJournal) -> None:
     )
 
 
-def _replaced(journal: CommitJournal) -> list[Record]:
+def _replaced(journal: CommitJournal) -> list[CommitRecord]:
     """Return the newest records without a commit, as far as they explain the missing rows."""
     lake = journal.lake
     table = journal.table

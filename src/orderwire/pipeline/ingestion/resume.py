@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.pipeline.errors import DataLossError, LakeError, PipelineError, TopicChangedError
-from orderwire.pipeline.ingestion.brokers import Brokers
+from orderwire.pipeline.ingestion.brokers import BrokerProbes
 from orderwire.pipeline.ingestion.checkpoints import (
     CHECKPOINTS,
     applications_of,
@@ -23,18 +23,24 @@ from orderwire.pipeline.ingestion.checkpoints import (
 )
 from orderwire.pipeline.journal.journal import RAW, CommitJournal
 from orderwire.pipeline.journal.lineage import EXPIRED, effective_own_commit, effective_removals
-from orderwire.pipeline.journal.log import IngestCommit, IngestLog, Position, Skipped, Tally
+from orderwire.pipeline.journal.log import (
+    CommitPosition,
+    IngestCommit,
+    IngestLog,
+    PartitionTally,
+    Skipped,
+)
 from orderwire.pipeline.journal.rows import stored_digests, tally_topics
 from orderwire.pipeline.journal.state import named, replaced_logs
 from orderwire.pipeline.log import offsets
 from orderwire.pipeline.log.offsets import TopicPartition, Watermarks
-from orderwire.pipeline.log.surveys import Survey
+from orderwire.pipeline.log.surveys import TopicSurvey
 from orderwire.pipeline.log.topic_probe import TopicProbe
 from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.delta_log import data_file_sizes
 
 _LOG = logging.getLogger(__name__)
-_BEGINNING = Position(first=0, start=0, end=0)
+_BEGINNING = CommitPosition(first=0, start=0, end=0)
 _GAPS_SHOWN_MAX = 10
 TRANSACTION_WAIT_SECONDS = 90
 """Exceeds the default `transaction.timeout.ms` of producers."""
@@ -92,8 +98,8 @@ class _Stored(NamedTuple):
 
 def resume_topics(
     journal: CommitJournal,
-    brokers: Brokers,
-    survey: Survey,
+    brokers: BrokerProbes,
+    survey: TopicSurvey,
     starts: Mapping[str, str | None],
     recovery: Recovery,
 ) -> dict[str, Resume]:
@@ -138,7 +144,7 @@ def resume_topics(
     return plans
 
 
-def _tallies(journal: CommitJournal, topics: Iterable[str]) -> dict[str, dict[int, Tally]]:
+def _tallies(journal: CommitJournal, topics: Iterable[str]) -> dict[str, dict[int, PartitionTally]]:
     """Count the topics' rows in `raw_messages`, unless the records account for all of its rows."""
     lake = journal.lake
     table = journal.table
@@ -162,7 +168,7 @@ def _stored(
     topic: str,
     bounds: Mapping[int, Watermarks],
     starting: str | None,
-    tallies: dict[int, Tally],
+    tallies: dict[int, PartitionTally],
     recovery: Recovery,
 ) -> _Stored:
     log = journal.log(topic)
@@ -217,7 +223,7 @@ def _initial(
             wanted = {p: offset for p, offset in wanted.items() if p.topic == log.topic}
         resolved = offsets.resolve("startingOffsets", wanted, named({log.topic: bounds}))
         start = {name.partition: offset for name, offset in resolved.items()}
-    positions = {number: Position(offset, offset, offset) for number, offset in start.items()}
+    positions = {number: CommitPosition(offset, offset, offset) for number, offset in start.items()}
     return IngestCommit(topic=log.topic, partitions=positions)
 
 
@@ -245,8 +251,8 @@ def _deletion_accepted(table: str, removals: list[str], recovery: Recovery) -> b
     return True
 
 
-def _rewound(commit: IngestCommit) -> dict[int, Position]:
-    return {n: Position(p.first, p.first, p.first) for n, p in commit.partitions.items()}
+def _rewound(commit: IngestCommit) -> dict[int, CommitPosition]:
+    return {n: CommitPosition(p.first, p.first, p.first) for n, p in commit.partitions.items()}
 
 
 def _trace_state(log: IngestLog, latest: IngestCommit, recovery: Recovery) -> IngestCommit:
@@ -262,7 +268,7 @@ def _trace_state(log: IngestLog, latest: IngestCommit, recovery: Recovery) -> In
 
 
 def _raw_state(
-    log: IngestLog, latest: IngestCommit, tallies: dict[int, Tally], recovery: Recovery
+    log: IngestLog, latest: IngestCommit, tallies: dict[int, PartitionTally], recovery: Recovery
 ) -> IngestCommit:
     """Return `latest` itself if it still describes the table, or else the state that does."""
     if tallies == latest.tallies:
@@ -277,7 +283,7 @@ def _raw_state(
     return IngestCommit(topic=log.topic, partitions=_rewound(latest) | from_rows, tallies=tallies)
 
 
-def _after_rows(log: IngestLog, partition: int, tally: Tally) -> Position:
+def _after_rows(log: IngestLog, partition: int, tally: PartitionTally) -> CommitPosition:
     end = tally.highest + 1
     if tally.rows != end - tally.lowest:
         _LOG.warning(
@@ -286,11 +292,11 @@ def _after_rows(log: IngestLog, partition: int, tally: Tally) -> Position:
             *(log.table, tally.rows, log.topic, partition, tally.lowest, tally.highest),
         )
     last = stored_digests(log.lake, log.topic, partition, tally.highest)[-1]
-    return Position(tally.lowest, end, end, last)
+    return CommitPosition(tally.lowest, end, end, last)
 
 
 def _after_open_transactions(
-    state: IngestCommit, brokers: Brokers, bounds: dict[int, Watermarks]
+    state: IngestCommit, brokers: BrokerProbes, bounds: dict[int, Watermarks]
 ) -> dict[int, Watermarks]:
     """Return the bounds once no open transaction precedes a position.
 
@@ -322,11 +328,11 @@ def _after_open_transactions(
 def _checked_positions(
     log: IngestLog,
     state: IngestCommit,
-    brokers: Brokers,
-    survey: Survey,
+    brokers: BrokerProbes,
+    survey: TopicSurvey,
     replaced: Mapping[TopicPartition, str],
     recovery: Recovery,
-) -> dict[int, Position]:
+) -> dict[int, CommitPosition]:
     """Return a position for each of the broker's partitions, if this is still the same log."""
     bounds = survey.bounds[log.topic]
     topic_id = survey.ids.get(log.topic)
@@ -360,7 +366,7 @@ def _checked_positions(
         probe = brokers.probe(log.topic)
         offset = marks.low if log.trace else _divergence(log, probe, number, shared, position.first)
         first = min(position.first, offset)
-        positions[number] = Position(first, offset, offset, reread_end=marks.high)
+        positions[number] = CommitPosition(first, offset, offset, reread_end=marks.high)
     return positions
 
 
@@ -417,5 +423,7 @@ def after_gaps(
         )
     for gap in gaps:
         old = positions[gap.partition]
-        positions[gap.partition] = Position(old.first, gap.end, gap.end, reread_end=old.reread_end)
+        positions[gap.partition] = CommitPosition(
+            old.first, gap.end, gap.end, reread_end=old.reread_end
+        )
     return replace(state, partitions=positions, skipped=state.skipped + gaps)

@@ -44,7 +44,7 @@ _TAKES_PARTS = b"2"
 """That file's content. An empty one is from a release that read shared Kafka topics only whole."""
 
 
-class Wanted(NamedTuple):
+class WantedTopics(NamedTuple):
     """The topics as the user names them."""
 
     names: Sequence[str]
@@ -76,11 +76,16 @@ class Wanted(NamedTuple):
         return hashlib.sha256(given).hexdigest()[:32]
 
 
-class Selection:
+class TopicSelection:
     """The Kafka topics of one destination. Without a catalog, names are taken as they are."""
 
     def __init__(
-        self, source: TopicSource, wanted: Wanted, catalog: names.Catalog | None, *, follows: bool
+        self,
+        source: TopicSource,
+        wanted: WantedTopics,
+        catalog: names.TopicCatalog | None,
+        *,
+        follows: bool,
     ) -> None:
         self._source = source
         self._wanted = wanted
@@ -166,7 +171,7 @@ class Selection:
             )
         return plans
 
-    def _check_aliases(self, catalog: names.Catalog, topics: Iterable[str]) -> None:
+    def _check_aliases(self, catalog: names.TopicCatalog, topics: Iterable[str]) -> None:
         absent = [name for name, topic in self._absent.items() if topic not in catalog.names]
         catalog.check_aliases([*self.patterns, *absent, *self._wanted.excluded.patterns], topics)
 
@@ -235,7 +240,7 @@ class Selection:
     def _select_parts(
         self,
         planner: Planner,
-        catalog: names.Catalog,
+        catalog: names.TopicCatalog,
         whole: Mapping[str, set[str]],
         selected: set[str],
     ) -> set[str]:
@@ -294,5 +299,5 @@ class Selection:
         return journal.lake.path(journal.table) / STARTED / self._wanted.id
 
 
-def _check_streams(catalog: names.Catalog, streams: Sequence[Series]) -> None:
+def _check_streams(catalog: names.TopicCatalog, streams: Sequence[Series]) -> None:
     catalog.require_aliases(f"which topics {streams[0].kafka_topic} holds")

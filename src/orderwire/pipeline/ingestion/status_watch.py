@@ -34,8 +34,8 @@ from orderwire.pipeline.account.changes import ChangeFold, Changes
 from orderwire.pipeline.account.evidence import shown_topic
 from orderwire.pipeline.account.readings import (
     STOPPED,
-    Reading,
-    Readings,
+    ReadingFiles,
+    StatusReading,
     Surveyed,
     name_digest,
     status_folder,
@@ -93,13 +93,13 @@ class StatusWatch:
         self._planner = planner
         self._patterns = tuple(patterns)
         table = planner.journal.lake.path(planner.journal.table)
-        self._files = Readings(status_folder(table) / selection_id)
+        self._files = ReadingFiles(status_folder(table) / selection_id)
         stored = self._files.resume()
         if self._files.corruption:
             _LOG.warning("%s; reading the status records again", self._files.corruption)
         self._fold = ChangeFold(stored.topics)
         self._logs = stored.logs
-        """This and the next three are as last stored; see `Reading`. Serial 0 means never."""
+        """This and the next three are as last stored; see `StatusReading`. Serial 0 means never."""
         self._serial = stored.serial
         self._saved_read_ms = stored.read_ms
         self._retired = stored.retired
@@ -235,7 +235,7 @@ class StatusWatch:
             logs.setdefault(name, Surveyed({}))
         self._serial = max(self._serial + 1, self._read_ms or 0)
         retired = {name_digest(name): at for name, at in self._fold.retired.items()}
-        reading = Reading(
+        reading = StatusReading(
             serial=self._serial,
             read_ms=read_ms,
             clock_offset_ms=self._clock.offset_ms,

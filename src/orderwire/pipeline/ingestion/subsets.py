@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.account.subsets import additions
 from orderwire.pipeline.ingestion.planner import Planner
-from orderwire.pipeline.journal.state import IngestCommit, Period
+from orderwire.pipeline.journal.state import IngestCommit, TopicPeriod
 from orderwire.pipeline.log.exclusion import WHOLE, Subset, all_records, within
 
 _LOG = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ def apply_subsets(
         state = planner.states.get(topic)
         if state is None or state.subset == subset:
             continue
-        periods: tuple[Period, ...] = (Period(subset, _offsets(state)),)
+        periods: tuple[TopicPeriod, ...] = (TopicPeriod(subset, _offsets(state)),)
         if any(at.end > at.first for at in state.partitions.values()):
             periods = _changed(state, subset, latest_ms().get(topic, {}).values())
             _warn_of_additions(topic, periods, aliases[topic])
@@ -56,7 +56,9 @@ def _offsets(state: IngestCommit) -> int:
     return sum(at.end for at in state.partitions.values())
 
 
-def _changed(state: IngestCommit, new: Subset, latest_ms: Collection[int]) -> tuple[Period, ...]:
+def _changed(
+    state: IngestCommit, new: Subset, latest_ms: Collection[int]
+) -> tuple[TopicPeriod, ...]:
     """Return a topic's periods after its subset has changed to `new`.
 
     Each earlier subset keeps one period, which spans all its times.
@@ -66,10 +68,12 @@ def _changed(state: IngestCommit, new: Subset, latest_ms: Collection[int]) -> tu
     if last.subset != WHOLE and last.offsets != _offsets(state):
         until_ms = max(latest_ms, default=time_ns() // NS_PER_MS)
         by_subset[last.subset] = replace(by_subset.get(last.subset, last), until_ms=until_ms)
-    return (*by_subset.values(), Period(new, _offsets(state), min(latest_ms, default=None)))
+    return (*by_subset.values(), TopicPeriod(new, _offsets(state), min(latest_ms, default=None)))
 
 
-def _warn_of_additions(topic: str, periods: tuple[Period, ...], aliases: Collection[str]) -> None:
+def _warn_of_additions(
+    topic: str, periods: tuple[TopicPeriod, ...], aliases: Collection[str]
+) -> None:
     *past, new = (period.subset for period in periods)
     if added := sorted({name for old in past for name in added_topics(old, new, aliases)}):
         _LOG.warning(

@@ -10,7 +10,7 @@ import msgspec
 from pyspark.sql import DataFrame, SparkSession
 
 from orderwire.persistence.names import any_name, kafka_name
-from orderwire.pipeline.ingestion.brokers import Brokers, NativeBrokers
+from orderwire.pipeline.ingestion.brokers import BrokerProbes, NativeBrokers
 from orderwire.pipeline.log import names
 from orderwire.pipeline.log.java_settings import translate
 from orderwire.pipeline.log.kafka_client import KafkaClient
@@ -133,7 +133,7 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             existing = client.topics()
             topic = names.resolve(name, existing)
             if topic not in existing and not names.has_wildcard(name):
-                names.Catalog(client).warn_of_shared(name)
+                names.TopicCatalog(client).warn_of_shared(name)
             return topic
 
     def select(self, given: Iterable[str]) -> tuple[list[str], list[str]]:
@@ -157,7 +157,7 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         """
         names.matcher(pattern)  # fails before connecting
         with closing(KafkaClient(self.native_settings().items())) as client:
-            catalog = names.Catalog(client)
+            catalog = names.TopicCatalog(client)
         catalog.check_aliases([pattern], ())
         found = catalog.matching(pattern)
         catalog.warn_of_shared(pattern, found)
@@ -166,7 +166,7 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def is_shared(self, topic: str) -> bool:
         """Return whether a Kafka topic holds many topics, keyed by their names."""
         with closing(KafkaClient(self.native_settings().items())) as client:
-            catalog = names.Catalog(client)
+            catalog = names.TopicCatalog(client)
             catalog.check_aliases((), [topic])
             return topic in catalog.shared
 
@@ -178,10 +178,10 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             return JavaProbe(compat.jvm(spark), topic, settings)
         return NativeProbe(topic, self.native_settings())
 
-    def brokers(self, spark: SparkSession) -> Brokers:
+    def brokers(self, spark: SparkSession) -> BrokerProbes:
         """Internal: like `probe`, for any number of topics."""
         if self.format == "kafka":
-            return Brokers(partial(self.probe, spark))
+            return BrokerProbes(partial(self.probe, spark))
         return NativeBrokers(self.native_settings())
 
     @property

@@ -13,7 +13,7 @@ from typing import Any
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from orderwire.pipeline.ingestion.planner import Batch, Planner
+from orderwire.pipeline.ingestion.planner import IngestBatch, Planner
 from orderwire.pipeline.ingestion.raw import RawMessages, raw_rows
 from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.trace_records import (
@@ -159,7 +159,7 @@ class Traces(RawMessages):
                 planner.commit(planner.plan({}), planner.journal.claim(), self.appender(None))
                 self._finish_last_batch()
 
-    def land_frame(self, batch: Batch, messages: DataFrame | None) -> None:
+    def land_frame(self, batch: IngestBatch, messages: DataFrame | None) -> None:
         """See `RawMessages.land_frame`."""
         planner = self.planner
         lake = self.lake

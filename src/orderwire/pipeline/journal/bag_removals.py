@@ -28,7 +28,7 @@ _ERASURE = "erase"
 """The application id of the erasures of release 0.5.0, which recorded no blocks."""
 
 
-class Removal(msgspec.Struct):
+class BagRemoval(msgspec.Struct):
     """The content of `TABLE/_bags/DIGEST.json`."""
 
     version: Literal[1]
@@ -56,12 +56,12 @@ def record_removal(lake: Lake, name: str, files: Iterable[str]) -> None:
     earlier = removals(lake, table)
     # Even an empty record shows that the erasure which follows is not an unrecorded one.
     if blocks - earlier.blocks or not files_under(lake.path(table) / FOLDER):
-        _store(lake, table, Removal(1, blocks - earlier.blocks, set()))
+        _store(lake, table, BagRemoval(1, blocks - earlier.blocks, set()))
 
 
-def removals(lake: Lake, table: str) -> Removal:
+def removals(lake: Lake, table: str) -> BagRemoval:
     """Return all removals from a table and its dead letters. Raises LakeError."""
-    whole, decode = Removal(1, set(), set()), msgspec.json.Decoder(Removal).decode
+    whole, decode = BagRemoval(1, set(), set()), msgspec.json.Decoder(BagRemoval).decode
     files = [file for file in files_under(lake.path(table) / FOLDER) if file.suffix == ".json"]
     for file in files:
         each = parsed(decode, file.read_bytes(), f"cannot read {file}", LakeError)
@@ -74,7 +74,7 @@ def removals(lake: Lake, table: str) -> Removal:
     return whole
 
 
-def _store(lake: Lake, table: str, removal: Removal) -> None:
+def _store(lake: Lake, table: str, removal: BagRemoval) -> None:
     content = msgspec.json.encode(removal, order="deterministic")
     name = f"{hashlib.sha256(content).hexdigest()[:32]}.json"
     put(lake.path(table) / FOLDER / name, content, sync=True)

@@ -6,7 +6,7 @@ All batches share that folder, so a file's name shows which commit it was writte
 import os
 from pathlib import Path
 
-from orderwire.pipeline.journal.records import APPLICATION, FLEET_DATA, FLEET_VERSION, Record
+from orderwire.pipeline.journal.records import APPLICATION, FLEET_DATA, FLEET_VERSION, CommitRecord
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.tabular.locations import Location
@@ -17,7 +17,7 @@ def folder_of(table: Location) -> Location:
     return table / FLEET_DATA
 
 
-def folder_for(lake: Lake, table: str, record: Record) -> Location:
+def folder_for(lake: Lake, table: str, record: CommitRecord) -> Location:
     """Return the folder that has a table's files of a commit, whichever ingest has made it."""
     if record.version == FLEET_VERSION:
         return folder_of(lake.path(table))

@@ -6,7 +6,7 @@ import msgspec
 
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.journal.state import IngestCommit, Position, Skipped
+from orderwire.pipeline.journal.state import CommitPosition, IngestCommit, Skipped
 from orderwire.pipeline.log.anchors import Anchor
 from orderwire.pipeline.log.offsets import Offsets, TopicPartition
 from orderwire.pipeline.log.topic_probe import RecordDigest
@@ -25,7 +25,7 @@ class _Range(msgspec.Struct, frozen=True, array_like=True):
     last: Anchor | None = None
 
 
-class Ledger(msgspec.Struct, kw_only=True):
+class FleetLedger(msgspec.Struct, kw_only=True):
     """The content of the file. Version 2 has been taken over, and 0.4.0 refuses it."""
 
     version: Literal[1, 2]
@@ -61,17 +61,17 @@ class Ledger(msgspec.Struct, kw_only=True):
         }
 
 
-def _position(stored: _Range) -> Position:
+def _position(stored: _Range) -> CommitPosition:
     if stored.last is None or stored.start < stored.end:
-        return Position(0, stored.start, stored.start)
+        return CommitPosition(0, stored.start, stored.start)
     last = RecordDigest(stored.last.offset, stored.last.sha256)
-    return Position(0, stored.start, stored.start, last, stored.last.epoch)
+    return CommitPosition(0, stored.start, stored.start, last, stored.last.epoch)
 
 
-def read_ledger(folder: Location) -> Ledger | None:
+def read_ledger(folder: Location) -> FleetLedger | None:
     """Return the stored ledger, if there is one. Raises LakeError."""
     try:
-        return msgspec.json.decode((folder / FILE).read_bytes(), type=Ledger)
+        return msgspec.json.decode((folder / FILE).read_bytes(), type=FleetLedger)
     except FileNotFoundError:
         return None
     except UNREADABLE as error:
@@ -83,6 +83,6 @@ def read_ledger(folder: Location) -> Ledger | None:
 
 def retire(folder: Location, per: str) -> None:
     """Keep 0.4.0 from continuing at the ledger's offsets."""
-    ledger = read_ledger(folder) or Ledger(version=2, per=per)
+    ledger = read_ledger(folder) or FleetLedger(version=2, per=per)
     retired = msgspec.structs.replace(ledger, version=2)
     put(folder / FILE, msgspec.json.encode(retired) + b"\n", sync=True)

@@ -13,8 +13,8 @@ from orderwire.pipeline.journal.records import (
     FLEET_VERSION,
     RECORDS,
     VERSION,
-    Record,
-    Records,
+    CommitRecord,
+    CommitRecords,
     decode_record,
     decode_versioned,
 )
@@ -60,7 +60,7 @@ def key_files(lake: Lake, name: str, records: Iterable[Location]) -> set[Locatio
     files = _key_files(journal.topics.values())
     unmigrated = set()
     for record in (_decode(file) for file in records if file.suffix == ".json"):
-        if isinstance(record, Record):
+        if isinstance(record, CommitRecord):
             files |= _key_files(record.topics.values())
         else:
             files |= _key_files([record])
@@ -70,7 +70,7 @@ def key_files(lake: Lake, name: str, records: Iterable[Location]) -> set[Locatio
 
 
 class _Accounted(msgspec.Struct):
-    """A `Record` without its topics, which take long to decode."""
+    """A `CommitRecord` without its topics, which take long to decode."""
 
     batch: int
     account: Account | None = None
@@ -85,7 +85,7 @@ def unused_segments(
     if not (unused := {file.name for file in own if int(file.stem) <= newest}):
         return set()
     # The listing may predate the newest record.
-    kept: list[Record | _Accounted | None] = [Records(lake, name).read(newest)]
+    kept: list[CommitRecord | _Accounted | None] = [CommitRecords(lake, name).read(newest)]
     for file in records:
         if file.parent.name == APPLICATION and file.suffix == ".json":
             content = file.read_bytes()
@@ -101,6 +101,6 @@ def _key_files(states: Iterable[IngestCommit | None]) -> set[str]:
     return {file for order in orders for file in order.files}
 
 
-def _decode(file: Location) -> Record | IngestCommit:
+def _decode(file: Location) -> CommitRecord | IngestCommit:
     decode = decode_record if file.parent.name == APPLICATION else decode_commit
     return decode(file.read_bytes(), str(file))

@@ -31,8 +31,8 @@ from orderwire.pipeline.journal.records import (
     FLEET_VERSION,
     RECORDS,
     VERSION,
-    Record,
-    Records,
+    CommitRecord,
+    CommitRecords,
     commit_metadata,
 )
 from orderwire.pipeline.journal.rows import tally_topics
@@ -52,7 +52,7 @@ _CHECKPOINT_ID = re.compile(r"\.[0-9a-f]{12}$")
 Append = Callable[..., Appended]
 """`Lake.append_files` or the like, with the table and the rows already given."""
 _Files = Mapping[str, Mapping[str, Any]]
-_Accounting = Callable[[Record, _Files], Account | None]
+_Accounting = Callable[[CommitRecord, _Files], Account | None]
 
 
 class CommitJournal:
@@ -71,7 +71,7 @@ class CommitJournal:
         self.table = table
         self.tables = (EVENTS, DESTS) if table == EVENTS else (table,)
         self.is_typed = table not in (RAW, EVENTS)
-        self.records = Records(lake, table)
+        self.records = CommitRecords(lake, table)
         self._claimed = -1
         """The highest batch number that this writer has claimed, or must not use."""
         self._unrecorded: int | None = None
@@ -88,7 +88,7 @@ class CommitJournal:
         """By table, the version up to which the log has been checked for removed rows."""
         self._rows = self.lake.rows_ever(self.table)
         """The least that `rows_ever` can be, unless another program has removed rows."""
-        self.last: Record | None = None
+        self.last: CommitRecord | None = None
         self.removals: list[str] = []
         if self.is_typed:
             self.last, self.removals = effective_record(self.records, self._checked[self.table])
@@ -183,7 +183,7 @@ class CommitJournal:
         """
         if self._recorded is not None and batch <= self._recorded:
             return True
-        empty = Record(version=VERSION, batch=batch)
+        empty = CommitRecord(version=VERSION, batch=batch)
         is_revoked = self.records.create(empty) or self.records.read(batch) == empty
         self.lake.unpin(self.table)
         self.check_fence()  # or a vacuum may have deleted the batch's real record
@@ -283,12 +283,12 @@ class CommitJournal:
             verify: Runs after the rows were written, and raises if they must not be committed.
             replaces_rows: Whether the table may shrink.
             account: Returns the account after this record and these new files.
-            fields: Further fields of the `Record`.
+            fields: Further fields of the `CommitRecord`.
         """
         version = FLEET_VERSION if fields.get("fleet") else VERSION
         draft = self._draft(version=version, batch=batch, **fields)
 
-        def store(files: _Files) -> Record:
+        def store(files: _Files) -> CommitRecord:
             verify()
             self.check_unchanged()
             record = self._completed(draft, topics, files, replaces_rows)
@@ -302,17 +302,17 @@ class CommitJournal:
 
     def shared_record(
         self, batch: int, files: _Files, account: _Accounting, **fields: Any
-    ) -> Record:
+    ) -> CommitRecord:
         """Return the record for a fleet's table to store in `SharedRecords`; see `commit`."""
         self.check_unchanged()
         draft = self._draft(version=FLEET_VERSION, batch=batch, complete=True, **fields)
         record = self._completed(draft, {}, files, replaces_rows=False)
         return replace(record, account=account(record, files))
 
-    def commit_shared(self, append: Append, record: Record) -> Appended:
+    def commit_shared(self, append: Append, record: CommitRecord) -> Appended:
         """Commit a batch whose `shared_record` has been stored. Raises PipelineError."""
 
-        def recheck(_: _Files) -> Record:
+        def recheck(_: _Files) -> CommitRecord:
             self.check_unchanged()
             return record
 
@@ -320,12 +320,14 @@ class CommitJournal:
         self._checked[self.table] = appended.version
         return appended
 
-    def _draft(self, **fields: Any) -> Record:
+    def _draft(self, **fields: Any) -> CommitRecord:
         if self.last:
             fields = {"kind": self.last.kind, "fleet_batch": self.last.fleet_batch} | fields
-        return Record(previous=self._recorded, **fields)
+        return CommitRecord(previous=self._recorded, **fields)
 
-    def _commit(self, append: Append, draft: Record, store: Callable[[_Files], Record]) -> Appended:
+    def _commit(
+        self, append: Append, draft: CommitRecord, store: Callable[[_Files], CommitRecord]
+    ) -> Appended:
         """Append a batch with its commit record, and update the journal's state.
 
         `store` gets the new files, and returns the final record once that is durable.
@@ -356,8 +358,12 @@ class CommitJournal:
         return appended
 
     def _completed(
-        self, record: Record, topics: Mapping[str, IngestCommit], files: _Files, replaces_rows: bool
-    ) -> Record:
+        self,
+        record: CommitRecord,
+        topics: Mapping[str, IngestCommit],
+        files: _Files,
+        replaces_rows: bool,
+    ) -> CommitRecord:
         """Return a record with the fields that are known only once the files are written."""
         added = {Path(path).name: file["num_records"] for path, file in files.items()}
         versions = dict(self._checked)

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.log import IngestCommit, IngestLog
-from orderwire.pipeline.journal.records import Record, Records, batch_in
+from orderwire.pipeline.journal.records import CommitRecord, CommitRecords, batch_in
 from orderwire.pipeline.storage import delta_log
 from orderwire.pipeline.storage.lake import Lake
 
@@ -16,7 +16,7 @@ EXPIRED = "an operation that is no longer in its history"
 T = TypeVar("T")
 
 
-def effective_record(records: Records, version: int) -> tuple[Record | None, list[str]]:
+def effective_record(records: CommitRecords, version: int) -> tuple[CommitRecord | None, list[str]]:
     """Return the newest record that no restore has undone, and later removals, newest first.
 
     Raises LakeError if that record is lost.
@@ -45,7 +45,7 @@ def effective_record(records: Records, version: int) -> tuple[Record | None, lis
     return None, []
 
 
-class Hole(NamedTuple):
+class LineageHole(NamedTuple):
     """The batches of a fleet among which another writer has replaced a commit of their table."""
 
     after: int
@@ -54,7 +54,9 @@ class Hole(NamedTuple):
     """A version of the table from before them."""
 
 
-def find_hole(records: Records, last: Record | None, removals: Sequence[str]) -> Hole | None:
+def find_hole(
+    records: CommitRecords, last: CommitRecord | None, removals: Sequence[str]
+) -> LineageHole | None:
     """Return where a fleet's table lacks commits although it has later ones, given its last one.
 
     The history is read only if rows are missing, and no operation has removed them.
@@ -66,7 +68,7 @@ def find_hole(records: Records, last: Record | None, removals: Sequence[str]) ->
         return None
     # Before the first commit, the table was empty.
     is_whole = records.lake.commit_info(records.table, 0) is not None
-    start = [Record(version=last.version, batch=-1)] if is_whole else []
+    start = [CommitRecord(version=last.version, batch=-1)] if is_whole else []
     copies = filter(None, map(records.copy_in, records.lake.history(records.table)))
     through = -1
     for newer, older in pairwise(chain(copies, start)):
@@ -76,7 +78,7 @@ def find_hole(records: Records, last: Record | None, removals: Sequence[str]) ->
         missing -= newer.rows - sum(newer.files.values()) - older.rows
         if missing <= 0:
             after = -1 if older.fleet_batch is None else older.fleet_batch
-            return Hole(after, through, older.read_version) if after < through else None
+            return LineageHole(after, through, older.read_version) if after < through else None
     return None
 
 
@@ -115,7 +117,7 @@ def effective_removals(lake: Lake, table: str, after: int) -> tuple[list[str], b
     return [*remaining, delta_log.RESTORE], complete
 
 
-def _shows_commits(records: Records) -> bool:
+def _shows_commits(records: CommitRecords) -> bool:
     live = {file.rpartition("/")[2] for file in records.lake.statistics(records.table)}
     stored = (records.require(int(file.stem)) for file in records.folder.glob("[0-9]*.json"))
     return any(each.previous is not None or live & each.files.keys() for each in stored)

@@ -15,12 +15,12 @@ import msgspec
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.journal.records import RECORDS as RECORDS
-from orderwire.pipeline.journal.records import Records, decode_versioned
+from orderwire.pipeline.journal.records import CommitRecords, decode_versioned
 from orderwire.pipeline.journal.state import FORMAT_VERSION as FORMAT_VERSION
+from orderwire.pipeline.journal.state import CommitPosition as CommitPosition
 from orderwire.pipeline.journal.state import IngestCommit as IngestCommit
-from orderwire.pipeline.journal.state import Position as Position
+from orderwire.pipeline.journal.state import PartitionTally as PartitionTally
 from orderwire.pipeline.journal.state import Skipped as Skipped
-from orderwire.pipeline.journal.state import Tally as Tally
 from orderwire.pipeline.journal.state import TypedBatch as TypedBatch
 from orderwire.pipeline.storage.lake import COMMIT_KEY, Lake
 from orderwire.tabular.locations import Location, S3Path, put
@@ -60,7 +60,7 @@ class IngestLog:
     def commits(self) -> Iterator[IngestCommit]:
         """Yield the commits, newest first. Raises LakeError."""
         newer = None
-        for record in Records(self.lake, self.table).committed():
+        for record in CommitRecords(self.lake, self.table).committed():
             if (commit := record.topics.get(self.topic)) and commit != newer:
                 yield (newer := commit)
         yield from self.own_commits()

@@ -55,7 +55,7 @@ class FleetBatch(msgspec.Struct, frozen=True, omit_defaults=True):
     """The topics whose refused records this batch has staged again."""
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class CommitRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The record of one commit: its batch, its files and the positions of its topics."""
 
     version: int
@@ -94,7 +94,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class _SharedFile(msgspec.Struct):
     version: int
     tables: dict[str, msgspec.Raw]
-    """Each table's `Record`. A batch without any was revoked."""
+    """Each table's `CommitRecord`. A batch without any was revoked."""
 
 
 class _Versioned(msgspec.Struct):
@@ -115,9 +115,9 @@ def decode_versioned(content: bytes, origin: str, kind: type[T], *expected: int)
         raise _corrupt(origin, error) from None
 
 
-def decode_record(content: bytes, origin: str) -> Record:
+def decode_record(content: bytes, origin: str) -> CommitRecord:
     """Decode a record with its topics. Raises LakeError."""
-    record = decode_versioned(content, origin, Record, VERSION, FLEET_VERSION)
+    record = decode_versioned(content, origin, CommitRecord, VERSION, FLEET_VERSION)
     if record.packed is None:
         return record
     try:
@@ -131,7 +131,7 @@ def _corrupt(origin: str, error: Exception) -> LakeError:
     return LakeError(f"{origin} is corrupt ({error}); remove it to continue from the table")
 
 
-def commit_metadata(record: Record) -> dict[str, Any]:
+def commit_metadata(record: CommitRecord) -> dict[str, Any]:
     """Return what the Delta commit holds: the batch number, and a copy of a small record."""
     if len(record.topics) > PLAIN_TOPICS_MAX:
         return {"batch": record.batch}
@@ -163,7 +163,7 @@ class SharedRecords:
         """Return a number above all that have ever had a file."""
         return max(self.batches(), default=-1) + 1
 
-    def create(self, batch: int, records: Mapping[str, Record]) -> bool:
+    def create(self, batch: int, records: Mapping[str, CommitRecord]) -> bool:
         """Store each table's record durably. Return False if they must not be committed."""
         content = msgspec.json.encode({"version": FLEET_VERSION, "tables": records}) + b"\n"
         # Only the highest number is certain not to have had a file that was deleted since.
@@ -175,7 +175,7 @@ class SharedRecords:
             self.create(batch, {})
         return table not in self._tables(batch)
 
-    def read(self, batch: int, table: str) -> Record | None:
+    def read(self, batch: int, table: str) -> CommitRecord | None:
         """Return a table's record, if it is stored."""
         content = self._tables(batch).get(table)
         return None if content is None else decode_record(bytes(content), str(self.file(batch)))
@@ -200,7 +200,7 @@ class SharedRecords:
     def _has_passed(self, table: str, batch: int) -> bool:
         self._lake.declare(table)
         try:
-            newest = Records(self._lake, table).newest()
+            newest = CommitRecords(self._lake, table).newest()
         except (LakeError, PermissionError):  # it may need the record once it can be opened
             return False
         return self._lake.version(table) is None if newest is None else newest > batch
@@ -218,7 +218,7 @@ def _batches_in(folder: Location) -> list[int]:
     return sorted(int(file.stem) for file in folder.glob("*.json") if file.stem.isdecimal())
 
 
-class Records:
+class CommitRecords:
     """The records of one table. Reading raises LakeError if one is corrupt."""
 
     def __init__(self, lake: Lake, table: str) -> None:
@@ -231,7 +231,7 @@ class Records:
         """Return where the record of a batch is stored."""
         return self.folder / f"{batch}.json"
 
-    def create(self, record: Record) -> bool:
+    def create(self, record: CommitRecord) -> bool:
         """Store a record durably. Return False if its batch has one already."""
         if len(record.topics) > PLAIN_TOPICS_MAX:
             packed = zlib.compress(msgspec.json.encode(record.topics), 1)
@@ -242,21 +242,21 @@ class Records:
         """Return the batches that have a file of their own, in ascending order."""
         return _batches_in(self.folder)
 
-    def read_file(self, batch: int) -> Record | None:
+    def read_file(self, batch: int) -> CommitRecord | None:
         """Return a record if it has a file of its own."""
         try:
             return decode_record(read_file(self.file(batch)), str(self.file(batch)))
         except FileNotFoundError:
             return None
 
-    def copy_in(self, info: Mapping[str, Any]) -> Record | None:
+    def copy_in(self, info: Mapping[str, Any]) -> CommitRecord | None:
         """Return the record in an entry of the table's history, if it has one."""
         if batch_in(info) is None or not (copy := info[COMMIT_KEY].get("ingest")):
             return None
         origin = f"version {info['version']} of table {self.table}"
         return decode_record(msgspec.json.encode(copy), origin)
 
-    def read(self, batch: int, version: int | None = None) -> Record | None:
+    def read(self, batch: int, version: int | None = None) -> CommitRecord | None:
         """Return a record from its file, or else from its commit, at or before a version."""
         if record := self.read_file(batch) or self.shared.read(batch, self.table):
             return record
@@ -269,7 +269,7 @@ class Records:
                 return record
         return None
 
-    def require(self, batch: int) -> Record:
+    def require(self, batch: int) -> CommitRecord:
         """Like `read`, for a record without which the ingest cannot continue."""
         if (record := self.read(batch)) is None:
             raise self.lost()
@@ -311,7 +311,9 @@ class Records:
         shared = (each for each in self.shared.batches() if self.shared.read(each, self.table))
         batches = sorted({*self.batches(), *shared}, reverse=True)
         stored = (record for record in map(self.read, batches) if record)
-        written = (each for each in stored if each != Record(version=VERSION, batch=each.batch))
+        written = (
+            each for each in stored if each != CommitRecord(version=VERSION, batch=each.batch)
+        )
         if (last := next(written, None)) is None:
             return None
         doubtful = [last, *takewhile(lambda each: each.previous == last.previous, written)]
@@ -327,7 +329,7 @@ class Records:
             return matching[0].batch
         return None
 
-    def committed(self) -> Iterator[Record]:
+    def committed(self) -> Iterator[CommitRecord]:
         """Yield the committed records, newest first, as far as they are kept."""
         batch = self.newest()
         version: int | None = None
@@ -336,7 +338,7 @@ class Records:
             batch = record.previous
             version = record.read_version
 
-    def basis(self, record: Record | None) -> Iterator[Record]:
+    def basis(self, record: CommitRecord | None) -> Iterator[CommitRecord]:
         """Yield a record and its predecessors, back to a complete one or a missing one."""
         while record:
             yield record

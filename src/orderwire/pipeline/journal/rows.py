@@ -6,7 +6,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.journal.log import Tally
+from orderwire.pipeline.journal.log import PartitionTally
 from orderwire.pipeline.log.topic_probe import RecordDigest
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
@@ -16,8 +16,8 @@ _TABLE = "raw_messages"
 
 
 def tally_topics(
-    files: Mapping[str, Mapping[str, Any]], before: Mapping[str, Mapping[int, Tally]]
-) -> dict[str, dict[int, Tally]]:
+    files: Mapping[str, Mapping[str, Any]], before: Mapping[str, Mapping[int, PartitionTally]]
+) -> dict[str, dict[int, PartitionTally]]:
     """Add the rows in these files to the tallies of some topics.
 
     A file is read only if its statistics are not enough, as after a compaction.
@@ -26,8 +26,8 @@ def tally_topics(
 
     def add(topic: str, partition: int, rows: int, lowest: int, highest: int) -> None:
         if topic in tallies:
-            old = tallies[topic].get(partition, Tally(0, lowest, highest))
-            tallies[topic][partition] = Tally(
+            old = tallies[topic].get(partition, PartitionTally(0, lowest, highest))
+            tallies[topic][partition] = PartitionTally(
                 old.rows + rows, min(old.lowest, lowest), max(old.highest, highest)
             )
 

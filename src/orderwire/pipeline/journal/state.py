@@ -43,7 +43,7 @@ class Skipped(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-class Tally(msgspec.Struct, frozen=True):
+class PartitionTally(msgspec.Struct, frozen=True):
     """The rows of one partition in `raw_messages`: their number and their range of offsets."""
 
     rows: int
@@ -51,7 +51,7 @@ class Tally(msgspec.Struct, frozen=True):
     highest: int
 
 
-class Position(msgspec.Struct, frozen=True):
+class CommitPosition(msgspec.Struct, frozen=True):
     """One partition's offsets in a commit, which holds those from `start` to `end` (exclusive)."""
 
     first: int
@@ -88,7 +88,7 @@ class TypedBatch(msgspec.Struct, frozen=True, omit_defaults=True):
     keys: KeyOrder | None = None
 
 
-class Period(msgspec.Struct, frozen=True, omit_defaults=True):
+class TopicPeriod(msgspec.Struct, frozen=True, omit_defaults=True):
     """A time in which a table took the same topics from a shared Kafka topic."""
 
     subset: Subset
@@ -105,10 +105,10 @@ class IngestCommit(msgspec.Struct, frozen=True, kw_only=True):
     version: int = FORMAT_VERSION
     topic: str
     topic_id: str | None = None
-    partitions: dict[int, Position] = {}
+    partitions: dict[int, CommitPosition] = {}
     files: dict[str, int] = {}
     """Rows per added file."""
-    tallies: dict[int, Tally] = {}
+    tallies: dict[int, PartitionTally] = {}
     """The topic's rows in `raw_messages` after this commit, per partition."""
     read_versions: dict[str, int] = {}
     """The version of each target table that this commit was based on."""
@@ -116,13 +116,13 @@ class IngestCommit(msgspec.Struct, frozen=True, kw_only=True):
     """Rows that each trace or typed table holds at least; used when its history has expired."""
     skipped: tuple[Skipped, ...] = ()
     typed: TypedBatch | msgspec.UnsetType = msgspec.UNSET
-    periods: tuple[Period, ...] | msgspec.UnsetType = msgspec.UNSET
+    periods: tuple[TopicPeriod, ...] | msgspec.UnsetType = msgspec.UNSET
     """Only if records have been left out. The last one continues."""
 
     @property
-    def history(self) -> tuple[Period, ...]:
+    def history(self) -> tuple[TopicPeriod, ...]:
         """`periods`, or a single one with all topics."""
-        return (Period(WHOLE),) if self.periods is msgspec.UNSET else self.periods
+        return (TopicPeriod(WHOLE),) if self.periods is msgspec.UNSET else self.periods
 
     @property
     def subset(self) -> Subset:
@@ -151,7 +151,9 @@ def named(by_topic: Mapping[str, Mapping[int, T]]) -> dict[TopicPartition, T]:
 
 
 def replaced_logs(
-    last_records: anchors.LastRecords, positions: Mapping[TopicPartition, Position], bounds: Bounds
+    last_records: anchors.LastRecords,
+    positions: Mapping[TopicPartition, CommitPosition],
+    bounds: Bounds,
 ) -> dict[TopicPartition, str]:
     """Describe the partitions whose records before the position are not those that were read."""
     known = {where: anchor for where, at in positions.items() if (anchor := at.anchor)}

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from orderwire.pipeline.errors import OptionError
-from orderwire.pipeline.log.client import TIMESTAMP_NONE, Message
+from orderwire.pipeline.log.client import TIMESTAMP_NONE, KafkaMessage
 from orderwire.pipeline.log.order_columns import ORDER, order_columns
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
 
@@ -80,7 +80,7 @@ def check_columns(schema: pa.Schema, *, headers: bool) -> None:
 
 
 def record_batches(
-    topic: str, partition: int, messages: Sequence[Message], schema: pa.Schema
+    topic: str, partition: int, messages: Sequence[KafkaMessage], schema: pa.Schema
 ) -> list[pa.RecordBatch]:
     """Build the columns of `schema` from one partition's records, which are in offset order.
 
@@ -90,7 +90,7 @@ def record_batches(
     return _batches(_Chunk(topic, partition, messages), schema)
 
 
-def mixed_batches(messages: Sequence[Message], schema: pa.Schema) -> list[pa.RecordBatch]:
+def mixed_batches(messages: Sequence[KafkaMessage], schema: pa.Schema) -> list[pa.RecordBatch]:
     """Like `record_batches`, for records of any partitions, with `topic()` and `partition()`."""
     return _batches(_Chunk(topic=None, partition=None, messages=messages), schema)
 
@@ -148,7 +148,7 @@ class _Chunk:
     """Records, with intermediate results that columns share. No topic means mixed partitions."""
 
     def __init__(
-        self, topic: str | None, partition: int | None, messages: Sequence[Message]
+        self, topic: str | None, partition: int | None, messages: Sequence[KafkaMessage]
     ) -> None:
         self.topic = topic
         self.partition = partition

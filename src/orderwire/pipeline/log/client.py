@@ -25,7 +25,7 @@ TIMESTAMP_NONE = 0
 """The timestamp type of a record without a timestamp, as confluent-kafka numbers it."""
 
 
-class Message(Protocol):
+class KafkaMessage(Protocol):
     """A record as confluent-kafka returns it. Only these accessors are used."""
 
     def key(self) -> bytes | None:
@@ -93,7 +93,7 @@ class TopicClient(Protocol):
         """Return these partitions' watermarks, omitting those whose leader does not respond."""
         ...
 
-    def read(self, wanted: OffsetRange, limits: ReadLimits) -> Iterator[Sequence[Message]]:
+    def read(self, wanted: OffsetRange, limits: ReadLimits) -> Iterator[Sequence[KafkaMessage]]:
         """Yield the records of the range in order, in non-empty lists.
 
         Ends when the *position* has reached the range's end, so offsets may have gaps anywhere.

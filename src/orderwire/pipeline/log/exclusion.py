@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from orderwire.kernel import names as bridged
 from orderwire.persistence.names import kafka_name, split_key, topic_name
 from orderwire.pipeline.errors import OptionError
-from orderwire.pipeline.log.names import Catalog, has_wildcard, matcher, spellings
+from orderwire.pipeline.log.names import TopicCatalog, has_wildcard, matcher, spellings
 
 _EXPRESSION = re.compile(r"[\\*+?\[\](){}|^$]")
 """A dot alone does not make a regular expression, because Kafka's names have dots."""
@@ -55,7 +55,7 @@ class Exclusion:
             return all(self.has("\0", each) for each in bridged.instances(name))
         return self.has(kafka_name(name), name)
 
-    def kafka_topics(self, catalog: Catalog) -> set[str]:
+    def kafka_topics(self, catalog: TopicCatalog) -> set[str]:
         """Return the Kafka topics that need not be read."""
         named = set()
         for pattern in self.patterns:

@@ -34,7 +34,7 @@ from orderwire.pipeline.errors import (
 )
 from orderwire.pipeline.log.anchors import Anchor, Anchors, digest
 from orderwire.pipeline.log.client import (
-    Message,
+    KafkaMessage,
     ReadLimits,
     ends_below,
     lost_below,
@@ -44,7 +44,7 @@ from orderwire.pipeline.log.client import (
 from orderwire.pipeline.log.corruption import lost_ranges
 from orderwire.pipeline.log.offsets import (
     Bounds,
-    Loss,
+    OffsetLoss,
     OffsetRange,
     Offsets,
     TopicPartition,
@@ -126,7 +126,7 @@ def spelled_id(text: str) -> str | None:
     return None if text == _NO_TOPIC_ID else text.replace("+", "-").replace("/", "_")
 
 
-class Polled(Message, Protocol):
+class Polled(KafkaMessage, Protocol):
     """A record, or an event in its place."""
 
     def error(self) -> KafkaError | None:
@@ -332,10 +332,10 @@ class KafkaClient:
         marks = {p: Watermarks(low.get(p, -1), high.get(p, -1)) for p in names}
         return {p: each for p, each in marks.items() if min(each) >= 0}
 
-    def read(self, wanted: OffsetRange, limits: ReadLimits) -> Iterator[Sequence[Message]]:
+    def read(self, wanted: OffsetRange, limits: ReadLimits) -> Iterator[Sequence[KafkaMessage]]:
         """Yield the records of the range, until the position has reached its end."""
         where, position, end = wanted.where, wanted.start, wanted.end
-        waiting: list[Message] = []
+        waiting: list[KafkaMessage] = []
         waiting_bytes = 0
         rejected = False
 
@@ -460,7 +460,7 @@ class KafkaClient:
             if position >= marks.high:
                 resumed = wanted.end
         if resumed > position:
-            _LOG.warning("skipped %s", Loss(*wanted.where, position, resumed))
+            _LOG.warning("skipped %s", OffsetLoss(*wanted.where, position, resumed))
         return resumed
 
     def _watermarks(self, where: TopicPartition) -> Watermarks | None:

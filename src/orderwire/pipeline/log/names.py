@@ -62,7 +62,7 @@ def resolve(name: str, existing: Container[str]) -> str:
     return first
 
 
-class Catalog:
+class TopicCatalog:
     """The Kafka topics at one moment.
 
     The brokers do not list a topic that the user has no right to. The catalog includes it if an

@@ -59,7 +59,7 @@ class OffsetRange(NamedTuple):
         return f"{self.topic}/{self.partition} [{self.start}, {self.end})"
 
 
-class Loss(NamedTuple):
+class OffsetLoss(NamedTuple):
     """Requested records `start` … `end`-1 that no longer exist."""
 
     topic: str
@@ -291,7 +291,7 @@ def limit_size(wanted: Iterable[OffsetRange], rows_max: int | None) -> list[Offs
     return [piece for r in wanted for piece in split([r], -((r.start - r.end) // rows_max))]
 
 
-def losses(wanted: Iterable[OffsetRange], bounds: Bounds) -> list[Loss]:
+def losses(wanted: Iterable[OffsetRange], bounds: Bounds) -> list[OffsetLoss]:
     """Return the parts of these ranges below the low watermark or above the high watermark."""
     found = []
     for topic, partition, start, end in wanted:
@@ -299,9 +299,9 @@ def losses(wanted: Iterable[OffsetRange], bounds: Bounds) -> list[Loss]:
         if marks is None:
             continue
         if start < marks.low:
-            found.append(Loss(topic, partition, start, min(end, marks.low)))
+            found.append(OffsetLoss(topic, partition, start, min(end, marks.low)))
         if end > marks.high:
-            found.append(Loss(topic, partition, max(start, marks.high), end))
+            found.append(OffsetLoss(topic, partition, max(start, marks.high), end))
     return found
 
 

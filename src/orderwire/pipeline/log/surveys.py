@@ -13,7 +13,7 @@ IDLE_ID_SECONDS = 10.0
 TopicBounds: TypeAlias = dict[str, dict[int, Watermarks]]
 
 
-class Survey(NamedTuple):
+class TopicSurvey(NamedTuple):
     """The ids and watermarks of the topics that exist."""
 
     ids: dict[str, str]
@@ -34,7 +34,7 @@ class Survey(NamedTuple):
 
 
 def bounds_by_topic(bounds: Bounds) -> TopicBounds:
-    """Invert `Survey.by_partition`."""
+    """Invert `TopicSurvey.by_partition`."""
     found: TopicBounds = defaultdict(dict)
     for (topic, number), marks in bounds.items():
         found[topic][number] = marks
@@ -50,12 +50,12 @@ class Surveyor:
 
     def forget(self) -> None:
         """Let the next survey request every id."""
-        self._known = Survey({}, {})
+        self._known = TopicSurvey({}, {})
         self._expires_at = time.monotonic() + IDLE_ID_SECONDS
 
     def survey(
         self, topics: Collection[str], bounds_of: Callable[[Collection[str]], TopicBounds]
-    ) -> Survey:
+    ) -> TopicSurvey:
         """Request the watermarks, and the ids that may have changed. Raises PipelineError."""
         if time.monotonic() >= self._expires_at:
             self.forget()
@@ -69,5 +69,5 @@ class Surveyor:
                 changed.append(topic)
             elif topic in known.ids:
                 ids[topic] = known.ids[topic]
-        self._known = Survey(ids | self._topic_ids(changed), bounds)
+        self._known = TopicSurvey(ids | self._topic_ids(changed), bounds)
         return self._known

@@ -36,23 +36,23 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _Period = tuple[int, int]
 
 
-class Uptime(NamedTuple):
+class HostUptime(NamedTuple):
     """A reading of the time since a host has booted, including any time in suspend."""
 
     boot_id: str
     elapsed_ms: int
 
 
-def host_uptime() -> Uptime | None:
+def host_uptime() -> HostUptime | None:
     """Return the host's uptime; None if the system does not identify its boots. Only Linux does."""
     if sys.platform == "linux":
         with suppress(OSError):
             boot_id = _BOOT_ID.read_text(encoding="ascii").strip()
-            return Uptime(boot_id, time.clock_gettime_ns(time.CLOCK_BOOTTIME) // NS_PER_MS)
+            return HostUptime(boot_id, time.clock_gettime_ns(time.CLOCK_BOOTTIME) // NS_PER_MS)
     return None
 
 
-class Clock:
+class MaintenanceClock:
     """The clock of one run, which continues the `state` of the previous run."""
 
     def __init__(self, keep_ms: int, state: Horizon) -> None:
@@ -62,7 +62,7 @@ class Clock:
         self.step_ms = min(keep_ms // 4, STEP_MAX_MS)
         """The longest step of the clock that needs no evidence."""
 
-    def cutoff_ms(self, now_ms: int, uptime: Uptime | None = None) -> int:
+    def cutoff_ms(self, now_ms: int, uptime: HostUptime | None = None) -> int:
         """Take in a reading of the clock, and return the time before which rows have expired."""
         self._read(now_ms, uptime)
         scheduled = _scheduled(self.state.pauses)
@@ -84,7 +84,7 @@ class Clock:
                 start = time_ms
         self.state = replace(self.state, jumps=(*earlier, (start, end)))
 
-    def _read(self, now_ms: int, uptime: Uptime | None) -> None:
+    def _read(self, now_ms: int, uptime: HostUptime | None) -> None:
         state = self.state
         last_ms = state.clock_ms or now_ms
         measured_ms = None

@@ -190,7 +190,7 @@ def merging(
     groups: Sequence[Sequence[str]],
     *,
     is_step: bool = False,
-) -> jobs.Work[None]:
+) -> jobs.MaintenanceWork[None]:
     """Plan to replace each group of one partition's files by one file, or one per day of tags.
 
     With `is_step`, no time is spent on the encodings of a file that later steps will merge again.
@@ -212,7 +212,7 @@ def merging(
         inputs = [jobs.stored_file(table, file) for file in files]
         compact = not is_step or _may_stay(table, files)
         tasks.append(partial(merge, table.root, table.columns, inputs, compact=compact))
-    return jobs.Work(tasks, commit, replaced, jobs.cost_of(table, replaced))
+    return jobs.MaintenanceWork(tasks, commit, replaced, jobs.cost_of(table, replaced))
 
 
 def merge_task(table: Snapshot) -> Callable[..., Written]:

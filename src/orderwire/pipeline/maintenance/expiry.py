@@ -18,12 +18,12 @@ from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.horizon import Horizon
 from orderwire.pipeline.account.lakes import ingests_of
 from orderwire.pipeline.account.ledger import AccountLedger
-from orderwire.pipeline.account.readings import Readings, status_folder
-from orderwire.pipeline.account.trimming import Trimming
+from orderwire.pipeline.account.readings import ReadingFiles, status_folder
+from orderwire.pipeline.account.trimming import AccountTrimming
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.journal import RAW, CommitJournal
 from orderwire.pipeline.maintenance import jobs, operations
-from orderwire.pipeline.maintenance.clock import Clock, host_uptime
+from orderwire.pipeline.maintenance.clock import MaintenanceClock, host_uptime
 from orderwire.pipeline.maintenance.compaction import DAY_MS
 from orderwire.pipeline.maintenance.old_rows import (
     SURVEY_SHARE,
@@ -79,7 +79,7 @@ class Expiry:
     _examined_ms: int = 0
     """The end of the last jump of the clock that this run has compared with the records."""
     _started_ms: int = field(default_factory=_now_ms)
-    _clock: Clock | None = None
+    _clock: MaintenanceClock | None = None
     _stored: Horizon = field(default_factory=Horizon)
     _tables: dict[str, OldRows | None] = field(default_factory=dict)
     _exact: set[str] = field(default_factory=set)
@@ -109,7 +109,9 @@ class Expiry:
             return
         if (now := _now_ms()) < EARLIEST_MS:
             return
-        longest_s = min(INTERVAL_MAX_S, self._keep_ms / 1_000 / 8)  # well below `Clock.step_ms`
+        longest_s = min(
+            INTERVAL_MAX_S, self._keep_ms / 1_000 / 8
+        )  # well below `MaintenanceClock.step_ms`
         self._interval_s = max(INTERVAL_MIN_S, min(2 * self._interval_s, longest_s))
         self._due_at = time.monotonic() + self._interval_s
         try:
@@ -123,7 +125,7 @@ class Expiry:
             self._topics.update(ledger.journal.topics)
         self.due = {name for _, name in tables}
 
-    def plan(self, lake: Lake, name: str, budget: float) -> jobs.Work[None] | None:
+    def plan(self, lake: Lake, name: str, budget: float) -> jobs.MaintenanceWork[None] | None:
         """Return the next step for a table that is due, unless it has nothing to remove."""
         version = lake.version(name)
         if version is None or not (old_rows := self._old_rows(lake, name)):
@@ -144,7 +146,7 @@ class Expiry:
         if not work.files:
             commit([])
             return None
-        return jobs.Work(work.tasks, commit, work.files, work.cost)
+        return jobs.MaintenanceWork(work.tasks, commit, work.files, work.cost)
 
     def fail(self, name: str, error: Exception) -> None:
         """Log a failure, to retry with the next cutoff. Raises LakeError if there will be none."""
@@ -167,7 +169,7 @@ class Expiry:
         if self._clock is None:
             self._stored = horizon.load(root, scope)
             clock_ms = self._stored.clock_ms or _last_ingest_ms(tables, self._started_ms)
-            self._clock = Clock(self._keep_ms, replace(self._stored, clock_ms=clock_ms))
+            self._clock = MaintenanceClock(self._keep_ms, replace(self._stored, clock_ms=clock_ms))
         clock = self._clock
         before_ms = self._read_clock(clock, tables, now_ms)
         is_stale = abs(now_ms - self._stored.clock_ms) >= min(clock.step_ms, DAY_MS) / 4
@@ -179,15 +181,17 @@ class Expiry:
             state = replace(clock.state, before_ms=forgotten_ms)
             horizon.store(root, scope, state)
             self._stored = state
-            trimming = Trimming(forgotten_ms, has_topic if is_shared else lambda _: True)
+            trimming = AccountTrimming(forgotten_ms, has_topic if is_shared else lambda _: True)
             if ledger.trimming:
                 trimming.ended |= ledger.trimming.ended
             for folder in status_folder(root).glob(self.selection if is_shared else "*"):
-                trimming.ended |= Readings(folder).remove_archives(forgotten_ms)
+                trimming.ended |= ReadingFiles(folder).remove_archives(forgotten_ms)
             ledger.trimming = trimming
         return before_ms
 
-    def _read_clock(self, clock: Clock, tables: Sequence[tuple[Lake, str]], now_ms: int) -> int:
+    def _read_clock(
+        self, clock: MaintenanceClock, tables: Sequence[tuple[Lake, str]], now_ms: int
+    ) -> int:
         """Return the cutoff. Once the backlog is in the tables, check a jump against its times."""
         uptime = host_uptime()
         before_ms = clock.cutoff_ms(now_ms, uptime)
@@ -266,7 +270,7 @@ def _record_times(
                 stored = jobs.stored_file(table, path)
                 tasks.append(partial(distinct_times, stored, times[-1], within_ms))
                 cost += jobs.cost_of(table, [path], SURVEY_SHARE)
-    return jobs.complete(spark, jobs.Work(tasks, lambda results: found.union(*results)))
+    return jobs.complete(spark, jobs.MaintenanceWork(tasks, lambda results: found.union(*results)))
 
 
 def _last_ingest_ms(tables: Iterable[tuple[Lake, str]], started_ms: int) -> int:

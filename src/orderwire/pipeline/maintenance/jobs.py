@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 @dataclass
-class Work(Generic[T]):
+class MaintenanceWork(Generic[T]):
     """A planned change of one table. Hold `operations.exclusively` until it is finished."""
 
     tasks: Sequence[Task]
@@ -49,7 +49,7 @@ class Work(Generic[T]):
         return self.commit(self.outcomes)
 
 
-def run(spark: "SparkSession | None", works: Sequence[Work[Any]]) -> None:
+def run(spark: "SparkSession | None", works: Sequence[MaintenanceWork[Any]]) -> None:
     """Run all tasks in one Spark job. Without a session that has a JVM, they run in threads."""
     tasks = [task for work in works for task in work.tasks]
     if _has_jvm(spark):
@@ -62,7 +62,7 @@ def run(spark: "SparkSession | None", works: Sequence[Work[Any]]) -> None:
         work.outcomes = list(islice(remaining, len(work.tasks)))
 
 
-def complete(spark: "SparkSession | None", work: Work[T]) -> T:
+def complete(spark: "SparkSession | None", work: MaintenanceWork[T]) -> T:
     """Run and finish the work of a single table."""
     run(spark, [work])
     return work.finish()

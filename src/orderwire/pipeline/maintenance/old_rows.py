@@ -23,7 +23,13 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.bag_removals import record_removal
 from orderwire.pipeline.journal.journal import RAW
 from orderwire.pipeline.maintenance import compaction, jobs
-from orderwire.pipeline.maintenance.tasks import Cutoff, Separator, Split, Survey, UnknownTopics
+from orderwire.pipeline.maintenance.tasks import (
+    AgeSurvey,
+    Cutoff,
+    Separator,
+    SplitFiles,
+    UnknownTopics,
+)
 from orderwire.pipeline.storage import commits, features
 from orderwire.pipeline.storage.lake import COMMIT_KEY, EXPIRY, Lake
 from orderwire.pipeline.storage.snapshot import DELETED, Snapshot
@@ -35,7 +41,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 
 _Entry = Mapping[str, Any]
-_Finding = Survey | Split | UnknownTopics
+_Finding = AgeSurvey | SplitFiles | UnknownTopics
 
 
 class Step(NamedTuple):
@@ -90,7 +96,7 @@ class OldRows:
     name: str
     topics: set[str] = field(default_factory=set)
     """In `raw_messages`, the Kafka topics seen so far. A file with others takes a second step."""
-    _surveys: dict[str, Survey] = field(default_factory=dict)
+    _surveys: dict[str, AgeSurvey] = field(default_factory=dict)
 
     def check_readable(self, cutoff: Cutoff) -> None:
         """Raise LakeError if old rows may be in a file with a deletion vector, which steps skip."""
@@ -110,7 +116,7 @@ class OldRows:
         budget: float,
         slack_ms: int = 0,
         has_topic: Callable[[str], bool] | None = None,
-    ) -> jobs.Work[Step]:
+    ) -> jobs.MaintenanceWork[Step]:
         """Plan the removal of some or all old rows.
 
         Args:
@@ -158,7 +164,7 @@ class OldRows:
             return self._commit(table, separator, old, findings, is_last=cost < budget)
 
         tasks = [partial(separator.examine, jobs.stored_file(table, file)) for file in examined]
-        return jobs.Work(tasks, commit, frozenset([*old, *examined]), cost)
+        return jobs.MaintenanceWork(tasks, commit, frozenset([*old, *examined]), cost)
 
     def _commit(
         self,
@@ -171,12 +177,12 @@ class OldRows:
     ) -> Step:
         """Replace the split files, and then remove the files in `old` and all other old files."""
         before_ms = separator.cutoff.before_ms
-        splits: dict[str, Split] = {}
+        splits: dict[str, SplitFiles] = {}
         for file, found in findings.items():
             if isinstance(found, UnknownTopics):
                 self.topics |= found.names
                 is_last = False
-            elif isinstance(found, Split):
+            elif isinstance(found, SplitFiles):
                 splits[file] = found
                 old |= {str(table.root / name): rows for name, rows in found.old.items()}
             else:
@@ -198,7 +204,7 @@ class OldRows:
         recent = [file for file in old if table.files[file]["modification_time"] > recent_ms]
         return Step(sum(old.values()), sum(old[file] for file in recent), is_last)
 
-    def _replace(self, table: Snapshot, splits: Mapping[str, Split]) -> Snapshot:
+    def _replace(self, table: Snapshot, splits: Mapping[str, SplitFiles]) -> Snapshot:
         actions: list[commits.Action] = []
         for file, split in splits.items():
             actions += compaction.replacement(table, [file], split.old | split.newer)

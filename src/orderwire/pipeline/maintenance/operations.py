@@ -24,7 +24,7 @@ from orderwire.pipeline.maintenance.repair import correct_all
 from orderwire.pipeline.storage import retention
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import FILES_LOCK_SECONDS, Lake
-from orderwire.pipeline.storage.retention import CLOCK_SLACK_S, LogFiles, delete, time_before
+from orderwire.pipeline.storage.retention import CLOCK_SLACK_S, LogListing, delete, time_before
 from orderwire.pipeline.storage.retention import Retention as Retention
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.tables import UPSERT
@@ -159,11 +159,11 @@ def _optimize_together(
     results: dict[str, Optimized] = {}
     failures: dict[str, Exception] = {}
 
-    def plan(name: str) -> jobs.Work[None]:
+    def plan(name: str) -> jobs.MaintenanceWork[None]:
         with lake.pinned():
             return _plan_optimize(lake, name, target_bytes)
 
-    def finish(attempt: int, planned: tuple[str, jobs.Work[None]]) -> None:
+    def finish(attempt: int, planned: tuple[str, jobs.MaintenanceWork[None]]) -> None:
         name, work = planned
         try:
             work.finish()
@@ -184,7 +184,7 @@ def _optimize_together(
     return results
 
 
-def _plan_optimize(lake: Lake, name: str, target_bytes: int | None) -> jobs.Work[None]:
+def _plan_optimize(lake: Lake, name: str, target_bytes: int | None) -> jobs.MaintenanceWork[None]:
     lake.repair(name)
     correct_all(lake, name)
     table = lake.existing(name)
@@ -256,7 +256,7 @@ def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = Fa
     with lake.files_lock(name):
         stored, recent = _listing(root, cutoff)
         table = lake.existing(name)
-        log = LogFiles(table)
+        log = LogListing(table)
         oldest = log.version_at(cutoff)
         if (count := len(recent) + log.commits) > USUAL_FILES_MAX:
             _LOG.warning(
@@ -332,7 +332,7 @@ def _except_newest(records: list[Location]) -> set[Location]:
 def _unused(
     table: Snapshot,
     stored: Mapping[Location, FileInfo],
-    log: LogFiles,
+    log: LogListing,
     oldest: int,
     unlisted_seconds: float,
 ) -> set[Location]:

@@ -106,7 +106,7 @@ class Cutoff:
         return chosen
 
 
-class Survey(NamedTuple):
+class AgeSurvey(NamedTuple):
     """The range of the times that decide the age of a file's rows, and the number of rows."""
 
     oldest_ms: int
@@ -114,7 +114,7 @@ class Survey(NamedTuple):
     rows: int
 
 
-class Split(NamedTuple):
+class SplitFiles(NamedTuple):
     """The files that replace one with both old and newer rows."""
 
     old: Written
@@ -142,14 +142,14 @@ class Separator:
     may_split: bool = True
     """False for an append-only table, which would refuse the new files."""
 
-    def examine(self, file: StoredFile) -> Survey | Split | UnknownTopics:
+    def examine(self, file: StoredFile) -> AgeSurvey | SplitFiles | UnknownTopics:
         """Read the times of a file, and split it if that is due."""
         if unknown := self._unknown_topics(file):
             return UnknownTopics(unknown)
         survey = self._survey(file)
         return self._split(file) if self.may_split and self.must_split(survey) else survey
 
-    def must_split(self, survey: Survey) -> bool:
+    def must_split(self, survey: AgeSurvey) -> bool:
         """Return whether a file has both overdue rows and rows that stay."""
         return survey.oldest_ms + self.slack_ms < self.cutoff.before_ms <= survey.newest_ms
 
@@ -165,7 +165,7 @@ class Separator:
             found.update(rows["topic"].unique().drop_null().to_pylist())
         return found - self.topics.keys()
 
-    def _survey(self, file: StoredFile) -> Survey:
+    def _survey(self, file: StoredFile) -> AgeSurvey:
         oldest = NEVER
         newest = -NEVER
         rows = 0
@@ -173,16 +173,16 @@ class Separator:
             oldest = min(oldest, int(ages.min()))
             newest = max(newest, int(ages.max()))
             rows += len(ages)
-        return Survey(oldest, newest, rows)
+        return AgeSurvey(oldest, newest, rows)
 
-    def _split(self, file: StoredFile) -> Split:
+    def _split(self, file: StoredFile) -> SplitFiles:
         old = PartWriter(self.root)
         newer = PartWriter(self.root, compact=True)
         for rows in file.batches(self.columns):
             is_old = self._ages(file, rows) < self.cutoff.before_ms
             old.write(pa.table(rows.filter(is_old)))
             newer.write(pa.table(rows.filter(~is_old)))
-        return Split(old.close(), newer.close())
+        return SplitFiles(old.close(), newer.close())
 
     def _read_ages(self, file: StoredFile) -> Iterator[np.ndarray]:
         columns = list(self.times) or [self.columns.field(0)]

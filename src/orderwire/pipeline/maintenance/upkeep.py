@@ -86,12 +86,12 @@ class _Schedule:
 
 
 class _Planned(NamedTuple):
-    work: jobs.Work[None]
+    work: jobs.MaintenanceWork[None]
     expiry: "Expiry | None" = None
     """Set if the work removes old rows."""
 
 
-class Pace:
+class UpkeepPace:
     """Decides whether maintenance may take further steps before the ingest continues.
 
     It gets the time until the next poll. An ingest that is always busy has no such time, so

@@ -19,7 +19,7 @@ _READ_ONLY = (
 _SOURCE = Path(__file__).with_name("ParsedQuery.java")
 
 
-class Reference(NamedTuple):
+class TableReference(NamedTuple):
     """A table's name in a query, with its position in the text."""
 
     start: int
@@ -29,11 +29,11 @@ class Reference(NamedTuple):
     """The value of `VERSION AS OF`. It is empty for `TIMESTAMP AS OF`."""
 
 
-class Outline(NamedTuple):
+class PlanOutline(NamedTuple):
     """What occurs in a plan, including its subqueries."""
 
     is_query: bool
-    references: list[Reference]
+    references: list[TableReference]
     defined: list[str]
     """The names that WITH clauses define."""
 
@@ -46,7 +46,7 @@ class ParsedQuery:
         self._session = session
         self._java = compiled_class(compat.jvm(session), _SOURCE).newInstance()
         outline = self._java.parse(compat.java_session(session), text)
-        self.outline = msgspec.json.decode(outline, type=Outline)
+        self.outline = msgspec.json.decode(outline, type=PlanOutline)
         if not self.outline.is_query:
             raise OptionError(_READ_ONLY)
 

@@ -22,7 +22,7 @@ from orderwire.pipeline.queries.names import (
     unknown_table,
 )
 from orderwire.pipeline.queries.names import table_names as table_names
-from orderwire.pipeline.queries.plans import Outline, ParsedQuery, Reference
+from orderwire.pipeline.queries.plans import ParsedQuery, PlanOutline, TableReference
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.user_settings import user_settings
 from orderwire.pipeline.storage.lake import Lake
@@ -122,7 +122,7 @@ class LakeSession:
         except AnalysisException:
             return ParsedQuery(self._session, _with_quoted_qualifiers(query, qualifiers)).analyse()
 
-    def _create_views(self, outline: Outline) -> dict[Reference, str]:
+    def _create_views(self, outline: PlanOutline) -> dict[TableReference, str]:
         """Return the view of each reference. It has the table's name unless that is taken."""
         defined = {name.lower() for name in outline.defined}
         sources: dict[str, _Source] = {}
@@ -147,7 +147,7 @@ class LakeSession:
             rows.createOrReplaceTempView(f"`{view}`")
         return views
 
-    def _source(self, reference: Reference) -> _Source | None:
+    def _source(self, reference: TableReference) -> _Source | None:
         database, _, unqualified = reference.name.partition(".")
         table = find_table(self._lake, reference.name)
         if table is None and database.lower() == DATABASE:
@@ -166,7 +166,7 @@ class LakeSession:
         return _Source(table, int(reference.version))
 
 
-def _is_plain(reference: Reference) -> bool:
+def _is_plain(reference: TableReference) -> bool:
     """Whether Spark looks this name up among the WITH clauses and the views."""
     return "." not in reference.name and reference.version is None
 

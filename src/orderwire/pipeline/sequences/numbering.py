@@ -36,7 +36,7 @@ from orderwire.pipeline.sequences.spans import (
     spread_summaries,
     stream_series,
 )
-from orderwire.pipeline.sequences.texts import Texts
+from orderwire.pipeline.sequences.texts import TextArray
 
 COLUMNS = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
 """The columns of `raw_messages` that are needed."""
@@ -76,7 +76,7 @@ def sample_numbers(records: pa.RecordBatch) -> Iterator[tuple[int, np.ndarray, n
             yield series.stream, rows, numbers
 
 
-class Numbered(NamedTuple):
+class NumberedRecords(NamedTuple):
     """The records of a batch that belong to one stream, or to one partition's plain records."""
 
     series: Series
@@ -85,7 +85,7 @@ class Numbered(NamedTuple):
     times_ms: np.ndarray
 
 
-def numbered(records: pa.RecordBatch) -> Iterator[Numbered]:
+def numbered(records: pa.RecordBatch) -> Iterator[NumberedRecords]:
     """Yield every record once. A stream has an item for each of its partitions."""
     if len(records):
         yield from _Batch(records).numbered()
@@ -144,7 +144,9 @@ class _Batch:
         headers = self._records["headers"]
         bounds = headers.offsets.to_numpy()
         if bounds[0] < bounds[-1]:
-            self._names, self._values = map(Texts, headers.values[bounds[0] : bounds[-1]].flatten())
+            self._names, self._values = map(
+                TextArray, headers.values[bounds[0] : bounds[-1]].flatten()
+            )
             self._header_rows = np.repeat(np.arange(len(headers)), np.diff(bounds))
             self._own_headers = self._find(HEADER)
             found = self._of_streams()
@@ -152,18 +154,18 @@ class _Batch:
                 found += self._of_publishers(name)
         return found + self._of_plain_records()
 
-    def numbered(self) -> Iterator[Numbered]:
+    def numbered(self) -> Iterator[NumberedRecords]:
         """Yield every record of the batch once; see the function `numbered`."""
         found = self.arrivals()
         for index, series in enumerate(self._streams):
             rows = np.flatnonzero(self._stream_of_row == index)
             times_ms = self._stamps(rows) // NS_PER_MS  # before the next call resets `_stamp_at`
-            yield Numbered(series, rows, self._stream_numbers(rows)[1], times_ms)
+            yield NumberedRecords(series, rows, self._stream_numbers(rows)[1], times_ms)
         for series in (each for part in found for each in part.series if each.kind == "offsets"):
             is_own_log = self._topic_codes == self._topics.index(series.kafka_topic)
             is_own_log &= self._partitions == series.partition
             rows = np.flatnonzero(is_own_log & (self._stream_of_row < 0))
-            yield Numbered(series, rows, self._offsets[rows], self._timestamps_ms()[rows])
+            yield NumberedRecords(series, rows, self._offsets[rows], self._timestamps_ms()[rows])
 
     def _find(self, name: str) -> np.ndarray:
         """Return for each record the index of a header in `_values`, or -1."""

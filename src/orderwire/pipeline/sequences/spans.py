@@ -21,8 +21,8 @@ Kind = Literal[
     "plain",  # `offsets` as one span, because transaction markers would split them without end
     "start",  # the offset and the time at which the account of a partition begins, unless at 0
     "share",  # the lowest and highest sequence number of a spread stream in one partition
-    "acknowledged",  # the highest `Spread.acknowledged` of a stream
-    "partitions",  # the highest `Spread.partitions` of a stream
+    "acknowledged",  # the highest `StreamSpread.acknowledged` of a stream
+    "partitions",  # the highest `StreamSpread.partitions` of a stream
 ]
 SUMMARIES = frozenset({"plain", "start", "share", "acknowledged", "partitions"})
 """A series of these kinds has one span, from its lowest to its highest number."""

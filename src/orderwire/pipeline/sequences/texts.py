@@ -7,7 +7,7 @@ _DIGITS_MAX = 20
 _EVERY_OTHER = b"\x55"
 
 
-class Texts:
+class TextArray:
     """A binary or string array. A position is an index into the bytes of all its values."""
 
     def __init__(self, values: pa.Array) -> None:

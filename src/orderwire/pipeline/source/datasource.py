@@ -72,10 +72,10 @@ class OrderwireDataSource(DataSource):
         return columns.all_columns(fields, options.decode)
 
     def _reading(self) -> "MakeReading":
-        from orderwire.pipeline.source.reading import Reading
+        from orderwire.pipeline.source.reading import SourceReading
 
         if parse_options(self.options).decode is None:
-            return Reading
+            return SourceReading
         from orderwire.pipeline.source.frames.reading import TypedReading
 
         return partial(TypedReading, inferred=self._inferred)

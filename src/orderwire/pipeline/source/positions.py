@@ -38,7 +38,7 @@ class StreamPosition(msgspec.Struct, frozen=True):
     topic_ids: Mapping[str, str]
     anchors: Anchors
     columns: Mapping[str, str] = {}
-    """See `Reading.inferred_columns`."""
+    """See `SourceReading.inferred_columns`."""
     first: Offsets | None = None
     """In the first micro-batch: where it begins. Spark does not store that."""
     paused: frozenset[TopicPartition] = frozenset()

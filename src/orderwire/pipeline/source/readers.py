@@ -22,7 +22,7 @@ from orderwire.pipeline.source.column_changes import check_columns
 from orderwire.pipeline.source.open_ends import OpenEnds, has_open_end, open_ends, resolve
 from orderwire.pipeline.source.options import SourceOptions
 from orderwire.pipeline.source.positions import StreamPosition
-from orderwire.pipeline.source.reading import Connect, Reading, Work, connect, task_of
+from orderwire.pipeline.source.reading import Connect, SourceReading, Work, connect, task_of
 from orderwire.pipeline.source.reading import RangePartition as RangePartition
 from orderwire.pipeline.source.tracking import MISSING_ANSWERS_MAX as MISSING_ANSWERS_MAX
 from orderwire.pipeline.source.tracking import Tracker
@@ -34,7 +34,7 @@ _LOG = logging.getLogger(__name__)
 OUTAGE_SECONDS_MAX = 24 * 3_600
 """How long a stream waits for its brokers."""
 
-MakeReading: TypeAlias = Callable[[SourceOptions, StructType, Connect], Reading]
+MakeReading: TypeAlias = Callable[[SourceOptions, StructType, Connect], SourceReading]
 _Nested: TypeAlias = dict[str, Any]
 _T = TypeVar("_T")
 
@@ -47,7 +47,7 @@ class OrderwireReader(DataSourceReader):
         options: SourceOptions,
         schema: StructType,
         connect: Connect = connect,
-        reading: MakeReading = Reading,
+        reading: MakeReading = SourceReading,
     ) -> None:
         if options.starting == "latest" and options.starting_ms is None:
             raise OptionError("option startingOffsets=latest reads nothing in a batch")
@@ -108,7 +108,7 @@ class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvaila
         options: SourceOptions,
         schema: StructType,
         connect: Connect = connect,
-        reading: MakeReading = Reading,
+        reading: MakeReading = SourceReading,
     ) -> None:
         if options.ending != "latest" or options.ending_ms is not None:
             raise OptionError("an ending timestamp or endingOffsets applies only to batch queries")

@@ -97,7 +97,7 @@ def connect(options: SourceOptions) -> KafkaClient:
     return CLIENTS.borrow(options.client)
 
 
-class Reading:
+class SourceReading:
     """Plans and reads tasks. The schema is None for a subclass that has other columns."""
 
     def __init__(

@@ -19,7 +19,7 @@ class NamedTopics:
     def __init__(self, wanted: Sequence[str], excluded: Sequence[str]) -> None:
         self._wanted = tuple(wanted)
         self._exclusion = Exclusion(excluded)
-        self._catalog: names.Catalog | None = None
+        self._catalog: names.TopicCatalog | None = None
         self._found: dict[str, set[str]] = {}
         """The Kafka topics of each wanted name or pattern."""
         self.required: set[str] = set()
@@ -32,7 +32,7 @@ class NamedTopics:
     def select(self, client: TopicClient) -> list[str]:
         """Return the Kafka topics to read now. Raises OptionError and TopicAccessError."""
         if self._catalog is None or self._catalog.refresh():
-            self._catalog = catalog = self._catalog or names.Catalog(client)
+            self._catalog = catalog = self._catalog or names.TopicCatalog(client)
             left_out = self._exclusion.kafka_topics(catalog)
             self.required = set()
             self._found = {each: self._holding(each, catalog) - left_out for each in self._wanted}
@@ -41,7 +41,7 @@ class NamedTopics:
         self._catalog.check_aliases([*self._wanted, *self._exclusion.patterns], topics)
         return topics
 
-    def _holding(self, wanted: str, catalog: names.Catalog) -> set[str]:
+    def _holding(self, wanted: str, catalog: names.TopicCatalog) -> set[str]:
         shared = catalog.sharing(wanted)
         topic = names.resolve(wanted, catalog.names)
         if topic not in catalog.names and names.has_wildcard(wanted):

@@ -24,10 +24,10 @@ _MISREAD = re.compile(r"%[0-9A-Fa-f]{2}|[\\\x00-\x1f\x7f\udc80-\udcff]")
 _TABLE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 EXPIRY = "expiry"
 """The application whose transaction version counts the rows that retention has removed."""
-_pinned: ContextVar[Mapping["Catalog", set[str]]] = ContextVar("pinned")
+_pinned: ContextVar[Mapping["TableCatalog", set[str]]] = ContextVar("pinned")
 
 
-class Catalog:
+class TableCatalog:
     """The part of `Lake` that finds and opens tables. It keeps each one's newest version open."""
 
     def __init__(self, root: Location | str) -> None:

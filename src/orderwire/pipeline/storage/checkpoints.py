@@ -16,7 +16,7 @@ from deltalake import DeltaTable
 from orderwire.kernel.files import sync_directory
 from orderwire.pipeline.storage.delta_log import CHECKPOINT, HINT, LOG, log_file, log_names
 from orderwire.pipeline.storage.log_segment import (
-    Hint,
+    CheckpointHint,
     LogSegment,
     checkpoints_among,
     find_segment,
@@ -57,7 +57,7 @@ def repair_log(root: Location) -> None:
 def publish(root: Location, version: int, content: bytes) -> None:
     """Store a checkpoint, and refer to it unless the log has a later one."""
     _replace(log_file(root, version, CHECKPOINT), content)
-    _refer_to(root, Hint(version, pq.read_metadata(pa.BufferReader(content)).num_rows))
+    _refer_to(root, CheckpointHint(version, pq.read_metadata(pa.BufferReader(content)).num_rows))
 
 
 def _write(segment: LogSegment) -> None:
@@ -71,7 +71,7 @@ def _write(segment: LogSegment) -> None:
                 (segment.root / LOG / name).unlink(missing_ok=True)
 
 
-def _refer_to(root: Location, hint: Hint) -> None:
+def _refer_to(root: Location, hint: CheckpointHint) -> None:
     present = read_hint(root)
     if present is None or present.version <= hint.version:
         _replace(root / LOG / HINT, msgspec.json.encode(hint))

@@ -17,7 +17,7 @@ from deltalake.exceptions import CommitFailedError
 from orderwire.kernel.files import make_directories
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.storage import commits
-from orderwire.pipeline.storage.catalog import Catalog
+from orderwire.pipeline.storage.catalog import TableCatalog
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.pipeline.storage.delta_log import LOG, commit_content, log_file, log_names
 from orderwire.pipeline.storage.lake_files import sync_files
@@ -40,7 +40,7 @@ def create(root: Location, **definition: Any) -> None:
         put_if_absent(log_file(root, 0), content)
 
 
-def commit(catalog: Catalog, name: str, change: Change) -> None:
+def commit(catalog: TableCatalog, name: str, change: Change) -> None:
     """Let `change` make at most one commit to the newest version. Raises PipelineError."""
     root = catalog.path(name)
     if not isinstance(root, Path):

@@ -38,7 +38,7 @@ from orderwire.pipeline.storage import (
 )
 from orderwire.pipeline.storage.batches import Describe as Describe
 from orderwire.pipeline.storage.catalog import EXPIRY as EXPIRY
-from orderwire.pipeline.storage.catalog import Catalog
+from orderwire.pipeline.storage.catalog import TableCatalog
 from orderwire.pipeline.storage.delta_log import COMMIT_KEY as COMMIT_KEY
 from orderwire.pipeline.storage.lease import leased
 from orderwire.pipeline.storage.snapshot import Snapshot
@@ -75,7 +75,7 @@ class Appended(msgspec.Struct, frozen=True):
     """The table's version that holds the batch."""
 
 
-class Lake(Catalog):
+class Lake(TableCatalog):
     """A folder of tables.  One writer for each application id; any number of readers."""
 
     def lock(

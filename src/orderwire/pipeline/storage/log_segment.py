@@ -47,7 +47,7 @@ _Names = Mapping[str, Tag | None]
 """The files of a log. Only objects have a tag."""
 
 
-class Hint(msgspec.Struct, omit_defaults=True):
+class CheckpointHint(msgspec.Struct, omit_defaults=True):
     """The content of `_last_checkpoint`."""
 
     version: int
@@ -69,7 +69,7 @@ _ACTIONS = msgspec.json.Decoder(_Action)
 
 
 @dataclass(frozen=True)
-class Checkpoint:
+class DeltaCheckpoint:
     """An intact checkpoint."""
 
     version: int
@@ -78,7 +78,7 @@ class Checkpoint:
     transactions: Mapping[str, int]
 
 
-_NO_CHECKPOINT = Checkpoint(version=-1, contents={}, transactions={})
+_NO_CHECKPOINT = DeltaCheckpoint(version=-1, contents={}, transactions={})
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ class LogSegment:
 
     root: Location
     version: int
-    checkpoint: Checkpoint
+    checkpoint: DeltaCheckpoint
     corrupt: tuple[str, ...]
     """The names of the files that were bypassed. Other programs may fail at them."""
     tags: Mapping[int, Tag]
@@ -181,10 +181,10 @@ def find_segment(
     return _among(root, names, hint, version, thorough)
 
 
-def read_hint(root: Location) -> Hint | None:
+def read_hint(root: Location) -> CheckpointHint | None:
     """Return `_last_checkpoint`; None if it is missing or corrupt."""
     try:
-        return msgspec.json.decode(read_file(root / LOG / HINT), type=Hint)
+        return msgspec.json.decode(read_file(root / LOG / HINT), type=CheckpointHint)
     except (FileNotFoundError, NotADirectoryError, *UNREADABLE):
         return None
 
@@ -200,7 +200,7 @@ def checkpoints_among(names: Iterable[str]) -> list[tuple[int, list[str]]]:
 
 def read_checkpoint(
     root: Location, version: int, names: Sequence[str], *, thorough: bool
-) -> Checkpoint | None:
+) -> DeltaCheckpoint | None:
     """Return the checkpoint in these files; None if one of them is missing or corrupt.
 
     What a power cut leaves is always detected. With `thorough`, every column is decoded.
@@ -218,7 +218,7 @@ def read_checkpoint(
             return None
         transactions |= {each["appId"]: each["version"] for each in actions["txn"]}
         waiting += set(map(sidecar_name, actions["sidecar"])) - contents.keys()
-    return Checkpoint(version, contents, transactions)
+    return DeltaCheckpoint(version, contents, transactions)
 
 
 def commit_tags(root: Location, first: int) -> dict[int, Tag]:
@@ -248,7 +248,7 @@ def _names_since(root: Location, first: int) -> _Names:
 
 
 def _among(
-    root: Location, names: _Names, hint: Hint | None, version: int | None, thorough: bool
+    root: Location, names: _Names, hint: CheckpointHint | None, version: int | None, thorough: bool
 ) -> LogSegment:
     checkpoints = checkpoints_among(names)
     versions = [int(name[:20]) for name in names if _COMMIT_NAME.fullmatch(name)]

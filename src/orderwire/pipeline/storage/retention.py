@@ -152,7 +152,7 @@ def time_before(seconds: float) -> float:
     return time.time() - seconds if seconds else inf
 
 
-class LogFiles:
+class LogListing:
     """A listing of a table's log up to one version. It takes 16 bytes per commit."""
 
     def __init__(self, table: Snapshot) -> None:

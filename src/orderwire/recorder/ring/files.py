@@ -18,11 +18,11 @@ from msgspec.structs import replace
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.parsing import UNREADABLE
-from orderwire.recorder.ring.ledger import History
+from orderwire.recorder.ring.ledger import KeptHistory
 from orderwire.recorder.spool.directory import Directory
 from orderwire.recorder.spool.samples import Stored
-from orderwire.recorder.spool.segment import FrameSegment, Name, Span
-from orderwire.recorder.spool.state import Chunk, StreamState, Update
+from orderwire.recorder.spool.segment import FrameSegment, Name, SegmentSpan
+from orderwire.recorder.spool.state import Chunk, StreamState, StreamUpdate
 from orderwire.recorder.spool.store import LOCK_WAIT_S, available_bytes
 
 _LOG = logging.getLogger(__name__)
@@ -55,16 +55,16 @@ class KeptState(StreamState, frozen=True, kw_only=True):
     """Identifies the process that has received a latched writer's samples."""
 
 
-class Part(NamedTuple):
+class RingPart(NamedTuple):
     """A stream's samples in one segment."""
 
     segment: FrameSegment
-    span: Span
+    span: SegmentSpan
     opening_stamp: int
     preceding_stamp: int
 
 
-class Extent(NamedTuple):
+class RingExtent(NamedTuple):
     """Consecutive samples, whose stamps lie from `start` to `end`."""
 
     first: int
@@ -78,11 +78,11 @@ class KeptStream:
 
     def __init__(self, state: KeptState) -> None:
         self.state = state
-        self.parts: list[Part] = []
+        self.parts: list[RingPart] = []
         self._run_starts: list[int] = []
         """The indexes of the parts that do not continue the one before."""
 
-    def add(self, part: Part) -> None:
+    def add(self, part: RingPart) -> None:
         """Append a part, or replace the last one, which has grown."""
         if self.parts and self.parts[-1].segment is part.segment:
             self.parts[-1] = part
@@ -91,7 +91,7 @@ class KeptStream:
         if self._starts_run(len(self.parts) - 1):
             self._run_starts.append(len(self.parts) - 1)
 
-    def remove(self, segment: FrameSegment, remainder: Part | None) -> None:
+    def remove(self, segment: FrameSegment, remainder: RingPart | None) -> None:
         """Remove the stream's part in a segment, or replace that part with `remainder`."""
         index = self._index_of(segment)
         self.parts[index : index + 1] = [] if remainder is None else [remainder]
@@ -103,19 +103,19 @@ class KeptStream:
             return False
         return index == 0 or self.parts[index - 1].span.last + 1 != self.parts[index].span.first
 
-    def runs(self) -> Iterator[tuple[Part, Part]]:
+    def runs(self) -> Iterator[tuple[RingPart, RingPart]]:
         """Yield the first and the last part of each series of consecutive samples."""
         for start, stop in pairwise([*self._run_starts, len(self.parts)]):
             yield self.parts[start], self.parts[stop - 1]
 
-    def present(self) -> list[Extent]:
+    def present(self) -> list[RingExtent]:
         """Return the stream's samples in the ring, in as few extents as possible."""
         return [
-            Extent(first.span.first, last.span.last, first.opening_stamp, last.span.stamp)
+            RingExtent(first.span.first, last.span.last, first.opening_stamp, last.span.stamp)
             for first, last in self.runs()
         ]
 
-    def part_in(self, segment: FrameSegment) -> Part:
+    def part_in(self, segment: FrameSegment) -> RingPart:
         """Return the stream's part in a segment, which must have samples of the stream."""
         return self.parts[self._index_of(segment)]
 
@@ -166,7 +166,7 @@ class KeptStream:
                 return sequence - 1
         return span.last
 
-    def parts_with(self, sequences: range) -> list[Part]:
+    def parts_with(self, sequences: range) -> list[RingPart]:
         """Return the parts that have a sample with any of the given sequence numbers."""
         start = bisect_left(self.parts, sequences.start, key=lambda each: each.span.last)
         stop = bisect_left(self.parts, sequences.stop, key=lambda each: each.span.first)
@@ -188,13 +188,13 @@ class KeptStream:
                 yield stored
 
 
-def _part(segment: FrameSegment, state: KeptState) -> Part:
-    return Part(segment, segment.spans[state.id], state.opening_stamp, state.preceding_stamp)
+def _part(segment: FrameSegment, state: KeptState) -> RingPart:
+    return RingPart(segment, segment.spans[state.id], state.opening_stamp, state.preceding_stamp)
 
 
-def _updates(additions: Sequence[tuple[KeptState, Chunk]]) -> list[Update]:
+def _updates(additions: Sequence[tuple[KeptState, Chunk]]) -> list[StreamUpdate]:
     """Wrap states and chunks for a segment's commit. Only a spool numbers its streams."""
-    return [Update(number=0, state=state, chunks=[chunk]) for state, chunk in additions]
+    return [StreamUpdate(number=0, state=state, chunks=[chunk]) for state, chunk in additions]
 
 
 class RingFiles:
@@ -403,17 +403,17 @@ class RingFiles:
         with contextlib.suppress(OSError):  # the samples' file has the same summaries
             segment.sync_index()
 
-    def overwritten(self, history: History) -> Iterator[Extent]:
+    def overwritten(self, history: KeptHistory) -> Iterator[RingExtent]:
         """Yield the samples of a stream that the ring no longer has."""
         first = 1
         start = history.first_stamp
         for part, last in self.streams[history.id].runs() if history.id in self.streams else ():
             if first < part.span.first:
-                yield Extent(first, part.span.first - 1, start, part.preceding_stamp)
+                yield RingExtent(first, part.span.first - 1, start, part.preceding_stamp)
             first = last.span.last + 1
             start = last.span.stamp + 1
         if first <= history.last:
-            yield Extent(first, history.last, start, history.last_stamp)
+            yield RingExtent(first, history.last, start, history.last_stamp)
 
     def _within(self, segment: FrameSegment, state: KeptState) -> KeptState:
         if state.id not in segment.spans:

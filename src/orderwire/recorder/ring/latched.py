@@ -13,8 +13,8 @@ from typing import NamedTuple
 from orderwire.kernel.intervals import difference
 from orderwire.persistence.bridged import RETAINED
 from orderwire.persistence.status.records import WriterPresence
-from orderwire.recorder.ring.files import KeptStream, Part, RingFiles
-from orderwire.recorder.ring.ledger import History, Latch, RingLedger, offset_ns
+from orderwire.recorder.ring.files import KeptStream, RingFiles, RingPart
+from orderwire.recorder.ring.ledger import KeptHistory, Latch, RingLedger, offset_ns
 from orderwire.recorder.spool.segment import FrameSegment
 
 SHARE_MAX = 0.25
@@ -26,7 +26,7 @@ _STATE_BYTES = 800
 class Spared(NamedTuple):
     """A stream's last samples in a segment that is to be overwritten."""
 
-    history: History
+    history: KeptHistory
     segment: FrameSegment
     samples: int
     size: int
@@ -74,7 +74,7 @@ class LatchedStreams:
 
     def _end_replaced(self) -> None:
         """End a writer's earlier streams once its newer one has a whole history."""
-        earlier: dict[tuple[str, str], list[History]] = defaultdict(list)
+        earlier: dict[tuple[str, str], list[KeptHistory]] = defaultdict(list)
         for history, latch in self._current():
             streams = earlier[history.name, latch.writer]
             stamp = history.first_stamp if latch.depth == 1 else history.last_stamp
@@ -95,12 +95,12 @@ class LatchedStreams:
             if latch.writer != RETAINED and latch.session != session:
                 self._end(history, last_ns[history.timeline.boot])
 
-    def _current(self) -> Iterator[tuple[History, Latch]]:
+    def _current(self) -> Iterator[tuple[KeptHistory, Latch]]:
         for stream_id, latch in self._ledger.latches.items():
             if latch.end is None:
                 yield self._ledger.streams[stream_id], latch
 
-    def _end(self, history: History, time_ns: int) -> None:
+    def _end(self, history: KeptHistory, time_ns: int) -> None:
         stamp = time_ns - offset_ns(history.timeline)
         self._ledger.latches[history.id].end = max(stamp, history.last_stamp)
 
@@ -136,7 +136,7 @@ class LatchedStreams:
                     size = _size_of_last(stream, part, count)
                     yield Spared(history, segment, count, size, is_waiting)
 
-    def _still_valid(self, history: History, part: Part, after_ns: int) -> int:
+    def _still_valid(self, history: KeptHistory, part: RingPart, after_ns: int) -> int:
         """Return how many of a part's last samples a window after this time may need."""
         span = part.span
         latch = self._ledger.latches[history.id]
@@ -155,11 +155,11 @@ class LatchedStreams:
         return count if difference([stamps], history.requested) else 0
 
 
-def _last_ns(history: History) -> int:
+def _last_ns(history: KeptHistory) -> int:
     return history.last_stamp + offset_ns(history.timeline)
 
 
-def _size_of_last(stream: KeptStream, part: Part, count: int) -> int:
+def _size_of_last(stream: KeptStream, part: RingPart, count: int) -> int:
     """Estimate the bytes needed to spare this many of a part's last samples.
 
     Both files of a segment have the stream's state.

@@ -27,7 +27,7 @@ FILES = "ledger", "ledger.copy"
 """In the order in which they are written."""
 
 
-class History(msgspec.Struct, array_like=True):
+class KeptHistory(msgspec.Struct, array_like=True):
     """One kept stream, also after its samples were overwritten. Its stamps strictly increase."""
 
     id: int
@@ -74,7 +74,7 @@ class Window(msgspec.Struct, array_like=True):
     """See `WindowStatus` for these three."""
 
 
-class Progress(msgspec.Struct, frozen=True, array_like=True):
+class TransferProgress(msgspec.Struct, frozen=True, array_like=True):
     """The fields of a transfer's `StreamState` that change."""
 
     timeline: TimelineState
@@ -85,7 +85,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     arrival_limit_ms: int = 0
 
 
-class Transfer(msgspec.Struct, array_like=True):
+class RingTransfer(msgspec.Struct, array_like=True):
     """The samples `first` to `last` of a kept stream: all that it has from `start` to `end`."""
 
     id: int
@@ -97,7 +97,7 @@ class Transfer(msgspec.Struct, array_like=True):
     last: int
     start: int
     end: int
-    progress: Progress
+    progress: TransferProgress
 
     @property
     def waiting(self) -> range:
@@ -118,9 +118,9 @@ class RingLedger(msgspec.Struct):
     Each dictionary is keyed by id, oldest first.
     """
 
-    streams: dict[int, History] = {}
+    streams: dict[int, KeptHistory] = {}
     windows: dict[int, Window] = {}
-    transfers: dict[int, Transfer] = {}
+    transfers: dict[int, RingTransfer] = {}
     losses: list[Drop] = []
     """With record times. Each stays here until the log has a status with it."""
     position: RequestPosition = RequestPosition()

@@ -18,15 +18,15 @@ from orderwire.persistence.samples import Envelope
 from orderwire.persistence.status.records import Drop
 from orderwire.recorder.ring.files import KeptState
 from orderwire.recorder.ring.ledger import (
-    Progress,
     RequestPosition,
+    TransferProgress,
     Window,
     offset_ns,
 )
-from orderwire.recorder.ring.store import Entry, Moment, Refused, RingStore, View
+from orderwire.recorder.ring.store import Moment, RefusedSamples, RingEntry, RingStore, RingView
 from orderwire.recorder.ring.windows import new_id
 from orderwire.recorder.spool.backlog import Backlog
-from orderwire.recorder.spool.storage import Storage
+from orderwire.recorder.spool.storage import SpoolStorage
 from orderwire.recorder.status.run import BridgeRole, RunStatus
 from orderwire.recorder.stream import Buffer, Stream
 from orderwire.recorder.timeline import Timeline
@@ -109,7 +109,7 @@ class KeptTopic:
         return size
 
 
-class Ring(Storage):
+class Ring(SpoolStorage):
     """Queues kept samples and windows, and passes them to a `RingStore` in rounds.
 
     Each round stores the queued samples. Some rounds end with a checkpoint.
@@ -163,7 +163,7 @@ class Ring(Storage):
         """The share of the ring or of its queue, whichever is higher, that waits for an upload."""
         self.unfinished: set[int] = set()
         """The ids of the windows that are open or wait for their upload."""
-        self._entries: list[Entry] = []
+        self._entries: list[RingEntry] = []
         self._unstored_bytes = 0
         self._windows: dict[int, Window] = {}
         """By id, the new or extended windows for the next round."""
@@ -253,7 +253,7 @@ class Ring(Storage):
             topic.stamp = 0
             topic.template = replace(topic.template, id=new_id(), timeline=self.now().timeline)
         topic.stamp = max(topic.stamp + 1, self._wall.clock.now())
-        self._entries.append(Entry(topic.template, envelope, Instant(topic.stamp), size))
+        self._entries.append(RingEntry(topic.template, envelope, Instant(topic.stamp), size))
         self.unstored += 1
         self._unstored_bytes += size
         if len(self._entries) == 1 or self._unstored_bytes >= UNSTORED_BYTES:
@@ -354,11 +354,11 @@ class Ring(Storage):
                 self._appender.hurry()
             self.on_checkpoint(self._is_closing)
 
-    async def _append(self, entries: list[Entry], now: Moment) -> None:
+    async def _append(self, entries: list[RingEntry], now: Moment) -> None:
         try:
-            refused: list[Refused] = await self.call(self._store.append, entries, now)
+            refused: list[RefusedSamples] = await self.call(self._store.append, entries, now)
         except Exception as error:  # a bug must not end the task unnoticed
-            refused = [Refused(entries, "ring_failed", self._store.describe_error(error))]
+            refused = [RefusedSamples(entries, "ring_failed", self._store.describe_error(error))]
         self.unstored -= len(entries)
         self._unstored_bytes -= sum(each.record_bytes for each in entries)
         self._set_problem("append", refused[-1].problem if refused else "")
@@ -380,7 +380,7 @@ class Ring(Storage):
             each for each in self._backlogs if self._end_serials.get(each, math.inf) > logged
         )
         try:
-            view: View = await self.call(
+            view: RingView = await self.call(
                 self._store.checkpoint,
                 now,
                 progress,
@@ -406,7 +406,7 @@ class Ring(Storage):
         if not self._is_closing:
             self._start_uploads()
 
-    def _update_backlogs(self, view: View) -> None:
+    def _update_backlogs(self, view: RingView) -> None:
         for transfer_id in self._backlogs.keys() - view.uploads.keys():
             finished = self._backlogs.pop(transfer_id)
             finished.may_grow = False
@@ -452,6 +452,6 @@ class Ring(Storage):
         self._problems[step] = text
 
 
-def _progress_of(backlog: Backlog) -> Progress:
+def _progress_of(backlog: Backlog) -> TransferProgress:
     state = backlog.state()
-    return Progress(*(getattr(state, name) for name in Progress.__struct_fields__))
+    return TransferProgress(*(getattr(state, name) for name in TransferProgress.__struct_fields__))

@@ -32,7 +32,7 @@ READ_MAX = 16
 """Requests per check."""
 
 
-class Requests:
+class RequestPoller:
     """Polls the log for a source's requests, and adds a window to the ring for each.
 
     A request that is read again, as after a crash or a restored log, uploads nothing twice.

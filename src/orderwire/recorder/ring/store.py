@@ -26,19 +26,19 @@ from orderwire.persistence.status.records import (
 from orderwire.recorder.ring.files import KeptState, RingFiles
 from orderwire.recorder.ring.latched import LatchedStreams, Spared
 from orderwire.recorder.ring.ledger import (
-    History,
-    Progress,
+    KeptHistory,
     RequestPosition,
     RingLedger,
+    TransferProgress,
     Window,
     offset_ns,
     read_ledger,
     write_ledger,
 )
-from orderwire.recorder.ring.windows import LINGER_NS, Windows, new_id
+from orderwire.recorder.ring.windows import LINGER_NS, WindowScheduler, new_id
 from orderwire.recorder.spool.samples import into_chunks
 from orderwire.recorder.spool.segment import FrameSegment
-from orderwire.recorder.spool.state import Chunk, Found
+from orderwire.recorder.spool.state import Chunk, FoundStream
 from orderwire.recorder.timeline import TimelineState
 
 UNREADABLE_REASON = "ring_unreadable"
@@ -51,7 +51,7 @@ _NO_RANK = 0
 """The fields of `Kept` that do not apply, because a kept sample is not delivered live."""
 
 
-class Entry(NamedTuple):
+class RingEntry(NamedTuple):
     """A sample that is to be stored."""
 
     template: KeptState
@@ -61,10 +61,10 @@ class Entry(NamedTuple):
     record_bytes: int
 
 
-class Refused(NamedTuple):
+class RefusedSamples(NamedTuple):
     """Samples that were not stored."""
 
-    entries: Sequence[Entry]
+    entries: Sequence[RingEntry]
     reason: str
     problem: str
 
@@ -81,12 +81,12 @@ class Moment(NamedTuple):
 class Upload(NamedTuple):
     """A transfer as a stream for the spool's appender."""
 
-    found: Found
+    found: FoundStream
     start: int
     may_grow: bool
 
 
-class View(NamedTuple):
+class RingView(NamedTuple):
     """The state of the ring, all of which is on disk."""
 
     uploads: dict[int, Upload]
@@ -110,7 +110,7 @@ class RingStore:
         self._patterns = patterns
         self._files = RingFiles(directory, bytes_max)
         self._ledger = RingLedger()
-        self._windows = Windows(self._ledger, self._files, patterns)
+        self._windows = WindowScheduler(self._ledger, self._files, patterns)
         self._latched = LatchedStreams(self._ledger, self._files)
         self._current: dict[int, int] = {}
         """By the id of a template, the stream that its samples continue."""
@@ -123,7 +123,7 @@ class RingStore:
         self._unlisted = frozenset[int]()
         """The transfers whose end no logged status had at the last checkpoint."""
         self._shown_losses = 0
-        """How many of the ledger's losses have been in a `View`."""
+        """How many of the ledger's losses have been in a `RingView`."""
         self._is_changed = True
         """Whether the next checkpoint has to save the ledger."""
 
@@ -133,7 +133,7 @@ class RingStore:
         stored = read_ledger(self.directory)
         is_whole = self._files.open()
         ledger = self._ledger = stored or RingLedger()
-        self._windows = Windows(ledger, self._files, self._patterns)
+        self._windows = WindowScheduler(ledger, self._files, self._patterns)
         self._latched = LatchedStreams(ledger, self._files)
         # An earlier run may have reported them, and no sample may be counted twice.
         ledger.losses = [replace(each, count=None) for each in ledger.losses]
@@ -156,7 +156,7 @@ class RingStore:
                     self._add_unreadable(history, transfer.start, transfer.end)
         return ledger.position
 
-    def _add_unreadable(self, history: History, start: int, end: int) -> None:
+    def _add_unreadable(self, history: KeptHistory, start: int, end: int) -> None:
         by_ns = offset_ns(history.timeline)
         loss = Drop(history.name, UNREADABLE_REASON, start + by_ns, end + by_ns, count=None)
         self._ledger.losses.append(loss)
@@ -179,7 +179,7 @@ class RingStore:
     def _follow_writers(self) -> None:
         self._is_changed |= self._latched.follow_writers(self._writers, self._session)
 
-    def append(self, entries: Sequence[Entry], now: Moment) -> list[Refused]:
+    def append(self, entries: Sequence[RingEntry], now: Moment) -> list[RefusedSamples]:
         """Store samples, and return the refused ones with the reasons. It does not raise."""
         self._follow_clock(now.timeline)
         refused = []
@@ -188,9 +188,9 @@ class RingStore:
                 if self._make_space(sum(each.record_bytes for each in batch)):
                     self._commit(batch, now.timeline)
                 else:
-                    refused.append(Refused(batch, "ring_full", self._describe_full()))
+                    refused.append(RefusedSamples(batch, "ring_full", self._describe_full()))
             except OSError as error:
-                refused.append(Refused(batch, "ring_failed", self.describe_error(error)))
+                refused.append(RefusedSamples(batch, "ring_failed", self.describe_error(error)))
         return refused
 
     def describe_error(self, error: Exception) -> str:
@@ -252,7 +252,7 @@ class RingStore:
                 raise
             self._files.remove(segment)  # the windows that need them report their loss
 
-    def _commit(self, entries: Sequence[Entry], present: TimelineState) -> None:
+    def _commit(self, entries: Sequence[RingEntry], present: TimelineState) -> None:
         by_template = defaultdict(list)
         for entry in entries:
             by_template[entry.template.id].append(entry)
@@ -268,14 +268,14 @@ class RingStore:
         self._latched.follow([state.id for state, _ in additions])
 
     def _numbered(
-        self, entries: list[Entry], stream_id: int, present: TimelineState
+        self, entries: list[RingEntry], stream_id: int, present: TimelineState
     ) -> tuple[KeptState, Chunk]:
         template = entries[0].template
         opening_stamp = entries[0].stamp
         history = self._ledger.streams.get(stream_id)
         if history is None:
             timeline = replace(template.timeline, wall_origin_ns=present.wall_origin_ns)
-            history = History(
+            history = KeptHistory(
                 new_id(),
                 template.name,
                 timeline,
@@ -300,12 +300,12 @@ class RingStore:
         sizes = [each.record_bytes for each in entries]
         return state, Chunk(samples[-1].sequence, samples, [()] * len(samples), sizes)
 
-    def _update_history(self, stream_id: int) -> History:
+    def _update_history(self, stream_id: int) -> KeptHistory:
         stream = self._files.streams[stream_id]
         state = stream.state
         span = stream.parts[-1].span
         if (history := self._ledger.streams.get(stream_id)) is None:
-            history = History(stream_id, state.name, state.timeline, state.first_stamp)
+            history = KeptHistory(stream_id, state.name, state.timeline, state.first_stamp)
             self._ledger.streams[stream_id] = history
             self._is_changed = True
         if span.last > history.last:
@@ -317,7 +317,7 @@ class RingStore:
 
     def _follow_clock(self, present: TimelineState) -> None:
         """Apply a correction of the wall clock to all times of this boot."""
-        dated: list[History | Window] = [
+        dated: list[KeptHistory | Window] = [
             *self._ledger.streams.values(),
             *self._ledger.windows.values(),
         ]
@@ -334,11 +334,11 @@ class RingStore:
     def checkpoint(
         self,
         now: Moment,
-        progress: Mapping[int, Progress],
+        progress: Mapping[int, TransferProgress],
         *,
         has_logged_losses: bool,
         unlisted: frozenset[int] = frozenset(),
-    ) -> View:
+    ) -> RingView:
         """Bring the ledger on disk up to date.
 
         `has_logged_losses`: the log has a status with the losses of all earlier views. It has
@@ -389,17 +389,19 @@ class RingStore:
             if history.timeline.boot != boot:
                 # A stream that ended after the reboot would be taken for one with a wrong clock.
                 end = min(end, history.last_stamp)
-            found = Found(number=0, state=state, last=transfer.last - transfer.first + 1, stamp=end)
+            found = FoundStream(
+                number=0, state=state, last=transfer.last - transfer.first + 1, stamp=end
+            )
             yield transfer.id, Upload(found, transfer.start, self._windows.can_grow(transfer))
 
-    def _view(self) -> View:
+    def _view(self) -> RingView:
         files = self._files
         losses = self._ledger.losses[self._shown_losses :]
         self._shown_losses += len(losses)
         transfers = self._ledger.transfers.values()
         waiting_bytes = sum(files.streams[it.stream].size_of(it.waiting) for it in transfers)
         pinned_bytes = sum(each.size for each in self._windows.pinned())
-        return View(
+        return RingView(
             uploads=self._uploads,
             losses=losses,
             ring=RingStatus(
@@ -429,7 +431,7 @@ class RingStore:
         return loaded
 
 
-def _batches(entries: Sequence[Entry], bytes_max: int) -> Iterator[Sequence[Entry]]:
+def _batches(entries: Sequence[RingEntry], bytes_max: int) -> Iterator[Sequence[RingEntry]]:
     start = size = 0
     for index, entry in enumerate(entries):
         if size and size + entry.record_bytes > bytes_max:

@@ -15,12 +15,12 @@ from orderwire.kernel.intervals import Interval, difference, union
 from orderwire.kernel.names import overlap
 from orderwire.kernel.time import UNSET_BEFORE_NS
 from orderwire.persistence.status.records import OVERWRITTEN, Drop, KeptInterval, WindowStatus
-from orderwire.recorder.ring.files import Extent, RingFiles
+from orderwire.recorder.ring.files import RingExtent, RingFiles
 from orderwire.recorder.ring.ledger import (
-    History,
-    Progress,
+    KeptHistory,
     RingLedger,
-    Transfer,
+    RingTransfer,
+    TransferProgress,
     Window,
     offset_ns,
 )
@@ -47,12 +47,12 @@ class _Waiting(NamedTuple):
 
     start_ns: int
     end_ns: float
-    history: History
+    history: KeptHistory
     samples: int
     size: int
 
 
-class Windows:
+class WindowScheduler:
     """Schedules the uploads of windows, by changing a ledger in memory.
 
     A window is in one of three states:
@@ -131,7 +131,7 @@ class Windows:
                     Drop(history.name, OVERWRITTEN, start_ns, end_ns, count=None)
                 )
 
-    def _valid_latched(self, window: Window) -> Iterator[tuple[History, int]]:
+    def _valid_latched(self, window: Window) -> Iterator[tuple[KeptHistory, int]]:
         """Yield the streams with valid samples at a window's start, newest first, and their depths.
 
         A writer's earlier stream supplies only what its later ones lack.
@@ -151,7 +151,7 @@ class Windows:
             elif latch.depth > 1 and (stream := self._files.streams.get(stream_id)):
                 later[history.name, latch.writer] += stream.last_until(start - 1)
 
-    def _schedule_last(self, window: Window, history: History, before: int, depth: int) -> bool:
+    def _schedule_last(self, window: Window, history: KeptHistory, before: int, depth: int) -> bool:
         """Schedule the upload of a stream's last `depth` samples before the stamp `before`.
 
         Return False if one of them was overwritten without an upload.
@@ -179,12 +179,12 @@ class Windows:
                 break
         return is_whole
 
-    def can_grow(self, transfer: Transfer) -> bool:
+    def can_grow(self, transfer: RingTransfer) -> bool:
         """Return whether a transfer may get further samples."""
         window = self._ledger.windows.get(transfer.window)
         return window is not None and window.is_open
 
-    def _extend_transfer(self, window: Window, transfer: Transfer, end: int) -> bool:
+    def _extend_transfer(self, window: Window, transfer: RingTransfer, end: int) -> bool:
         stream = self._files.streams[transfer.stream]
         if not stream.parts_with(range(transfer.last, transfer.last + 2)):
             return False
@@ -195,7 +195,7 @@ class Windows:
         transfer.end = end
         return True
 
-    def _add_transfers(self, window: Window, history: History, start: int, end: int) -> None:
+    def _add_transfers(self, window: Window, history: KeptHistory, start: int, end: int) -> None:
         if (stream := self._files.streams.get(history.id)) is None:
             return
         transfers = []
@@ -208,13 +208,13 @@ class Windows:
             last = stream.last_until(until)
             if first <= last:
                 ids = (new_id(), history.id, window.id)
-                progress = Progress(history.timeline)
-                transfers.append(Transfer(*ids, first, last, since, until, progress))
+                progress = TransferProgress(history.timeline)
+                transfers.append(RingTransfer(*ids, first, last, since, until, progress))
         for transfer in transfers:  # only now, so that a read error schedules nothing twice
             self._ledger.transfers[transfer.id] = transfer
             window.samples += len(transfer.waiting)
 
-    def _add_losses(self, history: History, start: int, end: int) -> None:
+    def _add_losses(self, history: KeptHistory, start: int, end: int) -> None:
         by_ns = offset_ns(history.timeline)
         forgotten_ns = self._ledger.forgotten_ns
         for extent in self._files.overwritten(history):
@@ -273,7 +273,7 @@ class Windows:
                     self._forget(history, end)
                     del history.requested[0]
 
-    def _forget(self, history: History, stamp: int) -> None:
+    def _forget(self, history: KeptHistory, stamp: int) -> None:
         time_ns = stamp + offset_ns(history.timeline)
         self._ledger.forgotten_ns = max(time_ns, self._ledger.forgotten_ns or time_ns)
 
@@ -335,7 +335,7 @@ def _selects(window: Window, topic: str) -> bool:
     return not window.topics or any(overlap(pattern, topic) for pattern in window.topics)
 
 
-def _is_comparable(window: Window, history: History) -> bool:
+def _is_comparable(window: Window, history: KeptHistory) -> bool:
     """Return whether a window's times can be compared with a stream's.
 
     Without a clock, every boot has the same times.
@@ -344,7 +344,7 @@ def _is_comparable(window: Window, history: History) -> bool:
     return not is_other_boot or window.start + offset_ns(window.timeline) >= UNSET_BEFORE_NS
 
 
-def _stamps_of(window: Window, history: History) -> Interval | None:
+def _stamps_of(window: Window, history: KeptHistory) -> Interval | None:
     """Return a window in a stream's stamps, if it concerns the samples so far."""
     if not _is_comparable(window, history):
         return None
@@ -355,7 +355,7 @@ def _stamps_of(window: Window, history: History) -> Interval | None:
     return (start, end) if has_overlap and _selects(window, history.name) else None
 
 
-def _request_pause(window: Window, history: History, stored_ns: int) -> None:
+def _request_pause(window: Window, history: KeptHistory, stored_ns: int) -> None:
     """If a window follows a stream's last sample, record that the time since then needs no upload.
 
     Otherwise the stream's next sample would make the window look unrequested.
@@ -367,7 +367,7 @@ def _request_pause(window: Window, history: History, stored_ns: int) -> None:
         history.requested = union([*history.requested, (history.last_stamp + 1, end)])
 
 
-def _samples_within(extent: Extent, start: int, end: int, pause_ns: int) -> tuple[int, bool]:
+def _samples_within(extent: RingExtent, start: int, end: int, pause_ns: int) -> tuple[int, bool]:
     """Return a lower bound for an overwritten extent's samples from `start` to `end`.
 
     The second result is whether that count is exact.
@@ -380,7 +380,7 @@ def _samples_within(extent: Extent, start: int, end: int, pause_ns: int) -> tupl
 
 
 def _unrequested(
-    history: History, extents: list[Extent], *, is_overwritten: bool
+    history: KeptHistory, extents: list[RingExtent], *, is_overwritten: bool
 ) -> Iterator[KeptInterval]:
     by_ns = offset_ns(history.timeline)
     stamps = [(each.start, each.end) for each in extents]

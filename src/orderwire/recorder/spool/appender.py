@@ -27,18 +27,18 @@ from orderwire.persistence.records import Cause
 from orderwire.recorder.earlier_boots import end_ns, move_out_of_future
 from orderwire.recorder.failures import AppendDeniedError, Failure, Superseded
 from orderwire.recorder.ring.recorder import FOLDER, Ring
-from orderwire.recorder.ring.requests import Requests
+from orderwire.recorder.ring.requests import RequestPoller
 from orderwire.recorder.series import Interleaver
 from orderwire.recorder.spool.backlog import Backlog
 from orderwire.recorder.spool.batches import INTERVAL_S, LINGER_PROPERTIES, Batches
 from orderwire.recorder.spool.compression import CODEC_PROPERTIES
 from orderwire.recorder.spool.disk import Disk
-from orderwire.recorder.spool.losses import Losses
+from orderwire.recorder.spool.losses import SpoolLosses
 from orderwire.recorder.spool.pacing import Pacing
 from orderwire.recorder.spool.searches import Searches, skip_idle_ranges
 from orderwire.recorder.spool.sockets import MARKER_PROPERTY
 from orderwire.recorder.spool.state import Chunk
-from orderwire.recorder.spool.storage import Storage
+from orderwire.recorder.spool.storage import SpoolStorage
 from orderwire.recorder.spool.uplink import WATCH_S, SizeClass, Uplink
 from orderwire.recorder.spool.watch import PROBE_S, LogWatch
 from orderwire.recorder.status.run import BridgeRole, RunStatus
@@ -118,7 +118,7 @@ class SpoolAppender(Appender):
         self._is_verified = self._log.is_verified
         self._pacing = Pacing(live_count, WINDOW_BYTES_MAX)
         self._status = status
-        self._losses = Losses(settings.directory, status)
+        self._losses = SpoolLosses(settings.directory, status)
         self._backlogs: dict[Stream, Backlog] = {}
         """By source stream. An inherited backlog is removed once it is finished."""
         self._pending: dict[Backlog, None] = {}
@@ -177,7 +177,7 @@ class SpoolAppender(Appender):
         await self.ring.open()
         if role is not None:
             queries = self._describe_topic, self._end_offsets
-            requests = Requests(self.ring, self._status, self._brokers, *queries)
+            requests = RequestPoller(self.ring, self._status, self._brokers, *queries)
             self._spawn(requests.follow(self._is_verified))
 
     def upload_window(self, backlog: Backlog) -> None:
@@ -199,7 +199,7 @@ class SpoolAppender(Appender):
         self._collect()
         self._batches.send(self._pending)
 
-    def _storage(self, backlog: Backlog) -> Storage:
+    def _storage(self, backlog: Backlog) -> SpoolStorage:
         return self.ring if self.ring is not None and backlog.source.is_background else self._disk
 
     def open(self, stream: Stream) -> None:

@@ -13,7 +13,7 @@ When an upload fails or the process dies, the log may have any part of the windo
 therefore starts after `acknowledged` again, and skips what a search of the log has found (see
 `searches`). That works only if each sample gets the same partition again, so the partitioner's
 state is stored too. A sample that is corrupt or too large is skipped, and `advance` returns it as a
-`Loss` once the rest of its chunk is in the log. This module does no I/O.
+`SpoolLoss` once the rest of its chunk is in the log. This module does no I/O.
 """
 
 import asyncio
@@ -31,16 +31,16 @@ from orderwire.kernel.patterns import Pattern
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.routing import Route, RouterState
-from orderwire.recorder.record import Numbered
+from orderwire.recorder.record import NumberedSample
 from orderwire.recorder.spool.samples import CHUNK_BYTES_MAX, CHUNK_SAMPLES_MAX
-from orderwire.recorder.spool.state import Chunk, Found, StreamState
+from orderwire.recorder.spool.state import Chunk, FoundStream, StreamState
 from orderwire.recorder.stream import Buffer, Stream
 from orderwire.recorder.timeline import Timeline
 from orderwire.recorder.wall_time import WallTime
 from orderwire.trace.log_progress import LogProgress
 
 
-class Loss(NamedTuple):
+class SpoolLoss(NamedTuple):
     """Consecutive samples that can never be uploaded."""
 
     reason: Literal["spool_corrupt", "too_large"]
@@ -57,7 +57,7 @@ class _Sent(msgspec.Struct, gc=False):
     """How many records the upload has acknowledged once this chunk is in the log."""
     size: int
     routing: RouterState | None
-    losses: list[Loss]
+    losses: list[SpoolLoss]
     stamp: int
     """The timestamp of the last intact sample so far."""
 
@@ -132,7 +132,7 @@ class Backlog:
         """The counts that `progress` last reported: written, produced and acknowledged."""
 
     @classmethod
-    def inherited(cls, found: Found, buffer: Buffer, wall: WallTime) -> Self:
+    def inherited(cls, found: FoundStream, buffer: Buffer, wall: WallTime) -> Self:
         """Continue a stream of an earlier process."""
         state = found.state
         source = _stream_of(state, buffer)
@@ -343,7 +343,7 @@ class Backlog:
                 is_new = kept.sequence > logged
                 if is_new and size > upload.record_bytes_max:
                     sequences = range(kept.sequence, kept.sequence + 1)
-                    losses.append(Loss("too_large", sequences, kept.stamp, kept.stamp))
+                    losses.append(SpoolLoss("too_large", sequences, kept.stamp, kept.stamp))
                 wanted.append(is_new and size <= upload.record_bytes_max)
             samples = list(compress(samples, wanted))
             causes = list(compress(causes, wanted))
@@ -356,7 +356,9 @@ class Backlog:
         self.sent_bytes += size
         self._window.append(_Sent(chunk.last, upload.written, size, routing, losses, stamp))
 
-    def _corrupt_before(self, sequence: int, stamp: int, intact: Sequence[Numbered]) -> list[Loss]:
+    def _corrupt_before(
+        self, sequence: int, stamp: int, intact: Sequence[NumberedSample]
+    ) -> list[SpoolLoss]:
         """Return the loss of the corrupt samples between the last one sent and `sequence`.
 
         `stamp` is that of the last sample sent.
@@ -367,7 +369,7 @@ class Backlog:
         if count <= 0:
             return []
         latest_stamp = intact[0].stamp if intact else self.source.stamp
-        return [Loss("spool_corrupt", range(sequence - count, sequence), stamp, latest_stamp)]
+        return [SpoolLoss("spool_corrupt", range(sequence - count, sequence), stamp, latest_stamp)]
 
     def _skip_gap(self, corrupt: int) -> int:
         """Return how many of the next samples, which are corrupt, the log may not have."""
@@ -376,7 +378,7 @@ class Backlog:
         self._unkeyed_logged = complete
         return min(corrupt, max(0, self.sent + corrupt - complete))
 
-    def advance(self) -> list[list[Loss]]:
+    def advance(self) -> list[list[SpoolLoss]]:
         """Accept the upload's acknowledgements; return one entry per chunk that is complete."""
         if (upload := self.upload) is None:
             return []

@@ -28,7 +28,7 @@ _PACE_MAX = 1.1
 """The upper limit of the pace, relative to the cap."""
 
 
-class Bucket:
+class TokenBucket:
     """The token bucket of one size class, whose streams share its credit equally."""
 
     def __init__(self, bytes_per_s: float) -> None:
@@ -113,8 +113,8 @@ class Cap:
     """Divides a rate limit among the buckets of the ordinary classes and of the background."""
 
     def __init__(self, bytes_per_s: float, ordinary_classes: int) -> None:
-        self.ordinary = [Bucket(bytes_per_s) for _ in range(ordinary_classes)]
-        self.background = Bucket(bytes_per_s)
+        self.ordinary = [TokenBucket(bytes_per_s) for _ in range(ordinary_classes)]
+        self.background = TokenBucket(bytes_per_s)
         self._bytes_per_s = bytes_per_s
         self._overhead = 0.0
         """Bytes of the process's other Kafka clients that have not been deducted yet."""

@@ -11,7 +11,7 @@ from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel.files import make_directories, write_atomically
 from orderwire.kernel.locks import close_locked, try_lock
 from orderwire.recorder.spool.frames import FrameReader
-from orderwire.recorder.spool.segment import FrameSegment, Name, Segment
+from orderwire.recorder.spool.segment import FrameSegment, Name, SpoolSegment
 from orderwire.recorder.spool.version1 import (
     DatabaseSegment,
     is_version_1,
@@ -92,7 +92,7 @@ class Directory:
                 suffixes.setdefault(Name(int(match[1]), int(match[2])), set()).add(match[3])
         return suffixes
 
-    def segments(self) -> list[Segment]:
+    def segments(self) -> list[SpoolSegment]:
         """Return the segments, oldest first. They have not been read yet."""
         files, newest = self._files(), self.path / NEWEST
         last = max(files, default=Name(0))

@@ -18,8 +18,8 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from orderwire.persistence.durability import SpoolSettings
 from orderwire.recorder.spool.backlog import Backlog
-from orderwire.recorder.spool.state import Chunk, Found, Update
-from orderwire.recorder.spool.storage import Storage
+from orderwire.recorder.spool.state import Chunk, FoundStream, StreamUpdate
+from orderwire.recorder.spool.storage import SpoolStorage
 from orderwire.recorder.spool.store import Store
 from orderwire.recorder.stream import Buffer, Stream
 
@@ -38,7 +38,7 @@ UNSTORED_BYTES_MAX = 4 << 20
 """With more in memory, samples do not wait for the sync interval."""
 
 
-class Disk(Storage):
+class Disk(SpoolStorage):
     """Writes and reads a spool in rounds: one commit for all backlogs, and then their reads."""
 
     def __init__(
@@ -81,12 +81,12 @@ class Disk(Storage):
         """When the last commit ended."""
         self._closing = False
 
-    async def open(self) -> list[Found]:
+    async def open(self) -> list[FoundStream]:
         """Lock the spool, start the rounds, and return the streams of earlier processes.
 
         Raises OSError. Call `close` in either case.
         """
-        found: list[Found] = await self.call(self.store.open)
+        found: list[FoundStream] = await self.call(self.store.open)
         self._free_bytes = self.store.free_bytes
         self._task = self._loop.create_task(self._run())
         return found
@@ -231,7 +231,9 @@ class Disk(Storage):
                 size -= sum(sum(each.sizes) for each in chunks)
                 if chunks[-1].last < backlog.source.ordered:
                     self.to_store[backlog] = None  # after the others
-        updates = [Update(each.number, each.state(), chunks) for each, chunks in batch.items()]
+        updates = [
+            StreamUpdate(each.number, each.state(), chunks) for each, chunks in batch.items()
+        ]
         if any(batch.values()) and not self.to_store:
             # A caller that syncs once per interval itself should not cause two commits.
             self._store_at = began + self.sync_s * (1.5 if was_awaited else 1)

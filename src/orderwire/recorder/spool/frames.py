@@ -28,7 +28,7 @@ _DAMAGE = {errno.EIO, errno.ENOENT, errno.EBADMSG, getattr(errno, "EUCLEAN", err
 """Errors that mean that data is gone. Others, such as a lack of descriptors, may pass."""
 
 
-class Kind(IntEnum):
+class SpoolKind(IntEnum):
     """What a frame's metadata describes."""
 
     SAMPLES = 1
@@ -52,7 +52,7 @@ def pack(metadata: bytes, *, compresses: bool) -> bytes:
     return zlib.compress(metadata, 1 if compresses else 0)
 
 
-def encode_frame(kind: Kind, position: int, packed: bytes, payload_bytes: int = 0) -> bytes:
+def encode_frame(kind: SpoolKind, position: int, packed: bytes, payload_bytes: int = 0) -> bytes:
     """Return the part of a frame that precedes its payloads. `packed` is a result of `pack`."""
     covered = _FIELDS.pack(VERSION, kind, len(packed), payload_bytes) + packed
     return _START.pack(_MAGIC, zlib.crc32(covered, position)) + covered

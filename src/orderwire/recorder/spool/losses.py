@@ -6,7 +6,7 @@ from pathlib import Path
 
 from orderwire.kernel import PersistenceError
 from orderwire.persistence.status.records import Drop
-from orderwire.recorder.spool.backlog import Loss
+from orderwire.recorder.spool.backlog import SpoolLoss
 from orderwire.recorder.status.run import RunStatus
 from orderwire.recorder.status.streams import holes
 from orderwire.recorder.stream import Stream
@@ -15,7 +15,7 @@ from orderwire.recorder.upload.appender import raise_failures
 _LOG = logging.getLogger(__name__)
 
 
-class Losses:
+class SpoolLosses:
     """Each loss is raised once."""
 
     def __init__(self, directory: Path, status: RunStatus) -> None:
@@ -29,7 +29,7 @@ class Losses:
         """Describes the unreadable files, until that has been raised."""
         self._warned: set[str] = set()
 
-    def add(self, source: Stream, loss: Loss) -> None:
+    def add(self, source: Stream, loss: SpoolLoss) -> None:
         """Count samples that the upload has skipped."""
         self.count += len(loss.sequences)
         self._latest = f"samples of {source.topic!r} " + (

@@ -15,9 +15,9 @@ from orderwire.kernel import Instant
 from orderwire.kernel.extras import optional_imports
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import Envelope, Kept
-from orderwire.recorder.record import Numbered
+from orderwire.recorder.record import NumberedSample
 from orderwire.recorder.spool.frames import BLOCK_BYTES, Frame, FrameReader
-from orderwire.recorder.spool.state import Chunk, Update
+from orderwire.recorder.spool.state import Chunk, StreamUpdate
 
 FRAME_SAMPLES_MAX = 64
 FRAME_BYTES_MAX = BLOCK_BYTES
@@ -29,7 +29,7 @@ _NO_RANK = 0
 
 Stored: TypeAlias = tuple[Kept, tuple[Cause, ...], int]
 """A sample, its causes, and the size of its Kafka record."""
-_Timed: TypeAlias = tuple[int, int, Numbered, tuple[Cause, ...], int]
+_Timed: TypeAlias = tuple[int, int, NumberedSample, tuple[Cause, ...], int]
 
 
 class _Entry(msgspec.Struct, array_like=True, gc=False):
@@ -112,7 +112,7 @@ def import_crc32c() -> Callable[[bytes], int]:
     return crc32c
 
 
-def split_into_frames(updates: Sequence[Update]) -> list[FrameContent]:
+def split_into_frames(updates: Sequence[StreamUpdate]) -> list[FrameContent]:
     """Group the samples of some streams by time, keeping each stream's order."""
     frames = []
     content = None
@@ -141,7 +141,7 @@ def split_into_frames(updates: Sequence[Update]) -> list[FrameContent]:
     return frames
 
 
-def _samples_of(update: Update) -> list[_Timed]:
+def _samples_of(update: StreamUpdate) -> list[_Timed]:
     """Return an update's samples as tuples that can be sorted by time.
 
     Each begins with the stream's latest time so far, because a clock can step back.

@@ -29,7 +29,7 @@ _RECORD_BYTES = 100
 _RECORDS = 256
 
 
-class Search(NamedTuple):
+class TopicSearch(NamedTuple):
     """Where a Kafka topic may have unacknowledged records of some streams."""
 
     kafka_topic: str
@@ -45,7 +45,7 @@ class Search(NamedTuple):
     """If set, Orderwire's broker delays other claimants' searches for the same streams."""
 
 
-async def last_logged(brokers: Brokers, search: Search) -> dict[int, dict[int, int]]:
+async def last_logged(brokers: Brokers, search: TopicSearch) -> dict[int, dict[int, int]]:
     """Return each stream's last sequence number by partition. Raises `KafkaException`."""
     query = f"orderwire-streams:{search.claimant}:{','.join(map(str, search.streams))}"
     reader = brokers.client(
@@ -65,7 +65,7 @@ async def last_logged(brokers: Brokers, search: Search) -> dict[int, dict[int, i
 
 
 class _Searcher:
-    def __init__(self, reader: KafkaReader, worker: Worker, search: Search) -> None:
+    def __init__(self, reader: KafkaReader, worker: Worker, search: TopicSearch) -> None:
         self._reader = reader
         self._worker = worker
         self._search = search
@@ -77,7 +77,7 @@ class _Searcher:
         self._later_bytes: Counter[int] = Counter()
         """By partition, the size of the latest consecutive records from after `until_ms`."""
         self._quiet_at = 0.0
-        """The search lasts at least until this time; see `Search.quiet_s`."""
+        """The search lasts at least until this time; see `TopicSearch.quiet_s`."""
 
     async def run(self) -> dict[int, dict[int, int]]:
         topic, offsets = self._search.kafka_topic, self._search.offsets

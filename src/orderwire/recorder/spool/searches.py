@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from orderwire.recorder.spool.backlog import Backlog
-from orderwire.recorder.spool.scan import STREAMS_MAX, Search, last_logged
+from orderwire.recorder.spool.scan import STREAMS_MAX, TopicSearch, last_logged
 from orderwire.recorder.upload.brokers import Brokers, kafka
 
 _LOG = logging.getLogger(__name__)
@@ -87,7 +87,7 @@ class Searches:
         if doubtful:
             await asyncio.sleep(IN_FLIGHT_S)
         times_ms = [each.arrival_limit_ms for each in doubtful]
-        search = Search(
+        search = TopicSearch(
             kafka_topic=name,
             streams=frozenset(each.source.id for each in backlogs),
             offsets=starts,

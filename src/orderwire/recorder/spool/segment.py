@@ -24,7 +24,7 @@ from orderwire.recorder.spool.frames import (
     Frame,
     FrameReader,
     FrameWriter,
-    Kind,
+    SpoolKind,
     encode_frame,
     pack,
 )
@@ -35,7 +35,7 @@ from orderwire.recorder.spool.samples import (
     read_stamps,
     split_into_frames,
 )
-from orderwire.recorder.spool.state import StreamState, Update
+from orderwire.recorder.spool.state import StreamState, StreamUpdate
 
 INDEX_SYNC_S = 1.0
 """The index is only a second copy, so it is synced less often than the samples."""
@@ -58,7 +58,7 @@ class Name(NamedTuple):
         return directory / f"{self.number:010d}-{self.revision}{suffix}"
 
 
-class Span(msgspec.Struct, array_like=True, gc=False):
+class SegmentSpan(msgspec.Struct, array_like=True, gc=False):
     """The samples of one stream in a segment. All is zero if the segment has only its state."""
 
     first: int = 0
@@ -85,7 +85,7 @@ class Positions(msgspec.Struct, array_like=True):
 class _Summary(msgspec.Struct, array_like=True):
     position: int
     """Where the commit's samples end."""
-    spans: dict[int, Span]
+    spans: dict[int, SegmentSpan]
     states: States
     """The fields that have changed since the segment's previous commit."""
     is_sealed: bool = False
@@ -100,13 +100,13 @@ def _encode(metadata: object, *, compresses: bool = True) -> bytes:
     return pack(msgspec.msgpack.encode(metadata), compresses=compresses)
 
 
-class Segment(ABC):
+class SpoolSegment(ABC):
     """Stored samples that are removed together."""
 
     def __init__(self, name: Name, path: Path) -> None:
         self.name = name
         self.path = path
-        self.spans: dict[int, Span] = {}
+        self.spans: dict[int, SegmentSpan] = {}
         """By id, every stream that the segment mentions."""
         self.waiting: set[int] = set()
         """The streams that have unacknowledged samples here."""
@@ -131,7 +131,7 @@ class Segment(ABC):
         """Delete the files."""
 
 
-class FrameSegment(Segment):
+class FrameSegment(SpoolSegment):
     """A segment in the current format. Only the process that has created it appends to it."""
 
     def __init__(self, name: Name, path: Path) -> None:
@@ -161,7 +161,7 @@ class FrameSegment(Segment):
         """Whether another program has removed the file that is being written."""
         return self._data is not None and not os.fstat(self._data.descriptor).st_nlink
 
-    def commit(self, updates: Sequence[Update]) -> None:
+    def commit(self, updates: Sequence[StreamUpdate]) -> None:
         """Append samples and states, and wait for the disk. After an error, only close it."""
         assert self._data is not None
         assert self._index is not None
@@ -171,7 +171,7 @@ class FrameSegment(Segment):
         position = self._data.position
         for content in split_into_frames(updates):
             metadata = _encode(content.metadata())
-            start = encode_frame(Kind.SAMPLES, position, metadata, content.payload_bytes)
+            start = encode_frame(SpoolKind.SAMPLES, position, metadata, content.payload_bytes)
             for stream, last, size in content.shares(len(start)):
                 spans[stream].size += size
                 _add_position(self._positions, stream, last, position)
@@ -179,11 +179,11 @@ class FrameSegment(Segment):
             position += len(start) + content.payload_bytes
         summary = _Summary(position, spans, self._changed_states(updates))
         encoded = _encode(summary, compresses=bool(summary.states))  # spans alone hardly shrink
-        parts.append(encode_frame(Kind.SUMMARY, position, encoded))
+        parts.append(encode_frame(SpoolKind.SUMMARY, position, encoded))
         try:
             self._data.append(*parts)
             sync_data(self._data.descriptor)
-            self._index.append(encode_frame(Kind.SUMMARY, self._index.position, encoded))
+            self._index.append(encode_frame(SpoolKind.SUMMARY, self._index.position, encoded))
         finally:
             self.size = self._data.size + self._index.size
         self._index_due = self._index_due or time.monotonic() + INDEX_SYNC_S
@@ -195,9 +195,9 @@ class FrameSegment(Segment):
             self._index_due = None
             sync_data(self._index.descriptor)
 
-    def _extended_span(self, update: Update) -> Span:
+    def _extended_span(self, update: StreamUpdate) -> SegmentSpan:
         known = self.spans.get(update.state.id)
-        span = Span() if known is None else replace(known)
+        span = SegmentSpan() if known is None else replace(known)
         for chunk in update.chunks:
             span.last = chunk.last
             if chunk.samples:
@@ -206,7 +206,7 @@ class FrameSegment(Segment):
                 span.first = chunk.samples[0].sequence if chunk.samples else chunk.last
         return span
 
-    def _changed_states(self, updates: Sequence[Update]) -> States:
+    def _changed_states(self, updates: Sequence[StreamUpdate]) -> States:
         changed = {}
         for number, state, _ in updates:
             if self._committed.get(state.id) == state:
@@ -245,13 +245,13 @@ class FrameSegment(Segment):
     def _seal(self) -> None:
         assert self._positions is not None
         summary = _Summary(position=0, spans=self.spans, states=self._states, is_sealed=True)
-        index = bytearray(encode_frame(Kind.SUMMARY, position=0, packed=_encode(summary)))
+        index = bytearray(encode_frame(SpoolKind.SUMMARY, position=0, packed=_encode(summary)))
         directory = {}
         for stream, positions in self._positions.items():
             directory[stream] = len(index)
-            index += encode_frame(Kind.POSITIONS, len(index), _encode(positions))
+            index += encode_frame(SpoolKind.POSITIONS, len(index), _encode(positions))
         directory_at = len(index)
-        index += encode_frame(Kind.DIRECTORY, directory_at, _encode(directory))
+        index += encode_frame(SpoolKind.DIRECTORY, directory_at, _encode(directory))
         index += directory_at.to_bytes(4, "little")
         self._states = {}
         self._committed = {}
@@ -272,7 +272,7 @@ class FrameSegment(Segment):
     # Reading.
 
     def recover(self) -> States:
-        """See `Segment.recover`."""
+        """See `SpoolSegment.recover`."""
         summaries = []
         with (
             closing(FrameReader(self._index_path)) as index,
@@ -280,7 +280,7 @@ class FrameSegment(Segment):
         ):
             self.size = index.size + data.size
             for frame in index.frames():
-                if frame.kind == Kind.SUMMARY:
+                if frame.kind == SpoolKind.SUMMARY:
                     summary = _decode_summary(frame.metadata)
                     summaries.append(summary)
                     if summary.is_sealed:
@@ -303,16 +303,16 @@ class FrameSegment(Segment):
         positions: dict[int, Positions] = {}
         with closing(FrameReader(self.path)) as reader:
             for frame in reader.frames():
-                if frame.kind == Kind.SUMMARY:
+                if frame.kind == SpoolKind.SUMMARY:
                     summaries.append(_decode_summary(frame.metadata))
-                elif frame.kind == Kind.SAMPLES:
+                elif frame.kind == SpoolKind.SAMPLES:
                     for stream, last in last_sequences(frame).items():
                         _add_position(positions, stream, last, frame.position)
         self._positions = positions
         return summaries
 
     def samples(self, stream: int, after: int) -> Iterator[Stored]:
-        """See `Segment.samples`."""
+        """See `SpoolSegment.samples`."""
         with closing(FrameReader(self.path)) as reader:
             for frame in self._frames(reader, stream, after):
                 yield from read_samples(reader, frame, stream, after)
@@ -329,7 +329,7 @@ class FrameSegment(Segment):
         committed = bisect_right(positions.lasts, self.spans[stream].last)
         for position in positions.starts[first:committed]:
             frame = reader.frame_at(position)
-            if frame is not None and frame.kind == Kind.SAMPLES:
+            if frame is not None and frame.kind == SpoolKind.SAMPLES:
                 yield frame
 
     def _positions_of(self, stream: int) -> Positions:
@@ -343,10 +343,10 @@ class FrameSegment(Segment):
         with closing(FrameReader(self._index_path)) as index:
             directory_at = int.from_bytes(index.read(max(0, index.size - 4), 4), "little")
             directory = index.frame_at(directory_at)
-            if directory is None or directory.kind != Kind.DIRECTORY:
+            if directory is None or directory.kind != SpoolKind.DIRECTORY:
                 return None
             frame = index.frame_at(_decode_directory(directory.metadata).get(stream, 0))
-        if frame is None or frame.kind != Kind.POSITIONS:
+        if frame is None or frame.kind != SpoolKind.POSITIONS:
             return None
         return _decode_positions(frame.metadata)
 

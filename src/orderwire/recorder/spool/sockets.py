@@ -172,7 +172,7 @@ class Usage(NamedTuple):
     has_new: bool
 
 
-class Meter:
+class SocketMeter:
     """Counts what the process sends to the peers of the marked sockets, on any connection."""
 
     def __init__(self, markers: Collection[int]) -> None:

@@ -8,7 +8,7 @@ import msgspec
 from orderwire.persistence.durability import Persistent
 from orderwire.persistence.records import Cause
 from orderwire.persistence.routing import RouterState
-from orderwire.recorder.record import Numbered
+from orderwire.recorder.record import NumberedSample
 from orderwire.recorder.timeline import TimelineState
 from orderwire.schemas import Schema
 
@@ -42,12 +42,12 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
     """Consecutive samples of a stream. Those between two loaded chunks were corrupt."""
 
     last: int
-    samples: Sequence[Numbered] = ()
+    samples: Sequence[NumberedSample] = ()
     causes: list[tuple[Cause, ...]] = []
     sizes: list[int] = []
 
 
-class Update(NamedTuple):
+class StreamUpdate(NamedTuple):
     """A stream's new state and its further samples."""
 
     number: int
@@ -55,7 +55,7 @@ class Update(NamedTuple):
     chunks: Sequence[Chunk]
 
 
-class Found(NamedTuple):
+class FoundStream(NamedTuple):
     """A stream that an earlier process has left, with the sequence and time of its last sample."""
 
     number: int

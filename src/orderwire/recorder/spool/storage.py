@@ -8,7 +8,7 @@ from orderwire.recorder.spool.state import Chunk
 from orderwire.recorder.upload.worker import Worker
 
 
-class Storage:
+class SpoolStorage:
     """A subclass works in rounds, and calls its blocking store in one thread."""
 
     def __init__(self, window_bytes: Callable[[], int]) -> None:

@@ -26,8 +26,8 @@ from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.durability import SPOOL_BYTES_DEFAULT, SPOOL_BYTES_MIN
 from orderwire.recorder.spool.directory import NEWEST, Directory
 from orderwire.recorder.spool.samples import Stored, import_crc32c, into_chunks
-from orderwire.recorder.spool.segment import FrameSegment, Name, Segment, States
-from orderwire.recorder.spool.state import Chunk, Found, StreamState, Update
+from orderwire.recorder.spool.segment import FrameSegment, Name, SpoolSegment, States
+from orderwire.recorder.spool.state import Chunk, FoundStream, StreamState, StreamUpdate
 from orderwire.recorder.spool.version1 import DatabaseSegment
 
 _LOG = logging.getLogger(__name__)
@@ -48,15 +48,15 @@ class _Stream:
 
     def __init__(self, number: int, state: StreamState) -> None:
         self.number, self.state = number, state
-        self.segments: deque[Segment] = deque()
+        self.segments: deque[SpoolSegment] = deque()
         """Those that have unacknowledged samples."""
         self.span_bytes = 0
         """Its size in these."""
-        self.mentions: set[Segment] = set()
+        self.mentions: set[SpoolSegment] = set()
         """All segments that name the stream, even if they have none of its unacknowledged
         samples."""
 
-    def add(self, segment: Segment, known_bytes: int = 0) -> None:
+    def add(self, segment: SpoolSegment, known_bytes: int = 0) -> None:
         """Include the newest segment, of which `known_bytes` may have been counted before."""
         self.mentions.add(segment)
         span = segment.spans[self.state.id]
@@ -82,7 +82,7 @@ class _Stream:
         oldest = self.segments[0].spans[self.state.id]
         return self.span_bytes - oldest.size + oldest.size_after(self.state.acknowledged)
 
-    def samples(self, segments: Iterable[Segment], after: int) -> Iterator[Stored]:
+    def samples(self, segments: Iterable[SpoolSegment], after: int) -> Iterator[Stored]:
         """Yield each intact sample once. Segments overlap after an interrupted commit or merge."""
         for segment in segments:
             if segment.spans[self.state.id].last > after:
@@ -108,7 +108,7 @@ class Store:
         self.deleted_at = -math.inf
         """The monotonic time at which the spool was last found to have been deleted."""
         self._directory = Directory(directory)
-        self._segments: list[Segment] = []
+        self._segments: list[SpoolSegment] = []
         self._active: FrameSegment | None = None
         """The segment to which commits append, if one is open."""
         self._number = 0
@@ -117,7 +117,7 @@ class Store:
         """Streams whose state the next commit must include."""
         self._is_open = False
 
-    def open(self, wait_s: float = LOCK_WAIT_S) -> list[Found]:
+    def open(self, wait_s: float = LOCK_WAIT_S) -> list[FoundStream]:
         """Become the owner, and return the streams in the order of their creation."""
         with self._translating_errors():
             self._directory.acquire(wait_s)
@@ -132,7 +132,7 @@ class Store:
         for stream in map(self._streams.__getitem__, self.sizes):
             spans = [each.spans[stream.state.id] for each in stream.segments]
             newest = max(spans, key=lambda span: span.last)
-            found.append(Found(stream.number, stream.state, newest.last, newest.stamp))
+            found.append(FoundStream(stream.number, stream.state, newest.last, newest.stamp))
         return sorted(found, key=lambda each: each.number)
 
     def close(self) -> None:
@@ -146,7 +146,7 @@ class Store:
         self._is_open = False
         self._directory.release()
 
-    def save(self, updates: Sequence[Update]) -> None:
+    def save(self, updates: Sequence[StreamUpdate]) -> None:
         """Delete acknowledged samples, add the new ones, and wait for the disk."""
         with self._translating_errors():
             self._check_presence()
@@ -219,7 +219,7 @@ class Store:
             if not segment.path.exists():
                 segment.size = 0
 
-    def _set_state(self, update: Update) -> None:
+    def _set_state(self, update: StreamUpdate) -> None:
         number, state, chunks = update
         if (stream := self._streams.get(state.id)) is None:
             if chunks:
@@ -236,7 +236,7 @@ class Store:
         else:
             self.sizes.pop(stream.state.id, None)
 
-    def _commit_and_remove(self, additions: Sequence[Update]) -> None:
+    def _commit_and_remove(self, additions: Sequence[StreamUpdate]) -> None:
         if self._active is not None and self._active.size >= self.batch_bytes:
             self._seal()
         unused = [s for s in self._segments if not s.waiting and s is not self._active]
@@ -251,13 +251,13 @@ class Store:
         finally:
             self._remove(unused)  # on a full disk, only this may be possible
 
-    def _commit(self, additions: Sequence[Update]) -> None:
+    def _commit(self, additions: Sequence[StreamUpdate]) -> None:
         if self._active is not None:
             self._active.sync_index()
         updates = {each.state.id: each for each in additions}
         for stream_id in self._unsaved - updates.keys():
             stream = self._streams[stream_id]
-            updates[stream_id] = Update(stream.number, stream.state, ())
+            updates[stream_id] = StreamUpdate(stream.number, stream.state, ())
         if not updates:
             return
         segment = self._active or self._start_segment()
@@ -288,7 +288,7 @@ class Store:
             self._active.close()
             self._active = None
 
-    def _remove(self, segments: Sequence[Segment]) -> None:
+    def _remove(self, segments: Sequence[SpoolSegment]) -> None:
         """Delete segments, oldest first, so that a crash leaves the latest states."""
         for segment in segments:
             if segment is self._active:
@@ -307,7 +307,7 @@ class Store:
                     self._unsaved.discard(stream_id)
             sync_directory(self.directory)
 
-    def _waiting_bytes(self, segment: Segment) -> int:
+    def _waiting_bytes(self, segment: SpoolSegment) -> int:
         return sum(
             segment.spans[stream_id].size_after(self._streams[stream_id].state.acknowledged)
             for stream_id in segment.waiting
@@ -325,7 +325,7 @@ class Store:
             own = [segment for segment in group if stream_id in segment.waiting]
             chunks = into_chunks(stream.samples(own, stream.state.acknowledged), math.inf)
             last = max(segment.spans[stream_id].last for segment in own)
-            updates.append(Update(stream.number, stream.state, [*chunks, Chunk(last)]))
+            updates.append(StreamUpdate(stream.number, stream.state, [*chunks, Chunk(last)]))
         number = group[0].name.number
         revision = max(each.name.revision for each in self._segments if each.name.number == number)
         name = Name(number, revision + 1)
@@ -346,9 +346,9 @@ class Store:
             self._update_size(stream)
         return True
 
-    def _sparse_group(self) -> list[Segment]:
+    def _sparse_group(self) -> list[SpoolSegment]:
         """Return consecutive sealed segments, of whose samples the log has at least a third."""
-        group: list[Segment] = []
+        group: list[SpoolSegment] = []
         waiting = stored = 0
         for segment in self._segments[:-1]:
             its_waiting = self._waiting_bytes(segment)

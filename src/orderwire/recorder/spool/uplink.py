@@ -22,13 +22,13 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from orderwire.persistence.durability import SMALL_RECORD_BYTES_MAX
-from orderwire.recorder.spool.cap import BACKGROUND_SHARE, Bucket, Cap
+from orderwire.recorder.spool.cap import BACKGROUND_SHARE, Cap, TokenBucket
 from orderwire.recorder.spool.compression import LARGE_RECORDS, SMALL_RECORDS, expected_ratio
 from orderwire.recorder.spool.sockets import (
     IS_LINUX,
     MARKER_PROPERTY,
-    Meter,
     Socket,
+    SocketMeter,
     Usage,
     marked_sockets,
     new_marker,
@@ -124,7 +124,7 @@ class SizeClass:
         """When it last made progress. Waiting for the cap counts as progress."""
         self._flight_bytes = 0
         self._acknowledged = _RecentBytes(QUEUE_S + batch_s)
-        self.bucket: Bucket | None = None
+        self.bucket: TokenBucket | None = None
         """Its part of the cap, if there is one."""
         self.usage = Usage(sent_bytes=0, connections=[], has_new=False)
         self.transmitted = _RecentBytes(QUEUE_S + batch_s)
@@ -436,7 +436,7 @@ class Uplink:
         self._background = BackgroundClass(silence_s)
         self.large = [*large, self._background]
         self.classes = [*self._ordinary, self._background]
-        self._meter = Meter([each.marker for each in self.classes])
+        self._meter = SocketMeter([each.marker for each in self.classes])
         self._cap: Cap | None = None
         self._regulated_at = 0.0
 

@@ -17,7 +17,7 @@ from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import Kept
 from orderwire.recorder.spool.frames import FrameReader
 from orderwire.recorder.spool.samples import Stored, import_crc32c
-from orderwire.recorder.spool.segment import Name, Positions, Segment, Span, States
+from orderwire.recorder.spool.segment import Name, Positions, SegmentSpan, SpoolSegment, States
 
 _LOG = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ def move_database(path: Path, target: Path) -> None:
     sync_directory(path.parent)
 
 
-class DatabaseSegment(Segment):
+class DatabaseSegment(SpoolSegment):
     """Its rows never change. The progress of their upload is stored in later segments."""
 
     def __init__(self, name: Name, path: Path) -> None:
@@ -70,7 +70,7 @@ class DatabaseSegment(Segment):
         self._rows: dict[int, Positions] = {}
 
     def recover(self) -> States:
-        """See `Segment.recover`."""
+        """See `SpoolSegment.recover`."""
         self.is_accounted = _repair_wal(_wal_of(self.path))
         if not self.is_accounted:  # logged here, because closing the database removes the evidence
             _LOG.error("%s ends with unreadable samples, which are lost", _wal_of(self.path))
@@ -92,7 +92,7 @@ class DatabaseSegment(Segment):
             else:
                 self.is_accounted = False
         for number, stream in ids.items():  # the index knows of rows that the table has lost
-            span = self.spans.setdefault(stream, Span())
+            span = self.spans.setdefault(stream, SegmentSpan())
             for (last,) in (
                 self._query("SELECT max(last) FROM chunks WHERE stream = ?", number) or ()
             ):
@@ -102,7 +102,7 @@ class DatabaseSegment(Segment):
         return states
 
     def _add(self, stream: int, row: int, last: int, size: int, stamp: int) -> None:
-        span = self.spans.setdefault(stream, Span(first=last))
+        span = self.spans.setdefault(stream, SegmentSpan(first=last))
         if last > span.last:
             span.last, span.stamp = last, stamp
             span.size += size
@@ -127,7 +127,7 @@ class DatabaseSegment(Segment):
             yield from (each for each in rows if all(type(value) is int for value in each))
 
     def samples(self, stream: int, after: int) -> Iterator[Stored]:
-        """See `Segment.samples`."""
+        """See `SpoolSegment.samples`."""
         rows, crc32c = self._rows.get(stream, Positions()), import_crc32c()
         for at in range(bisect_right(rows.lasts, after), len(rows.starts)):
             found = self._query("SELECT crc, data FROM chunks WHERE rowid = ?", rows.starts[at])
@@ -150,13 +150,13 @@ class DatabaseSegment(Segment):
             return None
 
     def close(self) -> None:
-        """See `Segment.close`."""
+        """See `SpoolSegment.close`."""
         if self._database is not None:
             self._database.close()
             self._database = None
 
     def remove(self) -> None:
-        """See `Segment.remove`."""
+        """See `SpoolSegment.remove`."""
         self.close()
         self.path.unlink(missing_ok=True)
         _wal_of(self.path).unlink(missing_ok=True)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from orderwire.kernel.backoff import Backoff
 from orderwire.persistence.status.records import Page, StatusRecord
-from orderwire.recorder.status.pages import Snapshot
+from orderwire.recorder.status.pages import StatusSnapshot
 from orderwire.recorder.status.producer import StatusProducer
 from orderwire.recorder.upload.brokers import RETRY_S, Brokers, is_denied, kafka
 from orderwire.recorder.upload.kafka_topics import REFUSALS
@@ -38,7 +38,7 @@ class _DeniedError(_RefusedError):
     """The brokers refuse the topic, whatever the records."""
 
 
-class Delivery:
+class StatusDelivery:
     """Has one status in flight. A newer one replaces any that waits."""
 
     def __init__(
@@ -49,7 +49,7 @@ class Delivery:
         self.serial = 0
         """The serial number of the last heartbeat that the log has acknowledged."""
         self._brokers, self._producer, self._may_send = brokers, producer, may_send
-        self._latest: Snapshot
+        self._latest: StatusSnapshot
         self._offered = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._logged: dict[int, int] = {}
@@ -61,7 +61,7 @@ class Delivery:
         """The offset of the last acknowledged heartbeat, which every later record must exceed."""
         self._warned: set[str] = set()
 
-    def offer(self, snapshot: Snapshot) -> None:
+    def offer(self, snapshot: StatusSnapshot) -> None:
         """Make this the status to send."""
         self._latest = snapshot
         self._offered.set()
@@ -71,7 +71,7 @@ class Delivery:
         while not self._may_send():
             await asyncio.sleep(_RETRY_MIN_S if not self._brokers.failing else RETRY_S)
 
-    async def relay(self, snapshot: Snapshot) -> None:
+    async def relay(self, snapshot: StatusSnapshot) -> None:
         """Send an earlier run's status, unless the brokers refuse it.
 
         If this run's status would be refused too, it waits for the missing ACL.
@@ -102,7 +102,7 @@ class Delivery:
                 self._warn(self._latest.kafka_topic, error)
                 await asyncio.sleep(REFUSED_S)
 
-    async def _send_changes(self, snapshot: Snapshot) -> None:
+    async def _send_changes(self, snapshot: StatusSnapshot) -> None:
         changed = {p.number for p in snapshot.pages if self._logged.get(p.number) != p.serial}
         due = changed | self._repeats
         if self._logged and self._loop.time() >= self._refresh_at:
@@ -118,7 +118,7 @@ class Delivery:
             self._logged[page.number] = page.serial
         self._repeats, self._offset, self.serial = changed, offsets[-1], snapshot.heartbeat.serial
 
-    async def _send(self, snapshot: Snapshot, pages: Sequence[Page]) -> list[int]:
+    async def _send(self, snapshot: StatusSnapshot, pages: Sequence[Page]) -> list[int]:
         records: list[StatusRecord] = [*map(snapshot.dated, pages), snapshot.dated_heartbeat()]
         offsets = []
         for start in range(0, len(records), BATCH_RECORDS):

@@ -1,6 +1,7 @@
 """Keeps the status of each run in the spool until the log has it.
 
-A file has `MAGIC` and then a `Snapshot` as MessagePack in a zlib stream, which includes a checksum.
+A file has `MAGIC` and then a `StatusSnapshot` as MessagePack in a zlib stream, which includes a
+checksum.
 """
 
 import contextlib
@@ -13,7 +14,7 @@ import msgspec
 from orderwire.kernel.files import write_atomically
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.status.topics import is_status_topic
-from orderwire.recorder.status.pages import Snapshot
+from orderwire.recorder.status.pages import StatusSnapshot
 
 _LOG = logging.getLogger(__name__)
 
@@ -23,7 +24,7 @@ RUNS_MAX = 1_000
 _FILES = "[0-9]" * 10 + ".status"
 
 
-class Journal:
+class StatusJournal:
     """Its methods block. A failure costs only precision, so they do not raise."""
 
     def __init__(self, directory: Path) -> None:
@@ -33,7 +34,7 @@ class Journal:
         self._number = 0
         self._has_warned = False
 
-    def open(self) -> list[Snapshot]:
+    def open(self) -> list[StatusSnapshot]:
         """Return the runs of earlier processes, oldest first."""
         snapshots = {}
         for path in sorted(self._directory.glob(_FILES)):
@@ -53,7 +54,7 @@ class Journal:
             del snapshots[snapshot.heartbeat.run]
         return list(snapshots.values())
 
-    def save(self, snapshot: Snapshot) -> None:
+    def save(self, snapshot: StatusSnapshot) -> None:
         """Replace the file of the present run. Only its last status is synced, to spare flash."""
         path = self._directory / f"{self._number + 1:010}.status"
         self._paths[snapshot.heartbeat.run] = path
@@ -71,11 +72,13 @@ class Journal:
             _remove(path)
 
 
-def _read(path: Path) -> Snapshot:
+def _read(path: Path) -> StatusSnapshot:
     content = path.read_bytes()
     if not content.startswith(MAGIC):
         raise OSError("it is corrupt, or from a later release")
-    snapshot = msgspec.msgpack.decode(zlib.decompress(content.removeprefix(MAGIC)), type=Snapshot)
+    snapshot = msgspec.msgpack.decode(
+        zlib.decompress(content.removeprefix(MAGIC)), type=StatusSnapshot
+    )
     if not is_status_topic(snapshot.kafka_topic):
         raise OSError(f"{snapshot.kafka_topic!r} is no status topic")
     return snapshot
@@ -86,5 +89,5 @@ def _remove(path: Path) -> None:
         path.unlink()
 
 
-def _duration_ns(snapshot: Snapshot) -> int:
+def _duration_ns(snapshot: StatusSnapshot) -> int:
     return snapshot.heartbeat.time_ns - snapshot.heartbeat.started_ns

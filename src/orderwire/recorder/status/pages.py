@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.status.records import Heartbeat, Page
+from orderwire.persistence.status.records import Page, RunHeartbeat
 
 _T = TypeVar("_T")
 
@@ -54,11 +54,11 @@ class Slots(Generic[_T]):
             yield index, tuple([self._entries[slot] for slot in slots if slot in self._entries])
 
 
-class Snapshot(msgspec.Struct, frozen=True):
+class StatusSnapshot(msgspec.Struct, frozen=True):
     """A run's whole status at one moment."""
 
     kafka_topic: str
-    heartbeat: Heartbeat
+    heartbeat: RunHeartbeat
     pages: tuple[Page, ...]
     boot: str
     """Identifies the monotonic clock. Empty if that is unknown."""
@@ -77,7 +77,7 @@ class Snapshot(msgspec.Struct, frozen=True):
         pages = tuple(replace(page, serial=serial) for page in self.pages)
         return replace(self, heartbeat=heartbeat, pages=pages, origin_ns=origin_ns)
 
-    def dated_heartbeat(self) -> Heartbeat:
+    def dated_heartbeat(self) -> RunHeartbeat:
         """Return the heartbeat with record times."""
         heartbeat, backlog = self.heartbeat, self.heartbeat.backlog
         if backlog.oldest_ns is not None:

@@ -11,9 +11,9 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from orderwire.recorder.status.delivery import Delivery
-from orderwire.recorder.status.journal import Journal
-from orderwire.recorder.status.pages import Snapshot
+from orderwire.recorder.status.delivery import StatusDelivery
+from orderwire.recorder.status.journal import StatusJournal
+from orderwire.recorder.status.pages import StatusSnapshot
 from orderwire.recorder.status.producer import StatusProducer
 from orderwire.recorder.status.run import RunStatus
 from orderwire.recorder.upload.appender import Appender
@@ -48,10 +48,10 @@ class StatusReporter:
         self._brokers = brokers
         self._appender = appender
         self._producer = StatusProducer(brokers, run.now_ns)
-        self._delivery = Delivery(brokers, self._producer, lambda: appender.accepts_log)
+        self._delivery = StatusDelivery(brokers, self._producer, lambda: appender.accepts_log)
         self._loop = asyncio.get_running_loop()
-        self._spool: tuple[Disk, Journal] | None = None
-        self._earlier: list[Snapshot] = []
+        self._spool: tuple[Disk, StatusJournal] | None = None
+        self._earlier: list[StatusSnapshot] = []
         """The last status of each earlier run that is still to be sent, oldest first."""
         self._tasks: tuple[asyncio.Task[None], asyncio.Task[None]] | None = None
         """Set from `start` until `stop`. A reporter that has stopped does not start again."""
@@ -64,7 +64,7 @@ class StatusReporter:
 
     async def use_spool(self, disk: "Disk") -> None:
         """Keep unsent status in this spool, and start if earlier runs have left anything."""
-        journal = Journal(disk.store.directory)
+        journal = StatusJournal(disk.store.directory)
         self._earlier = await disk.call(journal.open)
         self._spool = disk, journal
         if self._earlier or self.run.streams.slots or self.run.drops.slots:
@@ -122,7 +122,7 @@ class StatusReporter:
             await self._delivery.wait_for_log()
             snapshot = self._earlier.pop(0)
             await self._delivery.relay(self.run.conclude(snapshot))
-            await self._in_spool(Journal.remove, snapshot.heartbeat.run)
+            await self._in_spool(StatusJournal.remove, snapshot.heartbeat.run)
         await self._delivery.run()
 
     async def _report(self, interval_s: float | None, wait_s: float) -> None:
@@ -140,18 +140,20 @@ class StatusReporter:
         pause_s = _POLL_MIN_S
         while delivery.serial < snapshot.heartbeat.serial:
             if delivery.refusal:  # a later process may have the right to send it
-                await self._in_spool(Journal.save, snapshot)
+                await self._in_spool(StatusJournal.save, snapshot)
                 return
             if self._loop.time() >= began + (doubt_s if self._appender.is_cut_off else wait_s):
                 self._brokers.doubts += 1
-                await self._in_spool(Journal.save, snapshot)
+                await self._in_spool(StatusJournal.save, snapshot)
                 return
             await asyncio.sleep(pause_s)
             pause_s = min(1.2 * pause_s, _POLL_MAX_S)
         self.run.logged_serial = delivery.serial
-        await self._in_spool(Journal.remove, snapshot.heartbeat.run)
+        await self._in_spool(StatusJournal.remove, snapshot.heartbeat.run)
 
-    async def _in_spool(self, method: Callable[[Journal, Any], None], argument: object) -> None:
+    async def _in_spool(
+        self, method: Callable[[StatusJournal, Any], None], argument: object
+    ) -> None:
         """Call a method of the journal. A stalled disk must not keep the status from the log."""
         if self._spool is not None:
             disk, journal = self._spool

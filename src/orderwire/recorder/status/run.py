@@ -13,19 +13,19 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.persistence.status.records import (
     PAGES_MAX,
-    Backlog,
+    BacklogStatus,
     Continuity,
-    Heartbeat,
-    Identity,
     KeptInterval,
     Page,
     RingStatus,
+    RunHeartbeat,
+    RunIdentity,
     WindowStatus,
 )
 from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
 from orderwire.recorder.status.drops import DropLog
-from orderwire.recorder.status.pages import PAGE_ENTRIES, Snapshot
-from orderwire.recorder.status.streams import StreamTable, Totals
+from orderwire.recorder.status.pages import PAGE_ENTRIES, StatusSnapshot
+from orderwire.recorder.status.streams import StreamTable, StreamTotals
 from orderwire.recorder.status.writers import WriterTable
 from orderwire.recorder.wall_time import WallTime
 
@@ -36,7 +36,7 @@ _FIRST_WRITERS_PAGE = PAGES_MAX // 2
 
 
 class BridgeRole(NamedTuple):
-    """What a bridge records. The first fields are those of `Identity`."""
+    """What a bridge records. The first fields are those of `RunIdentity`."""
 
     kind: str
     prefix: str
@@ -70,10 +70,10 @@ class RunStatus:
         """The log has the heartbeat with this serial number, and its pages."""
         self._origin_ns = self._present_origin_ns()
         """Record time minus monotonic time. It follows only changes above `_ORIGIN_STEP_NS`."""
-        self._totals = Totals(
+        self._totals = StreamTotals(
             written=0, waiting=0, oldest_waiting_ns=None, oldest_unannounced_ns=None
         )
-        identity = Identity(participant, spool=0 if spool is None else _path_hash(spool))
+        identity = RunIdentity(participant, spool=0 if spool is None else _path_hash(spool))
         if role is None:
             self.source = participant
             is_stable = spool is not None and not _GENERATED_NAME.search(participant)
@@ -175,7 +175,7 @@ class RunStatus:
         backlog_bytes: int,
         log_origin_ns: int | None,
         certificate_expiry_s: float | None,
-    ) -> Snapshot:
+    ) -> StatusSnapshot:
         """Return the status as of `update`. Without `interval_s`, it is the run's last."""
         self._serial += 1
         self._reported_continuity = self.continuity
@@ -189,7 +189,7 @@ class RunStatus:
             offset_ms = (self._origin_ns - log_origin_ns) // NS_PER_MS
         expiry_ms = None if certificate_expiry_s is None else round(1_000 * certificate_expiry_s)
         pages = tuple(self._pages.values())
-        heartbeat = Heartbeat(
+        heartbeat = RunHeartbeat(
             run=self.id,
             serial=self._serial,
             state="stopped" if interval_s is None else "running",
@@ -199,16 +199,16 @@ class RunStatus:
             unstored_ms=max(0, now_ns - accounted_ns) // NS_PER_MS,
             interval_ms=round(1_000 * (interval_s or 0)),
             written=totals.written,
-            backlog=Backlog(totals.waiting, backlog_bytes, totals.oldest_waiting_ns),
+            backlog=BacklogStatus(totals.waiting, backlog_bytes, totals.oldest_waiting_ns),
             clock_offset_ms=offset_ms,
             source=self.source if self._kafka_topic == COMMON_TOPIC else "",
             certificate_expiry_ms=expiry_ms,
             continuity=self.continuity,
         )
         boot = self._wall.clock.boot_id
-        return Snapshot(self._kafka_topic, heartbeat, pages, boot, self._origin_ns)
+        return StatusSnapshot(self._kafka_topic, heartbeat, pages, boot, self._origin_ns)
 
-    def conclude(self, earlier: Snapshot) -> Snapshot:
+    def conclude(self, earlier: StatusSnapshot) -> StatusSnapshot:
         """Return an earlier run's last status, with times corrected as those of its samples are."""
         origin_ns = self._present_origin_ns()
         is_same_boot = bool(earlier.boot) and earlier.boot == self._wall.clock.boot_id

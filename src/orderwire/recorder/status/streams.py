@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 FAILED_MAX = ENDED_STREAMS_MAX
 
 
-class Totals(NamedTuple):
+class StreamTotals(NamedTuple):
     """The state of all streams together."""
 
     written: int
@@ -82,7 +82,7 @@ class StreamTable:
         slot = self.slots.add(status)
         self._watched[_Watched(stream, backlog, slot, now_ns)] = None
 
-    def update(self, origin_ns: int) -> Totals:
+    def update(self, origin_ns: int) -> StreamTotals:
         """Bring the entries up to date. `origin_ns` is record time minus monotonic time."""
         written = self._written_by_failed
         waiting = 0
@@ -113,7 +113,7 @@ class StreamTable:
             if stream.failure and status.acknowledged == status.held:
                 self._written_by_failed += stream.written
                 self._retire(watched)
-        return Totals(
+        return StreamTotals(
             written,
             waiting,
             min(oldest_waiting, default=None),

@@ -13,7 +13,7 @@ DEPARTED_MAX = 1_024
 """Older departures are merged into the one entry `FORGOTTEN_WRITERS`."""
 
 
-class Seen(NamedTuple):
+class SeenWriter(NamedTuple):
     """What a bridge knows about a latched writer. Times are monotonic."""
 
     depth: int
@@ -44,11 +44,11 @@ class WriterTable:
         self._forgotten: int | None = None
         """The slot of the entry `FORGOTTEN_WRITERS`, once there is one."""
 
-    def update(self, writers: Mapping[str, Seen], now_ns: int) -> None:
+    def update(self, writers: Mapping[str, SeenWriter], now_ns: int) -> None:
         """Compare the entries with the writers that are present or have just left."""
         for writer in self._present - writers.keys():
             period = self.slots[self._latest[writer]]
-            self._revise(writer, Seen(period.depth, period.since_ns, now_ns, is_certain=True))
+            self._revise(writer, SeenWriter(period.depth, period.since_ns, now_ns, is_certain=True))
         for writer, seen in writers.items():
             if writer not in self._latest:
                 self._begin(writer, seen.found_ns)
@@ -66,7 +66,7 @@ class WriterTable:
         self._present.add(writer)
         self.revision += 1
 
-    def _revise(self, writer: str, seen: Seen) -> None:
+    def _revise(self, writer: str, seen: SeenWriter) -> None:
         """Update a period that has no certain end yet. An end stays until it is withdrawn."""
         slot = self._latest[writer]
         period = self.slots[slot]

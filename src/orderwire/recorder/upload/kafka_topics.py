@@ -42,7 +42,7 @@ _UNLIMITED = 2**63 - 1
 _DEFAULT_RETENTION_MS = 604_800_000
 
 
-class TopicSettings(NamedTuple):
+class TopicPolicy(NamedTuple):
     """What a Kafka topic does with the records that it is sent."""
 
     record_bytes_max: int
@@ -81,7 +81,7 @@ class KafkaTopics:
 
     async def ensure(
         self, name: str, durability: Persistent, *, needs_transactions: bool = False
-    ) -> TopicSettings:
+    ) -> TopicPolicy:
         """Create a topic if it is missing. Raises KafkaException if the brokers refuse."""
         extensions = {RETENTION_FROM: "arrival"}
         if needs_transactions:  # the brokers' default mode may have none
@@ -136,7 +136,7 @@ class KafkaTopics:
         await create(config)
         self._knows_arrival = False
 
-    async def _describe(self, name: str, durability: Persistent) -> TopicSettings:
+    async def _describe(self, name: str, durability: Persistent) -> TopicPolicy:
         admin = kafka().admin
         resource = admin.ConfigResource("topic", name)
         found = await self._request(self._admin().describe_configs, resource)
@@ -186,7 +186,7 @@ def new_topic_config(name: str, durability: Persistent) -> dict[str, str]:
     return config
 
 
-def _settings(config: Mapping[str, str], durability: Persistent) -> TopicSettings:
+def _settings(config: Mapping[str, str], durability: Persistent) -> TopicPolicy:
     policy = config.get("cleanup.policy", "delete")
     retention_ms = int(config.get("retention.ms", _DEFAULT_RETENTION_MS))
     expires_by_timestamp = (
@@ -196,7 +196,7 @@ def _settings(config: Mapping[str, str], durability: Persistent) -> TopicSetting
         and config.get("message.timestamp.type") != "LogAppendTime"
     )
     size = int(config.get(_SIZE_LIMIT, _UNLIMITED))
-    return TopicSettings(
+    return TopicPolicy(
         record_bytes_max=min(size, durability.record_bytes_max),
         compacted="compact" in policy,
         has_lanes=config.get(_MODE) == "active-active-lanes",

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.time import UNSET_BEFORE_NS
-from orderwire.recorder.upload.kafka_topics import TopicSettings
+from orderwire.recorder.upload.kafka_topics import TopicPolicy
 from orderwire.recorder.upload.log_clock import LogClock
 
 _LOG = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ class Timestamps:
     """The timestamp policy of one stream."""
 
     def __init__(
-        self, kafka_topic: str, settings: TopicSettings, log_clock: LogClock, *, this_boot: bool
+        self, kafka_topic: str, settings: TopicPolicy, log_clock: LogClock, *, this_boot: bool
     ) -> None:
         """`this_boot`: the present wall clock has given the records their times."""
         self._name, self._settings, self._this_boot = kafka_topic, settings, this_boot

@@ -55,7 +55,7 @@ class DomainFaults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """A participant learns a peer from evidence much older than T_fail."""
 
 
-class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SyntheticDomain(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The settings of a synthetic discovery trace."""
 
     participants: int
@@ -102,12 +102,12 @@ _COLUMNS = ("process", "kind", "time", "source", "number", "age", "reason", "byt
 _Rows = dict[str, I64]
 
 
-def synthetic_domain(settings: DomainSettings) -> pa.Table:
+def synthetic_domain(settings: SyntheticDomain) -> pa.Table:
     """Return the whole trace, sorted by time."""
     return pa.Table.from_batches(list(synthetic_domain_batches(settings)), arrow_schema())
 
 
-def synthetic_domain_batches(settings: DomainSettings) -> Iterator[pa.RecordBatch]:
+def synthetic_domain_batches(settings: SyntheticDomain) -> Iterator[pa.RecordBatch]:
     """Yield the trace in time order, in batches of `CHUNK_EVENTS`."""
     rows = _ordered(list(_all_rows(settings)))
     reasons = pa.array(_REASONS, pa.string())
@@ -130,7 +130,7 @@ def synthetic_domain_batches(settings: DomainSettings) -> Iterator[pa.RecordBatc
         yield trace_batch(settings.run_id, settings.run_settings(), part, columns)
 
 
-def _all_rows(settings: DomainSettings) -> Iterator[_Rows]:
+def _all_rows(settings: SyntheticDomain) -> Iterator[_Rows]:
     rng = np.random.default_rng(settings.seed)
     promise = DiscoveryRun()
     last_begin = settings.window_ns + 3 * promise.settle_ns
@@ -217,7 +217,7 @@ def _all_rows(settings: DomainSettings) -> Iterator[_Rows]:
 
 
 def _random_sessions(
-    settings: DomainSettings, rng: np.random.Generator, last_begin: int, run_end: int
+    settings: SyntheticDomain, rng: np.random.Generator, last_begin: int, run_end: int
 ) -> _Sessions:
     """Generate random sessions. Half of the participants that end restart with a new id."""
     count = settings.participants
@@ -244,7 +244,7 @@ def _random_sessions(
 
 
 def _changes(
-    settings: DomainSettings,
+    settings: SyntheticDomain,
     rng: np.random.Generator,
     lives: _Sessions,
     pairs: tuple[I64, I64, I64, I64],

@@ -1,7 +1,7 @@
 """Large synthetic causal traces for testing the audit, generated at millions of events per second.
 
 Each message is delivered exactly `latency_ns` after its send, which preserves causal order.
-`Faults` then delays, duplicates, discards or loses some of the deliveries.
+`SyntheticFaults` then delays, duplicates, discards or loses some of the deliveries.
 """
 
 from collections.abc import Iterator
@@ -31,7 +31,7 @@ from orderwire.verify.kernels.columns import (
 CHUNK_EVENTS = 131_072
 
 
-class Faults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SyntheticFaults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The injected faults, as fractions of all per-destination messages."""
 
     delayed: float = 0.0
@@ -66,7 +66,7 @@ class SyntheticSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     algorithm: str = "jang-delta"
     short_every: int = 0
     """Every Nth message has its own lifetime, two thirds of the run's; 0 disables this."""
-    faults: Faults = Faults()
+    faults: SyntheticFaults = SyntheticFaults()
 
     def run_settings(self) -> RunSettings:
         """Return the settings that each START event records."""

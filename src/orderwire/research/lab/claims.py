@@ -8,13 +8,13 @@ import msgspec
 import numpy as np
 
 from orderwire.research.lab.experiment import Claim, Experiment
-from orderwire.research.lab.table import Mean, Sample, mean_of
+from orderwire.research.lab.table import Mean, RunMeasures, mean_of
 
 POINTS_SHOWN_MAX = 6
 """A claim with more points than this shows only the minimum and the maximum."""
 
 
-class Judged(msgspec.Struct, frozen=True, kw_only=True):
+class JudgedClaim(msgspec.Struct, frozen=True, kw_only=True):
     """A claim, its measured result, and whether it holds."""
 
     claim: str
@@ -25,12 +25,12 @@ class Judged(msgspec.Struct, frozen=True, kw_only=True):
     why: str
 
 
-def judge_claims(experiment: Experiment, samples: Sequence[Sample]) -> list[Judged]:
+def judge_claims(experiment: Experiment, samples: Sequence[RunMeasures]) -> list[JudgedClaim]:
     """Check every claim of the experiment."""
     return [_check_claim(claim, experiment.picture.x, samples) for claim in experiment.claims]
 
 
-def _check_claim(claim: Claim, x: str, samples: Sequence[Sample]) -> Judged:
+def _check_claim(claim: Claim, x: str, samples: Sequence[RunMeasures]) -> JudgedClaim:
     chosen = [
         each
         for each in samples
@@ -51,7 +51,7 @@ def _check_claim(claim: Claim, x: str, samples: Sequence[Sample]) -> Judged:
         return _shown(point, usual)
 
     if not found:
-        return Judged(
+        return JudgedClaim(
             claim=claim.claim,
             paper=claim.paper,
             ours="no result",
@@ -81,13 +81,13 @@ def _check_claim(claim: Claim, x: str, samples: Sequence[Sample]) -> Judged:
         ends = (by_mean[0], by_mean[-1])
         ours = " … ".join(f"{_number(mean)} ({shown(point)})" for point, mean in ends)
         ours += f" over {len(found)} points"
-    return Judged(claim=claim.claim, paper=claim.paper, ours=ours, holds=not outside, why=why)
+    return JudgedClaim(claim=claim.claim, paper=claim.paper, ours=ours, holds=not outside, why=why)
 
 
 Seeds = Mapping[int, float]
 
 
-def _by_point(claim: Claim, label: str, samples: Sequence[Sample]) -> dict[str, Seeds]:
+def _by_point(claim: Claim, label: str, samples: Sequence[RunMeasures]) -> dict[str, Seeds]:
     found: dict[str, dict[int, float]] = {}
     for each in samples:
         if each.series == label and claim.measure in each.measures:

@@ -20,7 +20,7 @@ from orderwire.ordering.settings import OrderingSettings
 from orderwire.research.lab.discovery_config import DiscoveryConfig
 from orderwire.research.lab.replication_config import ReplicationConfig
 from orderwire.research.lab.total_order_config import TotalOrderConfig
-from orderwire.research.sim.causal.measure import Measures, Plan, measure
+from orderwire.research.sim.causal.measure import MeasurePlan, Measures, measure
 from orderwire.research.sim.causal.scenario import ScriptedSend, Workload
 from orderwire.research.sim.engine.clocks import ClockSettings
 from orderwire.research.sim.engine.delays import Constant, Exponential
@@ -87,7 +87,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     traffic: Literal["random", "funnel"] = "random"
     """`funnel`: the other members exchange slow messages pairwise, and then send to process 0."""
 
-    def plan(self) -> Plan:
+    def plan(self) -> MeasurePlan:
         """Return the simulator's plan. Raises ValueError for invalid parameters."""
         funnel = self.traffic == "funnel"
         fan_out = (self.members - 1) // 2 if self.fan_out == HALF else self.fan_out
@@ -122,7 +122,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             loss_ratio=self.loss,
             uplink_bits_per_s=int(self.uplink_mbit * 1e6) or None,
         )
-        return Plan(
+        return MeasurePlan(
             settings=settings,
             workload=workload,
             network=network,
@@ -224,7 +224,7 @@ _FOLDERS = {"replication": "broker", "total-order": "ordering"}
 """The package that a family exercises, if its name differs from the family's."""
 
 
-class Row(msgspec.Struct, frozen=True, kw_only=True):
+class SweepRow(msgspec.Struct, frozen=True, kw_only=True):
     """One configuration with one seed."""
 
     config: AnyConfig
@@ -257,11 +257,11 @@ def _fingerprint(*parts: bytes) -> str:
 
 def run_spec(spec: str) -> str:
     """Run a row given as JSON, and return its measures as JSON. Spark tasks call this."""
-    row = msgspec.json.decode(spec, type=Row)
+    row = msgspec.json.decode(spec, type=SweepRow)
     return msgspec.json.encode(run_row(row)).decode()
 
 
-def run_row(row: Row) -> dict[str, float]:
+def run_row(row: SweepRow) -> dict[str, float]:
     """Run one row and return its measures by name.
 
     Raises ValueError if the run simulates CPU time whose cost is unknown.

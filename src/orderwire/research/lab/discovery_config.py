@@ -21,7 +21,7 @@ from orderwire.research.sim.discovery.population import (
     TABLE_3_PARTICIPANTS,
     TABLE_4_SPLITS,
     Population,
-    TopicSettings,
+    TopicPopulation,
     case,
     mixed,
 )
@@ -179,7 +179,7 @@ class DiscoveryConfig(
             population=self.population(),
             sdp=self._changed(settings),
             lan=lan,
-            topics=TopicSettings(topics=self.topics, zipf_exponent=self.zipf) if bloom else None,
+            topics=TopicPopulation(topics=self.topics, zipf_exponent=self.zipf) if bloom else None,
             start_window_ns=round(self.window_s * 1e9) if self.sdp_window else 0,
             until_ns=round(self.until_s * 1e9),
         )

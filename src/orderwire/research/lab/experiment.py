@@ -26,7 +26,7 @@ NAMED: Mapping[str, tuple[str, Iterable[str]]] = {
 """Per family, the term for a series' `algorithm` in error messages, and its valid values."""
 
 
-class Series(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Curve(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One curve: an algorithm with its settings."""
 
     label: str
@@ -42,7 +42,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The parameter values at which the series runs; empty: the whole grid."""
 
 
-class Size(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class RunSize(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The length of a run, and the number of repetitions."""
 
     messages: int = 0
@@ -139,17 +139,17 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """The values of each parameter. Every combination is run."""
     also: list[dict[str, list[Any]]] = []
     """Additional grids. A parameter that one omits takes its first value in `grid`."""
-    full: Size
-    quick: Size
-    series: list[Series]
+    full: RunSize
+    quick: RunSize
+    series: list[Curve]
     picture: Picture
     claims: list[Claim] = []
 
-    def size(self, *, quick: bool) -> Size:
+    def size(self, *, quick: bool) -> RunSize:
         """Return the size of the quick or the full version."""
         return self.quick if quick else self.full
 
-    def points(self, *, quick: bool) -> Iterator[tuple[Series, dict[str, Any], AnyConfig]]:
+    def points(self, *, quick: bool) -> Iterator[tuple[Curve, dict[str, Any], AnyConfig]]:
         """Yield the series, point and configuration for each series at each of its grid points."""
         size = self.size(quick=quick)
         grid = self.grid | size.grid

@@ -10,9 +10,9 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
 
 from orderwire.report.style import ALARM, INK, SERIES, styled
-from orderwire.research.lab.claims import Judged, said
+from orderwire.research.lab.claims import JudgedClaim, said
 from orderwire.research.lab.config import HALF
-from orderwire.research.lab.experiment import Experiment, Panel, Size
+from orderwire.research.lab.experiment import Experiment, Panel, RunSize
 
 NAMES = {
     "printed_bytes": "control bytes per copy, published layout",
@@ -73,8 +73,8 @@ _CHARACTERS_AN_INCH = 14
 def draw(
     experiment: Experiment,
     rows: Sequence[dict[str, Any]],
-    claims: Sequence[Judged],
-    size: Size,
+    claims: Sequence[JudgedClaim],
+    size: RunSize,
     seeds: int,
     *,
     quick: bool,
@@ -197,8 +197,8 @@ def _spread(panel: Panel, row: Mapping[str, Any]) -> list[dict[str, Any]]:
 def _text(
     experiment: Experiment,
     rows: Sequence[dict[str, Any]],
-    claims: Sequence[Judged],
-    size: Size,
+    claims: Sequence[JudgedClaim],
+    size: RunSize,
     seeds: int,
     characters: int,
 ) -> str:

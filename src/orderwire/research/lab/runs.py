@@ -12,11 +12,17 @@ import pyarrow.parquet as pq
 from msgspec.structs import replace
 
 from orderwire.report.style import save
-from orderwire.research.lab.claims import Judged, judge_claims
-from orderwire.research.lab.config import CALIBRATION_SEEDS, Config, Row, code_version, run_spec
+from orderwire.research.lab.claims import JudgedClaim, judge_claims
+from orderwire.research.lab.config import (
+    CALIBRATION_SEEDS,
+    Config,
+    SweepRow,
+    code_version,
+    run_spec,
+)
 from orderwire.research.lab.experiment import Experiment
 from orderwire.research.lab.picture import draw
-from orderwire.research.lab.table import Sample, tidy
+from orderwire.research.lab.table import RunMeasures, tidy
 
 ROWS = "rows"
 CALIBRATION = "calibration"
@@ -29,7 +35,7 @@ Costs: TypeAlias = Mapping[str, tuple[float, float]]
 class Planned(msgspec.Struct, frozen=True, kw_only=True):
     """One row of work, with its series and point in the figure."""
 
-    row: Row
+    row: SweepRow
     key: str
     series: str
     point: dict[str, Any]
@@ -43,7 +49,7 @@ class Figure(msgspec.Struct, frozen=True, kw_only=True):
     quick: bool
     seeds: int
     rows: list[dict[str, Any]]
-    claims: list[Judged]
+    claims: list[JudgedClaim]
     failed: list[dict[str, Any]]
     """The runs without a result: their status, and any error and replay command."""
     files: list[str]
@@ -70,11 +76,11 @@ def plan(
         options += ["--quick"] if quick else []
         if isinstance(config, Config) and config.uncalibrated:
             options += [f"--folder {shlex.quote(str(folder))}"]
-            cost = costs.get(Row(config=config.rehearsal(), seed=1).name)
+            cost = costs.get(SweepRow(config=config.rehearsal(), seed=1).name)
             if cost is not None:
                 config = replace(config, cpu_send_us=cost[0], cpu_receive_us=cost[1])
         for seed in range(1, (seeds or experiment.size(quick=quick).seeds) + 1):
-            row = Row(config=config, seed=seed)
+            row = SweepRow(config=config, seed=seed)
             replay = f"orderwire lab replay {called or experiment.name} --row {row.name}"
             planned.append(
                 Planned(
@@ -88,14 +94,14 @@ def plan(
     return planned
 
 
-def _rehearsals(experiment: Experiment, *, quick: bool) -> list[Row]:
+def _rehearsals(experiment: Experiment, *, quick: bool) -> list[SweepRow]:
     configs = [
         config
         for _, _, config in experiment.points(quick=quick)
         if isinstance(config, Config) and config.uncalibrated
     ]
     seeds = range(1, CALIBRATION_SEEDS + 1)
-    rows = [Row(config=config.rehearsal(), seed=seed) for config in configs for seed in seeds]
+    rows = [SweepRow(config=config.rehearsal(), seed=seed) for config in configs for seed in seeds]
     return list({row.name: row for row in rows}.values())
 
 
@@ -106,9 +112,9 @@ def _costs(experiment: Experiment, folder: Path, version: str) -> Costs:
     found: dict[str, list[dict[str, float]]] = {}
     for each in results(folder / experiment.name / CALIBRATION):
         if each.status == "ok" and each.key.endswith(f"-{version}"):
-            config = msgspec.json.decode(each.spec, type=Row).config
+            config = msgspec.json.decode(each.spec, type=SweepRow).config
             measures = msgspec.json.decode(each.result, type=dict[str, float])
-            found.setdefault(Row(config=config, seed=1).name, []).append(measures)
+            found.setdefault(SweepRow(config=config, seed=1).name, []).append(measures)
     return {
         name: (
             round(median(each["send_cpu_us"] for each in some), 1),
@@ -150,11 +156,11 @@ def run(
     return plot(experiment, folder, quick=quick, seeds=seeds, called=called)
 
 
-def _work(row: Row, key: str, replay: str) -> Any:
-    from orderwire.pipeline.analysis.sweep import Work
+def _work(row: SweepRow, key: str, replay: str) -> Any:
+    from orderwire.pipeline.analysis.sweep import SweepWork
 
     spec = msgspec.json.encode(row).decode()
-    return Work(key=key, spec=spec, cost=row.config.cost, replay=replay)
+    return SweepWork(key=key, spec=spec, cost=row.config.cost, replay=replay)
 
 
 def plot(
@@ -182,7 +188,7 @@ def plot(
             )
         else:
             samples.append(
-                Sample(
+                RunMeasures(
                     series=each.series,
                     algorithm=each.row.config.algorithm,
                     point=each.point,

@@ -31,7 +31,7 @@ def mean_of(values: Sequence[float]) -> Mean:
     return Mean(middle, float(stats.t.ppf((1 + CONFIDENCE) / 2, count - 1)) * spread, count)
 
 
-class Sample(msgspec.Struct, frozen=True, kw_only=True):
+class RunMeasures(msgspec.Struct, frozen=True, kw_only=True):
     """The measures of one run of one series at one grid point."""
 
     series: str
@@ -41,13 +41,13 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
     measures: dict[str, float]
 
 
-def tidy(samples: Sequence[Sample]) -> list[dict[str, Any]]:
+def tidy(samples: Sequence[RunMeasures]) -> list[dict[str, Any]]:
     """Return a row per series and point: its parameters, and `NAME` and `NAME_ci` per measure.
 
     `NAME_ci` is the half-width of the 95 % confidence interval, or None for a single seed. A
     measure that only some runs have, such as the cost of a recovery, is averaged over those runs.
     """
-    groups: dict[tuple[str, str], list[Sample]] = {}
+    groups: dict[tuple[str, str], list[RunMeasures]] = {}
     for sample in samples:
         key = (sample.series, msgspec.json.encode(sample.point).decode())
         groups.setdefault(key, []).append(sample)

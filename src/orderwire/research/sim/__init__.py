@@ -5,13 +5,13 @@
 """
 
 from orderwire.research.sim.causal.diagram import space_time
-from orderwire.research.sim.causal.run import Run, simulate
+from orderwire.research.sim.causal.run import CausalRun, simulate
 from orderwire.research.sim.causal.scenario import Scenario, read_scenario
 from orderwire.research.sim.causal.scenarios import SCENARIOS, find_scenario
 
 __all__ = [
     "SCENARIOS",
-    "Run",
+    "CausalRun",
     "Scenario",
     "find_scenario",
     "read_scenario",

@@ -9,7 +9,7 @@ import msgspec
 
 from orderwire.kernel import NS_PER_MS, stream
 from orderwire.persistence.marks import Needed
-from orderwire.persistence.merge import Entry, Merge, MergeLimits, Partition
+from orderwire.persistence.merge import Entry, Merge, MergeLimits, ReadState
 from orderwire.persistence.past import STREAMS_MAX, Past
 from orderwire.persistence.routing import Router
 from orderwire.persistence.sightings import Sightings
@@ -25,7 +25,7 @@ LIMITS = MergeLimits(cause_timeout_ns=200 * NS_PER_MS, live_bytes=20, stream_byt
 """Small enough to be reached. Every entry has size 1."""
 
 
-class Faults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class DurabilityFaults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What happens besides skewed clocks, uneven appends, and lost or reordered live samples."""
 
     writer_crashes: bool = False
@@ -61,7 +61,7 @@ class _Reader:
         self.consumed: list[int] = []
         self.deleted: set[int] = set()
         self.committed: dict[tuple[str, int], tuple[int, int, dict[int, int]]] = {}
-        self.partitions: dict[tuple[str, int], Partition] = {}
+        self.partitions: dict[tuple[str, int], ReadState] = {}
         self.bounds: dict[int, int] | None = None
         self.committed_count = 0
         self.sightings = Sightings()
@@ -71,7 +71,7 @@ class _Reader:
 class DurabilityRun:
     """One seeded run with three writers, and three readers that join at different times."""
 
-    def __init__(self, seed: int, faults: Faults, merge: type[Merge] = Merge) -> None:
+    def __init__(self, seed: int, faults: DurabilityFaults, merge: type[Merge] = Merge) -> None:
         self.seen: Counter[str] = Counter()
         """How often each hard case occurred."""
         self._random = stream(seed, "durability")

@@ -14,7 +14,12 @@ from orderwire.kernel import parsed
 from orderwire.kernel.text import decode_text
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
 from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.research.sim.causal.vectors import EXACT, Scenario, check_scenario, read_scenario
+from orderwire.research.sim.causal.vectors import (
+    EXACT,
+    VectorScenario,
+    check_scenario,
+    read_scenario,
+)
 from orderwire.research.sim.discovery.vectors import check_discovery, is_discovery
 from orderwire.research.sim.engine.vector_format import VectorError
 from orderwire.research.sim.total.vectors import check_selective_total, is_selective_total
@@ -23,7 +28,7 @@ FILE_BYTES_MAX = 16 * 1024 * 1024
 NOTHING = "the scenario has nothing to check"
 
 
-class Failure(msgspec.Struct, frozen=True):
+class VectorFailure(msgspec.Struct, frozen=True):
     """One check that failed."""
 
     file: str
@@ -39,13 +44,13 @@ class NotCovered(msgspec.Struct, frozen=True):
     why: str
 
 
-class Report(msgspec.Struct):
+class VectorReport(msgspec.Struct):
     """Outcome of all files."""
 
     files: int = 0
     checks: int = 0
     passed: int = 0
-    failed: list[Failure] = []
+    failed: list[VectorFailure] = []
     not_covered: list[NotCovered] = []
     verdicts: dict[str, str] = {}
     """File → "passed", "failed", or "not covered" when nothing in the catalog could check it."""
@@ -56,7 +61,7 @@ class Report(msgspec.Struct):
         if why is None:
             self.passed += 1
         else:
-            self.failed.append(Failure(file, algorithm, why))
+            self.failed.append(VectorFailure(file, algorithm, why))
 
 
 def find_files(path: Path) -> list[Path]:
@@ -64,7 +69,7 @@ def find_files(path: Path) -> list[Path]:
     return sorted(path.rglob("*.json")) if path.is_dir() else [path]
 
 
-def check_file(path: Path, report: Report, algorithms: Mapping[str, Algorithm]) -> None:
+def check_file(path: Path, report: VectorReport, algorithms: Mapping[str, Algorithm]) -> None:
     """Replay one file, count its checks and give it a verdict."""
     report.files += 1
     file = str(path)
@@ -81,7 +86,9 @@ def check_file(path: Path, report: Report, algorithms: Mapping[str, Algorithm]) 
         report.verdicts[file] = "passed" if report.checks > checks else "not covered"
 
 
-def _check_file(path: Path, file: str, report: Report, algorithms: Mapping[str, Algorithm]) -> None:
+def _check_file(
+    path: Path, file: str, report: VectorReport, algorithms: Mapping[str, Algorithm]
+) -> None:
     raw = _read_object(path)
     if is_discovery(raw):
         outcomes = check_discovery(raw)
@@ -98,7 +105,7 @@ def _check_file(path: Path, file: str, report: Report, algorithms: Mapping[str, 
             report.not_covered.append(NotCovered(file, "expect", NOTHING))
         return
     scenario = read_scenario(raw)
-    unknown = sorted(set(raw) - set(Scenario.__struct_encode_fields__))
+    unknown = sorted(set(raw) - set(VectorScenario.__struct_encode_fields__))
     for key in unknown:
         report.not_covered.append(NotCovered(file, key, "not a field of the documented format"))
     families = list(scenario.expect)
@@ -145,9 +152,11 @@ def _read_object(path: Path) -> dict[str, Any]:
     return raw
 
 
-def check_paths(paths: list[Path], algorithms: Mapping[str, Algorithm] = ALGORITHMS) -> Report:
+def check_paths(
+    paths: list[Path], algorithms: Mapping[str, Algorithm] = ALGORITHMS
+) -> VectorReport:
     """Replay every scenario at these paths."""
-    report = Report()
+    report = VectorReport()
     for path in paths:
         files = find_files(path)
         if not files:

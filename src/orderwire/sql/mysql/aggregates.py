@@ -10,7 +10,7 @@ from orderwire.sql.mysql import decimals
 from orderwire.sql.mysql.comparisons import equality_key, order_key
 from orderwire.sql.mysql.conversions import as_double, as_text, finite, nearest_even
 from orderwire.sql.mysql.templates import failure, fill
-from orderwire.sql.mysql.values import EXACT, NULL, Kind, Value, unsupported
+from orderwire.sql.mysql.values import EXACT, NULL, SqlKind, Value, unsupported
 
 _CONCATENATED_BYTES_MAX = 1_024
 """MySQL's `group_concat_max_len`, at which it cuts the result short."""
@@ -33,25 +33,25 @@ def _count(rows: Aggregation, first: Value, *others: Value) -> Value:
     if not rows.is_distinct:
         if others:
             raise SqlError("COUNT takes several arguments only with DISTINCT")
-        return Value(rows.of("count", first.stored), Kind.INTEGER)
+        return Value(rows.of("count", first.stored), SqlKind.INTEGER)
     counted, *keys = map(equality_key, (first, *others))
     if others:
         are_known = " AND ".join(f"{each.stored} IS NOT NULL" for each in (first, *others))
         counted = f"CASE WHEN {are_known} THEN row({counted}, {', '.join(keys)}) END"
-    return Value(rows.of("count", counted), Kind.INTEGER)
+    return Value(rows.of("count", counted), SqlKind.INTEGER)
 
 
 def _sum(rows: Aggregation, value: Value) -> Value:
     if value.kind not in EXACT:
-        return Value(finite(rows.of("sum", as_double(value))), Kind.DOUBLE)
-    return Value(rows.of("sum", decimals.shown(value).sql), Kind.DECIMAL, value.scale)
+        return Value(finite(rows.of("sum", as_double(value))), SqlKind.DOUBLE)
+    return Value(rows.of("sum", decimals.shown(value).sql), SqlKind.DECIMAL, value.scale)
 
 
 def _avg(rows: Aggregation, value: Value) -> Value:
     if value.kind not in EXACT:
-        return Value(finite(rows.of("avg", as_double(value))), Kind.DOUBLE)
+        return Value(finite(rows.of("avg", as_double(value))), SqlKind.DOUBLE)
     total = _sum(rows, value)
-    count = Value(rows.of("count", decimals.shown(value).sql), Kind.INTEGER)
+    count = Value(rows.of("count", decimals.shown(value).sql), SqlKind.INTEGER)
     mean = decimals.quotient(total, count)
     if rows.over:
         return decimals.shown(mean)
@@ -60,11 +60,11 @@ def _avg(rows: Aggregation, value: Value) -> Value:
 
 
 def _extreme(function: str, rows: Aggregation, value: Value) -> Value:
-    if value.kind is Kind.NULL:
+    if value.kind is SqlKind.NULL:
         return NULL.typed(f"(CASE WHEN {rows.of('count', 'NULL')} < 0 THEN NULL END)")
     value = decimals.shown(value)
     rows = rows._replace(is_distinct=False)
-    if value.kind in (Kind.TEXT, Kind.JSON):
+    if value.kind in (SqlKind.TEXT, SqlKind.JSON):
         return value.typed(rows.of(f"arg_{function}", f"{value.sql}, {order_key(value)}"))
     return value.typed(rows.of(function, value.stored))
 
@@ -72,7 +72,7 @@ def _extreme(function: str, rows: Aggregation, value: Value) -> Value:
 def _spread(function: str, rows: Aggregation, value: Value) -> Value:
     if rows.is_distinct:
         raise SqlError("a variance or a standard deviation cannot be DISTINCT")
-    return Value(finite(rows.of(function, as_double(value))), Kind.DOUBLE)
+    return Value(finite(rows.of(function, as_double(value))), SqlKind.DOUBLE)
 
 
 def _group_concat(rows: Aggregation, first: Value, *others: Value) -> Value:
@@ -93,7 +93,7 @@ def _group_concat(rows: Aggregation, first: Value, *others: Value) -> Value:
     joined = f"list_aggregate({listed}, 'string_agg', {literal(rows.separator)})"
     too_long = failure(f"a result of GROUP_CONCAT exceeds {_CONCATENATED_BYTES_MAX:,} bytes")
     template = f"CASE WHEN strlen($0) > {_CONCATENATED_BYTES_MAX} THEN {too_long} ELSE $0 END"
-    return Value(fill(template, joined), Kind.TEXT)
+    return Value(fill(template, joined), SqlKind.TEXT)
 
 
 AGGREGATES: dict[str, Callable[..., Value]] = {

@@ -6,7 +6,7 @@ from functools import partial
 from orderwire.sql.mysql.conversions import as_date, as_datetime, as_time
 from orderwire.sql.mysql.intervals import in_calendar
 from orderwire.sql.mysql.templates import fill
-from orderwire.sql.mysql.values import Kind, Value, literal_integer, unsupported
+from orderwire.sql.mysql.values import SqlKind, Value, literal_integer, unsupported
 
 _DATE_PARTS = {
     "day": "day($0)",
@@ -55,7 +55,7 @@ def _mode(mode: Value | None) -> int:
 
 
 def _date_part(template: str, value: Value) -> Value:
-    return Value(fill(template, as_date(value)), Kind.INTEGER)
+    return Value(fill(template, as_date(value)), SqlKind.INTEGER)
 
 
 def _week(value: Value, mode: Value | None = None) -> Value:
@@ -68,13 +68,13 @@ def _yearweek(value: Value, mode: Value | None = None) -> Value:
 
 
 def _time_part(operations: str, value: Value) -> Value:
-    return Value(f"(abs({as_time(value).sql}) {operations})", Kind.INTEGER)
+    return Value(f"(abs({as_time(value).sql}) {operations})", SqlKind.INTEGER)
 
 
 def _extract(unit: Value, value: Value) -> Value:
     name = str(unit.literal).lower()
     if name in _TIME_PARTS:  # unlike HOUR, it keeps the sign of a TIME
-        return Value(f"({as_time(value).sql} {_TIME_PARTS[name]})", Kind.INTEGER)
+        return Value(f"({as_time(value).sql} {_TIME_PARTS[name]})", SqlKind.INTEGER)
     if name == "year_month":
         return _date_part("year($0) * 100 + month($0)", value)
     if name not in ("year", "quarter", "month", "week", "day"):
@@ -83,31 +83,31 @@ def _extract(unit: Value, value: Value) -> Value:
 
 
 def _name(function: str, value: Value) -> Value:
-    return Value(f"{function}({as_date(value)})", Kind.TEXT, hides_type=True)
+    return Value(f"{function}({as_date(value)})", SqlKind.TEXT, hides_type=True)
 
 
 def _date(value: Value) -> Value:
-    return Value(as_date(value), Kind.DATE)
+    return Value(as_date(value), SqlKind.DATE)
 
 
 def _time(value: Value) -> Value:
     time = as_time(value)
-    return Value(time.sql, Kind.TIME, time.scale)
+    return Value(time.sql, SqlKind.TIME, time.scale)
 
 
 def _last_day(value: Value) -> Value:
-    return Value(f"last_day({as_date(value)})", Kind.DATE)
+    return Value(f"last_day({as_date(value)})", SqlKind.DATE)
 
 
 def _timestamp(value: Value, time: Value | None = None) -> Value:
     start = as_datetime(value)
     if time is None:
-        return Value(start.sql, Kind.DATETIME, start.scale, literal=start.literal)
-    if (time.moment or time).kind is not Kind.TIME:
+        return Value(start.sql, SqlKind.DATETIME, start.scale, literal=start.literal)
+    if (time.moment or time).kind is not SqlKind.TIME:
         raise unsupported("this second argument of TIMESTAMP", "write it like '08:00:00'")
     later = as_time(time)
     sql = in_calendar(f"({start.sql} + to_microseconds({later.sql}))")
-    return Value(sql, Kind.DATETIME, max(start.scale, later.scale))
+    return Value(sql, SqlKind.DATETIME, max(start.scale, later.scale))
 
 
 FUNCTIONS: dict[str, Callable[..., Value]] = {

@@ -16,9 +16,9 @@ from orderwire.sql.mysql.conversions import (
 from orderwire.sql.mysql.intervals import in_calendar
 from orderwire.sql.mysql.numbers import unsigned
 from orderwire.sql.mysql.templates import fill
-from orderwire.sql.mysql.values import Kind, Value, literal_integer, unsupported
+from orderwire.sql.mysql.values import SqlKind, Value, literal_integer, unsupported
 
-_LITERAL_KINDS = {"DATE": Kind.DATE, "TIME": Kind.TIME, "TIMESTAMP": Kind.DATETIME}
+_LITERAL_KINDS = {"DATE": SqlKind.DATE, "TIME": SqlKind.TIME, "TIMESTAMP": SqlKind.DATETIME}
 
 
 def cast(value: Value, target: Value, *sizes: Value) -> Value:
@@ -26,22 +26,22 @@ def cast(value: Value, target: Value, *sizes: Value) -> Value:
     numbers = [literal_integer(each, "the size of a type") for each in sizes]
     match target.literal, numbers:
         case "SIGNED", []:
-            return Value(as_integer(value), Kind.INTEGER)
+            return Value(as_integer(value), SqlKind.INTEGER)
         case "UNSIGNED", []:
             return unsigned(as_integer(value._replace(whole=None)))
         case "DOUBLE" | "REAL", []:
-            return Value(as_double(value), Kind.DOUBLE)
+            return Value(as_double(value), SqlKind.DOUBLE)
         case "DECIMAL", [] | [_] | [_, _]:
             return _decimal(value, *numbers)
         case "CHAR" | parsing.RECODED, []:
-            return Value(as_text(value), Kind.TEXT, ignores_case=value.ignores_case)
+            return Value(as_text(value), SqlKind.TEXT, ignores_case=value.ignores_case)
         case "CHAR" | parsing.RECODED, [length]:
-            return Value(f"substring({as_text(value)}, 1, {length})", Kind.TEXT)
+            return Value(f"substring({as_text(value)}, 1, {length})", SqlKind.TEXT)
         case "BINARY", []:
-            is_binary = value.kind is Kind.BINARY
-            return Value(value.sql if is_binary else f"encode({as_text(value)})", Kind.BINARY)
+            is_binary = value.kind is SqlKind.BINARY
+            return Value(value.sql if is_binary else f"encode({as_text(value)})", SqlKind.BINARY)
         case "DATE", []:
-            return Value(as_date(value), Kind.DATE)
+            return Value(as_date(value), SqlKind.DATE)
         case "DATETIME" | "TIME", [] | [0 | 1 | 2 | 3 | 4 | 5 | 6]:
             scale = numbers[0] if numbers else 0
             return (_time if target.literal == "TIME" else _datetime)(value, scale)
@@ -68,19 +68,19 @@ def _decimal(value: Value, digits: int = 10, scale: int = 0) -> Value:
 def _datetime(value: Value, scale: int) -> Value:
     given = as_datetime(value)
     if given.scale <= scale:
-        return Value(given.sql, Kind.DATETIME, scale, literal=given.literal)
+        return Value(given.sql, SqlKind.DATETIME, scale, literal=given.literal)
     unit_us = 10 ** (6 - scale)
     later = f"({given.sql} + to_microseconds({unit_us // 2}))"
     rounded = fill(f"$0 - to_microseconds(microsecond($0) % {unit_us})", later)
-    return Value(in_calendar(rounded), Kind.DATETIME, scale)
+    return Value(in_calendar(rounded), SqlKind.DATETIME, scale)
 
 
 def _time(value: Value, scale: int) -> Value:
     given = as_time(value)
     if given.scale <= scale:
-        return Value(given.sql, Kind.TIME, scale)
+        return Value(given.sql, SqlKind.TIME, scale)
     rounded = decimals.rounded_quotient(given.sql, 6 - scale)
-    return Value(f"CAST({rounded} * {10 ** (6 - scale)} AS BIGINT)", Kind.TIME, scale)
+    return Value(f"CAST({rounded} * {10 ** (6 - scale)} AS BIGINT)", SqlKind.TIME, scale)
 
 
 def typed_literal(spelled: Value, target: Value) -> Value:

@@ -12,7 +12,7 @@ from orderwire.sql.mysql.values import (
     NULL,
     NUMBERS,
     TEMPORAL,
-    Kind,
+    SqlKind,
     Value,
     condition,
     passed_on,
@@ -44,11 +44,11 @@ def _ifnull(first: Value, second: Value) -> Value:
 def _nullif(first: Value, second: Value) -> Value:
     test = compare("=", first, second).test
     is_fractional = first.kind in TEMPORAL and first.scale > 0
-    if is_fractional or (second.kind is Kind.BINARY and first.kind is not Kind.BINARY):
+    if is_fractional or (second.kind is SqlKind.BINARY and first.kind is not SqlKind.BINARY):
         raise unsupported("NULLIF of these types", "use IF")
     result = first.typed(f"(CASE WHEN {test} THEN NULL ELSE {first.stored} END)")
     if first.kind in TEMPORAL:
-        return Value(spelled(result), Kind.TEXT, moment=result)
+        return Value(spelled(result), SqlKind.TEXT, moment=result)
     return passed_on(result, first)
 
 
@@ -60,14 +60,14 @@ def _extreme(function: str, first: Value, second: Value, *others: Value) -> Valu
     """Unlike in DuckDB, one null makes the result null."""
     given = [first, second, *others]
     kinds = {each.kind for each in given}
-    if Kind.NULL in kinds:
+    if SqlKind.NULL in kinds:
         return unified([*given, NULL])[-1]
     if not (len(kinds) == 1 or kinds <= NUMBERS or kinds <= CALENDAR):
         raise unsupported(f"{function.upper()} of different types", "CAST them to one type")
     values = unified([decimals.shown(each)._replace(instant=None) for each in given])
     places = [f"${at}" for at in range(len(values))]
     chosen = f"{function}({', '.join(places)})"
-    if values[0].kind in (Kind.TEXT, Kind.JSON):
+    if values[0].kind in (SqlKind.TEXT, SqlKind.JSON):
         keys = [order_key(values[0].typed(each)) for each in places]
         pairs = [f"WHEN {key} THEN {each}" for key, each in zip(keys, places, strict=True)]
         if function == "greatest":  # it takes the last of equal texts

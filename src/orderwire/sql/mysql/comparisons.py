@@ -18,7 +18,7 @@ from orderwire.sql.mysql.values import (
     EXACT,
     NUMBERS,
     Bound,
-    Kind,
+    SqlKind,
     Value,
     condition,
     integer,
@@ -35,11 +35,11 @@ _YEARS = range(1_900, 9_999)
 
 def equality_key(value: Value) -> str:
     """Return what is the same for values that MySQL puts into one group. Raises SqlError."""
-    if value.kind is Kind.JSON:
+    if value.kind is SqlKind.JSON:
         raise unsupported("grouping, sorting or comparing JSON", "select a field with ->>")
     if value.instant:
         return value.stored if value.instant[1].is_fixed else value.sql
-    if value.kind is not Kind.TEXT:
+    if value.kind is not SqlKind.TEXT:
         return decimals.shown(value).sql
     trimmed = f"rtrim({value.sql}, ' ')"
     return f"lower({trimmed})" if value.ignores_case else trimmed
@@ -48,7 +48,7 @@ def equality_key(value: Value) -> str:
 def order_key(value: Value) -> str:
     """Return what sorts as a value does in MySQL. Raises SqlError."""
     key = value.stored if value.instant else equality_key(value)
-    return f"({key} || '{_PADDING}')" if value.kind is Kind.TEXT else key
+    return f"({key} || '{_PADDING}')" if value.kind is SqlKind.TEXT else key
 
 
 def ordered(value: Value, *, descends: bool) -> str:
@@ -58,50 +58,52 @@ def ordered(value: Value, *, descends: bool) -> str:
 
 def comparable(values: Sequence[Value], *, in_order: bool) -> list[str]:
     """Return operands in the type in which MySQL compares them. Raises SqlError."""
-    typed = [each for each in values if each.kind is not Kind.NULL]
+    typed = [each for each in values if each.kind is not SqlKind.NULL]
     converted = iter(_comparable(typed, in_order) if typed else ())
-    return ["NULL" if each.kind is Kind.NULL else next(converted) for each in values]
+    return ["NULL" if each.kind is SqlKind.NULL else next(converted) for each in values]
 
 
 def _comparable(values: Sequence[Value], in_order: bool) -> list[str]:
     kinds = {each.kind for each in values}
-    if kinds == {Kind.TEXT}:
+    if kinds == {SqlKind.TEXT}:
         ignores_case = any(each.ignores_case for each in values)
         key = order_key if in_order else equality_key
         return [key(each._replace(ignores_case=ignores_case)) for each in values]
-    if values[0].is_column and values[0].kind is Kind.INTEGER:
+    if values[0].is_column and values[0].kind is SqlKind.INTEGER:
         values = [_as_whole(each) for each in values]
         kinds = {each.kind for each in values}
     if kinds <= EXACT:
         scale = max(each.stored_scale for each in values)
         return [decimals.units(each, scale) for each in values]
-    if kinds <= NUMBERS | {Kind.TEXT}:
-        if values[0].kind is Kind.TEXT and any(each.kind is Kind.TEXT for each in values[1:]):
+    if kinds <= NUMBERS | {SqlKind.TEXT}:
+        if values[0].kind is SqlKind.TEXT and any(each.kind is SqlKind.TEXT for each in values[1:]):
             raise unsupported("comparing a text with both texts and numbers", "quote the numbers")
         return [as_double(each) for each in values]
-    if kinds == {Kind.DATE}:
+    if kinds == {SqlKind.DATE}:
         return [as_date(each) for each in values]
     if all(each.instant for each in values):
         return [each.in_file or f"make_timestamptz(epoch_us({each.stored}))" for each in values]
-    if kinds <= CALENDAR | {Kind.TEXT} and (
+    if kinds <= CALENDAR | {SqlKind.TEXT} and (
         values[0].kind in CALENDAR
         or len(values) == 2
         or all(each.kind in CALENDAR for each in values[1:])
     ):
         return [_compared_moment(each) for each in values]
-    if kinds == {Kind.TIME}:
+    if kinds == {SqlKind.TIME}:
         return [each.sql for each in values]
-    if kinds == {Kind.TIME, Kind.TEXT}:  # as texts, unless MySQL's plan stores the time
-        if any(each.is_column and each.kind is Kind.TIME for each in values):
+    if kinds == {SqlKind.TIME, SqlKind.TEXT}:  # as texts, unless MySQL's plan stores the time
+        if any(each.is_column and each.kind is SqlKind.TIME for each in values):
             raise unsupported("comparing a column of times with a text", "write TIME '08:00:00'")
-        return _comparable([Value(as_text(each), Kind.TEXT) for each in values], in_order)
+        return _comparable([Value(as_text(each), SqlKind.TEXT) for each in values], in_order)
     has_hexadecimal = any(isinstance(each.literal, bytes) for each in values)
-    if has_hexadecimal and any(it.kind is Kind.TEXT and not it.is_constant for it in values):
+    if has_hexadecimal and any(it.kind is SqlKind.TEXT and not it.is_constant for it in values):
         # MySQL would read the bytes as text.
         raise unsupported("comparing a text with a hexadecimal literal", "CAST the text AS BINARY")
-    if kinds <= {Kind.BINARY, Kind.TEXT}:
-        return [each.sql if each.kind is Kind.BINARY else f"encode({each.sql})" for each in values]
-    if Kind.JSON in kinds:
+    if kinds <= {SqlKind.BINARY, SqlKind.TEXT}:
+        return [
+            each.sql if each.kind is SqlKind.BINARY else f"encode({each.sql})" for each in values
+        ]
+    if SqlKind.JSON in kinds:
         raise unsupported("comparing JSON", "select a field with ->>")
     names = " and ".join(sorted(kind.name for kind in kinds))
     raise unsupported(f"comparing values of the types {names}", "CAST them to one type")
@@ -120,7 +122,7 @@ def _as_whole(value: Value) -> Value:
 
 
 def _compared_moment(value: Value) -> str:
-    if value.kind is Kind.TEXT and value.moment is None and value.literal is None:
+    if value.kind is SqlKind.TEXT and value.moment is None and value.literal is None:
         # MySQL would compare an invalid text as the zero date.
         raise unsupported("comparing a time with a computed text", "CAST the text AS DATETIME")
     return as_datetime(value).sql
@@ -132,7 +134,7 @@ def compare(operator: str, left: Value, right: Value) -> Value:
         return compare(_MIRRORED[operator], right, left)
     first, second = comparable([left, right], in_order=operator not in ("=", "<>", "<=>"))
     test = f"{first} {operator.replace('<=>', 'IS NOT DISTINCT FROM')} {second}"
-    if not (left.is_column and right.is_constant) or right.kind is Kind.NULL:
+    if not (left.is_column and right.is_constant) or right.kind is SqlKind.NULL:
         return condition(test)
     if left.instant and operator not in ("<>", "<=>"):
         return _instant_compared(operator, left, as_datetime(right), test)
@@ -145,7 +147,7 @@ def compare(operator: str, left: Value, right: Value) -> Value:
 
 def listed(values: Sequence[Value]) -> list[str]:
     """Return the operands of IN or CASE. Raises SqlError."""
-    if any(each.kind is Kind.TIME for each in values):  # MySQL compares some as texts
+    if any(each.kind is SqlKind.TIME for each in values):  # MySQL compares some as texts
         raise unsupported("a time of day in IN or after CASE", "compare it with =")
     return comparable(values, in_order=False)
 
@@ -166,11 +168,11 @@ def _among(
 ) -> Value:
     if key == column.stored:
         return condition(test, [Bound(key, "=", keys)])
-    if column.ignores_case and all(each.kind is Kind.TEXT for each in options):
+    if column.ignores_case and all(each.kind is SqlKind.TEXT for each in options):
         return condition(test)
-    if any(each.kind is not Kind.TEXT or each.literal is None for each in options):
+    if any(each.kind is not SqlKind.TEXT or each.literal is None for each in options):
         return condition(test)
-    if column.kind is not Kind.TEXT:
+    if column.kind is not SqlKind.TEXT:
         return condition(test)
     names = [str(each.literal).rstrip(" ") for each in options]
     if len(names) <= _RANGES_MAX:

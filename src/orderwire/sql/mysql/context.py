@@ -10,7 +10,7 @@ from orderwire.pipeline.queries.rows import Columns
 from orderwire.pipeline.storage.reader.scans import Scan
 
 
-class Tables(Protocol):
+class SqlTables(Protocol):
     """The tables that a statement may read: the lake's, and those of `information_schema`."""
 
     def find(self, name: str) -> tuple[str, pa.Schema]:
@@ -27,10 +27,10 @@ class Tables(Protocol):
         """Return the value of a constant expression in DuckDB's SQL."""
 
 
-class Context(NamedTuple):
+class SqlContext(NamedTuple):
     """The circumstances of one statement."""
 
-    tables: Tables
+    tables: SqlTables
     time_zone: str
     """A result of `checked_time_zone`."""
     now: datetime

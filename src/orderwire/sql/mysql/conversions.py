@@ -12,7 +12,7 @@ from orderwire.sql.mysql.values import (
     EXACT,
     NULL,
     NUMBERS,
-    Kind,
+    SqlKind,
     Value,
     null,
     unsupported,
@@ -46,11 +46,11 @@ _TEXT_OF_DOUBLE = (
 JSON_STRING = r'"(?:[^"\\]|\\.)*"'
 _SPACED_JSON = rf"""regexp_replace($0 || ',', '(?:{JSON_STRING}|[^",:])*[,:]', '\0 ', 'g')[:-3]"""
 _REMEDIES = {
-    Kind.JSON: "select a field with ->>",
-    Kind.BINARY: "use HEX or LENGTH",
-    Kind.DATE: "use DATEDIFF, an INTERVAL or UNIX_TIMESTAMP",
-    Kind.DATETIME: "use TIMESTAMPDIFF, an INTERVAL or UNIX_TIMESTAMP",
-    Kind.TIME: "use TIME_TO_SEC",
+    SqlKind.JSON: "select a field with ->>",
+    SqlKind.BINARY: "use HEX or LENGTH",
+    SqlKind.DATE: "use DATEDIFF, an INTERVAL or UNIX_TIMESTAMP",
+    SqlKind.DATETIME: "use TIMESTAMPDIFF, an INTERVAL or UNIX_TIMESTAMP",
+    SqlKind.TIME: "use TIME_TO_SEC",
 }
 
 
@@ -84,37 +84,37 @@ def nearest_even(sql: str) -> str:
 
 def _is_plain_text(value: Value) -> bool:
     is_time = value.moment is not None and value.literal is None
-    return value.kind is Kind.TEXT and not (is_time or value.hides_type)
+    return value.kind is SqlKind.TEXT and not (is_time or value.hides_type)
 
 
 def as_double(value: Value) -> str:
     """Return a value as a DOUBLE."""
     match value.kind:
-        case Kind.DOUBLE:
+        case SqlKind.DOUBLE:
             return value.sql
-        case Kind.NULL | Kind.FLOAT:
+        case SqlKind.NULL | SqlKind.FLOAT:
             return f"CAST({value.sql} AS DOUBLE)"
-        case Kind.INTEGER | Kind.DECIMAL:
+        case SqlKind.INTEGER | SqlKind.DECIMAL:
             return value.approximation or decimals.to_double(value)
-        case Kind.TEXT if _is_plain_text(value):
+        case SqlKind.TEXT if _is_plain_text(value):
             template = f"CASE WHEN isinf($0) THEN sign($0) * {sys.float_info.max!r} ELSE $0 END"
             return fill(template, f"CAST({leading_number(value.sql)} AS DOUBLE)")
-        case Kind.JSON:
+        case SqlKind.JSON:
             template = "CASE $0 WHEN 'true' THEN '1' WHEN 'null' THEN '0' ELSE $0 ->> '$' END"
-            return as_double(Value(fill(template, value.sql), Kind.TEXT))
+            return as_double(Value(fill(template, value.sql), SqlKind.TEXT))
     raise refusal(value.moment or value, "a number")
 
 
 def as_integer(value: Value) -> str:
     """Return a value as a BIGINT."""
     match value.kind:
-        case Kind.INTEGER:
+        case SqlKind.INTEGER:
             return value.sql
-        case Kind.NULL | Kind.FLOAT | Kind.DOUBLE:
+        case SqlKind.NULL | SqlKind.FLOAT | SqlKind.DOUBLE:
             return f"CAST({value.sql} AS BIGINT)"
-        case Kind.DECIMAL:
+        case SqlKind.DECIMAL:
             return f"CAST({value.whole or decimals.units(value, 0)} AS BIGINT)"
-        case Kind.TEXT if _is_plain_text(value):
+        case SqlKind.TEXT if _is_plain_text(value):
             digits = f"regexp_extract($0, {_INTEGER}, 1)"
             return fill(f"CAST(if({digits} = '', '0', {digits}) AS BIGINT)", value.sql)
     raise refusal(value.moment or value, "a number")
@@ -128,14 +128,14 @@ def as_decimal(value: Value, scale: int) -> Value:
         sql = decimals.from_text(leading_number(value.sql), scale)
     else:  # MySQL also starts from a double's shortest spelling
         sql = decimals.from_text(f"CAST({as_double(value)} AS VARCHAR)", scale)
-    return Value(sql, Kind.DECIMAL, scale)
+    return Value(sql, SqlKind.DECIMAL, scale)
 
 
 def as_test(value: Value) -> str:
     """Return a value as a BOOLEAN."""
     if value.test:
         return value.test
-    if value.kind is Kind.JSON:  # MySQL compares it with JSON's 0
+    if value.kind is SqlKind.JSON:  # MySQL compares it with JSON's 0
         raise refusal(value, "a condition")
     return f"({value.sql if value.kind in EXACT else as_double(value)} <> 0)"
 
@@ -146,12 +146,12 @@ def as_text(value: Value) -> str:
         raise unsupported(
             "a choice among values with different digits as text", "CAST them to one type"
         )
-    if value.kind is Kind.FLOAT:
+    if value.kind is SqlKind.FLOAT:
         return fill(_TEXT_OF_DOUBLE, f"CAST(printf('%.6g', {value.sql}) AS DOUBLE)")
-    if value.kind is Kind.DOUBLE:  # MySQL may shorten a longer one, depending on its plan
+    if value.kind is SqlKind.DOUBLE:  # MySQL may shorten a longer one, depending on its plan
         too_long = failure("a DOUBLE has too many digits to become a text; ROUND it")
         return fill(f"CASE WHEN length($0) > 22 THEN {too_long} ELSE $0 END", spelled(value))
-    if value.kind is Kind.BINARY:
+    if value.kind is SqlKind.BINARY:
         raise refusal(value, "text")
     return spelled(value)
 
@@ -159,27 +159,27 @@ def as_text(value: Value) -> str:
 def spelled(value: Value) -> str:
     """Return any value but a FLOAT as MySQL's text protocol has it."""
     match value.kind:
-        case Kind.TEXT | Kind.BINARY:
+        case SqlKind.TEXT | SqlKind.BINARY:
             return value.sql
-        case Kind.INTEGER | Kind.DECIMAL:
+        case SqlKind.INTEGER | SqlKind.DECIMAL:
             return decimals.spelled(value)
-        case Kind.DOUBLE:
+        case SqlKind.DOUBLE:
             return fill(_TEXT_OF_DOUBLE, value.sql)
-        case Kind.DATETIME:
+        case SqlKind.DATETIME:
             whole = f"strftime({value.sql}, '%Y-%m-%d %H:%M:%S{'.%f' if value.scale else ''}')"
             return f"left({whole}, {20 + value.scale})" if 0 < value.scale < 6 else whole
-        case Kind.TIME:
+        case SqlKind.TIME:
             fields = "abs($0) // 3600000000, abs($0) // 60000000 % 60, abs($0) // 1000000 % 60"
             form = "%s%02d:%02d:%02d"
             if value.scale:
                 form += f".%0{value.scale}d"
                 fields += f", abs($0) % 1000000 // {10 ** (6 - value.scale)}"
             return fill(f"printf('{form}', if($0 < 0, '-', ''), {fields})", value.sql)
-        case Kind.JSON:
+        case SqlKind.JSON:
             number = _TEXT_OF_DOUBLE.replace("$0", "CAST($0 AS DOUBLE)")
             number = rf"regexp_replace({number}, '^-?[0-9]+$', '\0.0')"
             return fill(f"if(json_type($0) = 'DOUBLE', {number}, {_SPACED_JSON})", value.sql)
-        case Kind.NULL | Kind.DATE:
+        case SqlKind.NULL | SqlKind.DATE:
             return f"CAST({value.sql} AS VARCHAR)"
     raise refusal(value, "text")
 
@@ -190,15 +190,15 @@ def as_calendar(value: Value) -> Value:
         return value
     if value.moment is not None and value.moment.kind in CALENDAR:
         return value.moment
-    if value.kind is Kind.NULL:
-        return Value(null(Kind.DATETIME), Kind.DATETIME)
-    if value.kind is Kind.TEXT and value.literal is not None:
+    if value.kind is SqlKind.NULL:
+        return Value(null(SqlKind.DATETIME), SqlKind.DATETIME)
+    if value.kind is SqlKind.TEXT and value.literal is not None:
         raise SqlError(
             f"{str(value.literal)[:40]!r} is not a valid date or time; write it like "
             "'2026-01-31' or '2026-01-31 08:00:00', or use STR_TO_DATE"
         )
-    if value.kind is Kind.TEXT:
-        return Value(fill(_DATETIME_OF_TEXT, value.sql), Kind.DATETIME, 6)
+    if value.kind is SqlKind.TEXT:
+        return Value(fill(_DATETIME_OF_TEXT, value.sql), SqlKind.DATETIME, 6)
     raise unsupported(
         f"a value of the type {value.kind.name} as a date", "use FROM_UNIXTIME or STR_TO_DATE"
     )
@@ -207,35 +207,37 @@ def as_calendar(value: Value) -> Value:
 def as_datetime(value: Value) -> Value:
     """Return a value as a DATETIME."""
     found = as_calendar(value)
-    if found.kind is Kind.DATETIME:
+    if found.kind is SqlKind.DATETIME:
         return found
     if isinstance(found.literal, datetime):
         return literals.moment(found.literal, 0)
-    return Value(f"CAST({found.sql} AS TIMESTAMP)", Kind.DATETIME, is_constant=found.is_constant)
+    return Value(f"CAST({found.sql} AS TIMESTAMP)", SqlKind.DATETIME, is_constant=found.is_constant)
 
 
 def as_date(value: Value) -> str:
     """Return a value as a DATE."""
     found = as_calendar(value)
-    return found.sql if found.kind is Kind.DATE else f"CAST({found.sql} AS DATE)"
+    return found.sql if found.kind is SqlKind.DATE else f"CAST({found.sql} AS DATE)"
 
 
 def as_time(value: Value) -> Value:
     """Return a TIME, or the time of day of a DATETIME."""
     known = value.moment or value
-    if known.kind is Kind.TIME:
+    if known.kind is SqlKind.TIME:
         return known
     # MySQL misreads a T in a text when it looks for a time of day.
-    if value.kind is Kind.TEXT and (known.kind is not Kind.DATETIME or "T" in str(value.literal)):
+    if value.kind is SqlKind.TEXT and (
+        known.kind is not SqlKind.DATETIME or "T" in str(value.literal)
+    ):
         raise unsupported("this text as a time of day", "write it like '08:00:00'")
     found = as_datetime(known)
     sql = fill("epoch_us($0) - epoch_us(date_trunc('day', $0))", found.sql)
-    return Value(sql, Kind.TIME, found.scale)
+    return Value(sql, SqlKind.TIME, found.scale)
 
 
 def unified(values: Sequence[Value]) -> list[Value]:
     """Return alternatives in their common type, as for CASE or UNION."""
-    typed = [each for each in values if each.kind is not Kind.NULL]
+    typed = [each for each in values if each.kind is not SqlKind.NULL]
     if not typed:
         return [NULL for _ in values]
     converted = _unified(typed)
@@ -243,11 +245,11 @@ def unified(values: Sequence[Value]) -> list[Value]:
         is_unsigned=all(each.is_unsigned for each in typed),
         ignores_case=any(each.ignores_case for each in typed),
         has_mixed_scales=_has_mixed_scales(typed, converted[0]),
-        hides_type=converted[0].kind is Kind.TEXT and not all(map(_is_plain_text, typed)),
+        hides_type=converted[0].kind is SqlKind.TEXT and not all(map(_is_plain_text, typed)),
     )
     stored = (each.stored for each in converted)
     return [
-        common.typed(null(common.kind) if each.kind is Kind.NULL else next(stored))
+        common.typed(null(common.kind) if each.kind is SqlKind.NULL else next(stored))
         for each in values
     ]
 
@@ -255,34 +257,34 @@ def unified(values: Sequence[Value]) -> list[Value]:
 def _unified(values: Sequence[Value]) -> list[Value]:
     kinds = {each.kind for each in values}
     scale = max(each.scale for each in values)
-    if kinds <= EXACT and (Kind.DECIMAL in kinds or len({v.is_unsigned for v in values}) > 1):
+    if kinds <= EXACT and (SqlKind.DECIMAL in kinds or len({v.is_unsigned for v in values}) > 1):
         stored = max(each.stored_scale for each in values)
         return [
-            Value(decimals.units(v, stored), Kind.DECIMAL, scale, stored - scale) for v in values
+            Value(decimals.units(v, stored), SqlKind.DECIMAL, scale, stored - scale) for v in values
         ]
     if all(each.instant for each in values):
         return list(values)
     if len(kinds) == 1:
         return [each._replace(scale=scale, instant=None) for each in values]
-    if kinds == {Kind.FLOAT, Kind.INTEGER}:  # the type depends on the width of the integer
-        if all(each.kind is Kind.FLOAT or each.literal in range(-9, 10) for each in values):
-            kind = Kind.FLOAT if values[0].kind is Kind.FLOAT else Kind.DOUBLE
+    if kinds == {SqlKind.FLOAT, SqlKind.INTEGER}:  # the type depends on the width of the integer
+        if all(each.kind is SqlKind.FLOAT or each.literal in range(-9, 10) for each in values):
+            kind = SqlKind.FLOAT if values[0].kind is SqlKind.FLOAT else SqlKind.DOUBLE
             return [Value(f"CAST({each.sql} AS {kind.value})", kind) for each in values]
     elif kinds <= NUMBERS:
-        return [Value(as_double(each), Kind.DOUBLE) for each in values]
+        return [Value(as_double(each), SqlKind.DOUBLE) for each in values]
     if kinds <= CALENDAR:
-        return [Value(as_datetime(each).sql, Kind.DATETIME, scale) for each in values]
-    if Kind.TEXT in kinds and not kinds & {Kind.BINARY, Kind.JSON}:
-        return [Value(as_text(each), Kind.TEXT) for each in values]
+        return [Value(as_datetime(each).sql, SqlKind.DATETIME, scale) for each in values]
+    if SqlKind.TEXT in kinds and not kinds & {SqlKind.BINARY, SqlKind.JSON}:
+        return [Value(as_text(each), SqlKind.TEXT) for each in values]
     names = " and ".join(sorted(kind.name for kind in kinds))
     raise unsupported(f"a choice among values of the types {names}", "CAST them to one type")
 
 
 def _has_mixed_scales(values: Sequence[Value], common: Value) -> bool:
-    if common.kind in NUMBERS and any(each.kind is Kind.FLOAT for each in values):
+    if common.kind in NUMBERS and any(each.kind is SqlKind.FLOAT for each in values):
         return True
-    if common.kind is Kind.DOUBLE:  # a whole number has the same spelling in both types
+    if common.kind is SqlKind.DOUBLE:  # a whole number has the same spelling in both types
         return any(each.has_mixed_scales or each.scale for each in values)
-    return common.kind is Kind.DECIMAL and any(
+    return common.kind is SqlKind.DECIMAL and any(
         each.has_mixed_scales or each.scale != common.scale for each in values
     )

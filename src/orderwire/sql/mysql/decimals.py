@@ -7,7 +7,7 @@ error there, so a result is exact or absent.
 from decimal import Decimal
 
 from orderwire.sql.mysql.templates import fill
-from orderwire.sql.mysql.values import Kind, Value, unsupported
+from orderwire.sql.mysql.values import SqlKind, Value, unsupported
 
 _POWER_MAX = 37
 _WORD_DIGITS = 9
@@ -59,7 +59,7 @@ def quotient(dividend: Value, divisor: Value) -> Value:
     )
     scale = min(dividend.scale + _QUOTIENT_DIGITS, 30)
     sql = f"({units(dividend, stored + second)} // nullif({divisor.sql}, 0))"
-    return Value(sql, Kind.DECIMAL, scale, stored - scale)
+    return Value(sql, SqlKind.DECIMAL, scale, stored - scale)
 
 
 def _whole_words(digits: int) -> int:
@@ -70,7 +70,7 @@ def to_double(value: Value) -> str:
     """Return the double that is nearest to an exact number."""
     if isinstance(value.literal, int | Decimal):
         return f"CAST('{float(value.literal)!r}' AS DOUBLE)"
-    if value.kind is Kind.INTEGER:
+    if value.kind is SqlKind.INTEGER:
         return f"CAST({value.sql} AS DOUBLE)"
     parsed = f"CAST(CAST($0 AS VARCHAR) || 'e-{value.stored_scale}' AS DOUBLE)"
     if value.stored_scale > 22:  # a larger power of ten is no exact double

@@ -11,12 +11,12 @@ from orderwire.sql.mysql.aggregates import AGGREGATES, Aggregation
 from orderwire.sql.mysql.clocks import CLOCK_FUNCTIONS
 from orderwire.sql.mysql.comparisons import ordered
 from orderwire.sql.mysql.conversions import as_test
-from orderwire.sql.mysql.groups import Groups
+from orderwire.sql.mysql.groups import QueryGroups
 from orderwire.sql.mysql.intervals import shifted
 from orderwire.sql.mysql.parsing import RECODED, TYPED_LITERAL, only, spelling, unwrapped
 from orderwire.sql.mysql.scopes import Outside
 from orderwire.sql.mysql.sources import Relation
-from orderwire.sql.mysql.values import NULL, Kind, Value, integer, unsupported
+from orderwire.sql.mysql.values import NULL, SqlKind, Value, integer, unsupported
 
 _SQL_CHARACTERS_MAX = 8 << 20
 _ARITHMETIC: Mapping[type[exp.Expr], str] = {
@@ -48,7 +48,7 @@ class Clause:
         column: Callable[[exp.Column], Value],
         rows: "Clause | None" = None,
         named: Mapping[str, exp.Window] | None = None,
-        groups: Groups | None = None,
+        groups: QueryGroups | None = None,
     ) -> None:
         self.statement = outside.statement
         self._defined = outside.defined
@@ -83,7 +83,7 @@ class Clause:
 
     def folded(self, value: Value) -> Value:
         """Turn a constant text into a literal, so that it is known whether it spells a time."""
-        if value.kind is not Kind.TEXT or not value.is_constant or value.moment or value.literal:
+        if value.kind is not SqlKind.TEXT or not value.is_constant or value.moment or value.literal:
             return value
         zone = self.statement.clock.zone
         return literals.of(zone.evaluate(value.sql), zone)
@@ -107,13 +107,13 @@ class Clause:
         if len(node.this) % 2:
             raise unsupported("an odd number of hexadecimal digits")
         content = bytes.fromhex(node.this)
-        return Value(f"unhex('{content.hex()}')", Kind.BINARY, literal=content)
+        return Value(f"unhex('{content.hex()}')", SqlKind.BINARY, literal=content)
 
     def _introduced(self, node: exp.Introducer) -> Value:
         value = self.value(node.expression)
         if node.name.lower() != "_binary":
             raise unsupported(f"the prefix {node.name}", "leave it out")
-        return casts.cast(value, Value("", Kind.WORD, literal="BINARY"))
+        return casts.cast(value, Value("", SqlKind.WORD, literal="BINARY"))
 
     def _variable(self, node: exp.SessionParameter) -> Value:
         name = ".".join(filter(None, (node.text("kind"), node.name)))
@@ -122,7 +122,7 @@ class Clause:
     def _collated(self, node: exp.Collate) -> Value:
         value = self.value(node.this)
         name = node.expression.name.lower()
-        if value.kind is Kind.TEXT and name == "utf8mb4_bin":
+        if value.kind is SqlKind.TEXT and name == "utf8mb4_bin":
             return value._replace(ignores_case=False)
         if value.ignores_case and name.endswith("_ci"):
             return value
@@ -204,7 +204,7 @@ class Clause:
             rows = rows._replace(is_distinct=True)
             nodes = nodes[0].expressions
         elif name == "count" and nodes == [exp.Star()]:
-            return Value(rows.of("count", "*"), Kind.INTEGER)
+            return Value(rows.of("count", "*"), SqlKind.INTEGER)
         if separator := node.args.get("separator"):
             rows = rows._replace(separator=separator.name)
         if order := node.args.get("order"):
@@ -257,6 +257,6 @@ NODES: Mapping[type[exp.Expr], Callable[[Clause, Any], Value]] = {
     exp.Paren: lambda clause, node: clause.value(node.this),
     exp.SessionParameter: Clause._variable,
     exp.Subquery: Clause._scalar,
-    exp.Var: lambda _, node: Value("", Kind.WORD, literal=node.name),
+    exp.Var: lambda _, node: Value("", SqlKind.WORD, literal=node.name),
     exp.Window: Clause._window,
 }

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from sqlglot import exp
 
-from orderwire.sql.mysql.groups import Groups, grouped_nodes, is_aggregate
-from orderwire.sql.mysql.sources import Source, Stored
+from orderwire.sql.mysql.groups import QueryGroups, grouped_nodes, is_aggregate
+from orderwire.sql.mysql.sources import Source, StoredTable
 from orderwire.sql.mysql.values import Value
 
 _TIME = "_time"
@@ -15,11 +15,15 @@ _COLUMNS = {"topic", "tag", _TIME}
 def needs_only_extremes(
     select: exp.Select,
     sources: Sequence[Source],
-    groups: Groups | None,
+    groups: QueryGroups | None,
     filters: Sequence[Value],
 ) -> bool:
     """Return whether `Scan.only_extremes` holds. `filters` are the operands of WHERE's AND."""
-    if len(sources) != 1 or not isinstance(sources[0], Stored) or set(sources[0].used) - _COLUMNS:
+    if (
+        len(sources) != 1
+        or not isinstance(sources[0], StoredTable)
+        or set(sources[0].used) - _COLUMNS
+    ):
         return False
     if groups is None and not select.args.get("distinct"):
         return False

@@ -8,7 +8,7 @@ from orderwire.pipeline.storage.reader.spelling import literal
 from orderwire.sql.mysql.calendar import week_template, week_year_template
 from orderwire.sql.mysql.conversions import as_datetime, as_text, as_time
 from orderwire.sql.mysql.templates import failure, fill
-from orderwire.sql.mysql.values import Kind, Value, literal_text, unsupported
+from orderwire.sql.mysql.values import SqlKind, Value, literal_text, unsupported
 
 _PIECE = re.compile(r"%(.)|[^%]+|%", re.DOTALL)
 _PARTS_MAX = 32
@@ -81,7 +81,7 @@ def date_format(value: Value, form: Value) -> Value:
             parts.append(f"strftime({moment}, {literal(plain)})")
     if not 0 < len(parts) <= _PARTS_MAX:
         raise unsupported("a format of a date that is empty, or has so many weeks")
-    return Value(f"({' || '.join(parts)})", Kind.TEXT)
+    return Value(f"({' || '.join(parts)})", SqlKind.TEXT)
 
 
 def _time_format(value: Value, form: Value) -> Value:
@@ -95,7 +95,7 @@ def _time_format(value: Value, form: Value) -> Value:
         raise unsupported("an empty format of a time")
     fields = "abs($0) // 3600000000, abs($0) // 60000000 % 60, abs($0) // 1000000 % 60"
     template = f"if($0 < 0, '-', '') || format($1, {fields}, abs($0) % 1000000)"
-    return Value(fill(template, as_time(value).sql, literal("".join(parts))), Kind.TEXT)
+    return Value(fill(template, as_time(value).sql, literal("".join(parts))), SqlKind.TEXT)
 
 
 def _escaped(text: str) -> str:
@@ -124,7 +124,7 @@ def _str_to_date(value: Value, form: Value) -> Value:
     )
     text = as_text(value)
     groups = f"regexp_extract({text}, {literal(f'^{pattern}$')}, {names})"
-    kind = Kind.DATETIME if has_time else Kind.DATE
+    kind = SqlKind.DATETIME if has_time else SqlKind.DATE
     return Value(fill(template, text, groups), kind, 6 if "fraction" in fields else 0)
 
 

@@ -12,14 +12,14 @@ from orderwire.sql.mysql.comparisons import equality_key, ordered
 from orderwire.sql.mysql.values import Bound, Value, unsupported
 
 
-class Key(NamedTuple):
+class GroupKey(NamedTuple):
     """A key of GROUP BY, with the expression that it stands for."""
 
     value: Value
     node: exp.Expr | None
 
 
-class Groups:
+class QueryGroups:
     """The groups of a query that has GROUP BY or an aggregate.
 
     `bounds` are those of WHERE, and `of_row` translates an expression before the grouping.
@@ -27,7 +27,7 @@ class Groups:
 
     def __init__(
         self,
-        keys: Sequence[Key],
+        keys: Sequence[GroupKey],
         bounds: Sequence[Bound],
         of_row: Callable[[exp.Expr], Value],
         *,

@@ -16,7 +16,7 @@ from orderwire.sql.mysql.conversions import (
 )
 from orderwire.sql.mysql.literals import TIME_US_MAX
 from orderwire.sql.mysql.templates import failure, fill
-from orderwire.sql.mysql.values import EXACT, Kind, Value, literal_text, unsupported
+from orderwire.sql.mysql.values import EXACT, SqlKind, Value, literal_text, unsupported
 
 _DAY_US = 86_400 * 10**6
 _MICROSECONDS = {
@@ -36,7 +36,7 @@ _COMPOSITE = {
     "HOUR_SECOND": ("HOUR", "MINUTE", "SECOND"),
     "MINUTE_SECOND": ("MINUTE", "SECOND"),
 }
-_DAYS = Value("", Kind.WORD, literal="DAY")
+_DAYS = Value("", SqlKind.WORD, literal="DAY")
 
 
 def in_calendar(sql: str) -> str:
@@ -55,7 +55,7 @@ def limited_time(sql: str, scale: int) -> Value:
         f"CAST(CASE WHEN $0 > {TIME_US_MAX} THEN {TIME_US_MAX} "
         f"WHEN $0 < -{TIME_US_MAX} THEN -{TIME_US_MAX} ELSE $0 END AS BIGINT)"
     )
-    return Value(fill(template, sql), Kind.TIME, scale)
+    return Value(fill(template, sql), SqlKind.TIME, scale)
 
 
 def span(amount: Value, unit: Value) -> tuple[str, int, bool]:
@@ -67,7 +67,7 @@ def span(amount: Value, unit: Value) -> tuple[str, int, bool]:
         return f"to_months(CAST({as_integer(amount)} * {_MONTHS[name]} AS INTEGER))", 0, True
     if name not in _MICROSECONDS:
         raise unsupported(f"the unit {name}")
-    if name == "SECOND" and amount.kind is not Kind.INTEGER:
+    if name == "SECOND" and amount.kind is not SqlKind.INTEGER:
         exact = amount if amount.kind in EXACT else as_decimal(amount, 18)
         cut = max(0, exact.stored_scale - 6)
         micros = f"({decimals.units(exact, 6 + cut)} // {decimals.power(cut)})"
@@ -93,19 +93,19 @@ def shifted(operator: str, start: Value, amount: Value, unit: Value = _DAYS) -> 
     interval, scale, has_days = span(amount, unit)
     given = as_calendar(start)
     sql = in_calendar(f"({as_datetime(given).sql} {operator} {interval})")
-    result = Value(sql, Kind.DATETIME, max(given.scale, scale))
-    day = Value(f"CAST({sql} AS DATE)", Kind.DATE)
-    if has_days and given.kind is Kind.DATE:
+    result = Value(sql, SqlKind.DATETIME, max(given.scale, scale))
+    day = Value(f"CAST({sql} AS DATE)", SqlKind.DATE)
+    if has_days and given.kind is SqlKind.DATE:
         result = day
-    if start.kind is not Kind.TEXT:
+    if start.kind is not SqlKind.TEXT:
         return result
     if result is day:
-        return Value(spelled(day), Kind.TEXT, moment=day)
+        return Value(spelled(day), SqlKind.TEXT, moment=day)
     result = result._replace(scale=6)
     text = f"replace({spelled(result)}, '.000000', '')"
     if has_days and start.literal is None:  # it has a time of day only if the argument has one
         text = f"left({text}, if(length({start.sql}) > 10, 26, 10))"
-    return Value(text, Kind.TEXT, moment=result)
+    return Value(text, SqlKind.TEXT, moment=result)
 
 
 def _with_unit(operator: str, start: Value, amount: Value, unit: Value) -> Value:
@@ -124,7 +124,7 @@ def _timestampdiff(unit: Value, start: Value, end: Value) -> Value:
     name = str(unit.literal)
     if name in _MICROSECONDS:
         sql = f"((epoch_us({last}) - epoch_us({first})) // {_MICROSECONDS[name]})"
-        return Value(sql, Kind.INTEGER)
+        return Value(sql, SqlKind.INTEGER)
     if name not in _MONTHS:
         raise unsupported(f"the unit {name} in TIMESTAMPDIFF")
     months = "(year($1) - year($0)) * 12 + month($1) - month($0)"
@@ -135,22 +135,22 @@ def _timestampdiff(unit: Value, start: Value, end: Value) -> Value:
         f"({months} + CASE WHEN $1 >= $0 THEN - CAST({into_last} < {into_first} AS BIGINT) "
         f"ELSE CAST({into_first} < {into_last} AS BIGINT) END) // {_MONTHS[name]}"
     )
-    return Value(fill(template, first, last), Kind.INTEGER)
+    return Value(fill(template, first, last), SqlKind.INTEGER)
 
 
 def _datediff(end: Value, start: Value) -> Value:
-    return Value(f"({as_date(end)} - {as_date(start)})", Kind.INTEGER)
+    return Value(f"({as_date(end)} - {as_date(start)})", SqlKind.INTEGER)
 
 
 def _timediff(end: Value, start: Value) -> Value:
-    if any(each.kind is Kind.TEXT and each.literal is None for each in (end, start)):
+    if any(each.kind is SqlKind.TEXT and each.literal is None for each in (end, start)):
         # It may spell only a date, for which MySQL gives NULL.
         raise unsupported("TIMEDIFF of a computed text", "cast it to DATETIME or TIME")
     kinds = {(each.moment or each).kind for each in (end, start)}
-    if kinds == {Kind.TIME}:
+    if kinds == {SqlKind.TIME}:
         last, first = as_time(end), as_time(start)
         sql = f"({last.sql} - {first.sql})"
-    elif kinds == {Kind.DATETIME}:
+    elif kinds == {SqlKind.DATETIME}:
         last, first = as_datetime(end), as_datetime(start)
         sql = f"(epoch_us({last.sql}) - epoch_us({first.sql}))"
     else:
@@ -163,8 +163,8 @@ def _makedate(year: Value, day: Value) -> Value:
     first = fill(
         f"CASE WHEN $0 BETWEEN 0 AND 9999 THEN make_date({full}, 1, 1) END", as_integer(year)
     )
-    later = Value(fill("CASE WHEN $0 > 0 THEN $0 - 1 END", as_integer(day)), Kind.INTEGER)
-    return shifted("+", Value(first, Kind.DATE), later)
+    later = Value(fill("CASE WHEN $0 > 0 THEN $0 - 1 END", as_integer(day)), SqlKind.INTEGER)
+    return shifted("+", Value(first, SqlKind.DATE), later)
 
 
 FUNCTIONS: dict[str, Callable[..., Value]] = {

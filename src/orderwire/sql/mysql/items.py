@@ -20,7 +20,7 @@ class Item(NamedTuple):
     source: exp.Expr | Value
 
 
-class Items(list[Item]):
+class SelectItems(list[Item]):
     """The columns of a result. Raises SqlError."""
 
     def __init__(self, select: exp.Select, scope: Scope) -> None:

@@ -9,7 +9,7 @@ from orderwire.sql.mysql.comparisons import rows_equal
 from orderwire.sql.mysql.conversions import as_test
 from orderwire.sql.mysql.parsing import only, spelling
 from orderwire.sql.mysql.scopes import Outside, Scope, unqualified
-from orderwire.sql.mysql.sources import Derived, Relation, Source, Stored
+from orderwire.sql.mysql.sources import Derived, Relation, Source, StoredTable
 from orderwire.sql.mysql.values import Bound, Value, unsupported
 
 _KINDS = ("", "INNER", "CROSS", "OUTER", "STRAIGHT_JOIN")
@@ -107,7 +107,9 @@ class Joins:
         if defined := self._outside.defined.get(name):
             return Derived(node.alias_or_name, alias, defined)
         tables = statement.context.tables
-        return Stored(node.alias or unqualified(name), alias, name, tables, statement.clock.zone)
+        return StoredTable(
+            node.alias or unqualified(name), alias, name, tables, statement.clock.zone
+        )
 
 
 def _is_dual(node: exp.Expr) -> bool:

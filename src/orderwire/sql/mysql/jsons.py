@@ -9,7 +9,7 @@ import pyarrow.types as types
 from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.sql.mysql.conversions import JSON_STRING, as_text, refusal
 from orderwire.sql.mysql.templates import failure, fill
-from orderwire.sql.mysql.values import Kind, Value, condition, literal_text, unsupported
+from orderwire.sql.mysql.values import SqlKind, Value, condition, literal_text, unsupported
 
 _STEP = re.compile(r'\.([A-Za-z_][A-Za-z0-9_]*)|\."([^"\\*\0-\x1f]+)"|\[([0-9]{1,9}|last)\]')
 _IS_VALID = (
@@ -22,7 +22,7 @@ _INVALID = failure("a text is not valid JSON; select those for which JSON_VALID 
 
 def of_column(sql: str, kind: pa.DataType) -> Value:
     """Return a struct, an array or a map."""
-    return Value(f"to_json({_arranged(sql, kind)})", Kind.JSON)
+    return Value(f"to_json({_arranged(sql, kind)})", SqlKind.JSON)
 
 
 def _arranged(sql: str, kind: pa.DataType) -> str:
@@ -45,9 +45,9 @@ def _arranged(sql: str, kind: pa.DataType) -> str:
 
 
 def _document(value: Value) -> str:
-    if value.kind is Kind.JSON:
+    if value.kind is SqlKind.JSON:
         return value.sql
-    if value.kind not in (Kind.TEXT, Kind.NULL):
+    if value.kind not in (SqlKind.TEXT, SqlKind.NULL):
         raise refusal(value, "JSON")
     return fill(f"if($0 IS NULL OR {_IS_VALID}, json($0), {_INVALID})", as_text(value))
 
@@ -66,14 +66,14 @@ def _extract(value: Value, path: Value) -> Value:
             pending = "$"
         else:
             pending += f"[{index}]" if index else f'."{plain or in_quotes}"'
-    return Value(f"json_extract({sql}, {literal(pending)})", Kind.JSON)
+    return Value(f"json_extract({sql}, {literal(pending)})", SqlKind.JSON)
 
 
 def _unquote(value: Value) -> Value:
-    if value.kind not in (Kind.JSON, Kind.TEXT, Kind.NULL):
+    if value.kind not in (SqlKind.JSON, SqlKind.TEXT, SqlKind.NULL):
         raise refusal(value, "JSON")
     template = """if($0 LIKE '"%"', json_extract_string($0, '$'), $0)"""
-    return Value(fill(template, as_text(value)), Kind.TEXT)
+    return Value(fill(template, as_text(value)), SqlKind.TEXT)
 
 
 def _length(value: Value, path: Value | None = None) -> Value:
@@ -82,12 +82,12 @@ def _length(value: Value, path: Value | None = None) -> Value:
         "WHEN 'OBJECT' THEN list_unique(json_keys($0)) ELSE if($0 IS NULL, NULL, 1) END AS BIGINT)"
     )
     return Value(
-        fill(template, _extract(value, path).sql if path else _document(value)), Kind.INTEGER
+        fill(template, _extract(value, path).sql if path else _document(value)), SqlKind.INTEGER
     )
 
 
 def _valid(value: Value) -> Value:
-    if value.kind not in (Kind.JSON, Kind.TEXT, Kind.NULL):
+    if value.kind not in (SqlKind.JSON, SqlKind.TEXT, SqlKind.NULL):
         raise refusal(value, "JSON")
     return condition(fill(_IS_VALID, as_text(value)))
 

@@ -8,7 +8,7 @@ from decimal import Decimal
 
 from orderwire.kernel.timestamps import zone_named
 from orderwire.sql.errors import SqlError
-from orderwire.sql.mysql.values import NULL, Kind, Value, integer, text, unsupported
+from orderwire.sql.mysql.values import NULL, SqlKind, Value, integer, text, unsupported
 from orderwire.sql.mysql.zones import Zone, timestamp
 
 SCALE_MAX = 30
@@ -38,14 +38,14 @@ def number(spelled: str) -> Value:
     if not point and 0 < units < 2**64:
         raise unsupported(f"the unsigned integer {spelled}", "add .0 to make it a decimal")
     sql = f"CAST('{units}' AS HUGEINT)"
-    return Value(sql, Kind.DECIMAL, len(fraction), is_constant=True, literal=Decimal(spelled))
+    return Value(sql, SqlKind.DECIMAL, len(fraction), is_constant=True, literal=Decimal(spelled))
 
 
 def double(value: float) -> Value:
     """Return a literal double. Raises SqlError."""
     if not math.isfinite(value):
         raise SqlError("a number exceeds the range of a double")
-    return Value(f"CAST('{value!r}' AS DOUBLE)", Kind.DOUBLE, is_constant=True, literal=value)
+    return Value(f"CAST('{value!r}' AS DOUBLE)", SqlKind.DOUBLE, is_constant=True, literal=value)
 
 
 def string(content: str, zone: Zone) -> Value:
@@ -63,13 +63,13 @@ def of(value: object, zone: Zone) -> Value:
 def moment(value: datetime, scale: int) -> Value:
     """Return a literal DATETIME."""
     local = value.replace(tzinfo=None)
-    return Value(timestamp(local), Kind.DATETIME, scale, is_constant=True, literal=local)
+    return Value(timestamp(local), SqlKind.DATETIME, scale, is_constant=True, literal=local)
 
 
 def day(value: datetime) -> Value:
     """Return a literal DATE."""
     midnight = datetime(value.year, value.month, value.day)
-    return Value(f"DATE '{value.date()}'", Kind.DATE, is_constant=True, literal=midnight)
+    return Value(f"DATE '{value.date()}'", SqlKind.DATE, is_constant=True, literal=midnight)
 
 
 def _calendar(content: str, zone: Zone) -> Value | None:
@@ -96,4 +96,4 @@ def _time(content: str) -> Value | None:
     if total_us > TIME_US_MAX or (sign and not total_us):
         return None
     sql = f"CAST({sign}{total_us} AS BIGINT)"
-    return Value(sql, Kind.TIME, len(fraction), is_constant=True)
+    return Value(sql, SqlKind.TIME, len(fraction), is_constant=True)

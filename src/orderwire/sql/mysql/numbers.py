@@ -14,7 +14,7 @@ from orderwire.sql.mysql.conversions import (
     nearest_even,
 )
 from orderwire.sql.mysql.templates import failure, fill
-from orderwire.sql.mysql.values import EXACT, Kind, Value, literal_integer, unsupported
+from orderwire.sql.mysql.values import EXACT, SqlKind, Value, literal_integer, unsupported
 
 _DIVIDED_SCALE = 20
 """The decimals that DIV keeps of a double. They hold all its digits, from 0.001 upwards."""
@@ -25,16 +25,16 @@ def unsigned(sql: str) -> Value:
     """Return a BIGINT UNSIGNED. Only its lower half is supported."""
     below = failure("a BIGINT UNSIGNED value is out of range; CAST the operands AS SIGNED")
     checked = fill(f"CASE WHEN $0 < 0 THEN {below} ELSE $0 END", sql)
-    return Value(checked, Kind.INTEGER, is_unsigned=True)
+    return Value(checked, SqlKind.INTEGER, is_unsigned=True)
 
 
 def _whole(sql: str, *operands: Value) -> Value:
     is_unsigned = any(each.is_unsigned for each in operands)
-    return unsigned(sql) if is_unsigned else Value(sql, Kind.INTEGER)
+    return unsigned(sql) if is_unsigned else Value(sql, SqlKind.INTEGER)
 
 
 def _double(sql: str) -> Value:
-    return Value(finite(sql), Kind.DOUBLE)
+    return Value(finite(sql), SqlKind.DOUBLE)
 
 
 def _are_exact(*values: Value) -> bool:
@@ -48,12 +48,12 @@ def _aligned(left: Value, right: Value) -> tuple[str, str, int]:
 
 def _decimal(sql: str, scale: int, stored: int, *operands: Value) -> Value:
     is_mixed = any(each.has_mixed_scales for each in operands)
-    exact = Value(sql, Kind.DECIMAL, scale, stored - scale)
+    exact = Value(sql, SqlKind.DECIMAL, scale, stored - scale)
     return decimals.shown(exact)._replace(has_mixed_scales=is_mixed)
 
 
 def _sum(operator: str, left: Value, right: Value) -> Value:
-    if left.kind is right.kind is Kind.INTEGER:
+    if left.kind is right.kind is SqlKind.INTEGER:
         return _whole(f"({left.sql} {operator} {right.sql})", left, right)
     if not _are_exact(left, right):
         return _double(f"({as_double(left)} {operator} {as_double(right)})")
@@ -63,7 +63,7 @@ def _sum(operator: str, left: Value, right: Value) -> Value:
 
 
 def _product(left: Value, right: Value) -> Value:
-    if left.kind is right.kind is Kind.INTEGER:
+    if left.kind is right.kind is SqlKind.INTEGER:
         return _whole(f"({left.sql} * {right.sql})", left, right)
     if not _are_exact(left, right):
         return _double(f"({as_double(left)} * {as_double(right)})")
@@ -83,7 +83,7 @@ def _whole_quotient(left: Value, right: Value) -> Value:
     if right.kind not in EXACT:
         small = failure("DIV does not support a divisor below 0.001; use FLOOR and /")
         check = f"CASE WHEN abs($0) < 1e-3 AND $0 <> 0 THEN {small} ELSE $0 END"
-        right = Value(fill(check, as_double(right)), Kind.DOUBLE)
+        right = Value(fill(check, as_double(right)), SqlKind.DOUBLE)
     exact = (v if v.kind in EXACT else as_decimal(v, _DIVIDED_SCALE) for v in (left, right))
     first, second, _ = _aligned(*exact)
     return _whole(f"CAST({first} // nullif({second}, 0) AS BIGINT)", left, right)
@@ -91,11 +91,11 @@ def _whole_quotient(left: Value, right: Value) -> Value:
 
 def _remainder(left: Value, right: Value) -> Value:
     if not _are_exact(left, right):
-        return Value(f"({as_double(left)} % nullif({as_double(right)}, 0))", Kind.DOUBLE)
+        return Value(f"({as_double(left)} % nullif({as_double(right)}, 0))", SqlKind.DOUBLE)
     first, second, stored = _aligned(left, right)
     sql = f"({first} % nullif({second}, 0))"
-    if left.kind is right.kind is Kind.INTEGER:
-        return Value(sql, Kind.INTEGER, is_unsigned=left.is_unsigned)
+    if left.kind is right.kind is SqlKind.INTEGER:
+        return Value(sql, SqlKind.INTEGER, is_unsigned=left.is_unsigned)
     return _decimal(sql, max(left.scale, right.scale), stored, left, right)
 
 
@@ -104,39 +104,41 @@ def negative(value: Value) -> Value:
     if isinstance(value.literal, Decimal):
         spelled = f"{value.literal.copy_negate():f}"
         return literals.number(spelled if "." in spelled else f"{spelled}.")
-    if value.kind is Kind.INTEGER and isinstance(value.literal, int):
+    if value.kind is SqlKind.INTEGER and isinstance(value.literal, int):
         return literals.number(f"{-value.literal}{'.' if value.literal < 0 else ''}")
-    if value.kind is Kind.INTEGER:
-        return Value(f"(- {value.sql})", Kind.INTEGER)
-    if value.kind is Kind.DECIMAL:
+    if value.kind is SqlKind.INTEGER:
+        return Value(f"(- {value.sql})", SqlKind.INTEGER)
+    if value.kind is SqlKind.DECIMAL:
         return decimals.shown(value.typed(f"(- {value.sql})"))
-    return Value(f"(- {as_double(value)})", Kind.DOUBLE)
+    return Value(f"(- {as_double(value)})", SqlKind.DOUBLE)
 
 
 def _bits(template: str, left: Value, right: Value) -> Value:
     operands = (unsigned(as_integer(each)).sql for each in (left, right))
-    return Value(fill(template, *operands), Kind.INTEGER, is_unsigned=True)
+    return Value(fill(template, *operands), SqlKind.INTEGER, is_unsigned=True)
 
 
 def _abs(value: Value) -> Value:
     if value.kind in EXACT:
         return decimals.shown(value.typed(f"abs({value.sql})"))
-    return Value(f"abs({as_double(value)})", Kind.DOUBLE)
+    return Value(f"abs({as_double(value)})", SqlKind.DOUBLE)
 
 
 def _sign(value: Value) -> Value:
     sql = value.sql if value.kind in EXACT else as_double(value)
-    return Value(f"CAST(sign({sql}) AS BIGINT)", Kind.INTEGER)
+    return Value(f"CAST(sign({sql}) AS BIGINT)", SqlKind.INTEGER)
 
 
 def _floor(value: Value, *, is_ceiling: bool = False) -> Value:
-    if value.kind is Kind.INTEGER:
+    if value.kind is SqlKind.INTEGER:
         return value.typed(value.sql)
-    if value.kind is not Kind.DECIMAL:
-        return Value(f"{'ceil' if is_ceiling else 'floor'}({as_double(value)})", Kind.DOUBLE)
+    if value.kind is not SqlKind.DECIMAL:
+        return Value(f"{'ceil' if is_ceiling else 'floor'}({as_double(value)})", SqlKind.DOUBLE)
     unit = decimals.power(value.stored_scale)
     step = "+ CAST($0 % {0} > 0 AS BIGINT)" if is_ceiling else "- CAST($0 % {0} < 0 AS BIGINT)"
-    return Value(fill(f"CAST($0 // {unit} {step.format(unit)} AS BIGINT)", value.sql), Kind.INTEGER)
+    return Value(
+        fill(f"CAST($0 // {unit} {step.format(unit)} AS BIGINT)", value.sql), SqlKind.INTEGER
+    )
 
 
 def _round(value: Value, places: Value | None = None, *, truncates: bool = False) -> Value:
@@ -156,9 +158,9 @@ def _round(value: Value, places: Value | None = None, *, truncates: bool = False
         sql = decimals.rounded_quotient(value.sql, cut)
     if digits < 0:
         sql = f"(CAST({sql} AS HUGEINT) * {decimals.power(-digits)})"
-    if value.kind is Kind.INTEGER:
+    if value.kind is SqlKind.INTEGER:
         return value.typed(f"CAST({sql} AS BIGINT)")
-    return Value(sql, Kind.DECIMAL, scale, has_mixed_scales=value.has_mixed_scales and scale > 0)
+    return Value(sql, SqlKind.DECIMAL, scale, has_mixed_scales=value.has_mixed_scales and scale > 0)
 
 
 def _round_double(sql: str, digits: int, truncates: bool) -> Value:
@@ -168,7 +170,7 @@ def _round_double(sql: str, digits: int, truncates: bool) -> Value:
         return _double(f"({whole(f'({sql} / {unit})')} * {unit})")
     scaled = f"($0 * {unit})"
     template = f"CASE WHEN isinf({scaled}) THEN $0 ELSE {whole(scaled)} / {unit} END"
-    return Value(fill(template, sql), Kind.DOUBLE)
+    return Value(fill(template, sql), SqlKind.DOUBLE)
 
 
 def _truncate(value: Value, places: Value) -> Value:
@@ -176,7 +178,7 @@ def _truncate(value: Value, places: Value) -> Value:
 
 
 def _of_one(template: str, value: Value) -> Value:
-    return Value(fill(template, as_double(value)), Kind.DOUBLE)
+    return Value(fill(template, as_double(value)), SqlKind.DOUBLE)
 
 
 def _unbounded(template: str, value: Value) -> Value:
@@ -191,13 +193,13 @@ def _log(first: Value, second: Value | None = None) -> Value:
     if second is None:
         return _of_one("CASE WHEN $0 > 0 THEN ln($0) END", first)
     template = "CASE WHEN $0 > 0 AND $0 <> 1 AND $1 > 0 THEN ln($1) / ln($0) END"
-    return Value(fill(template, as_double(first), as_double(second)), Kind.DOUBLE)
+    return Value(fill(template, as_double(first), as_double(second)), SqlKind.DOUBLE)
 
 
 def _atan(first: Value, second: Value | None = None) -> Value:
     if second is None:
         return _of_one("atan($0)", first)
-    return Value(f"atan2({as_double(first)}, {as_double(second)})", Kind.DOUBLE)
+    return Value(f"atan2({as_double(first)}, {as_double(second)})", SqlKind.DOUBLE)
 
 
 OPERATORS: dict[str, Callable[..., Value]] = {

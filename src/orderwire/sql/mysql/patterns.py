@@ -13,7 +13,7 @@ from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql.conversions import as_text
 from orderwire.sql.mysql.templates import failure, fill
 from orderwire.sql.mysql.texts import searched
-from orderwire.sql.mysql.values import Bound, Kind, Value, condition, literal_text, unsupported
+from orderwire.sql.mysql.values import Bound, SqlKind, Value, condition, literal_text, unsupported
 
 _LINE_ENDS = r"\n-\r\x{85}\x{2028}\x{2029}"
 _CIRCLED = r"\x{24b6}-\x{24e9}\x{1f130}-\x{1f149}\x{1f150}-\x{1f169}\x{1f170}-\x{1f189}"
@@ -143,7 +143,7 @@ def regexp_like(value: Value, pattern: Value) -> Value:
 
 def _regexp_substr(value: Value, pattern: Value) -> Value:
     search = _search(value, pattern)
-    return Value(f"regexp_extract_all({search.text}, {search.pattern})[1]", Kind.TEXT)
+    return Value(f"regexp_extract_all({search.text}, {search.pattern})[1]", SqlKind.TEXT)
 
 
 def _regexp_replace(value: Value, pattern: Value, replacement: Value) -> Value:
@@ -160,7 +160,7 @@ def _regexp_replace(value: Value, pattern: Value, replacement: Value) -> Value:
 
     given = literal_text(replacement, "the replacement of REGEXP_REPLACE")
     new = literal(re.sub(r"\$([0-9])(?![0-9])|\\([^uU])|[$\\]", respelled, given))
-    return Value(f"regexp_replace({search.text}, {search.pattern}, {new}, 'g')", Kind.TEXT)
+    return Value(f"regexp_replace({search.text}, {search.pattern}, {new}, 'g')", SqlKind.TEXT)
 
 
 FUNCTIONS: dict[str, Callable[..., Value]] = {

@@ -9,7 +9,7 @@ from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql import comparisons, patterns
 from orderwire.sql.mysql.conversions import as_test
 from orderwire.sql.mysql.parsing import only, spelling, unwrapped
-from orderwire.sql.mysql.scopes import Statement
+from orderwire.sql.mysql.scopes import StatementScope
 from orderwire.sql.mysql.sources import Relation
 from orderwire.sql.mysql.values import CALENDAR, Value, condition, unsupported
 
@@ -26,10 +26,10 @@ _CHAINED = (exp.Between, exp.Escape, exp.In, exp.Like, exp.Not, exp.RegexpLike)
 """MySQL and sqlglot group these differently if one is the operand of another."""
 
 
-class Clause(Protocol):
+class OperandTranslator(Protocol):
     """Translates the operands of a predicate. See `expressions.Clause`."""
 
-    statement: Statement
+    statement: StatementScope
 
     def value(self, node: exp.Expr) -> Value:
         """Translate an expression."""
@@ -51,17 +51,17 @@ def operands(node: exp.Expr, kind: type[exp.Expr]) -> Iterator[exp.Expr]:
             yield each
 
 
-def _and(clause: Clause, node: exp.And) -> Value:
+def _and(clause: OperandTranslator, node: exp.And) -> Value:
     values = [clause.value(each) for each in operands(node, exp.And)]
     bounds = [bound for each in values for bound in each.bounds]
     return condition(" AND ".join(map(as_test, values)), bounds)
 
 
-def _or(clause: Clause, node: exp.Or) -> Value:
+def _or(clause: OperandTranslator, node: exp.Or) -> Value:
     return condition(" OR ".join(as_test(clause.value(each)) for each in operands(node, exp.Or)))
 
 
-def _xor(clause: Clause, node: exp.Xor) -> Value:
+def _xor(clause: OperandTranslator, node: exp.Xor) -> Value:
     only(node, "this", "expression")
     return condition(f"{as_test(clause.value(node.left))} <> {as_test(clause.value(node.right))}")
 
@@ -70,7 +70,7 @@ def _not(value: Value) -> Value:
     return condition(f"NOT {as_test(value)}")
 
 
-def _is(clause: Clause, node: exp.Is) -> Value:
+def _is(clause: OperandTranslator, node: exp.Is) -> Value:
     only(node, "this", "expression")
     value = clause.value(node.this)
     if isinstance(node.expression, exp.Null):
@@ -80,20 +80,20 @@ def _is(clause: Clause, node: exp.Is) -> Value:
     return condition(f"{as_test(value)} IS {'TRUE' if node.expression.this else 'FALSE'}")
 
 
-def _subject(clause: Clause, node: exp.Expr) -> Value:
+def _subject(clause: OperandTranslator, node: exp.Expr) -> Value:
     if isinstance(node.this, _CHAINED):
         raise unsupported("a chain of conditions without parentheses")
     return clause.value(node.this)
 
 
-def _row(clause: Clause, node: exp.Expr) -> list[Value]:
+def _row(clause: OperandTranslator, node: exp.Expr) -> list[Value]:
     row = unwrapped(node)
     return [
         clause.value(each) for each in (row.expressions if isinstance(row, exp.Tuple) else [row])
     ]
 
 
-def _compared(clause: Clause, node: exp.Binary) -> Value:
+def _compared(clause: OperandTranslator, node: exp.Binary) -> Value:
     operator = _COMPARISONS[type(node)]
     if isinstance(node.right, exp.Any | exp.All) and operator != "<=>":
         quantifier = f"{operator} {node.right.key.upper()}"
@@ -103,14 +103,14 @@ def _compared(clause: Clause, node: exp.Binary) -> Value:
     return comparisons.compare(operator, *_folded(clause, clause.value(node.left), node.right))
 
 
-def _folded(clause: Clause, first: Value, *others: exp.Expr) -> list[Value]:
+def _folded(clause: OperandTranslator, first: Value, *others: exp.Expr) -> list[Value]:
     """Return the operands of a comparison, in which a computed text may stand for a time."""
     values = [first, *map(clause.value, others)]
     has_time = any(each.kind in CALENDAR for each in values)
     return list(map(clause.folded, values)) if has_time else values
 
 
-def _quantified(clause: Clause, value: Value, quantifier: str, query: exp.Expr) -> Value:
+def _quantified(clause: OperandTranslator, value: Value, quantifier: str, query: exp.Expr) -> Value:
     if query.unnest().args.get("limit"):
         raise SqlError("as in MySQL, this subquery cannot have a LIMIT; select from it once more")
     relation = clause.subquery(query)
@@ -122,7 +122,7 @@ def _quantified(clause: Clause, value: Value, quantifier: str, query: exp.Expr) 
     return condition(f"{left} {quantifier} (SELECT {right} FROM ({relation.sql}) AS {alias})")
 
 
-def _in(clause: Clause, node: exp.In) -> Value:
+def _in(clause: OperandTranslator, node: exp.In) -> Value:
     only(node, "this", "expressions", "query")
     query = node.args.get("query")
     if not query and not node.expressions:
@@ -152,19 +152,19 @@ def _only_filters(node: exp.Expr) -> bool:
     return isinstance(parent, exp.Where)
 
 
-def _between(clause: Clause, node: exp.Between) -> Value:
+def _between(clause: OperandTranslator, node: exp.Between) -> Value:
     only(node, "this", "low", "high")
     value = _subject(clause, node)
     return comparisons.between(*_folded(clause, value, node.args["low"], node.args["high"]))
 
 
-def _pattern(clause: Clause, node: exp.Expr) -> Value:
+def _pattern(clause: OperandTranslator, node: exp.Expr) -> Value:
     if isinstance(node.expression, exp.Binary) and not isinstance(node.expression, exp.Collate):
         raise unsupported("a computed pattern without parentheses")
     return clause.value(node.expression)
 
 
-def _like(clause: Clause, node: exp.Expr, escape: Value | None = None) -> Value:
+def _like(clause: OperandTranslator, node: exp.Expr, escape: Value | None = None) -> Value:
     if not isinstance(node, exp.Like):
         raise unsupported("ESCAPE without LIKE")
     only(node, "this", "expression", "negate")
@@ -172,12 +172,12 @@ def _like(clause: Clause, node: exp.Expr, escape: Value | None = None) -> Value:
     return _not(found) if node.args.get("negate") else found
 
 
-def _regexp(clause: Clause, node: exp.RegexpLike) -> Value:
+def _regexp(clause: OperandTranslator, node: exp.RegexpLike) -> Value:
     only(node, "this", "expression")
     return patterns.regexp_like(_subject(clause, node), _pattern(clause, node))
 
 
-def _exists(clause: Clause, node: exp.Exists) -> Value:
+def _exists(clause: OperandTranslator, node: exp.Exists) -> Value:
     only(node, "this")
     return condition(f"EXISTS ({clause.subquery(node.this).sql})")
 
@@ -188,7 +188,7 @@ def each_equal(subject: Value, options: Sequence[Value]) -> list[Value]:
     return [condition(f"{first} = {each}") for each in others]
 
 
-NODES: Mapping[type[exp.Expr], Callable[[Clause, Any], Value]] = {
+NODES: Mapping[type[exp.Expr], Callable[[OperandTranslator, Any], Value]] = {
     **dict.fromkeys(_COMPARISONS, _compared),
     exp.And: _and,
     exp.Between: _between,

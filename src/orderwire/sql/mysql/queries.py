@@ -13,7 +13,7 @@ from orderwire.sql.mysql.parsing import only, spelling, unwrapped
 from orderwire.sql.mysql.scopes import Outside
 from orderwire.sql.mysql.selects import Select, distinct_on, selected
 from orderwire.sql.mysql.sources import Relation
-from orderwire.sql.mysql.values import Kind, Value, unsupported
+from orderwire.sql.mysql.values import SqlKind, Value, unsupported
 from orderwire.sql.mysql.windows import descends
 
 _MODIFIERS = ("with_", "order", "limit", "offset")
@@ -178,7 +178,12 @@ def _recursion(
     alias = outside.statement.alias()
     for first, later in zip(start.values, following.values, strict=True):
         is_alike = (first.kind, first.scale) == (later.kind, later.scale)
-        if not is_alike or first.kind in (Kind.TEXT, Kind.BINARY) or first.instant or later.instant:
+        if (
+            not is_alike
+            or first.kind in (SqlKind.TEXT, SqlKind.BINARY)
+            or first.instant
+            or later.instant
+        ):
             raise unsupported(
                 "a recursion over texts, or over different types",
                 "CAST each column of the start AS DATE, DATETIME(6), SIGNED or DOUBLE",
@@ -198,6 +203,6 @@ def _recursion(
 
 
 def _united(alternatives: Sequence[Value]) -> list[Value]:
-    if {Kind.DECIMAL, Kind.TEXT} <= {each.kind for each in alternatives}:
+    if {SqlKind.DECIMAL, SqlKind.TEXT} <= {each.kind for each in alternatives}:
         raise unsupported("a column of both decimals and texts", "CAST them to one type")
     return unified(alternatives)

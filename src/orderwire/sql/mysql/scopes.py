@@ -10,18 +10,20 @@ from sqlglot import exp
 
 from orderwire.pipeline.queries.names import DATABASE
 from orderwire.sql.errors import SqlError
-from orderwire.sql.mysql.context import Context
-from orderwire.sql.mysql.sources import Relation, Source, Stored
+from orderwire.sql.mysql.context import SqlContext
+from orderwire.sql.mysql.sources import Relation, Source, StoredTable
 from orderwire.sql.mysql.values import Value
-from orderwire.sql.mysql.zones import Clock, Zone
+from orderwire.sql.mysql.zones import StatementClock, Zone
 
 
-class Statement:
+class StatementScope:
     """What all parts of a statement share."""
 
-    def __init__(self, context: Context, query: Callable[[exp.Expr, "Outside"], Relation]) -> None:
+    def __init__(
+        self, context: SqlContext, query: Callable[[exp.Expr, "Outside"], Relation]
+    ) -> None:
         self.context = context
-        self.clock = Clock(Zone(context.time_zone, context.tables.evaluate), context.now)
+        self.clock = StatementClock(Zone(context.time_zone, context.tables.evaluate), context.now)
         self.query = query
         """Translates a subquery."""
         self._numbers = count()
@@ -34,7 +36,7 @@ class Statement:
 class Outside(NamedTuple):
     """What a query can refer to, apart from the lake's tables."""
 
-    statement: Statement
+    statement: StatementScope
     defined: Mapping[str, Relation] = {}
     """The WITH clauses, by their names."""
     column: Callable[[exp.Column], Value | None] = lambda _: None
@@ -92,7 +94,7 @@ class Scope:
     def label(self, node: exp.Column) -> str:
         """Return the name of a selected column. Only that of a table is spelled as selected."""
         source = self._source(node)
-        if source is None or (isinstance(source, Stored) and not source.is_catalog):
+        if source is None or (isinstance(source, StoredTable) and not source.is_catalog):
             return node.name
         return next((each for each in source.names if each.lower() == node.name.lower()), node.name)
 

@@ -17,8 +17,14 @@ from orderwire.sql.mysql.comparisons import equality_key, ordered
 from orderwire.sql.mysql.conversions import as_test
 from orderwire.sql.mysql.expressions import Clause
 from orderwire.sql.mysql.extremes import needs_only_extremes
-from orderwire.sql.mysql.groups import Groups, Key, depends_on_group, grouped_nodes, is_aggregate
-from orderwire.sql.mysql.items import Items
+from orderwire.sql.mysql.groups import (
+    GroupKey,
+    QueryGroups,
+    depends_on_group,
+    grouped_nodes,
+    is_aggregate,
+)
+from orderwire.sql.mysql.items import SelectItems
 from orderwire.sql.mysql.joins import Joins
 from orderwire.sql.mysql.parsing import only, spelling, unwrapped
 from orderwire.sql.mysql.predicates import operands
@@ -41,7 +47,7 @@ class Select:
         self._rows = Clause(outside, self._row_column)
         self._rows_with_aliases = Clause(outside, self._row_column_or_item)
         self._joins = Joins(node, outside, self._scope, self._rows.value)
-        self._items = Items(node, self._scope)
+        self._items = SelectItems(node, self._scope)
         where = operands(node.args["where"].this, exp.And) if node.args.get("where") else ()
         self._filters = [self._rows.value(each) for each in where]
         """The operands of WHERE's outermost AND."""
@@ -86,21 +92,21 @@ class Select:
             raise self._scope.unknown(node)
         return found
 
-    def _row_item(self, at: int) -> Key:
+    def _row_item(self, at: int) -> GroupKey:
         source = self._items[at].source
         if isinstance(source, Value):
-            return Key(source, None)
-        return Key(self._rows.value(source), source)
+            return GroupKey(source, None)
+        return GroupKey(self._rows.value(source), source)
 
     def _row_column_or_item(self, node: exp.Column) -> Value:
         at = None if self._scope.find(node) else self._items.named(node)
         return self._row_column(node) if at is None else self._row_item(at).value
 
-    def _grouping(self) -> Groups | None:
+    def _grouping(self) -> QueryGroups | None:
         if not (group := self._node.args.get("group")):
             has_aggregate = any(map(is_aggregate, grouped_nodes(self._node)))
             return (
-                Groups([], self._bounds, self._rows.value, rolls_up=False)
+                QueryGroups([], self._bounds, self._rows.value, rolls_up=False)
                 if has_aggregate
                 else None
             )
@@ -109,13 +115,17 @@ class Select:
         for each in rollups:
             only(each)
         keys = [self._key(unwrapped(each)) for each in group.expressions]
-        return Groups(keys, self._bounds, self._rows.value, rolls_up=bool(rollups))
+        return QueryGroups(keys, self._bounds, self._rows.value, rolls_up=bool(rollups))
 
-    def _key(self, node: exp.Expr) -> Key:
+    def _key(self, node: exp.Expr) -> GroupKey:
         at = self._items.position(node)
         if isinstance(node, exp.Column) and not self._scope.find(node):
             at = self._items.named(node)
-        return Key(self._rows_with_aliases.value(node), node) if at is None else self._row_item(at)
+        return (
+            GroupKey(self._rows_with_aliases.value(node), node)
+            if at is None
+            else self._row_item(at)
+        )
 
     def _in_group(self, column: Value, name: str) -> Value:
         return self._groups.column(column, name) if self._groups else column

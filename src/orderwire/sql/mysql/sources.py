@@ -6,15 +6,15 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.types as types
 
-from orderwire.pipeline.storage.reader.scans import Condition, Scan, key_name
+from orderwire.pipeline.storage.reader.scans import Scan, ScanCondition, key_name
 from orderwire.pipeline.storage.reader.spelling import quoted
 from orderwire.sql.errors import SqlError
 from orderwire.sql.mysql import decimals, jsons
-from orderwire.sql.mysql.context import Tables
-from orderwire.sql.mysql.values import Bound, Kind, Value, condition, passed_on, unsupported
+from orderwire.sql.mysql.context import SqlTables
+from orderwire.sql.mysql.values import Bound, SqlKind, Value, condition, passed_on, unsupported
 from orderwire.sql.mysql.zones import Zone
 
-_BOUNDED = (Kind.INTEGER, Kind.TEXT, Kind.DATE, Kind.DATETIME)
+_BOUNDED = (SqlKind.INTEGER, SqlKind.TEXT, SqlKind.DATE, SqlKind.DATETIME)
 
 
 class Relation(NamedTuple):
@@ -54,10 +54,10 @@ class Derived:
         return self._sql
 
 
-class Stored:
+class StoredTable:
     """A table. `column` records the columns in `used`, which `sql` reads, so call `sql` last."""
 
-    def __init__(self, name: str, alias: str, table: str, tables: Tables, zone: Zone) -> None:
+    def __init__(self, name: str, alias: str, table: str, tables: SqlTables, zone: Zone) -> None:
         self._table, schema = tables.find(table)
         self.name = name
         self.is_catalog = self._table.startswith("information_schema.")
@@ -76,7 +76,7 @@ class Stored:
             return None
         if field.name not in self.used:
             value = _typed(f"{self._alias}.{quoted(field.name)}", field.type, self._zone)
-            ignores_case = self.is_catalog and value.kind is Kind.TEXT
+            ignores_case = self.is_catalog and value.kind is SqlKind.TEXT
             in_file = f"{self._alias}.{quoted(key_name(field.name))}" if value.instant else None
             self.used[field.name] = value._replace(
                 is_column=True, ignores_case=ignores_case, in_file=in_file
@@ -91,7 +91,7 @@ class Stored:
             if value.kind in _BOUNDED and not value.test and not value.ignores_case
         }
         conditions = [
-            Condition(names[each.column], each.operator, each.values)
+            ScanCondition(names[each.column], each.operator, each.values)
             for each in bounds
             if each.column in names
         ]
@@ -100,31 +100,31 @@ class Stored:
         return f"{self._tables.source(scan)} AS {self._alias}"
 
 
-Source = Derived | Stored
+Source = Derived | StoredTable
 
 
 def _typed(sql: str, kind: pa.DataType, zone: Zone) -> Value:
     if types.is_boolean(kind):
         return condition(sql)
     if types.is_integer(kind):
-        return Value(sql if kind == pa.int64() else f"CAST({sql} AS BIGINT)", Kind.INTEGER)
+        return Value(sql if kind == pa.int64() else f"CAST({sql} AS BIGINT)", SqlKind.INTEGER)
     if types.is_floating(kind):
-        return Value(sql, Kind.DOUBLE if kind == pa.float64() else Kind.FLOAT)
+        return Value(sql, SqlKind.DOUBLE if kind == pa.float64() else SqlKind.FLOAT)
     if types.is_decimal(kind):
         units = decimals.from_text(sql, kind.scale)
-        return Value(units, Kind.DECIMAL, kind.scale)
+        return Value(units, SqlKind.DECIMAL, kind.scale)
     if types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind):
-        return Value(sql, Kind.TEXT)
+        return Value(sql, SqlKind.TEXT)
     if types.is_binary(kind) or types.is_large_binary(kind) or types.is_binary_view(kind):
-        return Value(sql, Kind.BINARY)
+        return Value(sql, SqlKind.BINARY)
     if types.is_date(kind):
-        return Value(sql, Kind.DATE)
+        return Value(sql, SqlKind.DATE)
     if types.is_timestamp(kind) and kind.tz:
-        return Value(zone.local(sql), Kind.DATETIME, 6, instant=(sql, zone))
+        return Value(zone.local(sql), SqlKind.DATETIME, 6, instant=(sql, zone))
     if types.is_timestamp(kind):
-        return Value(sql, Kind.DATETIME, 6)
+        return Value(sql, SqlKind.DATETIME, 6)
     if types.is_nested(kind):
         return jsons.of_column(sql, kind)
     if types.is_null(kind):
-        return Value("NULL", Kind.NULL)
+        return Value("NULL", SqlKind.NULL)
     raise unsupported(f"columns of the type {kind}")

@@ -11,7 +11,7 @@ from orderwire.sql.mysql.literals import SCALE_MAX
 from orderwire.sql.mysql.templates import failure, fill
 from orderwire.sql.mysql.values import (
     EXACT,
-    Kind,
+    SqlKind,
     Value,
     integer,
     literal_integer,
@@ -32,7 +32,7 @@ _UNCHANGED = {
 
 
 def _text(sql: str, *given: Value) -> Value:
-    return Value(sql, Kind.TEXT, ignores_case=any(each.ignores_case for each in given))
+    return Value(sql, SqlKind.TEXT, ignores_case=any(each.ignores_case for each in given))
 
 
 def _strict(template: str, *arguments: str) -> str:
@@ -65,9 +65,9 @@ def _concat_ws(separator: Value, first: Value, *others: Value) -> Value:
 
 
 def _length(function: str, value: Value) -> Value:
-    is_binary = value.kind is Kind.BINARY
+    is_binary = value.kind is SqlKind.BINARY
     sql = f"octet_length({value.sql})" if is_binary else f"{function}({as_text(value)})"
-    return Value(sql, Kind.INTEGER)
+    return Value(sql, SqlKind.INTEGER)
 
 
 def _cased(function: str, value: Value) -> Value:
@@ -121,10 +121,10 @@ def _replace(value: Value, old: Value, new: Value) -> Value:
 
 def _locate(needle: Value, value: Value, start: Value | None = None) -> Value:
     if start is None:
-        return Value(fill("instr($1, $0)", *searched(needle, value)), Kind.INTEGER)
+        return Value(fill("instr($1, $0)", *searched(needle, value)), SqlKind.INTEGER)
     found = "coalesce(nullif(instr(substring($1, $2), $0), 0) + $2 - 1, 0)"
     template = f"if($2 BETWEEN 1 AND length($1) + 1, {found}, 0)"
-    return Value(_strict(template, *searched(needle, value), _count(start)), Kind.INTEGER)
+    return Value(_strict(template, *searched(needle, value), _count(start)), SqlKind.INTEGER)
 
 
 def _instr(value: Value, needle: Value) -> Value:
@@ -149,9 +149,9 @@ def _reverse(value: Value) -> Value:
 
 
 def _hex(value: Value) -> Value:
-    if value.kind not in (Kind.BINARY, Kind.INTEGER, Kind.NULL, Kind.TEXT):
+    if value.kind not in (SqlKind.BINARY, SqlKind.INTEGER, SqlKind.NULL, SqlKind.TEXT):
         raise unsupported(f"HEX of the type {value.kind.name}", "CAST it AS SIGNED or AS CHAR")
-    return _text(f"hex({as_text(value) if value.kind is Kind.NULL else value.sql})")
+    return _text(f"hex({as_text(value) if value.kind is SqlKind.NULL else value.sql})")
 
 
 def _field(value: Value, first: Value, *others: Value) -> Value:
@@ -160,14 +160,14 @@ def _field(value: Value, first: Value, *others: Value) -> Value:
     subject, *options = comparable([value, first, *others], in_order=False)
     branches = " ".join(f"WHEN $0 = ${at} THEN {at}" for at in range(1, len(options) + 1))
     return Value(
-        fill(f"CAST(CASE {branches} ELSE 0 END AS BIGINT)", subject, *options), Kind.INTEGER
+        fill(f"CAST(CASE {branches} ELSE 0 END AS BIGINT)", subject, *options), SqlKind.INTEGER
     )
 
 
 def _find_in_set(needle: Value, listed: Value) -> Value:
     position = "coalesce(list_position(string_split($1, ','), $0), 0)"
     template = f"CAST(if($1 = '', 0, {position}) AS BIGINT)"
-    return Value(_strict(template, *searched(needle, listed)), Kind.INTEGER)
+    return Value(_strict(template, *searched(needle, listed)), SqlKind.INTEGER)
 
 
 def _elt(position: Value, first: Value, *others: Value) -> Value:
@@ -177,7 +177,7 @@ def _elt(position: Value, first: Value, *others: Value) -> Value:
 
 def _strcmp(first: Value, second: Value) -> Value:
     texts = comparable([_text(as_text(each), each) for each in (first, second)], in_order=True)
-    return Value(fill("CAST($0 > $1 AS BIGINT) - CAST($0 < $1 AS BIGINT)", *texts), Kind.INTEGER)
+    return Value(fill("CAST($0 > $1 AS BIGINT) - CAST($0 < $1 AS BIGINT)", *texts), SqlKind.INTEGER)
 
 
 def _format(value: Value, places: Value) -> Value:

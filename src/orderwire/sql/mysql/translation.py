@@ -4,31 +4,31 @@ from collections.abc import Sequence
 
 from orderwire.sql.dialect import Token
 from orderwire.sql.errors import SqlError
-from orderwire.sql.mysql.context import Context, Translation
+from orderwire.sql.mysql.context import SqlContext, Translation
 from orderwire.sql.mysql.conversions import spelled
 from orderwire.sql.mysql.parsing import parsed
 from orderwire.sql.mysql.queries import query
-from orderwire.sql.mysql.scopes import Outside, Statement
-from orderwire.sql.mysql.values import Kind, Value
+from orderwire.sql.mysql.scopes import Outside, StatementScope
+from orderwire.sql.mysql.values import SqlKind, Value
 
 _TYPES = {
-    Kind.NULL: "void",
-    Kind.INTEGER: "bigint",
-    Kind.DECIMAL: "decimal(38,{})",
-    Kind.FLOAT: "float",
-    Kind.DOUBLE: "double",
-    Kind.TEXT: "string",
-    Kind.BINARY: "binary",
-    Kind.DATE: "date",
-    Kind.DATETIME: "timestamp({})",
-    Kind.TIME: "time({})",
-    Kind.JSON: "json",
+    SqlKind.NULL: "void",
+    SqlKind.INTEGER: "bigint",
+    SqlKind.DECIMAL: "decimal(38,{})",
+    SqlKind.FLOAT: "float",
+    SqlKind.DOUBLE: "double",
+    SqlKind.TEXT: "string",
+    SqlKind.BINARY: "binary",
+    SqlKind.DATE: "date",
+    SqlKind.DATETIME: "timestamp({})",
+    SqlKind.TIME: "time({})",
+    SqlKind.JSON: "json",
 }
 
 
-def translate(tokens: Sequence[Token], context: Context) -> Translation:
+def translate(tokens: Sequence[Token], context: SqlContext) -> Translation:
     """Translate a query. Raises SqlError, and what the context's tables raise."""
-    statement = Statement(context, query)
+    statement = StatementScope(context, query)
     try:
         relation = query(parsed(tokens), Outside(statement))
     except RecursionError:
@@ -41,9 +41,9 @@ def translate(tokens: Sequence[Token], context: Context) -> Translation:
 
 def _shown(value: Value) -> str:
     """Return a column of `text_rows.Batch`. A FLOAT keeps the digits that identify it."""
-    if value.kind is Kind.FLOAT:
+    if value.kind is SqlKind.FLOAT:
         return f"CAST(CAST({value.sql} AS VARCHAR) AS DOUBLE)"
-    return f"CAST({value.sql} AS DOUBLE)" if value.kind is Kind.DOUBLE else spelled(value)
+    return f"CAST({value.sql} AS DOUBLE)" if value.kind is SqlKind.DOUBLE else spelled(value)
 
 
 def _type(value: Value) -> str:

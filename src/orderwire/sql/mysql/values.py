@@ -10,7 +10,7 @@ from orderwire.sql.mysql.templates import failure
 from orderwire.sql.mysql.zones import Zone
 
 
-class Kind(Enum):
+class SqlKind(Enum):
     """MySQL's types, each with the type that holds it in DuckDB."""
 
     NULL = '"NULL"'
@@ -30,10 +30,10 @@ class Kind(Enum):
     """A keyword among a function's arguments, such as a unit or a type."""
 
 
-EXACT = frozenset({Kind.INTEGER, Kind.DECIMAL})
-NUMBERS = EXACT | {Kind.FLOAT, Kind.DOUBLE}
-CALENDAR = frozenset({Kind.DATE, Kind.DATETIME})
-TEMPORAL = CALENDAR | {Kind.TIME}
+EXACT = frozenset({SqlKind.INTEGER, SqlKind.DECIMAL})
+NUMBERS = EXACT | {SqlKind.FLOAT, SqlKind.DOUBLE}
+CALENDAR = frozenset({SqlKind.DATE, SqlKind.DATETIME})
+TEMPORAL = CALENDAR | {SqlKind.TIME}
 
 
 class Bound(NamedTuple):
@@ -51,7 +51,7 @@ class Value(NamedTuple):
     """An expression in DuckDB's SQL, which needs no parentheses as an operand."""
 
     sql: str
-    kind: Kind
+    kind: SqlKind
     scale: int = 0
     """The digits that MySQL shows after the point of a decimal or of a second."""
     hidden: int = 0
@@ -106,27 +106,27 @@ class Value(NamedTuple):
         )
 
 
-NULL = Value("NULL", Kind.NULL, is_constant=True)
+NULL = Value("NULL", SqlKind.NULL, is_constant=True)
 
 
-def null(kind: Kind) -> str:
+def null(kind: SqlKind) -> str:
     """Return a null of a type."""
     return f"CAST(NULL AS {kind.value})"
 
 
 def integer(number: int) -> Value:
     """Return a literal that fits a BIGINT."""
-    return Value(f"CAST({number} AS BIGINT)", Kind.INTEGER, is_constant=True, literal=number)
+    return Value(f"CAST({number} AS BIGINT)", SqlKind.INTEGER, is_constant=True, literal=number)
 
 
 def text(content: str) -> Value:
     """Return a literal string."""
-    return Value(literal(content), Kind.TEXT, is_constant=True, literal=content)
+    return Value(literal(content), SqlKind.TEXT, is_constant=True, literal=content)
 
 
 def condition(test: str, bounds: Sequence[Bound] = ()) -> Value:
     """Return a BOOLEAN expression as MySQL's 1, 0 or null."""
-    return Value(f"CAST({test} AS BIGINT)", Kind.INTEGER, test=f"({test})", bounds=bounds)
+    return Value(f"CAST({test} AS BIGINT)", SqlKind.INTEGER, test=f"({test})", bounds=bounds)
 
 
 def passed_on(result: Value, *values: Value) -> Value:
@@ -142,13 +142,13 @@ def unsupported(what: str, remedy: str = "") -> SqlError:
 
 def literal_integer(value: Value, purpose: str) -> int:
     """Return an argument that must be spelled out. Raises SqlError."""
-    if value.kind is not Kind.INTEGER or not isinstance(value.literal, int):
+    if value.kind is not SqlKind.INTEGER or not isinstance(value.literal, int):
         raise unsupported(f"an expression as {purpose}", "write a whole number")
     return value.literal
 
 
 def literal_text(value: Value, purpose: str) -> str:
     """Return an argument that must be spelled out. Raises SqlError."""
-    if value.kind is not Kind.TEXT or not isinstance(value.literal, str):
+    if value.kind is not SqlKind.TEXT or not isinstance(value.literal, str):
         raise unsupported(f"an expression as {purpose}", "write a string in quotes")
     return value.literal

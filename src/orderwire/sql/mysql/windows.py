@@ -17,7 +17,7 @@ from orderwire.sql.mysql.values import (
     EXACT,
     NULL,
     NUMBERS,
-    Kind,
+    SqlKind,
     Value,
     literal_integer,
     unsupported,
@@ -30,11 +30,11 @@ Translate = Callable[[exp.Expr], Value]
 
 
 def _numbered(function: str, over: str) -> Value:
-    return Value(f"({function}(){over})", Kind.INTEGER, is_unsigned=True)
+    return Value(f"({function}(){over})", SqlKind.INTEGER, is_unsigned=True)
 
 
 def _share(function: str, over: str) -> Value:
-    return Value(f"({function}(){over})", Kind.DOUBLE)
+    return Value(f"({function}(){over})", SqlKind.DOUBLE)
 
 
 def _count(value: Value, purpose: str, least: int) -> int:
@@ -45,7 +45,7 @@ def _count(value: Value, purpose: str, least: int) -> int:
 
 def _ntile(over: str, parts: Value) -> Value:
     sql = f"(ntile({_count(parts, 'the argument of NTILE', 1)}){over})"
-    return Value(sql, Kind.INTEGER, is_unsigned=True)
+    return Value(sql, SqlKind.INTEGER, is_unsigned=True)
 
 
 def _neighbour(
@@ -76,7 +76,7 @@ def over(window: exp.Window, named: Mapping[str, exp.Window], translate: Transla
         raise SqlError("a window cannot refer to a column by its position; repeat the expression")
     keys = [translate(each.this) for each in items]
     groups = [translate(each) for each in partition]
-    if any(each.kind is Kind.TIME for each in (*groups, *keys)):  # MySQL keeps their nulls apart
+    if any(each.kind is SqlKind.TIME for each in (*groups, *keys)):  # MySQL keeps their nulls apart
         raise unsupported("a time of day as a window's key", "use TIME_TO_SEC")
     frame = ""
     if parts["spec"]:
@@ -142,16 +142,16 @@ def _range(
 ) -> tuple[Value, list[str]]:
     """Return the key and the distances of a RANGE in one type."""
     if key.kind in CALENDAR and all(isinstance(each, exp.Interval) for each in distances):
-        local = Value(as_datetime(key).sql, Kind.DATETIME)
+        local = Value(as_datetime(key).sql, SqlKind.DATETIME)
         spans = (span(translate(each.this), translate(each.args["unit"])) for each in distances)
         return local, [interval for interval, _, _ in spans]
     values = [translate(each) for each in distances]
     if key.kind not in NUMBERS or any(each.literal is None for each in values):
         raise unsupported("this RANGE", "give a number for numbers, and an INTERVAL for times")
     if not all(each.kind in EXACT for each in (key, *values)):
-        return Value(as_double(key), Kind.DOUBLE), [as_double(each) for each in values]
+        return Value(as_double(key), SqlKind.DOUBLE), [as_double(each) for each in values]
     scale = max(each.scale for each in (key, *values))
-    whole = Value(decimals.units(key, scale), Kind.DECIMAL)
+    whole = Value(decimals.units(key, scale), SqlKind.DECIMAL)
     return whole, [decimals.units(each, scale) for each in values]
 
 

@@ -65,7 +65,7 @@ class Zone:
         return first, second
 
 
-class Clock(NamedTuple):
+class StatementClock(NamedTuple):
     """A statement's time zone and its start."""
 
     zone: Zone

@@ -23,8 +23,8 @@ from orderwire.verify.kernels.survey import SURVEYED, Survey, survey
 from orderwire.verify.kernels.violations import merge, no_violations, violation_rows
 from orderwire.verify.kernels.waiting import waiting
 from orderwire.verify.kernels.wellformed import drop_repeats
-from orderwire.verify.report import Report, RunReport, combine, conclude, tally_found
-from orderwire.verify.settle import Settled, join_parts, settle
+from orderwire.verify.report import AuditReport, RunReport, combine, conclude, tally_found
+from orderwire.verify.settle import SettledRun, join_parts, settle
 from orderwire.verify.truncation import allow_for_truncation
 
 
@@ -48,7 +48,7 @@ class AuditOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Check every run against the guarantees of this algorithm instead of its own."""
 
 
-def audit(source: TraceSource, options: AuditOptions | None = None) -> tuple[Report, pa.Table]:
+def audit(source: TraceSource, options: AuditOptions | None = None) -> tuple[AuditReport, pa.Table]:
     """Audit all runs of a trace; return the report and every violation as a row."""
     options = options or AuditOptions()
     starts = source.starts()
@@ -124,7 +124,7 @@ def contradictions(run_id: str, odd: pa.Table) -> pa.Table:
 
 def _audit_slices(
     source: TraceSource, slices: Sequence[Slice], settings: RunSettings, lives: Lives
-) -> tuple[pa.Table, Settled]:
+) -> tuple[pa.Table, SettledRun]:
     parts = []
     for piece in slices:
         table = source.read(piece.run_id, piece.view_low, piece.view_high)

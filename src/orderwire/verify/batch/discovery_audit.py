@@ -1,7 +1,7 @@
 """The audit of a run's discovery: checks its shares, and combines their findings in a report.
 
 `audit_discovery` checks the shares sequentially in this process. A distributed engine takes its
-tasks from `Domain`, and passes their results to `conclude_discovery`.
+tasks from `DiscoveryInput`, and passes their results to `conclude_discovery`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -24,7 +24,7 @@ from orderwire.verify.kernels.discovery_measures import (
     AGE,
     FROM_BOTH,
     FROM_START,
-    Histogram,
+    BucketCounts,
     instants_of,
     lives_at,
 )
@@ -32,7 +32,7 @@ from orderwire.verify.kernels.discovery_share import (
     GHOSTS,
     OUTDATED,
     RIGHT,
-    Share,
+    ProcessShare,
     audit_share,
     join_shares,
     plan_shares,
@@ -62,7 +62,7 @@ from orderwire.verify.report import (
 
 
 @dataclass(frozen=True)
-class Domain:
+class DiscoveryInput:
     """The input of the audit of one run's discovery."""
 
     run_id: str
@@ -105,12 +105,12 @@ class Domain:
         return [p for p, time_ns in self.cuts if time_ns >= begun.get(p, (time_ns,))[-1]]
 
     @cached_property
-    def shares(self) -> list[Share]:
+    def shares(self) -> list[ProcessShare]:
         """The ranges of processes that can be checked independently."""
         events = self.events if self.alone else self.discovery
         return plan_shares(self.run_id, events, self.participant + 1, self.share_events)
 
-    def audit(self, share: Share, table: pa.Table) -> dict[str, pa.Table]:
+    def audit(self, share: ProcessShare, table: pa.Table) -> dict[str, pa.Table]:
         """Check one share, given its events."""
         return audit_share(table, share, self.facts, self.assumed)
 
@@ -128,7 +128,7 @@ def domain_of(
     *,
     lives: Lives,
     times_of: Callable[[int], I64],
-) -> Domain | None:
+) -> DiscoveryInput | None:
     """Return the input of a run's discovery audit, or None if the run has no discovery.
 
     `truth` may also hold events of other runs. `times_of` returns the times of all of a process's
@@ -139,7 +139,7 @@ def domain_of(
     run_truth = lined_up(
         truth.filter(pa.compute.equal(truth.column("run_id"), surveyed.run_id)), lives
     )
-    return Domain(
+    return DiscoveryInput(
         run_id=surveyed.run_id,
         settings=settings,
         assumed=settings or surveyed.assumed(),
@@ -162,7 +162,7 @@ def open_domain(
     share_events: int = 0,
     *,
     lives: Lives = NO_LIVES,
-) -> Domain | None:
+) -> DiscoveryInput | None:
     """Read the input of a run's discovery audit; return None if the run has no discovery."""
     if not (surveyed.discovery or is_alone(settings)):
         return None
@@ -181,7 +181,9 @@ def times_in(source: TraceSource, run_id: str) -> Callable[[int], I64]:
     return times_of
 
 
-def read_share(source: TraceSource, share: Share, settings: RunSettings, lives: Lives) -> pa.Table:
+def read_share(
+    source: TraceSource, share: ProcessShare, settings: RunSettings, lives: Lives
+) -> pa.Table:
     """Read the events of one share, renumbered by `lined_up`."""
     kinds, columns = share_kinds(settings), share_columns(settings)
     table = source.of_kinds(kinds, columns, share.run_id, (share.low, share.high))
@@ -190,7 +192,7 @@ def read_share(source: TraceSource, share: Share, settings: RunSettings, lives: 
 
 def audit_discovery(
     source: TraceSource,
-    domain: Domain,
+    domain: DiscoveryInput,
     expect: str | None = None,
     *,
     base: RunReport | None = None,
@@ -211,7 +213,7 @@ def audit_discovery(
 
 
 def conclude_discovery(
-    domain: Domain,
+    domain: DiscoveryInput,
     joined: Mapping[str, pa.Table],
     found: Mapping[str, Found],
     expect: str | None = None,
@@ -272,7 +274,7 @@ def conclude_discovery(
     )
 
 
-def _incomplete(domain: Domain, members: pa.Table) -> list[int]:
+def _incomplete(domain: DiscoveryInput, members: pa.Table) -> list[int]:
     """Return the processes that lack START, or that lack END and are not reported gone.
 
     In an open run, only the processes that appear count. These include listed ids without any
@@ -292,13 +294,13 @@ def _incomplete(domain: Domain, members: pa.Table) -> list[int]:
 
 
 def _measured(
-    domain: Domain, protocol: str, joined: Mapping[str, pa.Table], sums: Mapping[str, int]
+    domain: DiscoveryInput, protocol: str, joined: Mapping[str, pa.Table], sums: Mapping[str, int]
 ) -> DiscoveryReport:
     facts = domain.facts
     longest = dict(zip(*joined["longest"].to_pydict().values(), strict=True))
 
     def durations(measure: str) -> Durations:
-        counted = Histogram.of(joined["durations"], measure)
+        counted = BucketCounts.of(joined["durations"], measure)
         most = longest.get(measure)
         p50, p99 = counted.quantile(0.5), counted.quantile(0.99)
         return Durations(

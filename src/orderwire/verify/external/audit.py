@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 
 from orderwire.tabular.arrays import I64, Bools, integers
 from orderwire.verify.external.causal import CausalCheck
-from orderwire.verify.external.log import Log
+from orderwire.verify.external.log import EventLog
 from orderwire.verify.kernels.columns import DELIVER, OTHER, SEND, Columns
 from orderwire.verify.kernels.matching import Matches, first_of
 from orderwire.verify.kernels.order import fifo_order
@@ -61,7 +61,7 @@ class Integrity(NamedTuple):
 
 
 def audit_events(
-    log: Log, orders: Sequence[str] = ("causal",), *, allow_duplicates: bool = False
+    log: EventLog, orders: Sequence[str] = ("causal",), *, allow_duplicates: bool = False
 ) -> tuple[ExternalReport, pa.Table]:
     """Check the `ORDERS` given. Return the report and the violations, for `named_violations`."""
     columns = log.columns
@@ -99,13 +99,15 @@ def checks_of(orders: Sequence[str]) -> set[str]:
     return {"C1", *(check for order in orders for check in ORDERS[order])}
 
 
-def fifo_violations(log: Log, matches: Matches, judged: Bools) -> pa.Table:
+def fifo_violations(log: EventLog, matches: Matches, judged: Bools) -> pa.Table:
     """Return the violations of O2 at the rows in `judged`."""
     steps = steps_of(log.columns, matches)
     return fifo_order("", log.columns, steps.rows[~steps.is_send], judged, matches.members)
 
 
-def causal_violations(log: Log, steps: Steps, order: I64, judged: Bools) -> tuple[pa.Table, I64]:
+def causal_violations(
+    log: EventLog, steps: Steps, order: I64, judged: Bools
+) -> tuple[pa.Table, I64]:
     """Return the violations of O1 at the rows in `judged`, and all premature deliveries."""
     columns = log.columns
     found = CausalCheck(columns, steps, order, len(log.names)).inversions()
@@ -116,7 +118,7 @@ def causal_violations(log: Log, steps: Steps, order: I64, judged: Bools) -> tupl
 
 
 def report_of(
-    log: Log,
+    log: EventLog,
     counts: dict[str, int],
     seen: Mapping[str, Found],
     reasons: Mapping[str, str],
@@ -149,7 +151,7 @@ def report_of(
     )
 
 
-def match_log(log: Log) -> Matches:
+def match_log(log: EventLog) -> Matches:
     """Like `match`, but without its matrix of destinations, which would be too large."""
     columns, members = log.columns, len(log.names)
     sends, rows = columns.rows(SEND), columns.rows(DELIVER)
@@ -160,7 +162,7 @@ def match_log(log: Log) -> Matches:
 
 
 def integrity(
-    log: Log, matches: Matches, allow_duplicates: bool
+    log: EventLog, matches: Matches, allow_duplicates: bool
 ) -> tuple[Integrity, list[pa.Table]]:
     """Return the counts, and the violations of C1."""
     columns, rows, known = log.columns, matches.rows, matches.send >= 0
@@ -197,7 +199,7 @@ def integrity(
     return Integrity(counts, unmatched, undelivered), found
 
 
-def reasons_of(log: Log, matched: Integrity, wanted: set[str]) -> dict[str, str]:
+def reasons_of(log: EventLog, matched: Integrity, wanted: set[str]) -> dict[str, str]:
     """Return the reasons why checks cannot be VALID."""
     counts = matched.counts
     reasons = {} if counts["deliveries"] else dict.fromkeys(TITLES, "the log has no deliveries")
@@ -228,7 +230,7 @@ def _before_their_sends(columns: Columns, rows: I64, order: I64) -> I64:
     return rows[rank[rows] < rank[columns.number[rows]]]
 
 
-def named_violations(log: Log, rows: pa.Table) -> pa.Table:
+def named_violations(log: EventLog, rows: pa.Table) -> pa.Table:
     """Return violations with the log's process names, message ids, files and lines."""
 
     def look_up(values: Any, column: str) -> pa.Array:
@@ -248,7 +250,7 @@ def named_violations(log: Log, rows: pa.Table) -> pa.Table:
     return pa.table({**named, "detail": pa.array(details, pa.string())})
 
 
-def _detail(log: Log, text: str) -> str:
+def _detail(log: EventLog, text: str) -> str:
     detail = msgspec.json.decode(text)
     if "other" in detail:
         there = log.where(detail["position_there"])

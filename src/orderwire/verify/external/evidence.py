@@ -10,12 +10,12 @@ import pyarrow.compute as pc
 
 from orderwire.tabular.arrays import I64
 from orderwire.verify.external.audit import ExternalReport, audit_events, describe, named_violations
-from orderwire.verify.external.log import Log
+from orderwire.verify.external.log import EventLog
 from orderwire.verify.kernels.columns import DELIVER, SEND, Columns
 from orderwire.verify.report import example_rows
 
 
-class Evidence(NamedTuple):
+class FirstViolations(NamedTuple):
     """The first violations of each check."""
 
     listed: dict[str, list[str]]
@@ -27,8 +27,8 @@ class Evidence(NamedTuple):
 
 
 def evidence_of(
-    log: Log, violations: pa.Table, listed_max: int, drawn_max: Mapping[str, int]
-) -> Evidence:
+    log: EventLog, violations: pa.Table, listed_max: int, drawn_max: Mapping[str, int]
+) -> FirstViolations:
     """Select the evidence. `drawn_max` is the number of diagrams by check."""
     columns, listed, drawn = log.columns, {}, {}
     graph = cache(lambda: _happened_before(columns))
@@ -45,7 +45,7 @@ def evidence_of(
             wanted |= involved & np.isin(columns.number, chain)
     events = columns.take(wanted)
     labels = {number: log.cell("message", number) for number in set(events.number.tolist())}
-    return Evidence(listed, drawn, events, labels)
+    return FirstViolations(listed, drawn, events, labels)
 
 
 def _happened_before(columns: Columns) -> Any:
@@ -78,12 +78,12 @@ def _path(graph: Any, start: int, end: int) -> I64:
 
 
 def audit_with_evidence(
-    log: Log,
+    log: EventLog,
     orders: Sequence[str],
     *,
     allow_duplicates: bool,
     shown: tuple[int, Mapping[str, int]] | None,
-) -> tuple[tuple[ExternalReport, Evidence | None], pa.Table]:
+) -> tuple[tuple[ExternalReport, FirstViolations | None], pa.Table]:
     """Run `audit_events`, and `evidence_of` with the limits in `shown`, if any."""
     report, violations = audit_events(log, orders, allow_duplicates=allow_duplicates)
     return (report, shown and evidence_of(log, violations, *shown)), violations

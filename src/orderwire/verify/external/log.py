@@ -16,8 +16,8 @@ from orderwire.trace.errors import TraceError
 from orderwire.verify.external.reader import (
     FIELDS,
     LIST_SEPARATOR,
-    LogFile,
-    Part,
+    EventFile,
+    FilePart,
     missing_column,
     read_part,
 )
@@ -100,7 +100,7 @@ def plain_ids(ids: pa.Array) -> pa.Array:
     return pc.replace_substring(pc.utf8_lower(ids), " ", "")
 
 
-class Log:
+class EventLog:
     """The events of one run, sorted by process and by their order within the process.
 
     A position in `columns` is an index into `rows`. A message's number is the position of its
@@ -108,7 +108,7 @@ class Log:
     """
 
     def __init__(
-        self, files: Iterable[Location | LogFile | Part], layout: LogFormat | None = None
+        self, files: Iterable[Location | EventFile | FilePart], layout: LogFormat | None = None
     ) -> None:
         """Read the files, unless they have been read. Raises TraceError and OSError."""
         layout = layout or LogFormat()
@@ -274,16 +274,16 @@ class Log:
         return lists, chosen
 
 
-def _part(file: Location | LogFile | Part, layout: LogFormat) -> Part:
-    if isinstance(file, Part):
+def _part(file: Location | EventFile | FilePart, layout: LogFormat) -> FilePart:
+    if isinstance(file, FilePart):
         return file
     return read_part(
-        file if isinstance(file, LogFile) else LogFile(file, str(file)), layout.columns
+        file if isinstance(file, EventFile) else EventFile(file, str(file)), layout.columns
     )
 
 
 def column_usage(
-    parts: Sequence[Part], layout: LogFormat
+    parts: Sequence[FilePart], layout: LogFormat
 ) -> tuple[dict[str, list[str]], list[str]]:
     """Return the columns that were used, by field, and the others."""
     pairs = dict.fromkeys(pair for part in parts for pair in part.columns.items())
@@ -296,7 +296,7 @@ def column_usage(
     return {field: names for field, names in used.items() if names}, ignored
 
 
-def _concatenated(parts: Sequence[Part]) -> pa.Table:
+def _concatenated(parts: Sequence[FilePart]) -> pa.Table:
     """Add `file`, and `unit`: the file or topic partition within which rows are in order."""
     file = np.repeat(np.arange(len(parts)), [len(part.rows) for part in parts])
     rows = pa.concat_tables([part.rows for part in parts], promote_options="default")

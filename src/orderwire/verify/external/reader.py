@@ -47,7 +47,7 @@ _JSON_START = re.compile(rb"(?:\s|\xef\xbb\xbf|(?:#|//)[^\r\n]*+)*+(?:\{|(\[)\s*
 _INGESTED = ("_topic", "_partition", "_offset")
 
 
-class LogFile(NamedTuple):
+class EventFile(NamedTuple):
     """A file of a log."""
 
     location: Location
@@ -58,7 +58,7 @@ class LogFile(NamedTuple):
 
 
 @dataclass
-class Part:
+class FilePart:
     """The content of one file."""
 
     name: str
@@ -70,12 +70,12 @@ class Part:
     notes: list[str] = field(default_factory=list)
 
 
-def read_part(file: LogFile, columns: Mapping[str, str]) -> Part:
+def read_part(file: EventFile, columns: Mapping[str, str]) -> FilePart:
     """Read a file. `columns` maps fields to its column names. Raises TraceError and OSError."""
     return _Reader(file, columns).read()
 
 
-def pieces_of(file: LogFile, rows: int, text_bytes: int) -> list[tuple[int, int] | None]:
+def pieces_of(file: EventFile, rows: int, text_bytes: int) -> list[tuple[int, int] | None]:
     """Divide a file into ranges of Parquet row groups or of bytes; None means the whole file.
 
     Compressed text, UTF-16 and a JSON array cannot be divided. Raises OSError.
@@ -99,8 +99,8 @@ def pieces_of(file: LogFile, rows: int, text_bytes: int) -> list[tuple[int, int]
 
 
 def read_piece(
-    file: LogFile, columns: Mapping[str, str], piece: tuple[int, int] | None
-) -> tuple[Part, int]:
+    file: EventFile, columns: Mapping[str, str], piece: tuple[int, int] | None
+) -> tuple[FilePart, int]:
     """Read one of `pieces_of`, with lines counted from its start; also return their number.
 
     Raises TraceError if the piece is not readable by itself, as when it ends within quotes.
@@ -132,11 +132,11 @@ def _count_lines(data: bytes) -> int:
 
 
 class _Reader:
-    def __init__(self, file: LogFile, columns: Mapping[str, str]) -> None:
+    def __init__(self, file: EventFile, columns: Mapping[str, str]) -> None:
         self._file, self._origin, self._columns = file, file.name, columns
-        self._part = Part(file.name)
+        self._part = FilePart(file.name)
 
-    def read(self) -> Part:
+    def read(self) -> FilePart:
         with open_input(self._file.location) as opened:
             magic = opened.read(4)
             codec = next((name for start, name in _CODECS.items() if magic.startswith(start)), None)
@@ -150,7 +150,7 @@ class _Reader:
                 raise TraceError(f"cannot read {self._origin} as a log: {error}") from None
         return self._decode(data)
 
-    def read_piece(self, start: int, stop: int) -> tuple[Part, int]:
+    def read_piece(self, start: int, stop: int) -> tuple[FilePart, int]:
         with open_input(self._file.location) as opened:
             if opened.read(4) == b"PAR1":
                 file, groups = pq.ParquetFile(opened), range(start, stop)
@@ -169,7 +169,7 @@ class _Reader:
         self._part.rows = rows.filter(pc.greater(line, 0))
         return self._part, _count_lines(data)
 
-    def _decode(self, data: bytes) -> Part:
+    def _decode(self, data: bytes) -> FilePart:
         data = decode_text(data, self._origin, TraceError).encode()
         if not data or data.isspace():
             self._part.notes.append(f"{self._origin} is empty")
@@ -370,7 +370,7 @@ def missing_column(
 
 
 def _csv_header(
-    lines: io.TextIOBase, part: Part, columns: Mapping[str, str]
+    lines: io.TextIOBase, part: FilePart, columns: Mapping[str, str]
 ) -> tuple[int, str, list[str]]:
     """Return the number of title lines, the separator and the column names."""
     top = [line[:_HEADER_CHARACTERS_MAX] for line in islice(lines, TITLE_LINES_MAX + 1)]

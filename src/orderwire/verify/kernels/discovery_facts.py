@@ -51,7 +51,7 @@ POSITION_BITS = 42
 
 
 @dataclass(frozen=True, slots=True)
-class Lives:
+class DiscoveryLives:
     """The sessions, as half-open time intervals, sorted by process and position."""
 
     process: I64
@@ -126,7 +126,7 @@ class Incarnations:
 
 
 @dataclass(frozen=True, slots=True)
-class Versions:
+class MapVersions:
     """When each incarnation's version grew: sorted by incarnation and version."""
 
     key: I64
@@ -185,10 +185,10 @@ class Facts:
     """Just after the last event of any kind."""
     gone: I64
     """The processes that a GONE event names, ascending."""
-    lives: Lives
+    lives: DiscoveryLives
     tenures: Tenures
     incarnations: Incarnations
-    versions: Versions
+    versions: MapVersions
     stretches: Stretches
     regressions: tuple[I64, I64, I64, I64, I64]
     """Announced versions that did not increase: process, position, time, version and previous."""
@@ -253,7 +253,7 @@ def facts_of(
         first_ns=first_ns,
         end_ns=last_ns + 1,
         gone=np.unique(columns.source[columns.kind == GONE]),
-        lives=Lives(
+        lives=DiscoveryLives(
             process=_column(life.process for life in lives),
             position=_column(life.position for life in lives),
             boot_ns=_column(life.boot_ns for life in lives),
@@ -374,7 +374,7 @@ def _incarnations(tenures: Tenures) -> Incarnations:
     return Incarnations(ids, numbers, pair, life, from_ns, to_ns, over_ns)
 
 
-def _versions(lives: list[_OpenSession], incarnations: Incarnations) -> Versions:
+def _versions(lives: list[_OpenSession], incarnations: Incarnations) -> MapVersions:
     announced = [
         (peer, number, time_ns, version)
         for life in lives
@@ -395,7 +395,7 @@ def _versions(lives: list[_OpenSession], incarnations: Incarnations) -> Versions
     highest = np.maximum.accumulate(key) if len(key) else key
     grows = np.ones(len(key), np.bool_)
     grows[1:] = key[1:] > highest[:-1]
-    return Versions(key[grows], time_ns[grows])
+    return MapVersions(key[grows], time_ns[grows])
 
 
 def _stretches(

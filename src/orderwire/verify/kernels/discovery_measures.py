@@ -80,14 +80,14 @@ def counted(measure: str, durations: I64) -> pa.Table:
 
 
 @dataclass(frozen=True, slots=True)
-class Histogram:
+class BucketCounts:
     """Counts of durations by bucket."""
 
     buckets: I64
     counts: I64
 
     @classmethod
-    def of(cls, durations: pa.Table, measure: str) -> "Histogram":
+    def of(cls, durations: pa.Table, measure: str) -> "BucketCounts":
         """Read one measure out of rows of `DURATIONS`, which may repeat a bucket."""
         mine = durations.filter(pa.compute.equal(durations.column("measure"), measure))
         buckets, at = np.unique(mine.column("bucket").to_numpy(), return_inverse=True)

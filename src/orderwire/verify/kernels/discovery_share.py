@@ -64,7 +64,7 @@ DISCOVERY_PARTS: Mapping[str, pa.Schema] = {
 """The tables that a share produces in addition to its violations."""
 
 
-class Share(msgspec.Struct, frozen=True, kw_only=True):
+class ProcessShare(msgspec.Struct, frozen=True, kw_only=True):
     """The processes low ≤ process < high of a run."""
 
     run_id: str
@@ -72,12 +72,12 @@ class Share(msgspec.Struct, frozen=True, kw_only=True):
     high: int
 
 
-def plan_shares(run_id: str, events: int, processes: int, target: int = 0) -> list[Share]:
+def plan_shares(run_id: str, events: int, processes: int, target: int = 0) -> list[ProcessShare]:
     """Divide a run into ranges of processes of about `target` events; 0 selects the default."""
     count = max(1, min(processes, -(-events // (target or SHARE_EVENTS))))
     edges = [processes * at // count for at in range(count)]
     return [
-        Share(run_id=run_id, low=low, high=high)
+        ProcessShare(run_id=run_id, low=low, high=high)
         for low, high in zip(edges, [*edges[1:], max(1, processes)], strict=True)
     ]
 
@@ -93,7 +93,7 @@ def share_kinds(settings: RunSettings) -> tuple[str, ...]:
 
 
 def audit_share(
-    table: pa.Table, share: Share, facts: Facts, settings: RunSettings
+    table: pa.Table, share: ProcessShare, facts: Facts, settings: RunSettings
 ) -> dict[str, pa.Table]:
     """Check the peer lists of the participants in a share.
 

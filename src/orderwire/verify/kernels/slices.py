@@ -81,7 +81,7 @@ class Slice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Extent:
+class RunExtent:
     """The size and time range of a run, for planning its slices."""
 
     run_id: str
@@ -100,7 +100,7 @@ def events_target(members: int) -> int:
 
 
 def plan_slices(
-    extent: Extent, settings: RunSettings | None, buckets: I64, counts: I64, target: int = 0
+    extent: RunExtent, settings: RunSettings | None, buckets: I64, counts: I64, target: int = 0
 ) -> list[Slice]:
     """Cut a run into slices, in the order of time.
 
@@ -137,7 +137,7 @@ def plan_slices(
 
 
 @dataclass(frozen=True, slots=True)
-class Findings:
+class SliceFindings:
     """The results of one slice, as tables that can be serialised and then joined in `settle`."""
 
     violations: pa.Table
@@ -185,7 +185,7 @@ EDGES = pa.schema(
 COUNTS = pa.schema([("events", pa.int64()), ("deliveries", pa.int64()), ("outcomes", pa.int64())])
 
 
-def audit_slice(table: pa.Table, piece: Slice, settings: RunSettings) -> Findings:
+def audit_slice(table: pa.Table, piece: Slice, settings: RunSettings) -> SliceFindings:
     """Audit one slice of one run.
 
     `table` holds the run's events with view_low ≤ time_ns < view_high; others are ignored. The
@@ -194,7 +194,7 @@ def audit_slice(table: pa.Table, piece: Slice, settings: RunSettings) -> Finding
     return audit_columns(columns_of(table), piece, settings)
 
 
-def audit_columns(columns: Columns, piece: Slice, settings: RunSettings) -> Findings:
+def audit_columns(columns: Columns, piece: Slice, settings: RunSettings) -> SliceFindings:
     """Audit one slice of one run, its events given as columns."""
     run_id, members = piece.run_id, settings.members
     seen = (columns.time_ns >= piece.view_low) & (columns.time_ns < piece.view_high)
@@ -233,7 +233,7 @@ def audit_columns(columns: Columns, piece: Slice, settings: RunSettings) -> Find
         found.append(timelines(run_id, own, members))
     delivered = int(np.count_nonzero(own.kind == DELIVER))
     discarded = int(np.count_nonzero(own.kind == DISCARD))
-    return Findings(
+    return SliceFindings(
         violations=merge(found),
         tallies=tally_table(copies.tallies),
         missing=copies.missing,

@@ -15,7 +15,7 @@ from orderwire.kernel import GROUP_SIZE_MAX
 from orderwire.tabular.arrays import I64
 from orderwire.trace.events import DISCOVERY_KINDS, EventKind, RunSettings
 from orderwire.verify.kernels.columns import EXPIRED, OVERTAKEN, REASONS, TIME_MAX, TIME_MIN
-from orderwire.verify.kernels.slices import BUCKETS_MAX, Extent
+from orderwire.verify.kernels.slices import BUCKETS_MAX, RunExtent
 
 SURVEYED = ("run_id", "kind", "time_ns", "stamp_ns", "process", "reason")
 """Columns of the trace that a survey reads."""
@@ -55,10 +55,10 @@ class Survey:
     """Buckets that hold events, ascending, as multiples of their length."""
     counts: I64
 
-    def extent(self) -> Extent:
+    def extent(self) -> RunExtent:
         """Return the input of `plan_slices`."""
         window_ns = window_of(self.age_ns, self.ahead_ns)
-        return Extent(self.run_id, self.events, self.first_ns, self.last_ns, window_ns)
+        return RunExtent(self.run_id, self.events, self.first_ns, self.last_ns, window_ns)
 
     def starts_ns(self) -> I64:
         """Return where the buckets start."""

@@ -24,7 +24,7 @@ class Witness:
     position: I64
 
 
-class Placed(Protocol):
+class EventPlaces(Protocol):
     """Columns that identify events and their messages."""
 
     @property
@@ -57,7 +57,7 @@ def violations(
     run_id: str,
     check: str,
     kind: str,
-    columns: Placed,
+    columns: EventPlaces,
     rows: I64,
     *,
     witness: Witness | None = None,

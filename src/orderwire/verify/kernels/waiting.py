@@ -28,7 +28,7 @@ LONG_AGO = -(2**62)
 
 
 @dataclass(frozen=True, slots=True)
-class Waits:
+class DeliveryWaits:
     """First deliveries with a known arrival time, and their waits in nanoseconds."""
 
     rows: I64
@@ -38,7 +38,7 @@ class Waits:
     """The additional wait; negative for a premature delivery."""
 
 
-def waits(columns: Columns, matches: Matches, settings: RunSettings) -> Waits:
+def waits(columns: Columns, matches: Matches, settings: RunSettings) -> DeliveryWaits:
     """Measure every delivery of a whole run."""
     steps = steps_of(columns, matches)
     deadline = deadlines(columns, matches, settings)
@@ -50,12 +50,12 @@ def waits(columns: Columns, matches: Matches, settings: RunSettings) -> Waits:
     rows, send, arrived = rows[known], send[known], arrived[known]
     resolved = np.minimum(carried[send, columns.process[rows]], deadline[send])
     earliest = np.maximum(arrived, resolved)
-    return Waits(rows, earliest - arrived, columns.clock_ns[rows] - earliest)
+    return DeliveryWaits(rows, earliest - arrived, columns.clock_ns[rows] - earliest)
 
 
 def waiting(
     run_id: str, columns: Columns, matches: Matches, settings: RunSettings, slack_ns: int
-) -> tuple[pa.Table, Waits]:
+) -> tuple[pa.Table, DeliveryWaits]:
     """Return the deliveries that are premature, or that waited needlessly for over `slack_ns`.
 
     Kinds: `avoidable`, `premature` (before a predecessor was delivered or had expired).

@@ -20,11 +20,11 @@ from orderwire.persistence.records import (
     decode_header,
 )
 from orderwire.trace.log_progress import LogProgress, record_checksum
-from orderwire.verify.logs.report import Finding
-from orderwire.verify.logs.survey import Incarnation, Survey, TracedEvent
+from orderwire.verify.logs.report import LogFinding
+from orderwire.verify.logs.survey import Incarnation, TracedEvent, TraceSurvey
 
 Row: TypeAlias = tuple[tuple[Any, ...], Any]
-Output: TypeAlias = Iterator[Row | Finding]
+Output: TypeAlias = Iterator[Row | LogFinding]
 _RECORD, _CAUSE, _PROGRESS, _SEND, _DELIVER = range(5)
 
 
@@ -43,15 +43,15 @@ class _Record(NamedTuple):
     def __str__(self) -> str:
         return f"{self.header.kafka_topic}/{self.partition}@{self.offset}"
 
-    def violates(self, check: str, problem: str) -> Finding:
-        return Finding(check, amount=1, example=f"record {self} {problem}")
+    def violates(self, check: str, problem: str) -> LogFinding:
+        return LogFinding(check, amount=1, example=f"record {self} {problem}")
 
 
 @dataclass(frozen=True)
 class LogChecks:
     """Makes rows of records and events, and checks groups of them."""
 
-    survey: Survey
+    survey: TraceSurvey
     log_starts: Mapping[str, int]
     """By Kafka topic, the first retained offset of partition 0."""
     trimmed: Mapping[str, int] = field(default_factory=dict)
@@ -70,13 +70,13 @@ class LogChecks:
                     header.run in self.survey.guarantees or header.stream in self.survey.streams
                 )
             ):
-                yield Finding("foreign")
+                yield LogFinding("foreign")
                 continue
             checksum = record_checksum(row["key"], row["value"], headers)
             record = _Record(
                 row["partition"], row["offset"], header, checksum, correction_of(encoded)
             )
-            yield Finding("records")
+            yield LogFinding("records")
             yield (header.stream, header.sequence, _RECORD, *record[:2]), record
             for cause in header.causes:
                 yield (cause.stream, cause.sequence, _CAUSE), (cause, str(record))
@@ -126,7 +126,7 @@ class LogChecks:
             writer = self.survey.writers[header.stream]
             if writer not in sends:
                 if not writer[2]:  # The beginning of its trace is missing.
-                    yield Finding("unknown")
+                    yield LogFinding("unknown")
                 elif header.sequence <= self.survey.streams[header.stream].acknowledged:
                     yield record.violates("L4", f"names message {header.number}, never sent")
                 continue
@@ -232,7 +232,7 @@ class _StreamCheck:
                 self._checksum = None
                 self._past = {}
                 self._from_start = False
-                yield Finding("unflushed", end - logged)
+                yield LogFinding("unflushed", end - logged)
         else:
             yield from self._gap(end, header.kafka_topic, spread=False)
         if not header.belongs(header.kafka_topic, record.partition):
@@ -247,10 +247,10 @@ class _StreamCheck:
         if header.causes:
             self._past = self._past | {cause.stream: cause.sequence for cause in header.causes}
         if self._traced is None or self._writer is None or not self._writer[2]:
-            yield Finding("unknown")
+            yield LogFinding("unknown")
             return
         if header.sequence > max(self._traced.produced, self._traced.acknowledged):
-            yield Finding("untraced")
+            yield LogFinding("untraced")
         if header.number != -1:
             record = record._replace(past=self._past, from_start=self._from_start)
             yield ((header.run, header.process, header.number), _RECORD), record
@@ -261,9 +261,9 @@ class _StreamCheck:
             stamps = header.stamp, header.stamp - self._last.correction_ns  # replayed, or live
             if cause.topic != header.topic or cause.stamp not in stamps:
                 problem = f"gives its cause {self._last} another topic or timestamp"
-                yield Finding("L5", amount=1, example=f"record {effect} {problem}")
+                yield LogFinding("L5", amount=1, example=f"record {effect} {problem}")
         elif self._never_written(cause.sequence):
-            yield Finding(
+            yield LogFinding(
                 "L5", amount=1, example=f"record {effect} has a cause that was never written"
             )
 
@@ -272,7 +272,7 @@ class _StreamCheck:
             return
         if self._checksum not in (None, progress.checksum):
             samples = self._range(self._verified, self._sequence)
-            yield Finding(
+            yield LogFinding(
                 "L6",
                 amount=1,
                 example=f"wrong checksum for {samples}, ending at record {self._last}",
@@ -285,7 +285,7 @@ class _StreamCheck:
             spread = self._last is None or isinstance(self._last.header, SpreadHeader)
             yield from self._gap(traced.acknowledged, traced.kafka_topic, spread=spread)
             logged = max(self._sequence, traced.acknowledged)
-            yield Finding("unflushed", max(0, traced.written - logged))
+            yield LogFinding("unflushed", max(0, traced.written - logged))
 
     def _gap(self, end: int, topic: str, *, spread: bool) -> Output:
         """Account for the absent samples up to sequence number `end`."""
@@ -300,10 +300,10 @@ class _StreamCheck:
         else:
             removed = 0 if self._sequence else min(absent, first)
         self._removed += removed
-        yield Finding("removed", removed)
+        yield LogFinding("removed", removed)
         if absent > removed:
             samples = self._range(self._sequence + removed, end)
-            yield Finding("L1", absent - removed, f"{topic} lacks {samples}")
+            yield LogFinding("L1", absent - removed, f"{topic} lacks {samples}")
 
     def _range(self, after: int, last: int) -> str:
         return f"samples {after + 1} to {last} of stream {self._stream}"

@@ -27,7 +27,7 @@ NOTES = {
 """Counts of a `LogReport` that are not violations."""
 
 
-class Finding(NamedTuple):
+class LogFinding(NamedTuple):
     """Violations of a check, or an amount to add to a count of the report."""
 
     name: str
@@ -62,30 +62,30 @@ class LogReport(msgspec.Struct, frozen=True):
     unknown: int
 
 
-class Tally:
+class FindingTally:
     """Sums findings in bounded memory. The result does not depend on their order."""
 
     def __init__(self) -> None:
         self.amounts: Counter[str] = Counter()
         self.examples: dict[str, list[str]] = {check: [] for check in TITLES}
 
-    def add(self, finding: Finding) -> None:
+    def add(self, finding: LogFinding) -> None:
         """Include a finding."""
         self.amounts[finding.name] += finding.amount
         if finding.example:
             examples = {*self.examples[finding.name], finding.example}
             self.examples[finding.name] = sorted(examples)[:EXAMPLES_MAX]
 
-    def findings(self) -> list[Finding]:
+    def findings(self) -> list[LogFinding]:
         """Return a few findings with the same sum."""
-        return [Finding(*each) for each in self.amounts.items()] + [
-            Finding(check, 0, each) for check in TITLES for each in self.examples[check]
+        return [LogFinding(*each) for each in self.amounts.items()] + [
+            LogFinding(check, 0, each) for check in TITLES for each in self.examples[check]
         ]
 
 
-def log_report(findings: Iterable[Finding], topics: list[str]) -> LogReport:
+def log_report(findings: Iterable[LogFinding], topics: list[str]) -> LogReport:
     """Turn the findings into verdicts."""
-    tally = Tally()
+    tally = FindingTally()
     for finding in findings:
         tally.add(finding)
     amounts = tally.amounts

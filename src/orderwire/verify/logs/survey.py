@@ -54,7 +54,7 @@ def landmarks(events: Iterable[TracedEvent]) -> Iterator[TracedEvent]:
     yield from last.values()
 
 
-class Survey:
+class TraceSurvey:
     """Summarises the `landmarks` of a trace."""
 
     def __init__(self, events: Iterable[TracedEvent]) -> None:

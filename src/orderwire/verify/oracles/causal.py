@@ -5,7 +5,7 @@ each process are in a message's past), which a trace may carry as evidence.  [S0
 """
 
 from orderwire.verify.oracles.delta import earliest_ns, settled_ns
-from orderwire.verify.oracles.history import History, Message
+from orderwire.verify.oracles.history import History, OracleMessage
 from orderwire.verify.verdict import Check, Violation, conclude
 
 CAUSAL_ORDER = "causal-order"
@@ -51,7 +51,7 @@ def violating_pairs(history: History, *, within_lifetime: bool = False) -> list[
     return found
 
 
-def _within_lifetime(history: History, first: Message, second: Message) -> bool:
+def _within_lifetime(history: History, first: OracleMessage, second: OracleMessage) -> bool:
     deadline_ns = history.deadline_ns(first)
     return deadline_ns is None or deadline_ns >= second.stamp_ns
 
@@ -80,7 +80,7 @@ def _check(history: History, check_id: str, *, within_lifetime: bool) -> Check:
     return conclude(check_id, examined, violations, history.incomplete())
 
 
-def vector_clock(history: History, message: Message) -> list[int]:
+def vector_clock(history: History, message: OracleMessage) -> list[int]:
     """Return how many messages of each process happened before this one."""
     clock = [0] * history.settings.members
     for past in history.past_of(message):
@@ -124,7 +124,7 @@ def needless_waits_by_vector_clock(history: History) -> dict[tuple[int, int], in
     causal past is settled.
     """
     rank = _ranks(history)
-    by_sender: dict[int, list[Message]] = {}
+    by_sender: dict[int, list[OracleMessage]] = {}
     for message in sorted(history.messages, key=lambda m: (m.source, rank[m.index])):
         by_sender.setdefault(message.source, []).append(message)
     waits: dict[tuple[int, int], int] = {}

@@ -13,7 +13,7 @@ from orderwire.verify.kernels.replay import replay_order, steps_of
 from orderwire.verify.kernels.wellformed import drop_repeats
 
 
-class Link(msgspec.Struct, frozen=True, kw_only=True):
+class ChainLink(msgspec.Struct, frozen=True, kw_only=True):
     """One event of a causal chain: a send, or a delivery."""
 
     process: int
@@ -26,7 +26,7 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
 
 def causal_chain(
     table: pa.Table, earlier: tuple[int, int], later: tuple[int, int], members: int
-) -> list[Link]:
+) -> list[ChainLink]:
     """Return the sends and deliveries that lead from the send of `earlier` to that of `later`.
 
     Messages are (source, number). `table` holds one run's events, or at least those between the two
@@ -64,12 +64,12 @@ def causal_chain(
     return []
 
 
-def _walked(columns: Columns, before: dict[int, int], row: int) -> list[Link]:
+def _walked(columns: Columns, before: dict[int, int], row: int) -> list[ChainLink]:
     rows = [row]
     while rows[-1] in before:
         rows.append(before[rows[-1]])
     return [
-        Link(
+        ChainLink(
             process=int(columns.process[row]),
             position=int(columns.position[row]),
             kind="send" if columns.kind[row] == SEND else "deliver",

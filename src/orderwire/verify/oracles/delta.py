@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from orderwire.trace.events import Event, EventKind
-from orderwire.verify.oracles.history import History, Message, Timeline
+from orderwire.verify.oracles.history import History, OracleMessage, ProcessTimeline
 from orderwire.verify.verdict import Check, Violation, conclude
 
 LIVENESS = "liveness"
@@ -48,7 +48,7 @@ def check_liveness(history: History, *, timer_slack_ns: int = 0, recovery: bool 
     return conclude(LIVENESS, examined, violations, history.incomplete())
 
 
-def _is_abandoned(timeline: Timeline, event: Event) -> bool:
+def _is_abandoned(timeline: ProcessTimeline, event: Event) -> bool:
     """Recovery from an outage abandons by timestamp, on behalf of a later, waiting message."""
     return event.reason == OVERTAKEN and any(
         later.stamp_ns > event.stamp_ns and later.arrived_ns <= event.arrived_ns
@@ -57,7 +57,7 @@ def _is_abandoned(timeline: Timeline, event: Event) -> bool:
 
 
 def _liveness_of(
-    history: History, timeline: Timeline, timer_slack_ns: int
+    history: History, timeline: ProcessTimeline, timer_slack_ns: int
 ) -> Iterator[tuple[Event, str]]:
     """Yield each event of this timeline that violates a lifetime rule, with the reason."""
     for event in timeline.events:
@@ -90,7 +90,9 @@ def _liveness_of(
                 yield event, "arrived, and was neither delivered nor discarded"
 
 
-def _discard_error(history: History, timeline: Timeline, discard: Event, *, delivered: bool) -> str:
+def _discard_error(
+    history: History, timeline: ProcessTimeline, discard: Event, *, delivered: bool
+) -> str:
     """Return why this discard is unjustified, or an empty string."""
     message = history.by_key.get((discard.source, discard.number))
     lifetime_ns = history.lifetime_ns
@@ -115,7 +117,7 @@ def _discard_error(history: History, timeline: Timeline, discard: Event, *, deli
     return ""
 
 
-def _is_overtaken(timeline: Timeline, discard: Event, discarded: Message) -> bool:
+def _is_overtaken(timeline: ProcessTimeline, discard: Event, discarded: OracleMessage) -> bool:
     """Whether the process had already delivered a causal successor of the discarded message."""
     return any(
         message.past >> discarded.index & 1
@@ -191,7 +193,7 @@ def needless_waits(history: History) -> dict[tuple[int, int], int]:
 
 
 def earliest_ns(
-    history: History, message: Message, event: Event, settled: Iterable[float]
+    history: History, message: OracleMessage, event: Event, settled: Iterable[float]
 ) -> float:
     """Return the earliest permitted time of a delivery, given when its predecessors are settled.
 

@@ -19,7 +19,7 @@ Incarnation = tuple[int, int]
 """(id, incarnation number)."""
 
 
-class Finding(NamedTuple):
+class DiscoveryFinding(NamedTuple):
     """A violation of a discovery guarantee."""
 
     check: str
@@ -53,7 +53,7 @@ class Pair(NamedTuple):
 
 
 @dataclass(eq=False)
-class Life:
+class ParticipantLife:
     """A session: the period from a participant's boot until it leaves or crashes."""
 
     process: int
@@ -85,7 +85,7 @@ class Life:
                 yield event, event.time_ns, until
 
 
-class Domain:
+class DiscoveryOracle:
     """One run's discovery."""
 
     def __init__(self, events: Iterable[Event], settings: RunSettings) -> None:
@@ -98,9 +98,9 @@ class Domain:
         changes = {e.time_ns for e in self.events if e.kind in _CHANGES}
         changes |= {time_ns for _, time_ns in self.cuts if time_ns < self.end_ns}
         self.changes = sorted(changes)
-        self.regressions: list[Finding] = []
+        self.regressions: list[DiscoveryFinding] = []
         self.lives = [life for life in self._build_sessions() if life.boot_ns < life.end_ns]
-        self._holders: dict[Incarnation, Life | None] = {}
+        self._holders: dict[Incarnation, ParticipantLife | None] = {}
         """The cache of `holder`."""
         self.views = {life: list(self._learnt(life)) for life in self.lives}
         later = (time_ns + self._settle_ns for time_ns in self.changes)
@@ -119,7 +119,7 @@ class Domain:
         before = [change for change in self.changes if change <= time_ns]
         return bool(before) and before[-1] + self._settle_ns <= time_ns < self.end_ns
 
-    def holder(self, incarnation: Incarnation) -> Life | None:
+    def holder(self, incarnation: Incarnation) -> ParticipantLife | None:
         """Return the session that first held this incarnation."""
         if incarnation in self._holders:
             return self._holders[incarnation]
@@ -160,7 +160,7 @@ class Domain:
             default=0,
         )
 
-    def listed(self, life: Life, time_ns: int) -> dict[int, Event]:
+    def listed(self, life: ParticipantLife, time_ns: int) -> dict[int, Event]:
         """Return a session's peer list at this time, as the LEARN event of each id."""
         view: dict[int, Event] = {}
         for event in self.views[life]:
@@ -173,7 +173,9 @@ class Domain:
                 del view[peer]
         return view
 
-    def rightly(self, life: Life, time_ns: int) -> Iterator[tuple[Event, Life]]:
+    def rightly(
+        self, life: ParticipantLife, time_ns: int
+    ) -> Iterator[tuple[Event, ParticipantLife]]:
         """Yield the LEARN event and session of each live peer listed with an announcement."""
         for event in self.listed(life, time_ns).values():
             span, other = self.span(who(event)), self.holder(who(event))
@@ -197,7 +199,7 @@ class Domain:
 
     # -- violations -------------------------------------------------------------------------
 
-    def findings(self) -> list[Finding]:
+    def findings(self) -> list[DiscoveryFinding]:
         """Return all violations of D1, D3 and D4, sorted."""
         return sorted(
             {
@@ -211,9 +213,9 @@ class Domain:
             }
         )
 
-    def _unlisted(self) -> Iterator[Finding]:
+    def _unlisted(self) -> Iterator[DiscoveryFinding]:
         for life in self.lives:
-            reported: set[Life] = set()
+            reported: set[ParticipantLife] = set()
             for time_ns in self.instants:
                 listed = [of for _, of in self.rightly(life, time_ns)]
                 for other in self.lives:
@@ -222,9 +224,11 @@ class Domain:
                         reported.discard(other)
                     elif self.quiet(time_ns) and other not in reported:
                         reported.add(other)
-                        yield Finding("D1", "missing", life.process, -1, time_ns, other.process, -1)
+                        yield DiscoveryFinding(
+                            "D1", "missing", life.process, -1, time_ns, other.process, -1
+                        )
 
-    def _listed_wrongly(self) -> Iterator[Finding]:
+    def _listed_wrongly(self) -> Iterator[DiscoveryFinding]:
         for life in self.lives:
             reported: set[tuple[int, str]] = set()
             for time_ns in self.instants:
@@ -236,17 +240,17 @@ class Domain:
                         reported.add((event.position, kind))
                         yield self._at("D1", kind, event, time_ns)
 
-    def _without_id(self) -> Iterator[Finding]:
+    def _without_id(self) -> Iterator[DiscoveryFinding]:
         for life in self.lives:
             for time_ns in self.instants:
                 if self.quiet(time_ns) and life.lives(time_ns) and not life.member(time_ns):
-                    yield Finding(
+                    yield DiscoveryFinding(
                         *("D1", "no-id", life.process, life.position, time_ns),
                         *(life.process, -1),
                     )
                     break
 
-    def _evidence(self) -> Iterator[Finding]:
+    def _evidence(self) -> Iterator[DiscoveryFinding]:
         margin = self.promise.margin_ns + 2 * self.settings.epsilon_ns
         for life in self.lives:
             left: set[Incarnation] = set()
@@ -276,7 +280,7 @@ class Domain:
                     if wrong:
                         yield self._at("D3", kind, event, event.time_ns)
 
-    def _ids(self) -> Iterator[Finding]:
+    def _ids(self) -> Iterator[DiscoveryFinding]:
         tenures = [tenure for life in self.lives for tenure in life.tenures()]
         for event, since, until in tenures:
             same_id = [t for t in tenures if who(t[0])[0] == who(event)[0] and t[0] is not event]
@@ -295,7 +299,7 @@ class Domain:
             if shared:
                 yield self._own("shared", event, shared[0])
 
-    def _backwards(self) -> Iterator[Finding]:
+    def _backwards(self) -> Iterator[DiscoveryFinding]:
         for life in self.lives:
             highest: dict[int, int] = {}
             view: dict[int, Event] = {}
@@ -314,20 +318,22 @@ class Domain:
                 highest[peer] = max(number, highest.get(peer, number))
                 view[peer] = event
 
-    def _at(self, check: str, kind: str, event: Event, time_ns: int) -> Finding:
+    def _at(self, check: str, kind: str, event: Event, time_ns: int) -> DiscoveryFinding:
         life = self.holder(who(event))
         of = -1 if life is None else life.process
-        return Finding(check, kind, event.process, event.position, time_ns, of, version(event))
+        return DiscoveryFinding(
+            check, kind, event.process, event.position, time_ns, of, version(event)
+        )
 
-    def _own(self, kind: str, event: Event, time_ns: int) -> Finding:
+    def _own(self, kind: str, event: Event, time_ns: int) -> DiscoveryFinding:
         process = event.process
-        return Finding("D4", kind, process, event.position, time_ns, process, -1)
+        return DiscoveryFinding("D4", kind, process, event.position, time_ns, process, -1)
 
     # -- measurements -----------------------------------------------------------------------
 
     def pairs(self) -> list[Pair]:
         """Return when each session first listed each other one with an announcement, sorted."""
-        first: dict[tuple[Life, Life], Pair] = {}
+        first: dict[tuple[ParticipantLife, ParticipantLife], Pair] = {}
         for life in self.lives:
             for time_ns in self.instants:
                 if not life.lives(time_ns):
@@ -392,7 +398,7 @@ class Domain:
                 if part and not has_end:
                     yield process, max(event.time_ns for event in part) + 1
 
-    def _build_sessions(self) -> Iterator[Life]:
+    def _build_sessions(self) -> Iterator[ParticipantLife]:
         for process in sorted({event.process for event in self.events}):
             timeline = [event for event in self.events if event.process == process]
             elsewhere = [
@@ -402,7 +408,7 @@ class Domain:
                 and event.source == process
                 and event.process != process
             ]
-            life: Life | None = None
+            life: ParticipantLife | None = None
             for event in timeline:
                 begins = event.kind is EventKind.BOOT
                 begins |= event.kind is EventKind.ADOPT and life is None
@@ -414,20 +420,20 @@ class Domain:
                 if begins:
                     gone_times = [time_ns for time_ns in elsewhere if time_ns > event.time_ns]
                     end_ns = min([self.end_ns, *gone_times])
-                    life = Life(process, event.position, event.time_ns, end_ns, end_ns)
+                    life = ParticipantLife(process, event.position, event.time_ns, end_ns, end_ns)
                 if life is not None and event.kind in (EventKind.ADOPT, EventKind.UPDATE):
                     self._record_announcement(life, event)
             if life is not None:
                 yield self._ended(life, self.end_ns)
 
-    def _ended(self, life: Life, time_ns: int) -> Life:
+    def _ended(self, life: ParticipantLife, time_ns: int) -> ParticipantLife:
         """End this session no later than `time_ns`."""
         life.over_ns = min(life.over_ns, time_ns)
         maybe = [t for cut, t in self.cuts if cut == life.process and t > life.boot_ns]
         life.end_ns = min([life.over_ns, *maybe])
         return life
 
-    def _record_announcement(self, life: Life, event: Event) -> None:
+    def _record_announcement(self, life: ParticipantLife, event: Event) -> None:
         held = who(life.adoptions[-1]) if life.adoptions else None
         if event.kind is EventKind.ADOPT and who(event) != held:
             life.adoptions.append(event)
@@ -437,7 +443,7 @@ class Domain:
         again = event.kind is EventKind.ADOPT and event.number == life.version
         if event.number <= life.version and not again:
             self.regressions.append(
-                Finding(
+                DiscoveryFinding(
                     *("D4", "version", event.process, event.position, event.time_ns),
                     *(event.process, event.number),
                 )
@@ -445,7 +451,7 @@ class Domain:
         life.version = max(life.version, event.number)
         life.told.append((who(life.adoptions[-1]), event.time_ns, event.number))
 
-    def _learnt(self, life: Life) -> Iterator[Event]:
+    def _learnt(self, life: ParticipantLife) -> Iterator[Event]:
         """Yield this session's LEARN and EXPIRE events about its peers, in order."""
         lives = [other for other in self.lives if other.process == life.process]
         follow = [other.position for other in lives if other.position > life.position]

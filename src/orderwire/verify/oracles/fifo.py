@@ -1,7 +1,7 @@
 """Sender order: a process delivers the messages of one sender in the order they were sent."""
 
 from orderwire.trace.events import Event
-from orderwire.verify.oracles.history import History, Message
+from orderwire.verify.oracles.history import History, OracleMessage
 from orderwire.verify.verdict import Check, Violation, conclude
 
 FIFO_ORDER = "fifo-order"
@@ -34,8 +34,8 @@ def check_fifo_order(history: History) -> Check:
 
 
 def _first_later(
-    deliveries: list[tuple[Event, Message]], message: Message
-) -> tuple[Event, Message] | None:
+    deliveries: list[tuple[Event, OracleMessage]], message: OracleMessage
+) -> tuple[Event, OracleMessage] | None:
     """Return the first of these deliveries that is of a later message of the same sender."""
     for event, other in deliveries:
         if other.source == message.source and other.position > message.position:

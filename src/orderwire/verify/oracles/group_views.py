@@ -24,7 +24,7 @@ Row = tuple[str, str, int, int, int, int, int, int, int]
 
 
 @dataclass
-class Stay:
+class OracleStay:
     """One uninterrupted period of a process's membership."""
 
     process: int
@@ -46,12 +46,12 @@ class Stay:
         return numbers[at + 1] if at + 1 < len(numbers) else None
 
 
-class Group:
+class GroupOracle:
     """One run of a group."""
 
     def __init__(self, events: Iterable[Event]) -> None:
         """Each process's `events` must be in the order of its timeline."""
-        self.stays: list[Stay] = []
+        self.stays: list[OracleStay] = []
         self.logs: dict[int, list[Event]] = {}
         """First deliveries of each process."""
         self.receipts: dict[int, list[Event]] = {}
@@ -66,7 +66,7 @@ class Group:
     def _read(self, process: int, timeline: Sequence[Event]) -> None:
         log = self.logs.setdefault(process, [])
         seen: set[Message] = set()
-        stay: Stay | None = None
+        stay: OracleStay | None = None
         early: list[Event] = []
         for event in timeline:
             match event.kind:
@@ -78,7 +78,7 @@ class Group:
                     stay, early = None, []
                 case EventKind.INSTALL:
                     if stay is None:
-                        stay = Stay(process, sent=early)
+                        stay = OracleStay(process, sent=early)
                         early = []
                         self.stays.append(stay)
                     stay.views.append(event)
@@ -116,11 +116,11 @@ class Group:
             for stay in self.stays
         )
 
-    def stays_to_the_end(self, stay: Stay) -> bool:
+    def stays_to_the_end(self, stay: OracleStay) -> bool:
         """Whether the process is a member of the last view and its trace is complete."""
         return stay.ended and not stay.excluded and not self.went_on(stay.numbers()[-1])
 
-    def keeps(self, stay: Stay, number: int) -> bool:
+    def keeps(self, stay: OracleStay, number: int) -> bool:
         """Whether the member survives this view, and so must deliver the view's messages."""
         return stay.after(number) is not None or self.stays_to_the_end(stay)
 
@@ -128,7 +128,7 @@ class Group:
         """Whether the process ever delivered this message."""
         return any(_name(event) == message for event in self.logs.get(process, ()))
 
-    def handed(self) -> Iterator[tuple[Stay, int, Event]]:
+    def handed(self) -> Iterator[tuple[OracleStay, int, Event]]:
         """Yield (stay, view number, event) for each delivery within a view, ordered by process."""
         for stay in self.stays:
             for number, events in zip(stay.numbers(), stay.handed, strict=True):
@@ -199,7 +199,7 @@ class Group:
                 ):
                     yield from self._undelivered(sender, event)
 
-    def _undelivered(self, sender: Stay, event: Event) -> Iterator[Row]:
+    def _undelivered(self, sender: OracleStay, event: Event) -> Iterator[Row]:
         sent_in = [v.number for v in sender.views if v.position < event.position]
         number = sent_in[-1] if sent_in else sender.numbers()[0]
         for process in members_of(_mask(event)):

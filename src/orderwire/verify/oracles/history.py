@@ -19,7 +19,7 @@ MessageKey = tuple[int, int]
 
 
 @dataclass(frozen=True)
-class Message:
+class OracleMessage:
     """A message that was sent."""
 
     index: int
@@ -44,10 +44,10 @@ class Message:
 
 
 @dataclass
-class Timeline:
+class ProcessTimeline:
     """The events of one process, in local order."""
 
-    deliveries: list[tuple[Event, Message]] = field(default_factory=list)
+    deliveries: list[tuple[Event, OracleMessage]] = field(default_factory=list)
     discards: list[Event] = field(default_factory=list)
     receives: list[Event] = field(default_factory=list)
     unsent: list[Event] = field(default_factory=list)
@@ -61,21 +61,21 @@ class History:
 
     def __init__(self, settings: RunSettings) -> None:
         self.settings = settings
-        self.messages: list[Message] = []
-        self.by_key: dict[MessageKey, Message] = {}
-        self.timelines: dict[int, Timeline] = {}
+        self.messages: list[OracleMessage] = []
+        self.by_key: dict[MessageKey, OracleMessage] = {}
+        self.timelines: dict[int, ProcessTimeline] = {}
 
     @property
     def lifetime_ns(self) -> int | None:
         """Δ of the run."""
         return self.settings.lifetime_ns
 
-    def deadline_ns(self, message: Message) -> int | None:
+    def deadline_ns(self, message: OracleMessage) -> int | None:
         """Last instant at which this message may be delivered, by its own lifetime or the run's."""
         lifetime_ns = self.lifetime_ns if message.lifetime_ns is None else message.lifetime_ns
         return None if lifetime_ns is None else message.stamp_ns + lifetime_ns
 
-    def past_of(self, message: Message) -> Iterator[Message]:
+    def past_of(self, message: OracleMessage) -> Iterator[OracleMessage]:
         """Yield the messages that happened before this one."""
         for index in members_of(Destinations(message.past)):
             yield self.messages[index]
@@ -116,7 +116,7 @@ def rebuild(events: Iterable[Event], settings: RunSettings | None = None) -> His
         )
     history = History(settings)
     for event in ordered:
-        timeline = history.timelines.setdefault(event.process, Timeline())
+        timeline = history.timelines.setdefault(event.process, ProcessTimeline())
         if event.position != len(timeline.events):
             raise ValueError(
                 f"process {event.process}: position {event.position}, "
@@ -178,7 +178,7 @@ def _send(history: History, event: Event, past: int) -> int:
     key = (event.process, event.number)
     if key in history.by_key:
         raise ValueError(f"process {key[0]} sends message {key[1]} twice")
-    message = Message(
+    message = OracleMessage(
         index=len(history.messages),
         source=event.process,
         number=event.number,

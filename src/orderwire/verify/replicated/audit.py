@@ -8,9 +8,9 @@ import pyarrow as pa
 
 from orderwire.trace.replication_events import (
     Acknowledged,
-    Committed,
-    Delivered,
-    Elected,
+    CommitEvent,
+    DeliveryEvent,
+    ElectionEvent,
     Event,
     Held,
     Missing,
@@ -145,15 +145,15 @@ def _count(event: Event, examined: dict[str, int], promised: bool) -> bool:
             examined["I9"] += len(event.messages)
         case Acknowledged():
             examined["I1" if event.acks == -1 else "I4"] += len(event.messages)
-        case Delivered():
+        case DeliveryEvent():
             examined["I3"] += len(event.records)
-        case Committed():
+        case CommitEvent():
             examined["I6"] += 1
             examined["I5"] += sum(len(batch.messages) for batch in event.batches)
             examined["I10"] += len(event.batches)
         case Held():
             examined["I2"] += len(event.batches)
-        case Elected() | TookLower():
+        case ElectionEvent() | TookLower():
             examined["I7"] += 1
         case RoundEnd():
             examined["I6"] += 1
@@ -179,7 +179,7 @@ def audit_table(table: pa.Table) -> HistoryReport:
         for each in judge_partition(key, events)
     ]
     counted = [
-        Counted(
+        CountedFindings(
             each.run_id,
             each.topic,
             each.partition,
@@ -195,7 +195,7 @@ def audit_table(table: pa.Table) -> HistoryReport:
     return conclude(counted)
 
 
-class Counted(msgspec.Struct, frozen=True):
+class CountedFindings(msgspec.Struct, frozen=True):
     """`PartitionFindings` reduced to a count and the examples that a report shows."""
 
     run_id: str
@@ -209,7 +209,7 @@ class Counted(msgspec.Struct, frozen=True):
     missing: list[str]
 
 
-def conclude(findings: Sequence[Counted]) -> HistoryReport:
+def conclude(findings: Sequence[CountedFindings]) -> HistoryReport:
     """Put the findings of all partitions together."""
     checks = []
     present = {each.invariant for each in findings} or TITLES

@@ -21,14 +21,14 @@ from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import TRACE_SUFFIXES, read_ipc
 from orderwire.trace.replication_events import (
     Batch,
-    Committed,
-    Delivered,
+    CommitEvent,
+    DeliveryEvent,
     Event,
     Held,
     Missing,
     OnDisk,
     Read,
-    Stored,
+    StoredEvent,
 )
 from orderwire.trace.replication_rows import EVENT_COLUMNS, noted_batches
 from orderwire.trace.replication_rows import PART_ITEMS_MAX as PART_ITEMS_MAX  # released here
@@ -45,7 +45,7 @@ from orderwire.verify.replicated.merge import Noted, merged
 
 _IPC_MAGIC = b"ARROW1"
 
-_KINDS: Mapping[str, type] = {kind.__name__: kind for kind in EVENT_COLUMNS}
+_KINDS: Mapping[str, type] = {kind.__struct_config__.tag: kind for kind in EVENT_COLUMNS}
 _BATCH_COLUMNS = ("firsts", "lasts", "epochs", "digests", "seals", "counts")
 Key = tuple[str, str, int]
 """Run, topic and partition."""
@@ -65,7 +65,7 @@ def table_of(histories: Mapping[Key, Iterable[Event]]) -> pa.Table:
     return pa.Table.from_batches(batches, history_schema())
 
 
-class Parts(msgspec.Struct, frozen=True):
+class PartitionEvents(msgspec.Struct, frozen=True):
     """One partition's events, before they are merged into one history."""
 
     own: list[Event]
@@ -87,7 +87,7 @@ def events_from(table: pa.Table) -> Iterable[Event]:
     return merged(parts.own, parts.written, parts.holes)
 
 
-def parts_from(table: pa.Table) -> Parts:
+def parts_from(table: pa.Table) -> PartitionEvents:
     """Group one partition's events by writer. Raises TraceError."""
     column = table.column("writer")
     own = [event for _, _, event in _writer_events(table.filter(pc.is_null(column)), whole=True)]
@@ -102,7 +102,7 @@ def parts_from(table: pa.Table) -> Parts:
         )
         if lacking:
             holes.append(Missing(f"rows of {writer}", lacking))
-    return Parts(own, written, holes)
+    return PartitionEvents(own, written, holes)
 
 
 def _writer_events(table: pa.Table, *, whole: bool) -> Iterator[tuple[int, int, Event]]:
@@ -190,14 +190,14 @@ def _event(columns: Mapping[str, _Column], rows: Sequence[int]) -> Event:
     fields: dict[str, Any] = {field: columns[column][at] for field, column in _PLAIN[kind]}
     for field, column in _LISTED[kind]:
         fields[field] = tuple(columns[column][at])
-    if kind in (Delivered, Read, Stored):
+    if kind in (DeliveryEvent, Read, StoredEvent):
         offsets, messages = columns["offsets"][at], columns["messages"][at]
         fields["records"] = tuple(zip(offsets, messages, strict=True))
     elif kind is OnDisk:
         fields["messages"] = frozenset(
             message for row in rows for message in columns["messages"][row]
         )
-    elif kind is Committed or kind is Held:
+    elif kind is CommitEvent or kind is Held:
         batches: list[Batch] = []
         for row in rows:
             batches += _batches(columns, row)

@@ -3,12 +3,13 @@
 A history is the ordered events of one partition. A history of real brokers needs these kinds:
 
 - `Requested` and `Acknowledged`, from the producers;
-- `Delivered`, from the consumers, with the high watermark of the response;
-- `Committed`, from a broker, at every advance of its high watermark, with the batches in between;
+- `DeliveryEvent`, from the consumers, with the high watermark of the response;
+- `CommitEvent`, from a broker, at every advance of its high watermark, with the batches in between;
 - `Held`, from a broker's files, with its ISR membership, at any time and at least once at the end;
 - `OnDisk`, from all brokers' files at one moment, including journals, replication lanes and
   orphans;
-- `Elected`, `RoundEnd`, `TookLower`, `Republished` and `LogStart`, as the brokers record them;
+- `ElectionEvent`, `RoundEnd`, `TookLower`, `RepublishEvent` and `LogStart`, as the brokers record
+  them;
 - `Settled`, once, when the faults have stopped and the partition has had time to recover;
 - `Missing`, before all other events, if any of the above is absent.
 
@@ -24,16 +25,16 @@ import msgspec
 from orderwire.trace.replication_events import (
     Acknowledged,
     Batch,
-    Committed,
-    Delivered,
-    Elected,
+    CommitEvent,
+    DeliveryEvent,
+    ElectionEvent,
     Event,
     Held,
     LogStart,
-    Lost,
+    LossEvent,
     Missing,
     OnDisk,
-    Republished,
+    RepublishEvent,
     Requested,
     RoundEnd,
     Settled,
@@ -49,7 +50,7 @@ class Breach(msgspec.Struct, frozen=True, gc=False):
     sentence: str
 
 
-def _expected_records(event: Delivered, committed: list[str | None]) -> list[tuple[int, str]]:
+def _expected_records(event: DeliveryEvent, committed: list[str | None]) -> list[tuple[int, str]]:
     """Return the records that a fetch must contain, given the committed messages by offset."""
     return [
         (offset, message)
@@ -99,15 +100,15 @@ class Judge:
                 self._requested(event)
             case Acknowledged():
                 self._check_acknowledged(event)
-            case Delivered():
+            case DeliveryEvent():
                 self._delivered(event)
-            case Committed():
+            case CommitEvent():
                 self._advanced(event)
             case Held():
                 self._held(event)
             case OnDisk():
                 self._on_disk(event)
-            case Elected(epoch, broker):
+            case ElectionEvent(epoch, broker):
                 first = self._leaders.setdefault(epoch, broker)
                 if first != broker:
                     self._report("I7", f"epoch {epoch} has two leaders, {first} and {broker}")
@@ -119,12 +120,12 @@ class Judge:
                 self._round = (epoch, start)
             case TookLower(broker, epoch, known):
                 self._report("I7", f"{broker} knew epoch {known} but stored data of epoch {epoch}")
-            case Republished(new_offset):
+            case RepublishEvent(new_offset):
                 self._republished.add(new_offset)
                 self._late.pop(new_offset, None)
             case LogStart(offset):
                 self._log_start = max(self._log_start, offset)
-            case Lost():
+            case LossEvent():
                 self._lost(event)
             case WentBack(broker, life, high_watermark, empty):
                 self._unaware.pop(broker, None)
@@ -150,7 +151,7 @@ class Judge:
         if len(self.breaches) < self._violations_max:
             self.breaches.append(Breach(invariant, sentence))
 
-    def _lost(self, event: Lost) -> None:
+    def _lost(self, event: LossEvent) -> None:
         """[I6] Withdraw the commits and acknowledgements of records that the whole ISR lost."""
         start = max(event.start, 0)
         for batch in event.held:
@@ -203,7 +204,7 @@ class Judge:
                 sentence = f"{message} is acknowledged at {place}; it is committed at {at}"
                 self._report("I1", sentence, absent=at is None)
 
-    def _delivered(self, event: Delivered) -> None:
+    def _delivered(self, event: DeliveryEvent) -> None:
         """[I3] A fetch returns exactly the committed messages of its range, in order."""
         if event.next_position > event.high_watermark:
             self._report(
@@ -224,7 +225,7 @@ class Judge:
             return
         self._compare_delivery(event)
 
-    def _compare_delivery(self, event: Delivered) -> None:
+    def _compare_delivery(self, event: DeliveryEvent) -> None:
         due = _expected_records(event, self._message_at)
         if list(event.records) != due:
             self._report(
@@ -234,7 +235,7 @@ class Judge:
                 absent=True,
             )
 
-    def _advanced(self, event: Committed) -> None:
+    def _advanced(self, event: CommitEvent) -> None:
         """[I2, I6, I10]"""
         high = self._high.get((event.broker, event.life))
         if high is None:  # A new incarnation starts from the state in ZooKeeper.

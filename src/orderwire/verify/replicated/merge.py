@@ -16,16 +16,16 @@ import msgspec
 from orderwire.trace.replication_events import (
     Acknowledged,
     Batch,
-    Committed,
-    Delivered,
-    Elected,
+    CommitEvent,
+    DeliveryEvent,
+    ElectionEvent,
     Event,
     Held,
     LogStart,
-    Lost,
+    LossEvent,
     Missing,
     OnDisk,
-    Republished,
+    RepublishEvent,
     Requested,
     RoundEnd,
     Settled,
@@ -38,10 +38,10 @@ _PHASES: Mapping[type, int] = {
         (
             (Missing,),
             (Requested,),
-            (Elected, RoundEnd, TookLower, Republished),
-            (Committed,),
+            (ElectionEvent, RoundEnd, TookLower, RepublishEvent),
+            (CommitEvent,),
             (Acknowledged,),
-            (Delivered,),
+            (DeliveryEvent,),
             (LogStart,),  # It voids guarantees below its offset, so check the above first.
             (Held, OnDisk, Settled),
         )
@@ -78,8 +78,8 @@ def merged(
     offsets after a loss.
     """
     recorded = [(each.time_ns, each.event) for noted in written.values() for each in noted]
-    losses = [event for _, event in recorded if isinstance(event, Lost)]
-    recorded = [(at, event) for at, event in recorded if not isinstance(event, Lost)]
+    losses = [event for _, event in recorded if isinstance(event, LossEvent)]
+    recorded = [(at, event) for at, event in recorded if not isinstance(event, LossEvent)]
     losses = [event for event in losses if event.unclean or event.end > event.start]
     if losses:
         start = min(event.start for event in losses)
@@ -89,16 +89,16 @@ def merged(
         own = [kept for event in own if (kept := _before(event, start)) is not None]
         holes = [*holes, Missing(f"records after offset {start}, where syncStart moved back", 0)]
     events: list[Event] = [*holes, *own]
-    commits = [event for _, event in recorded if isinstance(event, Committed)]
+    commits = [event for _, event in recorded if isinstance(event, CommitEvent)]
     runs = _runs(commits)
     for _, event in sorted(recorded, key=lambda each: each[0]):
-        if not isinstance(event, Committed):
+        if not isinstance(event, CommitEvent):
             events.append(event)
     for commit in commits:
         high = commit.high_watermark
-        events.append(Committed(commit.broker, commit.life, high, high, ()))
+        events.append(CommitEvent(commit.broker, commit.life, high, high, ()))
     events += (
-        Committed(run.broker, run.life, run.start, run.end, tuple(run.batches)) for run in runs
+        CommitEvent(run.broker, run.life, run.start, run.end, tuple(run.batches)) for run in runs
     )
     events += _lacking(events, runs)
     return sorted(events, key=lambda event: _PHASES.get(type(event), 0))
@@ -107,19 +107,19 @@ def merged(
 def _before(event: Event, start: int) -> Event | None:
     """Return the part of an event that concerns offsets below `start`, or None."""
     match event:
-        case Lost():
+        case LossEvent():
             return None
         case Acknowledged():
             return event if event.base_offset < start else None
-        case Delivered():
+        case DeliveryEvent():
             return event if event.next_position <= start else None
         case RoundEnd():
             return event if event.start <= start else None
         case LogStart():
             return event if event.offset <= start else None
-        case Republished():
+        case RepublishEvent():
             return event if event.new_offset < start else None
-        case Committed():
+        case CommitEvent():
             kept = tuple(batch for batch in event.batches if batch.last < start)
             begin, end = min(event.start, start), min(event.high_watermark, start)
             return msgspec.structs.replace(event, start=begin, high_watermark=end, batches=kept)
@@ -131,7 +131,7 @@ def _before(event: Event, start: int) -> Event | None:
     return event
 
 
-def _runs(commits: Sequence[Committed]) -> list[_Run]:
+def _runs(commits: Sequence[CommitEvent]) -> list[_Run]:
     """Return each broker's contiguous ranges of commits over all incarnations, sorted by start.
 
     A batch that conflicts with another at the same offsets gets its own range.
@@ -167,11 +167,11 @@ def _lacking(events: Sequence[Event], runs: Sequence[_Run]) -> Iterator[Missing]
             yield Missing(f"records committed between {max(end, start)} and {run.start}", 0)
         end = max(end, run.end)
     high = max(
-        (event.high_watermark for event in events if isinstance(event, Committed)), default=0
+        (event.high_watermark for event in events if isinstance(event, CommitEvent)), default=0
     )
     if high > max(end, start):
         yield Missing(f"records committed between {max(end, start)} and {high}", 0)
-    epochs = sorted({event.epoch for event in events if isinstance(event, Elected)})
+    epochs = sorted({event.epoch for event in events if isinstance(event, ElectionEvent)})
     for before, epoch in pairwise(epochs):
         if epoch != before + 1:
             yield Missing(f"leader elections between epochs {before} and {epoch}", 0)

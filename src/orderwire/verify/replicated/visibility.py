@@ -16,7 +16,7 @@ from orderwire.trace.replication_events import (
     OffsetStaged,
     Produced,
     Read,
-    Stored,
+    StoredEvent,
     TransactionStep,
     VisibilityEvent,
 )
@@ -86,11 +86,11 @@ class Visibility:
                 self._staged[group].append(event)
             case OffsetFetched():
                 self._take_offset(event)
-            case Read() | Stored():
+            case Read() | StoredEvent():
                 for offset, message in event.records:
                     self._take_record(event, offset, message)
 
-    def _take_record(self, event: Read | Stored, offset: int, message: str) -> None:
+    def _take_record(self, event: Read | StoredEvent, offset: int, message: str) -> None:
         _, record = self._produced.get(message, (0, None))
         where = f"{_observer(event)} has {message} at {event.partition}@{offset}"
         if record is None or record.partition != event.partition:
@@ -157,7 +157,7 @@ class Visibility:
         views = [
             (position, event)
             for position, event in enumerate(history)
-            if isinstance(event, Read | Stored) and event.partition == partition
+            if isinstance(event, Read | StoredEvent) and event.partition == partition
         ]
         for position, view in views:
             final = isinstance(view, Read) and view.final
@@ -171,7 +171,7 @@ class Visibility:
                 if offset in held:
                     continue
                 if record.tombstone or replaced[offset][final] < position:
-                    if isinstance(view, Stored):
+                    if isinstance(view, StoredEvent):
                         self.removed["tombstones" if record.tombstone else "values"] += 1
                     continue
                 lacks = f"{_observer(view)} lacks {record.message} at {partition}@{offset}"
@@ -180,7 +180,7 @@ class Visibility:
                     if invariant == "I12":
                         of = f"part of the committed transaction {record.transaction}"
                     self._report(invariant, f"{lacks}, {of}")
-            if isinstance(view, Stored):
+            if isinstance(view, StoredEvent):
                 self._check_deletions(view, visible)
         self._check_evidence(partition, [record for _, record in produced], [v for _, v in views])
 
@@ -208,7 +208,9 @@ class Visibility:
             newer[record.key] = min(first, position), min(final, position)
         return found
 
-    def _check_deletions(self, view: Stored, visible: Mapping[int, tuple[int, Produced]]) -> None:
+    def _check_deletions(
+        self, view: StoredEvent, visible: Mapping[int, tuple[int, Produced]]
+    ) -> None:
         """Only a snapshot proves this: a slow consumer may miss a tombstone that expires."""
         newest = {visible[at][1].key: at for at, _ in view.records if at in visible}
         for offset, (_, record) in visible.items():
@@ -223,10 +225,10 @@ class Visibility:
                     )
 
     def _check_evidence(
-        self, partition: str, produced: list[Produced], views: list[Read | Stored]
+        self, partition: str, produced: list[Produced], views: list[Read | StoredEvent]
     ) -> None:
         applicable = {each for record in produced for each in _applicable(record)}
-        if "I14" in applicable and not any(isinstance(view, Stored) for view in views):
+        if "I14" in applicable and not any(isinstance(view, StoredEvent) for view in views):
             self.missing["I14"].append(f"a replica's copy of {partition}")
         if not any(isinstance(view, Read) and view.final for view in views):
             for invariant in applicable - {"I14"}:
@@ -251,5 +253,5 @@ def _applicable(record: Produced) -> list[str]:
     return [invariant for invariant, does in zip(TITLES, applies, strict=True) if does]
 
 
-def _observer(view: Read | Stored) -> str:
+def _observer(view: Read | StoredEvent) -> str:
     return view.reader if isinstance(view, Read) else f"broker {view.broker}"

@@ -10,7 +10,7 @@ from orderwire.tabular.arrays import I64, Bools, integers
 from orderwire.verify.kernels.columns import DELIVER, SEND, Columns
 from orderwire.verify.kernels.total_columns import GroupColumns, name_messages
 from orderwire.verify.kernels.total_order import behind, knots_of
-from orderwire.verify.split.slicing import Narrow, View
+from orderwire.verify.split.slicing import Narrow, SliceView
 from orderwire.verify.split.tasks import opens
 
 
@@ -26,7 +26,7 @@ class Pasts(NamedTuple):
     """Deliveries on those paths whose time is not after that of their send."""
 
 
-def pasts_of(view: View, columns: Columns) -> Pasts | None:
+def pasts_of(view: SliceView, columns: Columns) -> Pasts | None:
     """Follow the paths from the owned sends. Return None if one can leave the view and return."""
     from scipy.sparse import csr_matrix
     from scipy.sparse.csgraph import breadth_first_order, connected_components
@@ -79,7 +79,7 @@ def _sends_of(columns: Columns, sends: I64, deliveries: I64) -> I64:
     return send_of_message[names.message[deliveries]]
 
 
-def owned_knots(view: View, columns: GroupColumns) -> I64 | Narrow:
+def owned_knots(view: SliceView, columns: GroupColumns) -> I64 | Narrow:
     """Return the deliveries of the knots whose earliest message the task owns.
 
     A knot is a strongly connected component of the graph of delivery orders. Returns `Narrow` if

@@ -1,7 +1,7 @@
 """The split audit of another system's log, with the findings of `audit_events`.
 
-Each task wraps its rows in a `Log`, so that the checks of the whole log apply to them. Such a log
-numbers its rows from 0; the column `position` has their numbers in the whole log.
+Each task wraps its rows in an `EventLog`, so that the checks of the whole log apply to them. Such a
+log numbers its rows from 0; the column `position` has their numbers in the whole log.
 """
 
 from collections import Counter
@@ -28,11 +28,11 @@ from orderwire.verify.kernels.total_order import total_order
 from orderwire.verify.kernels.violations import merge
 from orderwire.verify.report import EXAMPLES_MAX, Found
 from orderwire.verify.split.closure import owned_knots, pasts_of, step_columns, step_table
-from orderwire.verify.split.log_rows import ROWS, Outline, Positioned
+from orderwire.verify.split.log_rows import ROWS, LogOutline, Positioned
 from orderwire.verify.split.slicing import (
     STEPS,
     Narrow,
-    View,
+    SliceView,
     check_in_slices,
     sample_of,
     sample_stride,
@@ -94,10 +94,10 @@ class _Distinct(NamedTuple):
     summaries: list[_Summary]
 
 
-class _PartialLog(Outline):
+class _PartialLog(LogOutline):
     """The rows of a log that one task holds."""
 
-    def __init__(self, outline: Outline, rows: pa.Table) -> None:
+    def __init__(self, outline: LogOutline, rows: pa.Table) -> None:
         super().__init__(outline.files, outline.names)
         self.rows = rows
 
@@ -151,7 +151,7 @@ def audit_split_log(
     rows = log.starts[-1]
     tasks = -(-rows // target)
     # Tasks get their own outline, because `_join_matched` adds names and notes to the driver's.
-    task_outline = Outline(outline.files, outline.names)
+    task_outline = LogOutline(outline.files, outline.names)
 
     shares = log.ranges.exchange(partial(_route_messages, log.starts, tasks), tasks)
     clock_scale = _CLOCK_STEPS / (log.duration or 1)
@@ -270,7 +270,7 @@ def _route_messages(starts: list[int], tasks: int, number: int, tables: Tables) 
 
 
 def _check_messages(
-    outline: Outline,
+    outline: LogOutline,
     scale: float,
     by_sender: bool,
     allow_duplicates: bool,
@@ -335,7 +335,7 @@ def _absent_destinations(log: _PartialLog, names: Sequence[str]) -> list[tuple[i
     return absent
 
 
-def _join_matched(outline: Outline, parts: Sequence[_Matched]) -> Integrity:
+def _join_matched(outline: LogOutline, parts: Sequence[_Matched]) -> Integrity:
     """Add up the tasks' counts, and complete the outline's names and notes."""
     absent = sorted(entry for part in parts for entry in part.absent)
     absent_names = dict.fromkeys(name for _, _, name in absent)
@@ -357,7 +357,7 @@ def _earliest(examples: Iterable[Example | None]) -> Example | None:
     return min(present, default=None)
 
 
-def _log_of(outline: Outline, steps: pa.Table) -> _PartialLog:
+def _log_of(outline: LogOutline, steps: pa.Table) -> _PartialLog:
     """Return steps as a log. A message whose first row is not among them gets a row of its own."""
     columns = step_columns(steps, OTHER)
     count = len(steps)
@@ -372,7 +372,9 @@ def _log_of(outline: Outline, steps: pa.Table) -> _PartialLog:
     return log
 
 
-def _check_causal(outline: Outline, causal: bool, view: View) -> tuple[Tables, _Summary] | Narrow:
+def _check_causal(
+    outline: LogOutline, causal: bool, view: SliceView
+) -> tuple[Tables, _Summary] | Narrow:
     log = _log_of(outline, view.steps)
     pasts = pasts_of(view, log.columns)
     if pasts is None or (pasts.unknown & view.owned).any():
@@ -393,7 +395,7 @@ def _check_causal(outline: Outline, causal: bool, view: View) -> tuple[Tables, _
     return outputs, summary
 
 
-def _check_total(outline: Outline, view: View) -> tuple[Tables, _Summary] | Narrow:
+def _check_total(outline: LogOutline, view: SliceView) -> tuple[Tables, _Summary] | Narrow:
     members = len(outline.names)
     rows = owned_knots(view, as_group(step_columns(view.steps, OTHER), members))
     if isinstance(rows, Narrow):

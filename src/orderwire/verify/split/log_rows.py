@@ -1,8 +1,8 @@
-"""Assign the rows of another system's log their positions in `Log`, with a distributed sort.
+"""Assign the rows of another system's log their positions in `EventLog`, with a distributed sort.
 
-`Log` sorts rows by process, time and place in the files. Here tasks decode pieces of the files,
-and sort ranges of that key. A log that `Log` would refuse raises UnsplittableError, so that the
-audit in one piece reports the error.
+`EventLog` sorts rows by process, time and place in the files. Here tasks decode pieces of the
+files, and sort ranges of that key. A log that `EventLog` would refuse raises UnsplittableError, so
+that the audit in one piece reports the error.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,12 +23,12 @@ from orderwire.verify.external.log import (
     NO_TIMES,
     SAME_TIME,
     SORTED_BY_TIME,
-    Log,
+    EventLog,
     LogFormat,
     column_usage,
     meanings,
 )
-from orderwire.verify.external.reader import REQUIRED, LogFile, Part, read_piece
+from orderwire.verify.external.reader import REQUIRED, EventFile, FilePart, read_piece
 from orderwire.verify.external.times import time_readings
 from orderwire.verify.kernels.columns import DELIVER, OTHER
 from orderwire.verify.split.tasks import (
@@ -50,16 +50,16 @@ _Mark = dict[str, Any]
 _Marker = Callable[[pa.Table], list[_Mark]]
 
 
-class Piece(NamedTuple):
+class FilePiece(NamedTuple):
     """The part of a file that one task decodes."""
 
     number: int
     """The index of the file."""
-    file: LogFile
+    file: EventFile
     span: tuple[int, int] | None
 
 
-class Outline(Log):
+class LogOutline(EventLog):
     """A log's names and notes, without its rows."""
 
     def __init__(self, files: list[str], names: list[str]) -> None:
@@ -71,9 +71,9 @@ class Outline(Log):
 
 
 class Positioned(NamedTuple):
-    """A log whose tables `ROWS` are consecutive ranges of `Log.rows`."""
+    """A log whose tables `ROWS` are consecutive ranges of `EventLog.rows`."""
 
-    outline: Outline
+    outline: LogOutline
     ranges: Spread
     starts: list[int]
     """The position of each range, and the number of all rows."""
@@ -85,7 +85,7 @@ class Positioned(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Decoded:
-    part: Part
+    part: FilePart
     lines: int
     rows: int
     ignored: int
@@ -101,7 +101,7 @@ class _Decoded:
 
 def position_rows(
     numbered: Spread,
-    pieces: Sequence[Piece],
+    pieces: Sequence[FilePiece],
     layout: LogFormat,
     rows_min: int,
     task_size: Callable[[int], int],
@@ -167,7 +167,7 @@ def _require_consistent(summaries: Sequence[_Decoded], layout: LogFormat) -> Non
 
 
 def _decode(
-    pieces: Sequence[Piece], layout: LogFormat, stride: int, number: int, _: Tables
+    pieces: Sequence[FilePiece], layout: LogFormat, stride: int, number: int, _: Tables
 ) -> tuple[Tables, _Decoded]:
     piece = pieces[number]
     try:
@@ -196,7 +196,7 @@ def _decode(
     has_sender = pc.unique(pc.not_equal(senders, ""))
     keys = rows.select(["process", "time", "log", "offset", "row", "line"])
     return {ROWS: rows}, _Decoded(
-        part=Part(part.name, columns=part.columns, notes=part.notes),
+        part=FilePart(part.name, columns=part.columns, notes=part.notes),
         lines=lines,
         rows=len(rows),
         ignored=len(kind) - len(rows),
@@ -226,14 +226,16 @@ def _times(texts: pa.Array, time_format: str | None) -> tuple[object, pa.Array]:
     return (spelling, *complete), times
 
 
-def _outline(pieces: Sequence[Piece], summaries: Sequence[_Decoded], layout: LogFormat) -> Outline:
-    parts: dict[int, Part] = {}
+def _outline(
+    pieces: Sequence[FilePiece], summaries: Sequence[_Decoded], layout: LogFormat
+) -> LogOutline:
+    parts: dict[int, FilePart] = {}
     for piece, summary in zip(pieces, summaries, strict=True):
         part = parts.setdefault(piece.number, replace(summary.part, columns={}))
         for name, use in summary.part.columns.items():
             part.columns[name] = use or part.columns.get(name, "")
     names = sorted({name for summary in summaries for name in summary.names})
-    outline = Outline([part.name for part in parts.values()], names)
+    outline = LogOutline([part.name for part in parts.values()], names)
     outline.notes = [note for part in parts.values() for note in part.notes]
     outline.used_columns, outline.ignored_columns = column_usage([*parts.values()], layout)
     outline.ignored = sum(summary.ignored for summary in summaries)
@@ -321,7 +323,7 @@ def _rank_units(spans: Mapping[tuple[int, str], list[_Span]]) -> dict[tuple[int,
     return units
 
 
-def _keys(outline: Outline, pieces: Sequence[Piece], summaries: Sequence[_Decoded]) -> _Keys:
+def _keys(outline: LogOutline, pieces: Sequence[FilePiece], summaries: Sequence[_Decoded]) -> _Keys:
     starts = []
     line = 0
     row = 0

@@ -46,7 +46,7 @@ from orderwire.verify.kernels.total_order import total_order
 from orderwire.verify.kernels.violations import merge, no_violations
 from orderwire.verify.kernels.wellformed import drop_repeats, early_effects
 from orderwire.verify.report import examples_of
-from orderwire.verify.settle import Settled, settle
+from orderwire.verify.settle import SettledRun, settle
 from orderwire.verify.split.closure import (
     join_disagreements,
     owned_knots,
@@ -57,7 +57,7 @@ from orderwire.verify.split.closure import (
 from orderwire.verify.split.slicing import (
     STEPS,
     Narrow,
-    View,
+    SliceView,
     check_in_slices,
     sample_of,
     sample_stride,
@@ -86,7 +86,7 @@ _VIEW_VIOLATION_KINDS = ("members", "backwards", "skipped")
 class SplitFindings:
     """The combined findings of all tasks."""
 
-    settled: Settled
+    settled: SettledRun
     """Its violations are the few that the driver found. It has no `pairs`."""
     violations: list[Spread]
     """All others, in the tables `VIOLATIONS_TABLE`."""
@@ -209,7 +209,7 @@ def _merge_disagreements(
     return [pairs], pair_summaries
 
 
-def _merge_settled(parts: Sequence[Settled], violations: pa.Table) -> Settled:
+def _merge_settled(parts: Sequence[SettledRun], violations: pa.Table) -> SettledRun:
     first = parts[0]
     accounting = {key: sum(part.accounting[key] for part in parts) for key in first.accounting}
     incomplete = sorted({process for part in parts for process in part.incomplete})
@@ -331,7 +331,7 @@ def _route_residue(tasks: int, _: int, tables: Tables) -> Iterator[Parcel]:
 
 def _settle(
     run_id: str, settings: RunSettings, run_tables: Tables, _: int, tables: Tables
-) -> tuple[Tables, tuple[Settled, pa.Table]]:
+) -> tuple[Tables, tuple[SettledRun, pa.Table]]:
     parts = {name: tables.get(name, schema.empty_table()) for name, schema in _RESIDUE.items()}
     settled = settle(run_id, settings, {**parts, **run_tables}, whole=True)
     outputs, summary = _task_result(settled.violations)
@@ -341,7 +341,7 @@ def _settle(
 
 
 def _check_causal(
-    run_id: str, settings: RunSettings, view: View
+    run_id: str, settings: RunSettings, view: SliceView
 ) -> tuple[Tables, _Summary] | Narrow:
     columns = step_columns(view.steps, OVERTAKEN)
     pasts = pasts_of(view, columns)
@@ -380,7 +380,7 @@ def _check_causal(
     return outputs, summary
 
 
-def _check_total(run_id: str, members: int, view: View) -> tuple[Tables, _Summary] | Narrow:
+def _check_total(run_id: str, members: int, view: SliceView) -> tuple[Tables, _Summary] | Narrow:
     columns = step_columns(view.steps, OVERTAKEN)
     rows = owned_knots(view, as_group(columns, members))
     if isinstance(rows, Narrow):

@@ -36,7 +36,7 @@ _INT64_MAX = np.iinfo(np.int64).max
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class SliceView:
     """The steps that a task sees, sorted by process and position."""
 
     steps: pa.Table
@@ -59,7 +59,7 @@ class Narrow(Enum):
     """A cycle of deliveries reaches both ends of the view."""
 
 
-Judge = Callable[[View], tuple[Tables, SummaryT] | Narrow]
+Judge = Callable[[SliceView], tuple[Tables, SummaryT] | Narrow]
 """Checks a view. Returns tables and their summary, or the reason why the view is too narrow."""
 
 
@@ -225,7 +225,7 @@ def _combine_limits(table: pa.Table, members: int) -> tuple[I64, I64, int]:
     """Combine the limits that `_route` sent from all tasks.
 
     Returns each process's last position for earlier messages, its first position for later
-    messages, and `View.earlier_ns`.
+    messages, and `SliceView.earlier_ns`.
     """
     by_task = integers(table, "limit").reshape(-1, 2 * members + 1)
     limits = by_task.max(axis=0)
@@ -253,7 +253,7 @@ def _check_view(
     earlier, later, earlier_ns = _combine_limits(tables["limits"], members)
     if np.any(later < earlier):  # A path can bypass the view.
         return {}, Narrow.MARGIN
-    view = View(
+    view = SliceView(
         steps=steps,
         cell=cell,
         owned=owned,

@@ -66,10 +66,10 @@ from orderwire.verify.report import (
     example_rows,
     promised,
 )
-from orderwire.verify.settle import Settled, restarts, settle
-from orderwire.verify.streaming.discovery import LiveDiscovery, ViewsState
+from orderwire.verify.settle import SettledRun, restarts, settle
+from orderwire.verify.streaming.discovery import DiscoveryViewsState, LiveDiscovery
 from orderwire.verify.streaming.heads import move_heads, stretches_of
-from orderwire.verify.streaming.parts import Closing, pack, unpack
+from orderwire.verify.streaming.parts import ClosingRange, pack, unpack
 from orderwire.verify.streaming.total import LiveTotal, TotalState
 from orderwire.verify.truncation import mixes_incarnations, proven, truncated_report
 
@@ -384,7 +384,9 @@ class LiveRun:
         """Restore a run from the result of `dump`."""
         run = cls(run_id, options)
         run.state, views, total, packed = msgspec.msgpack.decode(
-            data, type=tuple[LiveState, ViewsState, TotalState, dict[str, bytes]], strict=False
+            data,
+            type=tuple[LiveState, DiscoveryViewsState, TotalState, dict[str, bytes]],
+            strict=False,
         )
         tables = {name: unpack(content) for name, content in packed.items()}
         run._views.restore(views, tables)
@@ -508,8 +510,8 @@ class LiveRun:
         """Return the timestamp before which no message is in flight at time `high`."""
         return TIME_MAX if high == TIME_MAX else high - self.window_ns - settings.epsilon_ns
 
-    def _closing(self, high: int, settings: RunSettings) -> Closing:
-        return Closing(
+    def _closing(self, high: int, settings: RunSettings) -> ClosingRange:
+        return ClosingRange(
             run_id=self.run_id,
             low=self.state.closed_ns,
             high=high,
@@ -596,7 +598,7 @@ class LiveRun:
         oldest = from_them[-OPEN_MAX]
         return [row for row in stray if row["source"] not in silent or row["time_ns"] >= oldest]
 
-    def _settle(self, settings: RunSettings) -> Settled:
+    def _settle(self, settings: RunSettings) -> SettledRun:
         stretches = stretches_of(self.state.heads, self.state.past)
         spent = {
             (int(source), int(process)): count

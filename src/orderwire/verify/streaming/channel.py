@@ -13,7 +13,7 @@ from orderwire.tabular.arrays import I64, Bools
 from orderwire.trace.events import EventKind
 from orderwire.verify.kernels.channel_order import channel_order, firsts, places
 from orderwire.verify.kernels.total_columns import GroupColumns
-from orderwire.verify.streaming.parts import KEPT, Closing
+from orderwire.verify.streaming.parts import KEPT, ClosingRange
 
 Place = tuple[int, int]
 """A channel position: the channel's incarnation, and its sequence number."""
@@ -38,7 +38,7 @@ class LiveChannel:
         self.state = ChannelState()
         self.kept = KEPT.empty_table()
 
-    def close(self, new: pa.Table, closing: Closing) -> pa.Table:
+    def close(self, new: pa.Table, closing: ClosingRange) -> pa.Table:
         """Check the new receipts, and return the violations not yet reported."""
         numbered = pc.field("channel_number").is_valid()
         new = new.filter((pc.field("kind") == EventKind.RECEIVE.value) & numbered)
@@ -68,7 +68,7 @@ class LiveChannel:
         )
         self.state.slow |= bool(np.any(fresh & low & ~known[place]))
 
-    def _unreported(self, found: pa.Table, closing: Closing) -> pa.Table:
+    def _unreported(self, found: pa.Table, closing: ClosingRange) -> pa.Table:
         reported = set(self.state.told)
         rows = []
         names = ("kind", "time_ns", "detail")
@@ -88,7 +88,7 @@ class LiveChannel:
         return found.take(pa.array(rows, pa.int64()))
 
     def _forget(
-        self, table: pa.Table, columns: GroupColumns, rows: I64, place: I64, closing: Closing
+        self, table: pa.Table, columns: GroupColumns, rows: I64, place: I64, closing: ClosingRange
     ) -> None:
         process = columns.process[rows]
         order = np.lexsort((np.arange(len(rows)), -place, process))

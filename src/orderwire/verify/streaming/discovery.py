@@ -20,7 +20,7 @@ import pyarrow.compute as pc
 from orderwire.tabular.arrays import I64, Bools, integers
 from orderwire.trace.events import NO_ORDER, EventKind, RunSettings
 from orderwire.trace.schema import arrow_schema
-from orderwire.verify.batch.discovery_audit import Domain, conclude_discovery
+from orderwire.verify.batch.discovery_audit import DiscoveryInput, conclude_discovery
 from orderwire.verify.kernels.columns import (
     END,
     EXPIRE,
@@ -37,7 +37,7 @@ from orderwire.verify.kernels.discovery_measures import TRAFFIC, traffic_of
 from orderwire.verify.kernels.discovery_share import (
     ALL_NEEDED,
     DISCOVERY_PARTS,
-    Share,
+    ProcessShare,
     audit_share,
     join_shares,
 )
@@ -64,7 +64,7 @@ _HELD = pa.schema([arrow_schema().field(name) for name in ALL_NEEDED])
 _CHANGES = pa.schema([arrow_schema().field(name) for name in DISCOVERY_NEEDED])
 
 
-class ViewsState(msgspec.Struct, kw_only=True):
+class DiscoveryViewsState(msgspec.Struct, kw_only=True):
     """The state between two batches of events, apart from the tables."""
 
     heads: dict[int, Head] = {}
@@ -83,10 +83,10 @@ class ViewsState(msgspec.Struct, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Judged:
+class JudgedDiscovery:
     """The findings of a run's discovery audit up to some instant."""
 
-    domain: Domain
+    domain: DiscoveryInput
     joined: Mapping[str, pa.Table]
     violations: pa.Table
 
@@ -96,7 +96,7 @@ class LiveDiscovery:
 
     def __init__(self, run_id: str) -> None:
         self.run_id = run_id
-        self.state = ViewsState()
+        self.state = DiscoveryViewsState()
         self._held = _HELD.empty_table()
         """The events that cannot be processed yet, not renumbered."""
         self._changes = _CHANGES.empty_table()
@@ -116,7 +116,7 @@ class LiveDiscovery:
         """Return the tables to checkpoint with `state`."""
         return {"views": self._held, "news": self._changes, "traffic": self._traffic}
 
-    def restore(self, state: ViewsState, tables: dict[str, pa.Table]) -> None:
+    def restore(self, state: DiscoveryViewsState, tables: dict[str, pa.Table]) -> None:
         """Restore a checkpoint, and remove this object's entries from `tables`."""
         self.state = state
         self._held, self._changes = tables.pop("views"), tables.pop("news")
@@ -159,7 +159,7 @@ class LiveDiscovery:
             if not head.ended
         }
 
-    def judged(self, settings: RunSettings, horizon: int) -> Judged:
+    def judged(self, settings: RunSettings, horizon: int) -> JudgedDiscovery:
         """Check the events before `horizon`. TIME_MAX means that the run has ended."""
         state, lives = self.state, self.lives
         changes, until_ns = self._changes, state.until_ns
@@ -172,7 +172,7 @@ class LiveDiscovery:
         if horizon < TIME_MAX:  # A process's current timeline may continue, so it is not truncated.
             begun = lives.starts_ns
             cuts = tuple(cut for cut in cuts if cut[1] < begun.get(cut[0], (TIME_MIN,))[-1])
-        domain = Domain(
+        domain = DiscoveryInput(
             run_id=self.run_id,
             settings=settings,
             assumed=settings,
@@ -185,18 +185,18 @@ class LiveDiscovery:
             lives=lives,
             cuts=cuts,
         )
-        everyone = Share(run_id=self.run_id, low=0, high=domain.participant + 1)
+        everyone = ProcessShare(run_id=self.run_id, low=0, high=domain.participant + 1)
         # Setting an algorithm skips W1, which was checked on arrival. Traffic is also already
         # counted.
         without_w1 = msgspec.structs.replace(settings, algorithm="")
         part = audit_share(changes, everyone, domain.facts, without_w1)
         joined = join_shares([{**part, "traffic": self._traffic}])
         joined["sums"] = _with_events(joined["sums"], state.events)
-        return Judged(domain, joined, merge([judge_ids(domain.facts), part["violations"]]))
+        return JudgedDiscovery(domain, joined, merge([judge_ids(domain.facts), part["violations"]]))
 
     def report(
         self,
-        judged: Judged,
+        judged: JudgedDiscovery,
         found: Mapping[str, Found],
         expect: str | None,
         base: RunReport | None,

@@ -14,7 +14,7 @@ from orderwire.tabular.arrays import I64, integers
 from orderwire.verify.kernels.total_columns import GroupColumns
 from orderwire.verify.kernels.total_order import behind, knots_of, total_order
 from orderwire.verify.kernels.violations import no_violations
-from orderwire.verify.streaming.parts import KEPT, Closing
+from orderwire.verify.streaming.parts import KEPT, ClosingRange
 
 DELIVERIES_MAX = 500_000
 """The most deliveries retained. With more, no verdict is VALID."""
@@ -38,7 +38,7 @@ class LiveOrder:
         self.state = OrderState()
         self.kept = KEPT.empty_table()
 
-    def close(self, new: pa.Table, closing: Closing) -> pa.Table:
+    def close(self, new: pa.Table, closing: ClosingRange) -> pa.Table:
         """Check the new deliveries.
 
         Return one row per pair of members that disagree for the first time (T1), and one per
@@ -88,7 +88,7 @@ class LiveOrder:
         self.state.knotted = sorted(reported)
         return _taken(found, rows)
 
-    def _forget(self, table: pa.Table, columns: GroupColumns, closing: Closing) -> None:
+    def _forget(self, table: pa.Table, columns: GroupColumns, closing: ClosingRange) -> None:
         """Keep only the deliveries reachable from unsettled messages: a suffix of each log."""
         rows, message = columns.deliveries
         newest = closing.stamped(table, rows, message, columns.names.count)

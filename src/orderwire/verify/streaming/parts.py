@@ -16,7 +16,7 @@ KEPT = pa.schema([arrow_schema().field(name) for name in GROUP_NEEDED])
 
 
 @dataclass(frozen=True, slots=True)
-class Closing:
+class ClosingRange:
     """The time range that the streaming audit is closing, and the run's parameters."""
 
     run_id: str

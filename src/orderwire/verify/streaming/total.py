@@ -17,7 +17,7 @@ from orderwire.verify.kernels.lives import Lives
 from orderwire.verify.kernels.total_columns import GROUP_KINDS
 from orderwire.verify.streaming.channel import ChannelState, LiveChannel
 from orderwire.verify.streaming.order import LiveOrder, OrderState
-from orderwire.verify.streaming.parts import KEPT, Closing
+from orderwire.verify.streaming.parts import KEPT, ClosingRange
 from orderwire.verify.streaming.views import LiveViews, ViewsState
 
 _MESSAGES = (EventKind.SEND.value, EventKind.DELIVER.value)
@@ -56,7 +56,7 @@ class LiveTotal:
         overfull = self._order.state.overfull or self._views.state.overfull
         return self._slow or overfull or self._channel.state.slow
 
-    def close(self, held: pa.Table, closing: Closing) -> pa.Table:
+    def close(self, held: pa.Table, closing: ClosingRange) -> pa.Table:
         """Check the events in the range of `closing`; return the violations not yet reported."""
         wanted = pc.field("kind").isin(GROUP_KINDS)
         new = held.filter(

@@ -19,7 +19,7 @@ from orderwire.verify.kernels.lives import Lives, lined_up
 from orderwire.verify.kernels.stays import Views, views_of
 from orderwire.verify.kernels.total_columns import GroupColumns, group_columns_of
 from orderwire.verify.kernels.total_views import atomicity, lacking, view_agreement
-from orderwire.verify.streaming.parts import KEPT, Closing
+from orderwire.verify.streaming.parts import KEPT, ClosingRange
 
 MARKS_MAX = 50_000
 """The most START, END and INSTALL events retained per run. With more, no verdict is VALID."""
@@ -52,7 +52,7 @@ class LiveViews:
         self.open = KEPT.empty_table()
         """Sends and deliveries of messages that are unsettled, or that a destination lacks."""
 
-    def close(self, new: pa.Table, closing: Closing) -> pa.Table:
+    def close(self, new: pa.Table, closing: ClosingRange) -> pa.Table:
         """Check the messages settled so far; return the violations not yet reported."""
         marks = new.filter(_of(_MARKS))
         self.state.installs += marks.filter(_of([EventKind.INSTALL])).num_rows
@@ -73,7 +73,7 @@ class LiveViews:
         """Return the views so far."""
         return views_of(group_columns_of(lined_up(self.marks, lives), members))
 
-    def _check_settled(self, settled: pa.Table, closing: Closing) -> pa.Table:
+    def _check_settled(self, settled: pa.Table, closing: ClosingRange) -> pa.Table:
         known = pa.concat_tables([self.marks, settled])
         if not closing.last or closing.late:
             # An END proves survival only once it is known that no member installed a later view.
@@ -110,7 +110,7 @@ class LiveViews:
             self.state.blind = True
 
     def _forget(
-        self, table: pa.Table, columns: GroupColumns, newest: I64, closing: Closing
+        self, table: pa.Table, columns: GroupColumns, newest: I64, closing: ClosingRange
     ) -> None:
         settled = newest < closing.settled_ns
         lacks = lacking(columns, settled)

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from msgspec import field
 
 from orderwire.persistence.status.fold import StatusFold
-from orderwire.persistence.status.records import Heartbeat, StatusRecord
-from orderwire.persistence.status.runs import Source
-from orderwire.web.fleet.sources import Totals
+from orderwire.persistence.status.records import RunHeartbeat, StatusRecord
+from orderwire.persistence.status.runs import StatusSource
+from orderwire.web.fleet.sources import RunTotals
 
 IDS_MAX = 2_048
 """Per status topic. A run that reports again after this many later ids is counted twice."""
@@ -20,11 +20,11 @@ RUNS_MIN = 8
 """A topic is summed while it is being read, whenever it has gained this many runs and doubled."""
 
 
-class History:
+class RunHistory:
     """The past runs of one status topic."""
 
     def __init__(self) -> None:
-        self.totals: dict[str, Totals] = {}
+        self.totals: dict[str, RunTotals] = {}
         """By source."""
         self.ids = array("q")
         """Of the latest runs in the totals, and of their streams that a spool may still hold."""
@@ -34,7 +34,7 @@ class History:
 class FleetFold(StatusFold):
     """A fold that holds only the recent runs of each source."""
 
-    histories: dict[str, History] = field(default_factory=dict)
+    histories: dict[str, RunHistory] = field(default_factory=dict)
     """By status topic."""
     invalid: set[str] = field(default_factory=set)
     """The topics whose totals are wrong. `forget` them between two reads."""
@@ -45,8 +45,8 @@ class FleetFold(StatusFold):
         """Notice whether it concerns a run in the totals."""
         runs = self.topics[kafka_topic].runs
         if (history := self.histories.get(kafka_topic)) is None:
-            history = self.histories[kafka_topic] = History()
-        if isinstance(record, Heartbeat):
+            history = self.histories[kafka_topic] = RunHistory()
+        if isinstance(record, RunHeartbeat):
             ids = [] if record.run in runs else [record.run]
         else:
             ids = [stream.id for stream in record.streams if stream.inherited]
@@ -58,23 +58,26 @@ class FleetFold(StatusFold):
 
     def sum_past_runs(self, kafka_topic: str) -> None:
         """Move a topic's past runs into the totals."""
-        history, topic = self.histories.setdefault(kafka_topic, History()), self.topics[kafka_topic]
+        history, topic = (
+            self.histories.setdefault(kafka_topic, RunHistory()),
+            self.topics[kafka_topic],
+        )
         sources = topic.sources(kafka_topic)
         totals = {s.name: history.totals[s.name] for s in sources if s.name in history.totals}
         for source in sources:
             if not (past := {run.id for run in source.past}):
                 continue
             if (shown := self.unretired(source)) is not None:
-                totals[source.name] = totals.get(source.name, Totals()).including(shown, past)
+                totals[source.name] = totals.get(source.name, RunTotals()).including(shown, past)
             history.ids.extend([*past, *_abandoned_streams(source, past)])
             for run_id in past:
                 del topic.runs[run_id]
         del history.ids[:-IDS_MAX]
         history.totals, history.due_at_runs = totals, 2 * len(topic.runs) + RUNS_MIN
 
-    def past(self, kafka_topic: str, source: Source) -> Totals:
+    def past(self, kafka_topic: str, source: StatusSource) -> RunTotals:
         """Return the totals of the runs that a source no longer holds."""
-        return self.histories[kafka_topic].totals.get(source.name) or Totals()
+        return self.histories[kafka_topic].totals.get(source.name) or RunTotals()
 
     def retire(self, retired: Mapping[str, int]) -> None:
         """Hide the runs of each of these sources up to a time."""
@@ -83,12 +86,12 @@ class FleetFold(StatusFold):
                 self.invalid.add(kafka_topic)
         super().retire(retired)
 
-    def unretired(self, source: Source) -> Source | None:
+    def unretired(self, source: StatusSource) -> StatusSource | None:
         """Return a source without its hidden runs, if any others remain."""
         if (retired_ms := self.retired.get(source.name)) is None:
             return source
         runs = [run for run in source.runs if run.logged_ms > retired_ms]
-        return Source(source.name, source.is_stable, runs) if runs else None
+        return StatusSource(source.name, source.is_stable, runs) if runs else None
 
     def forget(self, kafka_topic: str) -> None:
         """Discard all that was read from a topic. A follower then reads it from its start."""
@@ -98,7 +101,7 @@ class FleetFold(StatusFold):
         self.held.discard(kafka_topic)
 
 
-def _abandoned_streams(source: Source, past: set[int]) -> set[int]:
+def _abandoned_streams(source: StatusSource, past: set[int]) -> set[int]:
     """Return the streams that only past runs list, unless the log is known to have all of them."""
     streams = set()
     for run in sorted(source.runs, key=lambda run: run.id not in past):

@@ -10,14 +10,14 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from orderwire.aio.net.kafka_groups import Commit
+from orderwire.aio.net.kafka_groups import GroupOffset
 from orderwire.persistence.ingest_groups import (
     GROUP_PREFIX,
     HEARTBEAT_S,
-    Heartbeat,
+    IngestHeartbeat,
     decode_heartbeat,
 )
-from orderwire.web.admin import Requests, kafka_admin
+from orderwire.web.admin import AdminRequests, kafka_admin
 from orderwire.web.log import Partition
 from orderwire.web.polling import Row
 
@@ -28,12 +28,12 @@ class Ingests:
     """Remembers when each heartbeat appeared, so that an ingest's clock matters only at first."""
 
     def __init__(self) -> None:
-        self._seen: dict[str, tuple[Heartbeat, float]] = {}
+        self._seen: dict[str, tuple[IngestHeartbeat, float]] = {}
         """By group, with the monotonic time at which it was sent."""
         self._polled_at = 0.0
         """When the last poll began. A heartbeat that it did not find was sent after that."""
 
-    def rows(self, requests: Requests, metadata: Any) -> list[Row]:
+    def rows(self, requests: AdminRequests, metadata: Any) -> list[Row]:
         """Return the ingests, those with a problem first. Blocks."""
         began = time.monotonic()
         commits = requests.commits(requests.group_names(GROUP_PREFIX))
@@ -49,7 +49,7 @@ class Ingests:
         rows = [self._row(group, offsets, ends) for group, (_, offsets) in runs.items()]
         return sorted(rows, key=lambda row: (not row["problem"], row["ingest"]))
 
-    def _sent_at(self, group: str, heartbeat: Heartbeat) -> float:
+    def _sent_at(self, group: str, heartbeat: IngestHeartbeat) -> float:
         by_its_clock = time.monotonic() - max(0, time.time() - heartbeat.time_ms / 1_000)
         if group not in self._seen:
             return by_its_clock
@@ -80,8 +80,8 @@ class Ingests:
 
 
 def _latest_run(
-    commits: Mapping[Partition, Commit],
-) -> tuple[Heartbeat, dict[Partition, int]] | None:
+    commits: Mapping[Partition, GroupOffset],
+) -> tuple[IngestHeartbeat, dict[Partition, int]] | None:
     """Return the last heartbeat and its run's offsets. Earlier runs may have had other topics."""
     heartbeats = {
         partition: heartbeat

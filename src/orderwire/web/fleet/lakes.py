@@ -13,7 +13,7 @@ from typing import Any
 
 from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.aio.monitoring.families import Family, Labels, gauge
-from orderwire.web.polling import Row, Snapshot
+from orderwire.web.polling import PollResult, Row
 
 PAUSE_MIN_S = 60.0
 PAUSE_MAX_S = 900.0
@@ -41,7 +41,7 @@ class Lakes:
         self._reading: asyncio.Task[None] | None = None
         self._due_at = 0.0
 
-    async def poll(self) -> Snapshot:
+    async def poll(self) -> PollResult:
         """Return a row for each source of each lake."""
         if (self._reading is None or self._reading.done()) and time.monotonic() >= self._due_at:
             self._reading = asyncio.create_task(self._read_all())
@@ -51,7 +51,7 @@ class Lakes:
         ]
         rows = [row for own in self._rows.values() for row in own]
         rows.sort(key=lambda row: (not row["problem"], row["source"]))
-        return Snapshot({"lakes": lakes}, {"sources": rows})
+        return PollResult({"lakes": lakes}, {"sources": rows})
 
     async def disconnect(self) -> None:
         """End a reading that is in progress."""
@@ -117,7 +117,7 @@ def _paused(gaps: list[Any]) -> set[str]:
     return {gap["source"] for gap in absences} - unexplained
 
 
-def lake_families(snapshot: Snapshot | None) -> list[Family]:
+def lake_families(snapshot: PollResult | None) -> list[Family]:
     """Return the metrics. Only the sources with an unexplained gap or a pause have series."""
     if snapshot is None or not (lakes := snapshot.summary["lakes"]):
         return []

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from orderwire.aio.monitoring.families import Family, Labels, counter, gauge
-from orderwire.web.polling import Row, Snapshot
+from orderwire.web.polling import PollResult, Row
 
 _SOURCE_METRICS = (
     (gauge, "source_switched_off", "switched_off", "Whether a recent shutdown excuses it."),
@@ -28,7 +28,7 @@ _SOURCE_METRICS = (
 )
 
 
-def fleet_families(snapshot: Snapshot | None) -> list[Family]:
+def fleet_families(snapshot: PollResult | None) -> list[Family]:
     """Return the metrics of the fleet's sources and ingests.
 
     Without a snapshot there are no values, rather than outdated ones.

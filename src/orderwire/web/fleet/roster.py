@@ -3,9 +3,9 @@
 import heapq
 from collections.abc import Collection, Container, Iterable
 
-from orderwire.persistence.status.runs import Source
+from orderwire.persistence.status.runs import StatusSource
 from orderwire.web.fleet.history import FleetFold
-from orderwire.web.fleet.sources import SourceSummary, Totals
+from orderwire.web.fleet.sources import RunTotals, SourceSummary
 from orderwire.web.polling import Row
 
 UNSTABLE_MAX = 2_000
@@ -14,7 +14,7 @@ FINISHED_MAX = 50
 """How many of them may be applications that have ended without a loss."""
 
 
-class Roster:
+class SourceRoster:
     """The summaries of a fold's sources."""
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class Roster:
         """Return each source's unfinished windows and its latest finished ones."""
         return [row for own in self._summaries.values() for each in own for row in each.windows]
 
-    def _shown(self, topic: str) -> list[Source]:
+    def _shown(self, topic: str) -> list[StatusSource]:
         finished = []
         others = []
         for source in filter(None, map(self.fold.unretired, self.fold.sources([topic]))):
@@ -102,11 +102,11 @@ def _urgency(row: Row) -> tuple[bool, bool, bool, str]:
     return not row["problem"], not row["certificate_due"], row["state"] == "finished", row["source"]
 
 
-def _logged_ms(source: Source) -> int:
+def _logged_ms(source: StatusSource) -> int:
     return source.runs[-1].logged_ms
 
 
-def _has_finished_cleanly(source: Source, past: Totals) -> bool:
+def _has_finished_cleanly(source: StatusSource, past: RunTotals) -> bool:
     return not (source.is_stable or past.losses) and all(
         run.heartbeat.state == "stopped" and not (run.heartbeat.backlog.samples or run.drops())
         for run in source.runs

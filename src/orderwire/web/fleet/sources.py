@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 
 from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.persistence.status.runs import LONG_SHUTDOWN, Run, Source, renamings
+from orderwire.persistence.status.runs import LONG_SHUTDOWN, Run, StatusSource, renamings
 from orderwire.web.polling import Row
 
 LOSSES_MAX = 100
@@ -16,7 +16,7 @@ CERTIFICATE_WARNING_S = 30 * 86_400
 
 
 @dataclass(frozen=True)
-class Totals:
+class RunTotals:
     """The sums over some of a source's runs."""
 
     written: int = 0
@@ -33,7 +33,7 @@ class Totals:
     renamed_ms: Mapping[int, int] = field(default_factory=dict)
     """For the last run under each former name, when the first run that claims it started."""
 
-    def including(self, source: Source, run_ids: Container[int]) -> "Totals":
+    def including(self, source: StatusSource, run_ids: Container[int]) -> "RunTotals":
         """Add these runs. A stream counts with the last of the source's runs that lists it."""
         runs = [run for run in source.runs if run.id in run_ids]
         lasts = {
@@ -57,7 +57,7 @@ class Totals:
         claims = renamings(runs).items() if source.is_stable else ()
         renamed_ms = {**{former: run.started_ms for former, run in claims}, **self.renamed_ms}
         still_claimed = renamed_ms.keys() & renamings(source.runs).keys()
-        return Totals(
+        return RunTotals(
             written=self.written + sum(run.heartbeat.written for run in runs),
             announced=self.announced + sum(lasts.values()) - sum(open_streams.values()),
             open_streams=open_streams,
@@ -73,7 +73,7 @@ class Totals:
 class SourceSummary:
     """The values of a source's row that change only when the source has sent new records."""
 
-    def __init__(self, source: Source, past: Totals) -> None:
+    def __init__(self, source: StatusSource, past: RunTotals) -> None:
         """Summarise a source. `past` has the runs that `source` no longer holds."""
         self._current = source.current
         self._latest = source.runs[-1]
@@ -105,7 +105,7 @@ class SourceSummary:
         }
 
     def is_renamed(self, renamed_ms: Mapping[int, int]) -> bool:
-        """Return whether other sources continue all runs of this one. See `Totals.renamed_ms`."""
+        """Return whether other sources continue all of its runs. See `RunTotals.renamed_ms`."""
         return all(
             run.id in renamed_ms and run.may_be_renamed_at(renamed_ms[run.id])
             for run in self._current
@@ -252,7 +252,7 @@ def _startups(name: str, run: Run) -> Iterator[Row]:
         }
 
 
-def _losses(source: Source) -> Iterator[tuple[Run, Row]]:
+def _losses(source: StatusSource) -> Iterator[tuple[Run, Row]]:
     """Yield the reported drops, and the intervals between two runs, each with its run."""
     for run in source.runs:
         for drop in run.drops():

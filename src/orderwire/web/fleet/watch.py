@@ -13,27 +13,27 @@ from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.rights import read_remedy
 from orderwire.persistence.status.clock import BrokerClock
-from orderwire.web.admin import Requests, kafka_admin
-from orderwire.web.client import REQUEST_S, Brokers, Client
+from orderwire.web.admin import AdminRequests, kafka_admin
+from orderwire.web.client import REQUEST_S, ConsoleBrokers, ConsoleClient
 from orderwire.web.cluster import WARNINGS_MAX
 from orderwire.web.fleet.ingests import Ingests
-from orderwire.web.fleet.roster import Roster
-from orderwire.web.polling import Row, Snapshot, UnavailableError
+from orderwire.web.fleet.roster import SourceRoster
+from orderwire.web.polling import PollResult, Row, UnavailableError
 
 
-class Fleet:
+class FleetWatch:
     """The sources, their losses, and the ingests."""
 
-    def __init__(self, brokers: Brokers) -> None:
+    def __init__(self, brokers: ConsoleBrokers) -> None:
         self._brokers = brokers
-        self._roster = Roster()
+        self._roster = SourceRoster()
         self._ingests = Ingests()
         self._clock = BrokerClock(self._roster.fold)
-        self._clients: tuple[Client, StatusFollower] | None = None
+        self._clients: tuple[ConsoleClient, StatusFollower] | None = None
         self._in_use = threading.RLock()
         """A cancelled poll continues in its thread."""
 
-    async def poll(self) -> Snapshot:
+    async def poll(self) -> PollResult:
         """Read the new status records and the ingests' offsets. Raises UnavailableError."""
         settings = self._clients[0].settings if self._clients else await self._brokers.settings()
         return await asyncio.to_thread(self._poll, settings)
@@ -49,11 +49,11 @@ class Fleet:
             if clients is not None:
                 clients[1].close()
 
-    def _poll(self, settings: Mapping[str, Any]) -> Snapshot:
+    def _poll(self, settings: Mapping[str, Any]) -> PollResult:
         with self._in_use:
             try:
                 if self._clients is None:
-                    client = Client(kafka_admin.AdminClient, settings)
+                    client = ConsoleClient(kafka_admin.AdminClient, settings)
                     self._clients = client, StatusFollower(settings, self._roster.fold)
                 return self._snapshot(*self._clients)
             except UnavailableError:
@@ -63,8 +63,8 @@ class Fleet:
                 self._disconnect()
                 raise UnavailableError(f"cannot read the status: {error.args[0].str()}") from None
 
-    def _snapshot(self, client: Client, follower: StatusFollower) -> Snapshot:
-        requests = Requests(client)
+    def _snapshot(self, client: ConsoleClient, follower: StatusFollower) -> PollResult:
+        requests = AdminRequests(client)
         metadata = client.metadata()
         client.api.poll(0)
         sources = self._read_sources(follower)
@@ -77,7 +77,7 @@ class Fleet:
         tables = {"sources": sources, "losses": self._roster.losses(), "ingests": ingests}
         tables |= {"kept": self._roster.kept(), "windows": self._roster.windows()}
         tables["startups"] = self._roster.startups()
-        return Snapshot(summary, tables)
+        return PollResult(summary, tables)
 
     def _read_sources(self, follower: StatusFollower) -> list[Row]:
         began_ms = time.time_ns() // NS_PER_MS

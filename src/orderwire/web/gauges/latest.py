@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from orderwire.aio.monitoring.families import Family, counter, gauge
 from orderwire.persistence.bridged import SUPERSEDED, replay_mark
 from orderwire.pipeline.decoding.formats.tags.paths import WHOLE
-from orderwire.web.gauges.selection import Field, Selection, is_sparkplug
-from orderwire.web.gauges.sparkplug import EVENTS_MAX, Sessions, Topic, series_topic
-from orderwire.web.gauges.state import Pass, Place, Reading
+from orderwire.web.gauges.selection import GaugeField, GaugeSelection, is_sparkplug
+from orderwire.web.gauges.sparkplug import EVENTS_MAX, NodeSessions, NodeTopic, series_topic
+from orderwire.web.gauges.state import GaugePass, GaugeReading, NodePlace
 from orderwire.web.numbers import number_at
 from orderwire.web.rows import DECODED_BYTES_MAX, Content, headers_of
 
@@ -26,10 +26,10 @@ class Latest:
 
     def __init__(
         self,
-        selection: Selection,
+        selection: GaugeSelection,
         series_max: int,
-        saved: Iterable[Reading],
-        events: Mapping[str, list[Place]] | None = None,
+        saved: Iterable[GaugeReading],
+        events: Mapping[str, list[NodePlace]] | None = None,
     ) -> None:
         self._selection = selection
         self._series_max = series_max
@@ -42,7 +42,7 @@ class Latest:
             and self._admit(each.topic, each.field)
         }
         """By topic and field."""
-        self.sessions = Sessions(dict(events or {}))
+        self.sessions = NodeSessions(dict(events or {}))
         self._restored = frozenset(self.readings)
         """The keys of the readings that came from the saved state."""
         self._refused = 0
@@ -53,10 +53,10 @@ class Latest:
         topic: str,
         records: Sequence[Any],
         content_of: Callable[[Any], Content],
-        current: Pass,
+        current: GaugePass,
         known_before: int,
         tags_of: Callable[[Any], Mapping[str, float]] | None = None,
-        place_of: Callable[[Any], Place] | None = None,
+        place_of: Callable[[Any], NodePlace] | None = None,
     ) -> None:
         """Take a topic's next records from one partition.
 
@@ -80,7 +80,7 @@ class Latest:
                 if tags_of and any(_may_have_tag(topic, payload, each) for each in left):
                     tags = tags_of(record)
                     found |= {each: tags[each.tag] for each in left if each.tag in tags}
-                place = place_of(record) if found and place_of and Topic.parse(topic) else None
+                place = place_of(record) if found and place_of and NodeTopic.parse(topic) else None
                 for field, value in found.items():
                     self._set(topic, field.path, value, record, current, place)
                     wanted.remove(field)
@@ -90,7 +90,7 @@ class Latest:
         topic: str,
         records: Sequence[Any],
         known_before: int,
-        place_of: Callable[[Any], Place],
+        place_of: Callable[[Any], NodePlace],
     ) -> None:
         """Take a topic's next Sparkplug births or deaths from one partition."""
         if topic in self.sessions.events:  # a retained one that is replayed is not new
@@ -108,12 +108,18 @@ class Latest:
     def _remove(self, topic: str, field: str) -> None:
         self.readings.pop((topic, field), None)
         label = series_topic(topic)
-        birth = parsed.sibling("BIRTH") if (parsed := Topic.parse(topic)) else label
+        birth = parsed.sibling("BIRTH") if (parsed := NodeTopic.parse(topic)) else label
         if (label, field) not in self.readings and (birth, field) not in self.readings:
             self._series.discard((label, field))
 
     def _set(
-        self, topic: str, field: str, value: float, record: Any, current: Pass, place: Place | None
+        self,
+        topic: str,
+        field: str,
+        value: float,
+        record: Any,
+        current: GaugePass,
+        place: NodePlace | None,
     ) -> None:
         previous = self.readings.get((topic, field))
         partition = record.partition()
@@ -132,7 +138,7 @@ class Latest:
             self.readings[topic, field] = replace(previous, value=value)
             return
         time_ms = current.time_of(timestamp_ms, previous)
-        self.readings[topic, field] = Reading(
+        self.readings[topic, field] = GaugeReading(
             topic, field, value, partition, timestamp_ms, current.now_ms, time_ms, place
         )
 
@@ -174,12 +180,12 @@ def _mark_of(record: Any) -> bytes | None:
     return replay_mark(dict(headers_of(record)))
 
 
-def _by_path(parsed: Any, fields: Iterable[Field]) -> dict[Field, float]:
+def _by_path(parsed: Any, fields: Iterable[GaugeField]) -> dict[GaugeField, float]:
     numbers = {each: number_at(parsed, each.steps) for each in fields if each.steps is not None}
     return {field: number for field, number in numbers.items() if number is not None}
 
 
-def _may_have_tag(topic: str, payload: bytes, field: Field) -> bool:
+def _may_have_tag(topic: str, payload: bytes, field: GaugeField) -> bool:
     """Return whether a payload is worth decoding to look for a field's tag.
 
     SenML may divide a name, and Sparkplug may replace it by an alias.
@@ -191,7 +197,7 @@ def _may_have_tag(topic: str, payload: bytes, field: Field) -> bool:
     return any(each in payload for each in (field.marker, b"\\u", b'"bn"'))
 
 
-def _may_have(value: bytes, fields: Iterable[Field]) -> bool:
+def _may_have(value: bytes, fields: Iterable[GaugeField]) -> bool:
     """Avoid decoding the JSON objects of topics that match a pattern but lack its fields."""
     if not value.startswith(b"{"):
         return True

@@ -11,7 +11,7 @@ from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.names import encode, is_name, overlap
 from orderwire.pipeline.decoding.formats.tags.paths import WHOLE
 from orderwire.pipeline.errors import OptionError
-from orderwire.web.gauges.sparkplug import Topic
+from orderwire.web.gauges.sparkplug import NodeTopic
 from orderwire.web.numbers import parse_path
 
 SERIES_MAX = 10_000
@@ -28,7 +28,7 @@ _GAUGE = re.compile(rf"(.+?)=({_FIELD}(?:,{_FIELD})*)")
 """A pattern may contain `=`, and quotes and braces any character."""
 
 
-class Field(NamedTuple):
+class GaugeField(NamedTuple):
     """A number in a payload."""
 
     path: str
@@ -40,7 +40,7 @@ class Field(NamedTuple):
     """Bytes that every JSON payload with this field has, unless it escapes letters."""
 
 
-class Selection:
+class GaugeSelection:
     """The parsed values of `--gauge` and `--gauge-list`."""
 
     def __init__(self, gauges: Iterable[str], lists: Iterable[str] = ()) -> None:
@@ -61,14 +61,14 @@ class Selection:
 
     def _ends_values(self, topic: str) -> bool:
         """Return whether a topic has Sparkplug births or deaths that may end selected fields."""
-        if (parsed := Topic.parse(topic)) is None or parsed.kind not in ("BIRTH", "DEATH"):
+        if (parsed := NodeTopic.parse(topic)) is None or parsed.kind not in ("BIRTH", "DEATH"):
             return False
         devices = [parsed._replace(level="D", name=f"{parsed.name}/*")] * (parsed.level == "N")
         names = [each.sibling(kind) for each in (parsed, *devices) for kind in _WITH_VALUES]
         return any(overlap(own, name) for own, _ in self._chosen for name in names)
 
-    def _fields(self, topic: str) -> tuple[Field, ...]:
-        parsed = Topic.parse(topic)
+    def _fields(self, topic: str) -> tuple[GaugeField, ...]:
+        parsed = NodeTopic.parse(topic)
         if not is_name(topic) or (parsed and parsed.kind == "CMD"):
             return ()
         names = [topic]
@@ -93,7 +93,7 @@ def _checked_list(text: str) -> str:
     return text
 
 
-def _parsed(text: str) -> tuple[str, list[Field]]:
+def _parsed(text: str) -> tuple[str, list[GaugeField]]:
     found = _GAUGE.fullmatch(text) if text.isprintable() else None
     paths = [path.strip() for path in re.findall(_FIELD, found[2])] if found else []
     if found is None or not all(paths):
@@ -116,16 +116,16 @@ def _level(level: str) -> str:
     return level if is_name(level) else encode(level)
 
 
-def _field(path: str) -> Field:
+def _field(path: str) -> GaugeField:
     try:
         steps = tuple(parse_path(path))
     except LocalProtocolError:
         tag = _tag(path)
         words = re.findall(r"[A-Za-z]+", tag.partition("\\")[0])
-        return Field(path, tag, steps=None, marker=words[-1].encode() if words else b"")
+        return GaugeField(path, tag, steps=None, marker=words[-1].encode() if words else b"")
     keys = (step for step in reversed(steps) if isinstance(step, str))
     word = re.match(r"[A-Za-z0-9_]*", next(keys, ""))
-    return Field(path, path, steps, word[0].encode() if word else b"")
+    return GaugeField(path, path, steps, word[0].encode() if word else b"")
 
 
 def _tag(text: str) -> str:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.decoding.formats.sparkplug.order import precedes
-from orderwire.web.gauges.state import Place, Reading
+from orderwire.web.gauges.state import GaugeReading, NodePlace
 
 _TOPIC = re.compile(r"((?:.*/)?spBv1\.0/[^/]+)/(N(?=\w+/[^/]+$)|D(?=\w+/[^/]+/[^/]+$))(\w+)/(.+)")
 _KINDS = ("BIRTH", "DATA", "DEATH", "CMD")
@@ -23,7 +23,7 @@ _UNUSED_MS_MAX = 3_600_000
 """How long the events that concern no series are kept."""
 
 
-class Topic(NamedTuple):
+class NodeTopic(NamedTuple):
     """The topic of an edge node or of a device."""
 
     group: str
@@ -35,7 +35,7 @@ class Topic(NamedTuple):
     """`NODE` or `NODE/DEVICE`."""
 
     @classmethod
-    def parse(cls, topic: str) -> "Topic | None":
+    def parse(cls, topic: str) -> "NodeTopic | None":
         """Return None for any other topic."""
         found = _TOPIC.fullmatch(topic)
         return cls(*found.groups()) if found and found[3] in _KINDS else None
@@ -52,26 +52,26 @@ class Topic(NamedTuple):
 
 def series_topic(topic: str) -> str:
     """Return the label of a topic's series. A birth's metrics have that of their changes."""
-    parsed = Topic.parse(topic)
+    parsed = NodeTopic.parse(topic)
     return parsed.sibling("DATA") if parsed and parsed.kind == "BIRTH" else topic
 
 
-class Sessions:
+class NodeSessions:
     """The latest births and deaths. One thread updates them, and any may call `merged`."""
 
-    def __init__(self, events: dict[str, list[Place]]) -> None:
+    def __init__(self, events: dict[str, list[NodePlace]]) -> None:
         self.events = events
         """By topic, in the order of its records."""
 
-    def add(self, topic: str, places: Iterable[Place]) -> None:
+    def add(self, topic: str, places: Iterable[NodePlace]) -> None:
         """Take the next births or deaths of a topic."""
         self.events[topic] = [*self.events.get(topic, ()), *places][-EVENTS_MAX:]
 
-    def merged(self, readings: Iterable[Reading]) -> Iterator[tuple[Reading, bool]]:
+    def merged(self, readings: Iterable[GaugeReading]) -> Iterator[tuple[GaugeReading, bool]]:
         """Yield the latest reading of each series, and whether it is still current."""
-        latest: dict[tuple[str, str], tuple[Topic, Reading]] = {}
+        latest: dict[tuple[str, str], tuple[NodeTopic, GaugeReading]] = {}
         for reading in readings:
-            topic = Topic.parse(reading.topic)
+            topic = NodeTopic.parse(reading.topic)
             if topic is None or topic.kind == "DEATH":
                 yield reading, True
                 continue
@@ -86,11 +86,11 @@ class Sessions:
             is_current = all(_is_before(event, place) for event in ends[topic])
             yield replace(reading, topic=label), is_current
 
-    def _ends(self, topic: Topic) -> Iterator[Place]:
+    def _ends(self, topic: NodeTopic) -> Iterator[NodePlace]:
         """Yield the events that have ended all earlier values of a node or device."""
         for name in topic.lifecycle():
             events = self.events.get(name, [])
-            parsed = Topic.parse(name)
+            parsed = NodeTopic.parse(name)
             assert parsed is not None
             if (parsed.level, parsed.kind) == ("N", "DEATH"):
                 # The will of an earlier connection can arrive after the new birth.
@@ -102,19 +102,21 @@ class Sessions:
     def expire(self, topics: Iterable[str], now_ms: int) -> None:
         """Forget the older events that concern none of these topics."""
         used = {
-            name for topic in filter(None, map(Topic.parse, topics)) for name in topic.lifecycle()
+            name
+            for topic in filter(None, map(NodeTopic.parse, topics))
+            for name in topic.lifecycle()
         }
         for name, events in list(self.events.items()):
             if name not in used and now_ms - events[-1].read_ms > _UNUSED_MS_MAX:
                 del self.events[name]
 
 
-def _place(reading: Reading) -> Place:
+def _place(reading: GaugeReading) -> NodePlace:
     """Release 0.7.0 saved only a reading's timestamp."""
-    return reading.place or Place(((reading.timestamp_ms + 1) * NS_PER_MS, 0, 0))
+    return reading.place or NodePlace(((reading.timestamp_ms + 1) * NS_PER_MS, 0, 0))
 
 
-def _is_before(event: Place, message: Place) -> bool:
+def _is_before(event: NodePlace, message: NodePlace) -> bool:
     """Return whether a birth or a death was sent before a message, or is that message."""
     if event.partition and (event.partition, event.read_ms) == (message.partition, message.read_ms):
         is_logged_first = event.offset <= message.offset

@@ -23,8 +23,8 @@ AHEAD_MS_MAX = 300_000
 _PACE_TOLERANCE = 0.25
 
 
-class Place(msgspec.Struct, array_like=True, gc=False):
-    """A Sparkplug message's place among those of its node. See `births.Event`."""
+class NodePlace(msgspec.Struct, array_like=True, gc=False):
+    """A Sparkplug message's place among those of its node. See `births.NodeEvent`."""
 
     at: tuple[int, int, int]
     session: int | None = None
@@ -36,7 +36,7 @@ class Place(msgspec.Struct, array_like=True, gc=False):
     read_ms: int = 0
 
 
-class Reading(msgspec.Struct, array_like=True, gc=False):
+class GaugeReading(msgspec.Struct, array_like=True, gc=False):
     """The latest number in one field of one topic."""
 
     topic: str
@@ -49,10 +49,10 @@ class Reading(msgspec.Struct, array_like=True, gc=False):
     """When the record was read."""
     time_ms: int
     """When the value was written, as far as that can be known."""
-    place: Place | None = None
+    place: NodePlace | None = None
 
 
-class Position(msgspec.Struct, array_like=True):
+class GaugePosition(msgspec.Struct, array_like=True):
     """The next record to read."""
 
     kafka_topic: str
@@ -60,7 +60,7 @@ class Position(msgspec.Struct, array_like=True):
     offset: int
 
 
-class State(msgspec.Struct, kw_only=True, omit_defaults=True):
+class GaugeState(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The content of the file."""
 
     version: Literal[1]
@@ -68,17 +68,17 @@ class State(msgspec.Struct, kw_only=True, omit_defaults=True):
     saved_ms: int
     wall_ms: int
     """The host's clock at `saved_ms`."""
-    positions: list[Position]
-    readings: list[Reading]
+    positions: list[GaugePosition]
+    readings: list[GaugeReading]
     lists: list[str] = []
-    events: dict[str, list[Place]] = {}
+    events: dict[str, list[NodePlace]] = {}
     """Sparkplug's latest births and deaths, by topic."""
 
 
-class Timeline:
+class GaugeTimeline:
     """Milliseconds that continue from a saved state, whatever the host's clock does."""
 
-    def __init__(self, state: State | None) -> None:
+    def __init__(self, state: GaugeState | None) -> None:
         now_ms = wall_ms()
         if state is not None:
             now_ms = state.saved_ms + max(0, now_ms - state.wall_ms)
@@ -89,7 +89,7 @@ class Timeline:
         return self._origin_ms + time.monotonic_ns() // NS_PER_MS
 
 
-class Pass(msgspec.Struct, frozen=True):
+class GaugePass(msgspec.Struct, frozen=True):
     """One read of the records that have arrived since the previous one."""
 
     now_ms: int
@@ -103,7 +103,7 @@ class Pass(msgspec.Struct, frozen=True):
         """Return a key that sorts the timestamps of different partitions, the newest last."""
         return timestamp_ms <= self.wall_ms + AHEAD_MS_MAX, timestamp_ms
 
-    def time_of(self, timestamp_ms: int, previous: Reading | None) -> int:
+    def time_of(self, timestamp_ms: int, previous: GaugeReading | None) -> int:
         """Return when a value with this record timestamp was written."""
         if previous is not None:
             advanced_ms = timestamp_ms - previous.timestamp_ms
@@ -126,10 +126,10 @@ def wall_ms() -> int:
     return time.time_ns() // NS_PER_MS
 
 
-def load(path: Path) -> State | None:
+def load(path: Path) -> GaugeState | None:
     """Return None if there is no usable file. The values are then read from the log again."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=State)
+        return msgspec.json.decode(path.read_bytes(), type=GaugeState)
     except FileNotFoundError:
         return None
     except (OSError, *UNREADABLE) as error:
@@ -137,7 +137,7 @@ def load(path: Path) -> State | None:
         return None
 
 
-def save(path: Path, state: State) -> None:
+def save(path: Path, state: GaugeState) -> None:
     """Replace the file. A failure is logged, because the metrics do not depend on it."""
     try:
         write_atomically(path, msgspec.json.encode(state), sync=True, mode=0o600)

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.extras import optional_imports
 from orderwire.pipeline.decoding.formats.tags.payloads import read_payload
-from orderwire.pipeline.decoding.formats.tags.readings import Message
+from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 from orderwire.pipeline.decoding.formats.tags.settings import TagList, TagSettings
 from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.log.kafka_client import FIXED_SETTINGS, KafkaClient
 from orderwire.web.gauges.selection import is_sparkplug
-from orderwire.web.gauges.state import AHEAD_MS_MAX, Pass, Place
+from orderwire.web.gauges.state import AHEAD_MS_MAX, GaugePass, NodePlace
 from orderwire.web.rows import headers_of
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _LOG = logging.getLogger(__name__)
 
 
-class _Metrics(Message):
+class _Metrics(TagMessage):
     """The readings of a Sparkplug message, whose current values are in chronological order."""
 
     def finish(self, default_us: int | None = None) -> None:
@@ -70,7 +70,7 @@ class TagNumbers:
     def numbers(self, topic: str, record: Any, *, is_shared: bool) -> dict[str, float]:
         """Return each tag's latest number of good quality."""
         recorded_us = record.timestamp()[1] * 1_000
-        message: Message = _Metrics(self._settings, recorded_us)
+        message: TagMessage = _Metrics(self._settings, recorded_us)
         if is_sparkplug(topic):
             try:
                 self._read_metrics(message, topic, record, is_shared)
@@ -88,15 +88,15 @@ class TagNumbers:
             if each.number is not None and each.quality is None
         }
 
-    def place(self, record: Any, current: Pass) -> Place:
+    def place(self, record: Any, current: GaugePass) -> NodePlace:
         """Return a Sparkplug record's place in the order by which an ingest finds its birth."""
         timestamp_ms = record.timestamp()[1]
-        place = Place((timestamp_ms * NS_PER_MS, 0, 0))
+        place = NodePlace((timestamp_ms * NS_PER_MS, 0, 0))
         with suppress(ImportError):  # `numbers` warns of it
-            from orderwire.pipeline.decoding.formats.sparkplug.births import History
+            from orderwire.pipeline.decoding.formats.sparkplug.births import BirthHistory
 
-            event = History().event_of(record.value(), headers_of(record), timestamp_ms)
-            place = Place(event.at, event.session, event.seq, event.order)
+            event = BirthHistory().event_of(record.value(), headers_of(record), timestamp_ms)
+            place = NodePlace(event.at, event.session, event.seq, event.order)
         stamp_ns, number, sent_ms = place.at
         if stamp_ns > (now_ns := (current.wall_ms + 1) * NS_PER_MS):  # later records must follow it
             place.at = now_ns, stamp_ns + number, sent_ms
@@ -105,7 +105,7 @@ class TagNumbers:
         place.read_ms = current.now_ms
         return place
 
-    def _read_metrics(self, message: Message, topic: str, record: Any, is_shared: bool) -> None:
+    def _read_metrics(self, message: TagMessage, topic: str, record: Any, is_shared: bool) -> None:
         with optional_imports():
             from orderwire.pipeline.decoding.formats.sparkplug.payloads import ForeignPayloadError
             from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows

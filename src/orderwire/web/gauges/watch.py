@@ -26,12 +26,12 @@ from orderwire.persistence.enrolled import is_own, owner_of
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, split_key, topic_name
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.schemas import SchemaError
-from orderwire.web.client import Brokers
+from orderwire.web.client import ConsoleBrokers
 from orderwire.web.gauges import state
 from orderwire.web.gauges.latest import Latest
-from orderwire.web.gauges.selection import Selection
-from orderwire.web.log import Log, Partition, opened
-from orderwire.web.polling import Snapshot, UnavailableError
+from orderwire.web.gauges.selection import GaugeSelection
+from orderwire.web.log import LogConsumer, Partition, opened
+from orderwire.web.polling import PollResult, UnavailableError
 from orderwire.web.rows import content_of
 
 if TYPE_CHECKING:
@@ -66,14 +66,14 @@ class Gauges:
     """
 
     def __init__(
-        self, brokers: Brokers, selection: Selection, series_max: int, path: Path | None
+        self, brokers: ConsoleBrokers, selection: GaugeSelection, series_max: int, path: Path | None
     ) -> None:
         """Load the saved values, if any. `path` is the file that keeps them across restarts."""
         self._brokers = brokers
         self._selection = selection
         self._path = path
         saved = state.load(path) if path else None
-        self._timeline = state.Timeline(saved)
+        self._timeline = state.GaugeTimeline(saved)
         readings, events = (saved.readings, saved.events) if saved else ([], {})
         self._latest = Latest(selection, series_max, readings, events)
         positions = saved.positions if saved else ()
@@ -97,7 +97,7 @@ class Gauges:
         """A cancelled poll continues in its thread."""
         self._is_closed = False
         self._connection = ExitStack()
-        self._clients: tuple[Log, LogSchemas] | None = None
+        self._clients: tuple[LogConsumer, LogSchemas] | None = None
         """None while disconnected, and while a poll uses them."""
         self._aliases_read: range | None = None
         """The offsets of the aliases' topic at the last survey."""
@@ -113,7 +113,7 @@ class Gauges:
             *self._latest.families(self._timeline.now_ms()),
         ]
 
-    async def poll(self) -> Snapshot:
+    async def poll(self) -> PollResult:
         """Read the new records."""
         problem: str | None = "internal error"
         try:
@@ -125,7 +125,7 @@ class Gauges:
             if problem and not self._problem and not self._is_closed:
                 _LOG.warning("the gauges are out of date: %s", problem)
             self._problem = problem
-        return Snapshot({}, {})
+        return PollResult({}, {})
 
     def stop(self) -> None:
         """End a pass that is in progress."""
@@ -156,13 +156,13 @@ class Gauges:
             self._clients = clients
             return problem
 
-    def _pass(self, log: Log, schemas: LogSchemas) -> str | None:
+    def _pass(self, log: LogConsumer, schemas: LogSchemas) -> str | None:
         """Read each partition up to its present end. Return why some could not be read."""
         names, bounds, offline = self._survey(log)
         now_ms = self._timeline.now_ms()
         previous_ms = self._passed_ms
         is_live = self._has_caught_up and now_ms - (previous_ms or 0) <= LIVE_MS
-        current = state.Pass(now_ms, state.wall_ms(), previous_ms, is_live)
+        current = state.GaugePass(now_ms, state.wall_ms(), previous_ms, is_live)
         log.denied.clear()
         if self._tags is not None:
             self._tags.begin_pass()
@@ -185,7 +185,7 @@ class Gauges:
         return f"a partition of {min(offline)[0]} has no leader" if offline else None
 
     def _survey(
-        self, log: Log
+        self, log: LogConsumer
     ) -> tuple[dict[str, str | None], dict[Partition, range], set[Partition]]:
         """Return the selected Kafka topics, their offsets, and the partitions that are offline."""
         while True:
@@ -234,7 +234,7 @@ class Gauges:
         records: list[Any],
         names: Mapping[str, str | None],
         schemas: LogSchemas,
-        current: state.Pass,
+        current: state.GaugePass,
     ) -> None:
         groups: defaultdict[tuple[str, int, bytes], list[Any]] = defaultdict(list)
         for record in records:
@@ -243,7 +243,7 @@ class Gauges:
             groups[topic, record.partition(), key].append(record)
         content = partial(content_of, schema_of=schemas.of)
 
-        def place_of(record: Any) -> state.Place:
+        def place_of(record: Any) -> state.NodePlace:
             return self._decoder().place(record, current)
 
         ending = []
@@ -278,13 +278,13 @@ class Gauges:
         now_ms = self._timeline.now_ms()
         self._save_at_ms = now_ms + SAVE_MS
         if self._path is not None:
-            saved = state.State(
+            saved = state.GaugeState(
                 version=1,
                 gauges=self._selection.gauges,
                 lists=self._selection.lists,
                 saved_ms=now_ms,
                 wall_ms=state.wall_ms(),
-                positions=[state.Position(*key, at) for key, at in self._offsets.items()],
+                positions=[state.GaugePosition(*key, at) for key, at in self._offsets.items()],
                 readings=list(self._latest.readings.values()),
                 events=self._latest.sessions.events,
             )

@@ -13,7 +13,7 @@ from orderwire.web.polling import Row
 from orderwire.web.tables.gaps import unknown_times
 from orderwire.web.tables.held import HeldSeries
 from orderwire.web.tables.scans import ORDER, Scanner
-from orderwire.web.tables.selection import Selection, any_of, selection_of
+from orderwire.web.tables.selection import ViewSelection, any_of, selection_of
 from orderwire.web.tables.view import View
 
 INTERVALS_MAX = 750
@@ -33,7 +33,7 @@ _LOOKBACKS_MS = (_HOUR, 2 * _DAY, 32 * _DAY)
 
 
 class _Key(NamedTuple):
-    """A series, by its indexes in a `Selection`."""
+    """A series, by its indexes in a `ViewSelection`."""
 
     source: int
     number: int
@@ -83,7 +83,7 @@ def _read_ahead(parts: Iterator[pa.Table]) -> Iterator[pa.Table]:
             yield part
 
 
-def _columns(selection: Selection) -> list[str]:
+def _columns(selection: ViewSelection) -> list[str]:
     columns = [f"{each.condition} AS s{at}" for at, each in enumerate(selection.sources)]
     columns += (f"{number} AS v{at}" for at, number in enumerate(selection.numbers))
     return [*columns, f"{selection.state} AS state"] if selection.state else columns
@@ -107,7 +107,7 @@ def _add(series: HeldSeries, number: int, rows: pa.Table) -> bool:
 
 
 def _add_earlier_readings(
-    table: Scanner, view: View, selection: Selection, series: dict[_Key, HeldSeries]
+    table: Scanner, view: View, selection: ViewSelection, series: dict[_Key, HeldSeries]
 ) -> None:
     """Give each series its last reading before the range, unless a gap lies between them."""
     sources = ", ".join(f"s{at}" for at in range(len(selection.sources)))

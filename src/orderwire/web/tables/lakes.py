@@ -13,23 +13,23 @@ from orderwire.kernel import LocalProtocolError, OrderwireError
 from orderwire.pipeline.errors import InterferenceError, LakeError
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.reader.database import Reader
+from orderwire.pipeline.storage.reader.database import LakeReader
 from orderwire.pipeline.storage.tables import TABLES
 from orderwire.web.polling import Row, UnavailableError
 from orderwire.web.tables.download import csv_pieces
 from orderwire.web.tables.gaps import read_gaps
-from orderwire.web.tables.queries import Table
+from orderwire.web.tables.queries import TableVersion
 from orderwire.web.tables.tags import read_tags
 from orderwire.web.tables.view import View
 
 OPEN_LAKES_MAX = 16
 _ERROR_CHARACTERS_MAX = 500
 _UNREADABLE = duckdb.Error, DeltaError, LakeError, InterferenceError, ArrowException, OSError
-_READERS: dict[str, Callable[[Table, View], Row]] = {
-    "columns": Table.columns,
-    "extent": Table.extent,
-    "devices": Table.devices,
-    "history": Table.history,
+_READERS: dict[str, Callable[[TableVersion, View], Row]] = {
+    "columns": TableVersion.columns,
+    "extent": TableVersion.extent,
+    "devices": TableVersion.devices,
+    "history": TableVersion.history,
     "gaps": read_gaps,
     "tags": read_tags,
 }
@@ -51,17 +51,19 @@ def read(locations: Sequence[str], reader: str, view: View) -> Row:
     if reader not in _READERS:
         raise LocalProtocolError(f"invalid request: expected one of {', '.join(_READERS)}")
     with _opened(locations, view) as (lake, rows):
-        return rows.run(lambda reading: _READERS[reader](Table(lake, view.table, reading), view))
+        return rows.run(
+            lambda reading: _READERS[reader](TableVersion(lake, view.table, reading), view)
+        )
 
 
 def download(locations: Sequence[str], view: View) -> Iterator[bytes]:
     """Yield a CSV file from the newest version of a table. Raises OrderwireError, OSError."""
     with _opened(locations, view) as (lake, rows), rows.reading() as reading:
-        yield from csv_pieces(Table(lake, view.table, reading), view)
+        yield from csv_pieces(TableVersion(lake, view.table, reading), view)
 
 
 @contextmanager
-def _opened(locations: Sequence[str], view: View) -> Iterator[tuple[Lake, Reader]]:
+def _opened(locations: Sequence[str], view: View) -> Iterator[tuple[Lake, LakeReader]]:
     if view.lake not in locations:
         raise LocalProtocolError(f"the console has no lake {view.lake!r}; add it with --lake")
     lake = Lake(view.lake)
@@ -78,8 +80,8 @@ def _opened(locations: Sequence[str], view: View) -> Iterator[tuple[Lake, Reader
 
 
 @lru_cache(OPEN_LAKES_MAX)
-def _reader(location: str) -> Reader:
-    return Reader(Lake(location))
+def _reader(location: str) -> LakeReader:
+    return LakeReader(Lake(location))
 
 
 def _table_names(lake: Lake) -> list[str]:

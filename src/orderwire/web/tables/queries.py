@@ -9,7 +9,7 @@ from orderwire.web.tables.view import TIME_US_MAX, View
 LISTED_DEVICES_MAX = 500
 
 
-class Table(Scanner):
+class TableVersion(Scanner):
     """One version of a table."""
 
     def columns(self, view: View) -> Row:

@@ -24,7 +24,7 @@ DOWNLOADS_MAX = 4
 _FILE_NAME_CHARACTERS_MAX = 60
 
 
-class Tables:
+class TableRoutes:
     """Serves `/api/tables` and the routes below it."""
 
     def __init__(self, lakes: Sequence[str], may_read: Callable[[str | None], bool]) -> None:

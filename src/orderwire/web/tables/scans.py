@@ -9,8 +9,8 @@ import pyarrow as pa
 from orderwire.kernel import LocalProtocolError
 from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.reader.database import Reading
-from orderwire.pipeline.storage.reader.scans import Condition, Scan
+from orderwire.pipeline.storage.reader.database import LakeCursor
+from orderwire.pipeline.storage.reader.scans import Scan, ScanCondition
 from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.pipeline.storage.reader.versions import microseconds
 from orderwire.web.tables.schema import (
@@ -32,7 +32,7 @@ _ONE_STEP_ROWS = 1_000_000
 _STEP_GROWTH = 4
 
 
-class File(NamedTuple):
+class ScannedFile(NamedTuple):
     """A data file, as the table's log describes it. Unknown times are the widest possible."""
 
     rows: int
@@ -43,7 +43,7 @@ class File(NamedTuple):
 class Scanner:
     """One version of a table. Times are microseconds since 1970, and ends are exclusive."""
 
-    def __init__(self, lake: Lake, name: str, reading: Reading) -> None:
+    def __init__(self, lake: Lake, name: str, reading: LakeCursor) -> None:
         """Read the table's schema. Raises LocalProtocolError if its rows have no time."""
         self.lake = lake
         self.name = name
@@ -63,7 +63,7 @@ class Scanner:
             )
 
     @cached_property
-    def files(self) -> list[File]:
+    def files(self) -> list[ScannedFile]:
         """The data files, starting with the one that has the newest row."""
         version = self.reading.version(self.name)
         time = self.times[0]
@@ -71,7 +71,7 @@ class Scanner:
         files = []
         for file in version.files:
             known = [microseconds(each) for each in bounds.get(file.path, ())]
-            files.append(File(file.rows, *known or (0, TIME_US_MAX)))
+            files.append(ScannedFile(file.rows, *known or (0, TIME_US_MAX)))
         return sorted(files, key=lambda file: -file.last_us)
 
     def grouping(self, view: View) -> str | None:
@@ -103,15 +103,18 @@ class Scanner:
         for at, time in enumerate(self.times):
             columns = [f"{time.micros} AS micros", f"{self.position} AS position", *selected]
             first, last = time.literal(start), time.literal(end, before=True)
-            known = [Condition(time.name, ">=", [first]), Condition(time.name, "<=", [last])]
-            known += (Condition(other.name, "is null", []) for other in self.times[:at])
+            known = [
+                ScanCondition(time.name, ">=", [first]),
+                ScanCondition(time.name, "<=", [last]),
+            ]
+            known += (ScanCondition(other.name, "is null", []) for other in self.times[:at])
             where = " AND ".join([*lacking, f"{time.sql} BETWEEN {first} AND {last}", *conditions])
             source = self.reading.source(self.scan([*columns, where], known))
             scans.append(f"SELECT {', '.join(columns)} FROM {source} AS t WHERE {where}")
             lacking += [f"{time.sql} IS NULL", *self._live]
         return f"({' UNION ALL '.join(scans)})"
 
-    def scan(self, expressions: Sequence[str], conditions: Sequence[Condition]) -> Scan:
+    def scan(self, expressions: Sequence[str], conditions: Sequence[ScanCondition]) -> Scan:
         """Return a scan of the columns to which these expressions refer as `t."name"`."""
         text = " ".join(expressions)
         names = [

@@ -18,7 +18,7 @@ _IS_GOOD = "coalesce(t.\"quality\", 'replayed') = 'replayed'"
 _SPARKPLUG = re.compile(r"((?:.*/)?spBv1\.0/[^/]+)/([ND])(?:BIRTH|DATA)/([^/]+)(/[^/]+)?")
 
 
-class Source(NamedTuple):
+class ViewSource(NamedTuple):
     """One tag or one device."""
 
     condition: str
@@ -26,10 +26,10 @@ class Source(NamedTuple):
     """Selects only this source."""
 
 
-class Selection(NamedTuple):
+class ViewSelection(NamedTuple):
     """The sources and numbers that a view selects. Each number of each source is one series."""
 
-    sources: list[Source]
+    sources: list[ViewSource]
     numbers: list[str]
     """Doubles. Null marks a row that is not a reading, and NaN a reading without a value."""
     state: str | None
@@ -48,7 +48,7 @@ def any_of(conditions: Iterable[str]) -> str:
     return f"({' OR '.join(conditions) or 'false'})"
 
 
-def selection_of(table: Scanner, view: View) -> Selection:
+def selection_of(table: Scanner, view: View) -> ViewSelection:
     """Look up the view's names. Raises LocalProtocolError."""
     return _tags(table, view) if view.tag else _columns(table, view)
 
@@ -75,33 +75,35 @@ def require_tags(table: Scanner) -> None:
         )
 
 
-def _tags(table: Scanner, view: View) -> Selection:
+def _tags(table: Scanner, view: View) -> ViewSelection:
     require_tags(table)
     sources = []
     all_deaths = []
     for topic, tag in zip(view.topic, view.tag, strict=True):
         topics, deaths = related_topics(topic)
         condition = f'{_has_topic(topics)} AND t."tag" = {literal(tag)} OR {_has_topic(deaths)}'
-        sources.append(Source(f"({condition})", replace(view, topic=(topic,), tag=(tag,))))
+        sources.append(ViewSource(f"({condition})", replace(view, topic=(topic,), tag=(tag,))))
         all_deaths += deaths
     is_valid = f"{_IS_GOOD} AND NOT {_has_topic(all_deaths)}"
     number = f"coalesce(CASE WHEN {is_valid} THEN t.\"number\" END, CAST('NaN' AS DOUBLE))"
     text = f'left(t."text", {TEXT_CHARACTERS_MAX})'
     state = f'CASE WHEN {is_valid} AND t."number" IS NULL THEN {text} END'
-    return Selection(sources, [number], state, [(name, f't."{name}"') for name in READING.fields])
+    return ViewSelection(
+        sources, [number], state, [(name, f't."{name}"') for name in READING.fields]
+    )
 
 
 def _has_topic(topics: Iterable[str]) -> str:
     return any_of(f't."topic" = {literal(topic)}' for topic in topics)
 
 
-def _columns(table: Scanner, view: View) -> Selection:
+def _columns(table: Scanner, view: View) -> ViewSelection:
     by = table.grouping(view)
-    sources = [Source("true", view)]
+    sources = [ViewSource("true", view)]
     if view.device:
         column = chosen(table.groupings, by, table.name, "column of text")
         sources = [
-            Source(f"{column} = {literal(name)}", replace(view, device=(name,)))
+            ViewSource(f"{column} = {literal(name)}", replace(view, device=(name,)))
             for name in view.device
         ]
     stored = [
@@ -110,4 +112,4 @@ def _columns(table: Scanner, view: View) -> Selection:
     numbers = [f"CAST({sql} AS DOUBLE)" for _, sql in stored]
     if by is not None and by not in view.column:
         stored.insert(0, (by, table.groupings[by]))
-    return Selection(sources, numbers, state=None, stored=stored)
+    return ViewSelection(sources, numbers, state=None, stored=stored)

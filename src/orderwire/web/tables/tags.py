@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.decoding.formats.tags.readings import AHEAD_MS_MAX
 from orderwire.pipeline.storage.reader.extremes import COLUMNS
-from orderwire.pipeline.storage.reader.scans import PLACE, Condition, Scan
+from orderwire.pipeline.storage.reader.scans import PLACE, Scan, ScanCondition
 from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.web.polling import Row
 from orderwire.web.tables.scans import Scanner
@@ -98,10 +98,10 @@ def _values(table: Scanner, entries: Sequence[Row]) -> dict[tuple[object, ...], 
         return {}
     topics = [*{literal(each["topic"]) for each in entries}]
     if entries[0]["micros"] == _NO_TIME:
-        of_time, where = Condition("_time", "is null", []), 't."_time" IS NULL'
+        of_time, where = ScanCondition("_time", "is null", []), 't."_time" IS NULL'
     else:
         times = [*{f"make_timestamp({each['micros']})" for each in entries}]
-        of_time, where = Condition("_time", "=", times), f't."_time" IN ({", ".join(times)})'
+        of_time, where = ScanCondition("_time", "=", times), f't."_time" IN ({", ".join(times)})'
     key = f't."topic", t."tag", {_MICROS}'
     length = TEXT_CHARACTERS_MAX + 1
     selected = (
@@ -109,7 +109,7 @@ def _values(table: Scanner, entries: Sequence[Row]) -> dict[tuple[object, ...], 
         f'octet_length(t."bytes") AS size_bytes, left(t."quality", {length}) AS quality, '
         f"{_is_ahead(table)} AS is_ahead"
     )
-    scan = table.scan([selected, table.position], [of_time, Condition("topic", "=", topics)])
+    scan = table.scan([selected, table.position], [of_time, ScanCondition("topic", "=", topics)])
     files = sorted(table.reading.files(scan), key=lambda file: file.written_ms)
     rows = table.reading.select(scan._replace(columns=[*scan.columns, PLACE]), files)
     wanted = (f"({literal(it['topic'])}, {literal(it['tag'])}, {it['micros']})" for it in entries)

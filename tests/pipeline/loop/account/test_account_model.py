@@ -10,15 +10,15 @@ import pyarrow.parquet as pq
 import pytest
 from lake_harness.recorders import at, listed, totals
 
-from orderwire.persistence.records import RecordHeader, Spread, SpreadHeader, encode_header
+from orderwire.persistence.records import RecordHeader, SpreadHeader, StreamSpread, encode_header
 from orderwire.persistence.status.fold import TopicStatus
-from orderwire.persistence.status.records import Heartbeat, Page, StreamStatus
-from orderwire.persistence.status.runs import Run, Source
+from orderwire.persistence.status.records import Page, RunHeartbeat, StreamStatus
+from orderwire.persistence.status.runs import Run, StatusSource
 from orderwire.pipeline.account.dead_letters import DeadLetters
 from orderwire.pipeline.account.derive import derive
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
-from orderwire.pipeline.account.readings import Reading, Readings
-from orderwire.pipeline.account.window import Window
+from orderwire.pipeline.account.readings import ReadingFiles, StatusReading
+from orderwire.pipeline.account.window import AccountWindow
 from orderwire.pipeline.sequences import arrivals, numbering, segments
 from orderwire.pipeline.sequences.arrivals import Arrivals, gathered
 from orderwire.pipeline.sequences.numbering import Collector
@@ -42,8 +42,8 @@ def record(partition, offset, header):
 
 def source(stream, last, acknowledged):
     status = StreamStatus(stream, "t", "t", last, acknowledged, last, at(1), at(last))
-    beat = Heartbeat(stream, 1, "stopped", at(0), at(last), 1)
-    return Source(NAMES[stream], True, [Run(beat, 0, 0, {0: Page(stream, 1, 0, (status,))})])
+    beat = RunHeartbeat(stream, 1, "stopped", at(0), at(last), 1)
+    return StatusSource(NAMES[stream], True, [Run(beat, 0, 0, {0: Page(stream, 1, 0, (status,))})])
 
 
 def random_log(rng, partitions, fates):
@@ -59,7 +59,7 @@ def random_log(rng, partitions, fates):
             fields = stream, number, "t", "t", NAMES[stream], at(number)
             header = RecordHeader(1, *fields)
             if partitions > 1:
-                header = SpreadHeader(2, *fields, spread=Spread(1, 0, partitions, 0))
+                header = SpreadHeader(2, *fields, spread=StreamSpread(1, 0, partitions, 0))
             log = logs[partition := rng.randrange(partitions)]
             for _ in range({"lost": 0, "duplicate": 2}.get(fate, 1)):
                 stored = record(partition, len(log), encode_header(header))
@@ -142,19 +142,19 @@ def test_the_account_grows_only_with_its_gaps(tmp_path, step, files_max):
 
 
 def test_two_writers_of_status_lose_nothing(tmp_path):
-    rng, writers, newest = Random(1), [Readings(tmp_path), Readings(tmp_path)], {}
+    rng, writers, newest = Random(1), [ReadingFiles(tmp_path), ReadingFiles(tmp_path)], {}
     for serial in range(60):
         writer, run = rng.choice(writers), rng.randrange(20)
         if rng.random() < 0.3:
             writer.load()
-        newest[run] = Run(Heartbeat(run, serial, "running", 0, 0, 0), 0, 0)
-        writer.add(Reading(serial=serial, topics={"s": TopicStatus(runs={run: newest[run]})}))
-        assert Readings(tmp_path).load().topics["s"].runs == newest
+        newest[run] = Run(RunHeartbeat(run, serial, "running", 0, 0, 0), 0, 0)
+        writer.add(StatusReading(serial=serial, topics={"s": TopicStatus(runs={run: newest[run]})}))
+        assert ReadingFiles(tmp_path).load().topics["s"].runs == newest
     assert len(list(tmp_path.iterdir())) <= 2
 
 
 def test_a_window_takes_records_in_any_order_without_arrow():
-    window = Window()
+    window = AccountWindow()
     for number in (5, 2, 1, 5):
         window.add(RecordHeader(1, 1, number, "t", "t", "a", at(number)))
     assert listed(window.report([source(1, 7, 6)], ["t"])) == [
@@ -162,12 +162,13 @@ def test_a_window_takes_records_in_any_order_without_arrow():
         ("lost", 1, None, 5, 7),
         ("pending", 1, "at_source", 5, 7),
     ]
-    code = f"import sys, {Window.__module__}; assert not {{'numpy', 'pyarrow'}} & set(sys.modules)"
+    module = AccountWindow.__module__
+    code = f"import sys, {module}; assert not {{'numpy', 'pyarrow'}} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_a_hole_across_a_clock_that_was_set_back_covers_its_true_time():
-    window = Window()
+    window = AccountWindow()
     for number, second in ((1, 7_201), (9, 9)):
         window.add(RecordHeader(1, 1, number, "t", "t", "a", at(second)))
     (gap,) = window.report([], ["t"]).gaps

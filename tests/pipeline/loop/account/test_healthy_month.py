@@ -22,9 +22,9 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.monitoring.monitor import _formatted
 from orderwire.persistence.status.records import (
     Continuity,
-    Heartbeat,
-    Identity,
     Page,
+    RunHeartbeat,
+    RunIdentity,
     encode_status,
     status_key,
 )
@@ -32,8 +32,8 @@ from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake
 from orderwire.web.fleet.lakes import lake_families, source_rows
 from orderwire.web.fleet.metrics import fleet_families
-from orderwire.web.fleet.roster import Roster
-from orderwire.web.polling import Snapshot
+from orderwire.web.fleet.roster import SourceRoster
+from orderwire.web.polling import PollResult
 
 pytestmark = pytest.mark.needs("prometheus")
 
@@ -71,9 +71,11 @@ class Robot:
         recorder = self.recorder
         recorder.serial += 1
         run_id, serial = recorder.stream, recorder.serial
-        identity = Identity("bridge", "ros2", (f"{recorder.source}/**",), recorder.kafka_topic, 1)
+        identity = RunIdentity(
+            "bridge", "ros2", (f"{recorder.source}/**",), recorder.kafka_topic, 1
+        )
         stream = replace(recorder.progress(self.written), first_ns=at(self.started))
-        beat = Heartbeat(run_id, serial, state, at(self.started), at(now), serial)
+        beat = RunHeartbeat(run_id, serial, state, at(self.started), at(now), serial)
         beat = replace(beat, written=self.written, clock_offset_ms=0, continuity=self.continuity)
         for record in Page(run_id, serial, 0, (stream,), (), identity), beat:
             self.fleet.log(status_topic(recorder.source), record, now)
@@ -83,7 +85,7 @@ class Fleet:
     """Scrapes the console's metrics once per hour."""
 
     def __init__(self, plant, size):
-        self.plant, self.roster, self.hour, self.logs = plant, Roster(), 0, defaultdict(list)
+        self.plant, self.roster, self.hour, self.logs = plant, SourceRoster(), 0, defaultdict(list)
         self.robots = [Robot(self, f"r{number}") for number in range(size)]
         self.series, self.unsent, self.lake = defaultdict(dict), {}, None
 
@@ -115,7 +117,7 @@ class Fleet:
         self.plant.ingest()
         report = gaps(self.plant, status=status)
         summary = {"lakes": [{"lake": "lake", "readable": True}]}
-        self.lake = Snapshot(summary, {"sources": source_rows("lake", report)})
+        self.lake = PollResult(summary, {"sources": source_rows("lake", report)})
         return report
 
     def pass_hours(self, hours):
@@ -125,7 +127,9 @@ class Fleet:
                     robot.write()
             self.poll()
             tables = {"sources": self.roster.rows(at(self.now) // 10**6), "ingests": []}
-            families = fleet_families(Snapshot({"warnings": []}, tables)) + lake_families(self.lake)
+            families = fleet_families(PollResult({"warnings": []}, tables)) + lake_families(
+                self.lake
+            )
             for line in _formatted(families).decode().splitlines():
                 if not line.startswith("#"):
                     name, _, value = line.rpartition(" ")

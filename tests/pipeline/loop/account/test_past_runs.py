@@ -116,7 +116,7 @@ def test_a_corrupt_archive_is_restored_and_an_erasure_empties_all(site):
     assert not site.check().warnings
     erase(Lake(site.plant.root), ["plant"], Device([], [f"{site.robot.source}/**"], []))
     (folder,) = site.plant.root.glob("plant/_account/status/*")
-    assert not readings.Readings(folder).load().topics[status_topic(site.robot.source)].runs
+    assert not readings.ReadingFiles(folder).load().topics[status_topic(site.robot.source)].runs
 
 
 def test_the_streams_of_past_runs_are_not_merged_again(tmp_path, monkeypatch):

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from orderwire.aio.cluster.frames import Codec
+from orderwire.aio.cluster.frames import ReplicationCodec
 from orderwire.aio.server.cluster_host import ClusterHost
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import (
     Committed,
     Deposed,
@@ -15,9 +15,9 @@ from orderwire.broker.replication.effects import (
     Event,
     MemberJoined,
     MemberRemoved,
-    Note,
     Orphaned,
     Recovered,
+    ReportEvent,
     Republished,
     RoundOpened,
     Sealed,
@@ -52,8 +52,8 @@ def test_frequent_events_are_logged_at_debug_level(
 ) -> None:
     caplog.set_level(logging.DEBUG)
     driver: Any = StubDriver()
-    host = ClusterHost(BrokerId(0), driver, "life", Codec({}))
-    host.carry_out(Topic("t", bytes(16), 1), 0, Note(event))
+    host = ClusterHost(BrokerId(0), driver, "life", ReplicationCodec({}))
+    host.carry_out(KafkaTopic("t", bytes(16), 1), 0, ReportEvent(event))
     (record,) = caplog.records
     assert record.levelno == (logging.DEBUG if event in OFTEN else logging.INFO)
     assert host.events[type(event).__name__] == 1

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from orderwire.aio.cluster import links as cluster_links
-from orderwire.aio.cluster.frames import Codec, FrameKind, PeerRequest, message_frame
-from orderwire.aio.cluster.link import Link
+from orderwire.aio.cluster.frames import LinkFrameKind, PeerRequest, ReplicationCodec, message_frame
+from orderwire.aio.cluster.link import ReplicationLink
 from orderwire.aio.cluster.links import ClusterLinks
 from orderwire.broker.replication.active.messages import Commit, Copied, SyncClose
 from orderwire.broker.replication.standby.messages import Lead, Records
@@ -35,7 +35,7 @@ def _links(count: int) -> tuple[ClusterLinks, list[_Link]]:
         BrokerId(0),
         lambda: "cluster",
         "life",
-        Codec({}),
+        ReplicationCodec({}),
         tls=None,
         connected=nothing,
         disconnected=nothing,
@@ -62,27 +62,27 @@ def test_one_message_to_several_is_one_frame(monkeypatch: pytest.MonkeyPatch) ->
     links, (one, other) = _links(2)
     copy = Copied(3, b"x" * 100)
     for to in (1, 2):
-        links.send_message(BrokerId(to), FrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, copy)
+        links.send_message(BrokerId(to), LinkFrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, copy)
     assert made == [copy]
-    assert one.sent == other.sent == [original(FrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, copy)]
+    assert one.sent == other.sent == [original(LinkFrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, copy)]
     commit = Commit(3, 1, 1, 0)
-    links.send_message(BrokerId(1), FrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, commit)
-    links.send_message(BrokerId(7), FrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, commit)
+    links.send_message(BrokerId(1), LinkFrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, commit)
+    links.send_message(BrokerId(7), LinkFrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, commit)
     assert made == [copy, commit]
-    assert one.sent[1] == original(FrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, commit)
+    assert one.sent[1] == original(LinkFrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, commit)
     links.flush()
-    links.send_message(BrokerId(1), FrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, commit)
+    links.send_message(BrokerId(1), LinkFrameKind.ACTIVE_ACTIVE, b"t" * 16, 5, commit)
     assert made == [copy, commit, commit], "nothing is held beyond a turn"
 
 
 def test_a_high_watermark_update_waits_for_the_next_records_or_a_timer():
-    kind, topic = FrameKind.ACTIVE_STANDBY, b"t" * 16
+    kind, topic = LinkFrameKind.ACTIVE_STANDBY, b"t" * 16
     update, records = Records(1, 1, 5, 5, 0, 5, b""), Records(1, 1, 5, 5, 0, 6, b"batch")
 
     async def work():
         links, _ = _links(0)
         sent = asyncio.Queue()
-        link = links._links[1] = Link(
+        link = links._links[1] = ReplicationLink(
             hello=None, greeted=None, received=None, settled=None, ended=None
         )
         link.send = sent.put_nowait
@@ -99,7 +99,7 @@ def test_a_high_watermark_update_waits_for_the_next_records_or_a_timer():
         assert [await sent.get()] == frames(1, update)
         assert send_all((0, update), (0, Lead(2, 1))) == frames(0, update, Lead(2, 1))
         assert send_all((0, update)) == []
-        links.send_control(1, FrameKind.REQUEST, PeerRequest(1, 2, topic, 0, 0))
+        links.send_control(1, LinkFrameKind.REQUEST, PeerRequest(1, 2, topic, 0, 0))
         assert send_all()[:-1] == frames(0, update)
         commit, next_round = Commit(1, 5, 5, 0, False), (Copied(1, b"x"), SyncClose(1, 2, 0, 5, 6))
         assert send_all((0, commit), *((0, each) for each in next_round)) == frames(0, *next_round)

@@ -3,8 +3,8 @@
 import asyncio
 from typing import Any
 
-from orderwire.aio.cluster.frames import VERSION, Hello
-from orderwire.aio.cluster.link import Link
+from orderwire.aio.cluster.frames import VERSION, ClusterHello
+from orderwire.aio.cluster.link import ReplicationLink
 
 
 class Closing(asyncio.Transport):
@@ -30,8 +30,8 @@ class Closing(asyncio.Transport):
 
 
 async def exchange() -> list[bytes]:
-    hello = Hello(VERSION, "c", 1, "i", 1, 2)
-    link = Link(
+    hello = ClusterHello(VERSION, "c", 1, "i", 1, 2)
+    link = ReplicationLink(
         hello=hello,
         greeted=lambda *_: None,
         received=lambda *_: None,

@@ -7,14 +7,20 @@ import pytest
 from polling import DEADLINE_S
 
 from orderwire.aio.cluster import link as link_module
-from orderwire.aio.cluster.frames import VERSION, FrameKind, Hello, hello_frame, plain_frame
-from orderwire.aio.cluster.link import Link
+from orderwire.aio.cluster.frames import (
+    VERSION,
+    ClusterHello,
+    LinkFrameKind,
+    hello_frame,
+    plain_frame,
+)
+from orderwire.aio.cluster.link import ReplicationLink
 
 
 async def connect(reports, received=lambda *_: None):
-    hello = Hello(VERSION, "c", 1, "i", 1, 2)
+    hello = ClusterHello(VERSION, "c", 1, "i", 1, 2)
     greeted = asyncio.Event()
-    link = Link(
+    link = ReplicationLink(
         hello=hello,
         greeted=lambda *_: greeted.set(),
         received=received,
@@ -73,7 +79,9 @@ def test_a_link_is_saturated_while_it_has_a_queue_at_consecutive_pings(monkeypat
     assert asyncio.run(work()) == [3, 4]
 
 
-@pytest.mark.parametrize(("kind", "congested"), [(FrameKind.LANES, True), (FrameKind.PING, False)])
+@pytest.mark.parametrize(
+    ("kind", "congested"), [(LinkFrameKind.LANES, True), (LinkFrameKind.PING, False)]
+)
 def test_receiving_without_pings(kind, congested):
     async def work():
         reports = []
@@ -103,7 +111,7 @@ def test_a_backlog_of_frames_is_processed_in_order_between_other_callbacks(monke
 
         link, peer = await connect([], received)
         with peer:
-            frames = [plain_frame(FrameKind.LANES, b"%2000d" % each) for each in range(count)]
+            frames = [plain_frame(LinkFrameKind.LANES, b"%2000d" % each) for each in range(count)]
             await loop.sock_sendall(peer, b"".join(frames))
             await asyncio.wait_for(done.wait(), DEADLINE_S)
             link.close("done")

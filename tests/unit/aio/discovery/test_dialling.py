@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from protocol_harness.discovery_net import in_virtual_time, until
 
-from orderwire.aio.discovery.dialling import Dialler, Session
+from orderwire.aio.discovery.dialling import DialSession, DiscoveryDialler
 
 
 class Link:
@@ -15,7 +15,7 @@ class Link:
 
     def __init__(self, address: str) -> None:
         self.address = address
-        self.session = Session()
+        self.session = DialSession()
         self.has_candidates = False
         self.failures: list[str] = []
         self.failed_at = -1.0
@@ -30,7 +30,7 @@ class Link:
 
 def dialler(
     connect: Callable[[str, Callable[[], None]], Awaitable[None]], **changes: Any
-) -> Dialler:
+) -> DiscoveryDialler:
     values: dict[str, Any] = {
         "connect_s": 3.0,
         "attempt_s": 0.1,
@@ -38,7 +38,7 @@ def dialler(
         "half_open_max": 8,
         "waiting_max": 64,
     }
-    return Dialler(connect, **values | changes)
+    return DiscoveryDialler(connect, **values | changes)
 
 
 async def hang(address: str, established: Callable[[], None]) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from protocol_harness.discovery_net import RawPeer, RecordingPeer, in_virtual_time, until
 
-from orderwire.aio.discovery.faults import Fault
+from orderwire.aio.discovery.faults import LinkFault
 from orderwire.aio.discovery.frames import HELLO_BYTES_MAX, FrameKind, frame
 from orderwire.aio.net.addresses import split_address
 from orderwire.kernel import NS_PER_S
@@ -40,7 +40,7 @@ async def still_works(place: RecordingPeer) -> None:
     ],
 )
 def test_a_hello_that_is_not_for_us_gets_at_most_a_reason(changes: dict[str, Any]) -> None:
-    fault = Fault.MALFORMED if "version" in changes else Fault.STRANGER
+    fault = LinkFault.MALFORMED if "version" in changes else LinkFault.STRANGER
 
     async def work() -> None:
         place = await RecordingPeer.open()
@@ -66,7 +66,7 @@ def test_a_peer_that_claims_our_address_is_refused() -> None:
         peer.send(peer.hello(place, address=place.address))
         assert await peer.rest() == b""
         await until(lambda: place.refused == 1)
-        assert place.transport.faults == {Fault.STRANGER: 1}
+        assert place.transport.faults == {LinkFault.STRANGER: 1}
         await peer.close()
         await place.transport.close()
 
@@ -80,7 +80,7 @@ def test_a_connection_without_a_hello_times_out() -> None:
         assert await peer.rest() == b""
         assert 2 <= asyncio.get_running_loop().time() < 4
         await until(lambda: place.refused == 1)
-        assert place.transport.faults == {Fault.SILENT: 1}
+        assert place.transport.faults == {LinkFault.SILENT: 1}
         await peer.close()
         await place.transport.close()
 
@@ -95,7 +95,7 @@ def test_a_connection_that_is_never_chosen_after_hello_times_out() -> None:
         assert (await peer.frame())[0] is FrameKind.HELLO
         await peer.rest()
         await until(lambda: place.refused == 1 and not place.transport._links)
-        assert place.transport.faults == {Fault.SILENT: 1}
+        assert place.transport.faults == {LinkFault.SILENT: 1}
         await peer.close()
         await place.transport.close()
 
@@ -110,7 +110,7 @@ def test_random_bytes(seed: int) -> None:
         peer.send(Random(seed).randbytes(10_000))
         assert await peer.rest() == b""
         await until(lambda: place.refused == 1)
-        assert place.transport.faults == {Fault.MALFORMED: 1}
+        assert place.transport.faults == {LinkFault.MALFORMED: 1}
         await still_works(place)
         await peer.close()
         await place.transport.close()
@@ -141,7 +141,7 @@ async def chosen(place: RecordingPeer) -> RawPeer:
     ],
 )
 def test_a_peer_that_breaks_the_rules_is_cut_off(data: bytes) -> None:
-    fault = Fault.OVERSIZED if b"\xff" in data else Fault.MALFORMED
+    fault = LinkFault.OVERSIZED if b"\xff" in data else LinkFault.MALFORMED
 
     async def work() -> None:
         place = await RecordingPeer.open()
@@ -183,7 +183,7 @@ def test_a_message_that_does_not_end_is_cut_off_in_time() -> None:
         await until(lambda: place.transport.held_bytes == 1_000)
         await until(lambda: place.unreachable == ["127.0.0.1:1"])
         assert place.refused == 1
-        assert place.transport.faults == {Fault.SLOW: 1}
+        assert place.transport.faults == {LinkFault.SLOW: 1}
         assert place.transport.held_bytes == 0
         await peer.close()
         await place.transport.close()
@@ -201,7 +201,7 @@ def test_a_frame_that_comes_byte_by_byte_is_cut_off_in_time() -> None:
             await asyncio.sleep(0.5)
         assert asyncio.get_running_loop().time() - begun < 5
         assert place.refused == 1
-        assert place.transport.faults == {Fault.SLOW: 1}
+        assert place.transport.faults == {LinkFault.SLOW: 1}
         await peer.close()
         await place.transport.close()
 
@@ -231,7 +231,7 @@ def test_unfinished_messages_of_all_together_are_bounded() -> None:
         whole = frame(FrameKind.FIRST, b"\x00\x00\x10\x00" + bytes(60_000))
         peer.send(whole + frame(FrameKind.NEXT, bytes(60_000)))
         await until(lambda: place.refused == 1)
-        assert place.transport.faults == {Fault.OVERSIZED: 1}
+        assert place.transport.faults == {LinkFault.OVERSIZED: 1}
         assert place.transport.held_bytes == 0
         await still_works(place)
         await peer.close()
@@ -245,7 +245,7 @@ def test_the_oldest_connections_without_a_hello_are_evicted() -> None:
         place = await RecordingPeer.open(unknown_max=5)
         silent = [await RawPeer.call(place) for _ in range(20)]
         await until(lambda: place.refused == 15)
-        assert place.transport.faults == {Fault.SILENT: 15}
+        assert place.transport.faults == {LinkFault.SILENT: 15}
         await still_works(place)
         for peer in silent:
             await peer.close()
@@ -292,7 +292,7 @@ def test_the_number_of_connections_is_limited() -> None:
         place = await RecordingPeer.open(inbound_max=3)
         silent = [await RawPeer.call(place) for _ in range(5)]
         await until(lambda: place.refused == 2)
-        assert place.transport.faults == {Fault.TOO_MANY: 2}
+        assert place.transport.faults == {LinkFault.TOO_MANY: 2}
         for peer in silent:
             await peer.close()
         await until(lambda: place.transport.open_sockets == 0)

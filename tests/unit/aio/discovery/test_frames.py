@@ -8,21 +8,21 @@ from orderwire.aio.discovery.frames import (
     CONTENT_BYTES_MAX,
     HELLO_BYTES_MAX,
     VERSION,
+    DiscoveryHello,
     FrameKind,
-    FrameReader,
-    Hello,
-    Outgoing,
+    FrameSplitter,
+    SendQueue,
     frame,
 )
 from orderwire.kernel import RemoteProtocolError
 
-HELLO = Hello(VERSION, "domain", "127.0.0.1:7400", "127.0.0.1:7401", (1 << 64) - 1, 3)
+HELLO = DiscoveryHello(VERSION, "domain", "127.0.0.1:7400", "127.0.0.1:7401", (1 << 64) - 1, 3)
 FIRST = frame(FrameKind.HELLO, HELLO.encode())
 LIMIT = 1 << 20
 
 
 def read(data: bytes, step: int, limit: int = LIMIT) -> list[tuple[FrameKind, bytes]]:
-    reader = FrameReader(limit)
+    reader = FrameSplitter(limit)
     found = []
     for at in range(0, len(data), step):
         found += [(kind, bytes(content)) for kind, content in reader.feed(data[at : at + step])]
@@ -30,7 +30,7 @@ def read(data: bytes, step: int, limit: int = LIMIT) -> list[tuple[FrameKind, by
     return found
 
 
-def sent(outgoing: Outgoing) -> bytes:
+def sent(outgoing: SendQueue) -> bytes:
     return b"".join(outgoing.take(1 << 40))
 
 
@@ -39,7 +39,7 @@ def sent(outgoing: Outgoing) -> bytes:
     step=st.sampled_from([1_000, 65_538, 1 << 30]),
 )
 def test_messages_come_whole_and_in_order(sizes: list[int], step: int) -> None:
-    outgoing = Outgoing()
+    outgoing = SendQueue()
     expected = [bytes([number]) * size for number, size in enumerate(sizes)]
     for message in expected:
         outgoing.add(message)
@@ -53,11 +53,11 @@ def test_messages_come_whole_and_in_order(sizes: list[int], step: int) -> None:
 def test_byte_by_byte() -> None:
     data = FIRST + frame(FrameKind.CHOSEN) + frame(FrameKind.MESSAGE, b"m")
     assert read(data, 1) == read(data, len(data))
-    assert Hello.decode(read(data, 1)[0][1]) == HELLO
+    assert DiscoveryHello.decode(read(data, 1)[0][1]) == HELLO
 
 
 def test_an_urgent_message_goes_between_the_frames_of_a_long_one() -> None:
-    outgoing = Outgoing()
+    outgoing = SendQueue()
     long = bytes(200_000)
     outgoing.add(long)
     outgoing.add(b"usual")
@@ -68,7 +68,7 @@ def test_an_urgent_message_goes_between_the_frames_of_a_long_one() -> None:
 
 
 def test_usual_messages_keep_their_order_behind_a_long_one() -> None:
-    outgoing = Outgoing()
+    outgoing = SendQueue()
     outgoing.add(b"a")
     outgoing.add(bytes(70_000))
     outgoing.add(b"b")
@@ -76,14 +76,14 @@ def test_usual_messages_keep_their_order_behind_a_long_one() -> None:
 
 
 def test_a_long_urgent_message_is_a_usual_one() -> None:
-    outgoing = Outgoing()
+    outgoing = SendQueue()
     outgoing.add(b"first")
     outgoing.add(bytes(CONTENT_BYTES_MAX + 1), urgent=True)
     assert read(FIRST + sent(outgoing), 99)[1][1] == b"first"
 
 
 def test_the_oldest_message_is_dropped_unless_it_is_in_flight() -> None:
-    outgoing = Outgoing()
+    outgoing = SendQueue()
     for message in (bytes(70_000), b"a", b"b"):
         outgoing.add(message)
     begun = b"".join(outgoing.take(1))
@@ -95,7 +95,7 @@ def test_the_oldest_message_is_dropped_unless_it_is_in_flight() -> None:
 
 
 def test_a_long_message_begins_again_on_another_connection() -> None:
-    outgoing = Outgoing()
+    outgoing = SendQueue()
     outgoing.add(bytes(200_000))
     outgoing.take(1)
     outgoing.begin_again()
@@ -104,7 +104,7 @@ def test_a_long_message_begins_again_on_another_connection() -> None:
 
 
 def test_cleared_messages_are_counted() -> None:
-    outgoing = Outgoing()
+    outgoing = SendQueue()
     outgoing.add(bytes(70_000))
     outgoing.take(1)
     outgoing.add(b"m")
@@ -152,13 +152,13 @@ def test_a_protocol_violation_ends_the_stream(data: bytes, why: str) -> None:
         b"OWD1\xc1",
         HELLO.encode()[:-1],
         HELLO.encode() + b"x",
-        Hello(VERSION + 1, "d", "a", "b", 1, 1).encode(),
-        Hello(VERSION, "d" * 256, "a", "b", 1, 1).encode(),
+        DiscoveryHello(VERSION + 1, "d", "a", "b", 1, 1).encode(),
+        DiscoveryHello(VERSION, "d" * 256, "a", "b", 1, 1).encode(),
     ],
 )
 def test_a_malformed_hello_is_refused(content: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
-        Hello.decode(content)
+        DiscoveryHello.decode(content)
 
 
 @given(data=st.binary(max_size=200))

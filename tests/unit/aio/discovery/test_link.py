@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from protocol_harness.discovery_net import DOMAIN, RawPeer, RecordingPeer, in_virtual_time, until
 
-from orderwire.aio.discovery.frames import FrameKind, Hello, frame
+from orderwire.aio.discovery.frames import DiscoveryHello, FrameKind, frame
 
 pytestmark = pytest.mark.network
 
@@ -268,7 +268,7 @@ def test_each_reconnection_has_a_higher_attempt_number() -> None:
 
         async def read_hello(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             length, _ = struct.unpack("<HB", await reader.readexactly(3))
-            turns.append(Hello.decode(await reader.readexactly(length)).turn)
+            turns.append(DiscoveryHello.decode(await reader.readexactly(length)).turn)
             writer.transport.abort()
 
         server = await asyncio.start_server(read_hello, "127.0.0.1", 0)

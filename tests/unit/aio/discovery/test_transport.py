@@ -7,7 +7,7 @@ import pytest
 from polling import DEADLINE_S
 from protocol_harness.discovery_net import DOMAIN, RawPeer, RecordingPeer, in_virtual_time, until
 
-from orderwire.aio.discovery.frames import CONTENT_BYTES_MAX, FrameKind, Hello, frame
+from orderwire.aio.discovery.frames import CONTENT_BYTES_MAX, DiscoveryHello, FrameKind, frame
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
 
@@ -432,5 +432,5 @@ def test_only_loopback_without_protection() -> None:
 
 
 def test_hello_round_trip() -> None:
-    hello = Hello(1, "d", "[::1]:1", "[::1]:2", 3, 4)
-    assert Hello.decode(hello.encode()) == hello
+    hello = DiscoveryHello(1, "d", "[::1]:1", "[::1]:2", 3, 4)
+    assert DiscoveryHello.decode(hello.encode()) == hello

@@ -11,7 +11,7 @@ from polling import DEADLINE_S
 from protocol_harness.endpoints import endpoints, run, until
 
 from orderwire import Fifo, Participant, Topic
-from orderwire.aio.cluster.link import Link
+from orderwire.aio.cluster.link import ReplicationLink
 from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.net.accepting import turns
 from orderwire.aio.net.addresses import join_address, split_address
@@ -20,7 +20,7 @@ from orderwire.aio.pubsub import dialling
 from orderwire.aio.pubsub.connections import Connections
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.aio.pubsub.query import query
-from orderwire.aio.pubsub.stream import FrameKind, Hello, Stream
+from orderwire.aio.pubsub.stream import PeerStream, StreamHello, StreamKind
 from orderwire.kernel import ProcessId
 
 pytestmark = [pytest.mark.network, pytest.mark.parametrize("loop", ["asyncio", "uvloop"])]
@@ -60,7 +60,7 @@ def test_a_peer_that_responds_before_the_connect_returns_stays_connected(
 
     def respond(stream) -> None:
         accepted.append(sockets.enter_context(listener.accept()[0]))
-        hello = bytes([FrameKind.HELLO]) + Hello(B, 1).encode()
+        hello = bytes([StreamKind.HELLO]) + StreamHello(B, 1).encode()
         accepted[-1].sendall(len(hello).to_bytes(4, "little") + hello)
 
     async def main() -> None:
@@ -180,8 +180,8 @@ def test_a_connection_that_is_aborted_at_once_closes_its_descriptor_once(loop, l
 @pytest.mark.parametrize(
     ("protocol", "request_from"),
     [
-        (Stream, lambda address: query(address, None)),
-        (Link, lambda address: ask_status(join_address(*address))),
+        (PeerStream, lambda address: query(address, None)),
+        (ReplicationLink, lambda address: ask_status(join_address(*address))),
     ],
     ids=["member", "broker"],
 )

@@ -10,7 +10,7 @@ import uvloop
 from certificates import Authority
 from protocol_harness.discovery_net import RawPeer, RecordingPeer, in_virtual_time, until
 
-from orderwire.aio.discovery.faults import Fault
+from orderwire.aio.discovery.faults import LinkFault
 from orderwire.aio.discovery.frames import FrameKind, frame
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net.tls import Credentials
@@ -76,7 +76,7 @@ def test_outsiders_learn_nothing(tmp_path: Path, outsider: str) -> None:
         assert not learnt or outsider == "plain", "an alert, at most"
         assert len(learnt) < 20
         await until(lambda: place.transport.refusals == {"127.0.0.1": 1})
-        assert place.transport.faults == {Fault.UNPROTECTED: 1}
+        assert place.transport.faults == {LinkFault.UNPROTECTED: 1}
         await place.transport.close()
 
     in_virtual_time(work)
@@ -140,7 +140,7 @@ def test_a_peer_that_stops_reading_is_cut_off(tmp_path: Path) -> None:
         await until(lambda: place.transport.connections == ["127.0.0.1:1"])
         for _ in range(2):
             place.post("127.0.0.1:1", bytes(15 << 20))
-        await until(lambda: place.transport.faults == {Fault.SLOW: 1})
+        await until(lambda: place.transport.faults == {LinkFault.SLOW: 1})
         assert place.transport.dropped.total(), "the backlog waits in the bounded queue"
         await peer.close()
         await place.transport.close()

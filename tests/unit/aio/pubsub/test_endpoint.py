@@ -14,9 +14,9 @@ from orderwire.aio.pubsub import channel as channel_module
 from orderwire.aio.pubsub import presence as presence_module
 from orderwire.aio.pubsub.channel import PDU_BYTES_MAX
 from orderwire.aio.pubsub.endpoint import Endpoint, EndpointSettings
-from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, Kind
+from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, DatagramKind
 from orderwire.aio.pubsub.roundtrip import SILENT_PINGS
-from orderwire.aio.pubsub.stream import Hello
+from orderwire.aio.pubsub.stream import StreamHello
 from orderwire.kernel import Instant, LocalProtocolError, ProcessId, Via, ms
 
 pytestmark = pytest.mark.network
@@ -168,7 +168,7 @@ class DropFirst:
         self._seen: set[bytes] = set()
 
     def fate(self, to: ProcessId, data: bytes) -> Sequence[int]:
-        first = to == self._to and data[0] in (Kind.DATA, Kind.MULTICAST)
+        first = to == self._to and data[0] in (DatagramKind.DATA, DatagramKind.MULTICAST)
         if not first or data in self._seen:
             return (0,)
         self._seen.add(data)
@@ -344,7 +344,7 @@ def test_a_member_that_leaves_and_returns_starts_a_new_session(loop: str) -> Non
                     ghost, writer = await asyncio.open_connection(
                         *one.address, local_addr=("127.0.0.1", 0)
                     )
-                    hello = Hello(B, session).encode()
+                    hello = StreamHello(B, session).encode()
                     writer.write(b"%c\0\0\0\0" % (len(hello) + 1) + hello)
                     assert await ghost.read() == b""
                     writer.close()
@@ -454,7 +454,7 @@ class _LosesAll:
 
     def fate(self, to: ProcessId, data: bytes) -> Sequence[int]:
         kind, _, _, _, count, *_ = HEAD.unpack_from(data)
-        return () if kind == Kind.DATA and count else (0,)
+        return () if kind == DatagramKind.DATA and count else (0,)
 
 
 def test_only_copies_with_deadlines_of_their_own_share_one() -> None:
@@ -499,7 +499,7 @@ class _LosesFirst:
 
     def fate(self, to: ProcessId, data: bytes) -> Sequence[int]:
         kind, _, _, _, count, _, _, first, _ = HEAD.unpack_from(data)
-        return () if kind == Kind.DATA and count and first == 0 else (0,)
+        return () if kind == DatagramKind.DATA and count and first == 0 else (0,)
 
 
 def test_messages_that_a_dead_member_did_not_retransmit_are_lost(
@@ -657,12 +657,12 @@ def test_unknown_peers_and_garbage_are_dropped_and_counted() -> None:
             await until(lambda: two.unknown == before + 200, "every stranger was counted")
             # What a member sends may be anything as well.
             link = two.link(A)
-            good = HEAD.pack(Kind.DATA, 0, A, 1, 3, one.session, two.session, 0, 0)
+            good = HEAD.pack(DatagramKind.DATA, 0, A, 1, 3, one.session, two.session, 0, 0)
             for bad in (b"", b"\x00", good, good[:-1]):
                 one.datagrams(B, [bad])
             for _ in range(500):
                 data = bytearray(good + chance.randbytes(chance.randrange(60)))
-                data[0] = chance.choice([*Kind, 0])
+                data[0] = chance.choice([*DatagramKind, 0])
                 for _ in range(chance.randrange(4)):
                     at = chance.choice([*range(8), *range(24, HEAD_BYTES)])
                     data[at] = chance.randrange(256)
@@ -689,7 +689,7 @@ def test_connections_of_unknown_peers_are_closed() -> None:
             for data in (
                 b"GET / HTTP/1.0\r\n\r\n",
                 b"\x03\x00\x00\x00\x01hi",
-                b"\x21\x00\x00\x00\x00" + Hello(9, 1).encode(),
+                b"\x21\x00\x00\x00\x00" + StreamHello(9, 1).encode(),
             ):
                 reader, writer = await asyncio.open_connection(*two.address)
                 writer.write(data)

@@ -12,9 +12,9 @@ from orderwire.aio.pubsub.frames import (
     HEAD,
     HEAD_BYTES,
     RANGES_MAX,
-    Kind,
+    AckReport,
+    DatagramKind,
     Range,
-    Report,
     Way,
 )
 from orderwire.kernel import RemoteProtocolError
@@ -26,7 +26,7 @@ WAY = Way(1, 2, 3, 4)
 def test_pdus_round_trip(pdus: list[bytes]) -> None:
     data = frames.data_datagram(Way(3, 77, 88, 5), 1_000, 2_000, pdus)
     kind, flags, source, channel, count, *sessions, first, last = HEAD.unpack_from(data)
-    assert (kind, source, channel, first, last) == (Kind.DATA, 3, 5, 1_000, 2_000)
+    assert (kind, source, channel, first, last) == (DatagramKind.DATA, 3, 5, 1_000, 2_000)
     assert sessions == [77, 88]
     again = frames.data_datagram(Way(3, 77, 99, 5), 1_000, 2_000, pdus)
     assert frames.readdressed(data, 99) == again
@@ -62,10 +62,10 @@ def test_each_destination_finds_its_sequence_number_in_a_multicast(
 
 def test_a_report_round_trips_and_the_rest_is_left_for_the_next() -> None:
     missing = [Range(10 * index, 10 * index + 3, index % 2) for index in range(RANGES_MAX + 5)]
-    data = memoryview(frames.report_datagram(WAY, Report(0, 900, 4_096, missing)))
+    data = memoryview(frames.report_datagram(WAY, AckReport(0, 900, 4_096, missing)))
     _, _, _, _, count, _, _, settled, seen = HEAD.unpack_from(data)
     report = frames.parse_report(data, count, settled, seen)
-    assert report == Report(0, 10 * RANGES_MAX, 4_096, missing[:RANGES_MAX])
+    assert report == AckReport(0, 10 * RANGES_MAX, 4_096, missing[:RANGES_MAX])
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_a_report_round_trips_and_the_rest_is_left_for_the_next() -> None:
     ],
 )
 def test_a_report_with_impossible_ranges_is_refused(missing: list[Range]) -> None:
-    data = memoryview(frames.report_datagram(WAY, Report(4, 100, 0, missing)))
+    data = memoryview(frames.report_datagram(WAY, AckReport(4, 100, 0, missing)))
     with pytest.raises(RemoteProtocolError, match="missing"):
         frames.parse_report(data, len(missing), 4, 100)
 

@@ -11,8 +11,8 @@ from virtual_loop import VirtualLoop
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.aio.pubsub.frames import HEAD, Kind, Range
-from orderwire.aio.pubsub.host import Host
+from orderwire.aio.pubsub.frames import HEAD, DatagramKind, Range
+from orderwire.aio.pubsub.host import ChannelHost
 from orderwire.kernel import (
     NS_PER_S,
     Broadcast,
@@ -110,8 +110,8 @@ class Pair:
         self.indications: list[list[Any]] = [[], []]
         self.recorded: list[list[Input]] = [[], []]
         self.channels = [each.channel(1, lifetime_ns) for each in members]
-        self.hosts: list[Host[Any, str, Any]] = [
-            Host(
+        self.hosts: list[ChannelHost[Any, str, Any]] = [
+            ChannelHost(
                 core,
                 Codec(),
                 channel,
@@ -178,7 +178,7 @@ def test_a_command_from_a_callback_follows_the_effects_being_applied() -> None:
                     host.submit(Say("second"))
 
             pair.hosts[0].close()
-            host: Host[Any, str, str] = Host(
+            host: ChannelHost[Any, str, str] = ChannelHost(
                 Echo(), Codec(), pair.channels[0], members[0].clock, on_indication, lost=Gone
             )
             host.submit(Say("first"))
@@ -202,7 +202,7 @@ def test_a_lifetime_is_that_of_what_the_command_sends_alone() -> None:
                     host.submit(Say("second"))
                     host.submit(Say("third"), lifetime_ns=ms(3_000_000))
 
-            host: Host[Any, str, str] = Host(
+            host: ChannelHost[Any, str, str] = ChannelHost(
                 Echo(), Codec(), channel, members[0].clock, on_indication, lost=Gone
             )
             host.submit(Say("first"), lifetime_ns=ms(2_000_000))
@@ -271,7 +271,7 @@ def test_nothing_is_delivered_before_it_arrived() -> None:
             told: list[tuple[Instant, Any]] = []
             sender = entry.create(A, settings)
             clock, channel = members[1].clock, members[1].channel(1)
-            host: Host[Any, Any, Any] = Host(
+            host: ChannelHost[Any, Any, Any] = ChannelHost(
                 entry.create(B, settings),
                 entry.codec(B, settings),
                 channel,
@@ -301,7 +301,7 @@ class FirstMessageDelayed:
 
     def fate(self, to: ProcessId, data: bytes) -> Sequence[int]:
         kind, _, _, _, count, _, _, first, _ = HEAD.unpack_from(data)
-        is_first = kind == Kind.DATA and count > 0 and first == 0
+        is_first = kind == DatagramKind.DATA and count > 0 and first == 0
         return () if is_first and self._loop.now_ns < self._until_ns else (us(100),)
 
 
@@ -328,8 +328,8 @@ async def _run_with_delayed_message(loop: VirtualLoop, until_ns: int) -> list[by
     settings = OrderingSettings(members=2)
     told: list[list[Any]] = [[], []]
     entry = ALGORITHMS["fifo"]
-    hosts: list[Host[Any, Any, Any]] = [
-        Host(
+    hosts: list[ChannelHost[Any, Any, Any]] = [
+        ChannelHost(
             entry.create(each.me, settings),
             entry.codec(each.me, settings),
             each.channel(1),

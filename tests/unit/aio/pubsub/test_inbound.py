@@ -13,7 +13,7 @@ from orderwire.aio.pubsub.inbound import (
     QUICK_NACKS,
     REORDER_MEMORY_NS,
     REORDER_WINDOW_NS,
-    Inbound,
+    LaneInbound,
 )
 from orderwire.kernel import Instant, ms, us
 
@@ -22,7 +22,7 @@ RTT = ms(2)
 FAST = ms(1)
 
 
-def received(inbound: Inbound, first: int, count: int, deadline: int = 0) -> list[int]:
+def received(inbound: LaneInbound, first: int, count: int, deadline: int = 0) -> list[int]:
     """Feed one datagram as the link does; return the copies that were new."""
     if first > inbound.expected:
         assert inbound.skip_to(first, deadline, NOW, us(100))
@@ -35,7 +35,7 @@ def received(inbound: Inbound, first: int, count: int, deadline: int = 0) -> lis
 @given(chance=st.randoms(use_true_random=False))
 def test_every_copy_is_taken_once_and_the_rest_is_known_missing(chance: Random) -> None:
     """Against the plain definition: a set of numbers."""
-    inbound = Inbound()
+    inbound = LaneInbound()
     taken: set[int] = set()
     for _ in range(60):
         first, count = chance.randrange(80), chance.randrange(1, 8)
@@ -48,7 +48,7 @@ def test_every_copy_is_taken_once_and_the_rest_is_known_missing(chance: Random) 
 
 
 def test_a_gap_is_nacked_after_a_grace_period_and_then_with_backoff() -> None:
-    inbound = Inbound()
+    inbound = LaneInbound()
     received(inbound, 5, 1)
     assert inbound.missing(NOW, RTT, FAST) == ([Range(0, 4, 0)], 0)
     assert inbound.next_due(FAST) == NOW + us(100)
@@ -59,7 +59,7 @@ def test_a_gap_is_nacked_after_a_grace_period_and_then_with_backoff() -> None:
 
 
 def test_only_a_path_that_reorders_gets_a_grace_period() -> None:
-    inbound = Inbound()
+    inbound = LaneInbound()
     assert inbound.grace_ns(NOW, RTT) == 0
     received(inbound, 3, 1)
     received(inbound, 0, 1)  # it comes before anybody has asked for it
@@ -71,7 +71,7 @@ def test_only_a_path_that_reorders_gets_a_grace_period() -> None:
 
 def test_only_a_message_faster_than_a_retransmission_counts_as_reordered() -> None:
     for after_ns, is_overtaken in ((FAST * 3 // 4, False), (FAST * 3 // 4 - 1, True)):
-        inbound = Inbound()
+        inbound = LaneInbound()
         received(inbound, 3, 1)
         asked = Instant(NOW + us(100))
         assert inbound.missing(asked, RTT, FAST)[1] == 3
@@ -80,7 +80,7 @@ def test_only_a_message_faster_than_a_retransmission_counts_as_reordered() -> No
 
 
 def test_pauses_grow_and_are_bounded() -> None:
-    inbound = Inbound()
+    inbound = LaneInbound()
     received(inbound, 1, 1)
     now = NOW
     pauses = []
@@ -95,7 +95,7 @@ def test_pauses_grow_and_are_bounded() -> None:
 
 
 def test_no_nack_is_sent_if_the_repair_would_be_late() -> None:
-    inbound = Inbound()
+    inbound = LaneInbound()
     deadline = NOW + ms(10)
     received(inbound, 3, 1, deadline)
     at_last = Instant(deadline - FAST)
@@ -106,7 +106,7 @@ def test_no_nack_is_sent_if_the_repair_would_be_late() -> None:
 
 
 def test_a_gap_is_declared_lost_after_its_deadline_and_not_at_it() -> None:
-    inbound = Inbound()
+    inbound = LaneInbound()
     deadline = NOW + ms(10)
     received(inbound, 3, 1, deadline)
     assert inbound.expire_gaps(Instant(deadline)) == []
@@ -118,14 +118,14 @@ def test_a_gap_is_declared_lost_after_its_deadline_and_not_at_it() -> None:
 
 
 def test_without_a_deadline_nothing_is_declared_lost() -> None:
-    inbound = Inbound()
+    inbound = LaneInbound()
     received(inbound, 3, 1)
     assert inbound.expire_gaps(Instant(1 << 62)) == []
 
 
 @given(chance=st.randoms(use_true_random=False))
 def test_a_gone_frame_declares_only_missing_messages_lost(chance: Random) -> None:
-    inbound = Inbound()
+    inbound = LaneInbound()
     taken: set[int] = set()
     for _ in range(20):
         first = chance.randrange(100)
@@ -142,9 +142,9 @@ def test_a_gone_frame_declares_only_missing_messages_lost(chance: Random) -> Non
     assert left == missing - told
 
 
-def inbound_with_notice(deadline_ns: int) -> Inbound:
+def inbound_with_notice(deadline_ns: int) -> LaneInbound:
     """Copies 0 to 2 are missing, and there is a notice of 1."""
-    inbound = Inbound()
+    inbound = LaneInbound()
     received(inbound, 3, 1, NOW + deadline_ns)
     inbound.add_notices(1, [memoryview(b"one")])
     inbound.add_notices(3, [memoryview(b"three")])  # it has come
@@ -196,7 +196,7 @@ def test_a_notice_is_forgotten_with_its_gap_and_they_are_bounded() -> None:
 
 def test_a_notice_that_would_cut_a_gap_too_often_is_dropped() -> None:
     """Not kept: its time has come, and the timer would fire for it again and again."""
-    inbound = Inbound()
+    inbound = LaneInbound()
     received(inbound, JUMP_MAX, 1, NOW + ms(10))
     number = 1
     while not inbound.exceeds_gap_limit(number, 1):
@@ -209,7 +209,7 @@ def test_a_notice_that_would_cut_a_gap_too_often_is_dropped() -> None:
 
 
 def test_too_many_gaps_and_too_wide_ones_are_refused() -> None:
-    inbound = Inbound()
+    inbound = LaneInbound()
     assert not inbound.skip_to(JUMP_MAX + 1, 0, NOW, 0)
     for index in range(GAPS_MAX):
         received(inbound, 2 * index + 1, 1)
@@ -218,7 +218,7 @@ def test_too_many_gaps_and_too_wide_ones_are_refused() -> None:
 
 
 def test_gaps_are_not_cut_into_more_than_are_remembered() -> None:
-    inbound = Inbound()
+    inbound = LaneInbound()
     received(inbound, JUMP_MAX, 1)
     number = 1
     while not inbound.exceeds_gap_limit(number, 1):

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from protocol_harness.two_links import End, Network, meet, pair
 
-from orderwire.aio.pubsub.frames import HEAD, Kind, parse_report
+from orderwire.aio.pubsub.frames import HEAD, DatagramKind, parse_report
 from orderwire.aio.pubsub.link import SILENCE_NS, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN
 from orderwire.aio.pubsub.outbound import HEARTBEATS_AFTER_EXPIRY_MAX
 from orderwire.kernel import Instant, ms, us
@@ -21,7 +21,7 @@ def kind_of(data: bytes) -> int:
 
 def is_first_data(data: bytes) -> bool:
     kind, _, _, _, count, *_ = HEAD.unpack_from(data)
-    return kind == Kind.DATA and count > 0
+    return kind == DatagramKind.DATA and count > 0
 
 
 def send_messages(
@@ -199,7 +199,7 @@ def test_nothing_is_nacked_or_retransmitted_after_its_deadline(lifetime_ms: int)
                 repairs += 1
                 assert at <= last, "sent again after its deadline"
             seen.add(first)
-        elif source == 1 and kind_of(data) == Kind.REPORT:
+        elif source == 1 and kind_of(data) == DatagramKind.REPORT:
             report = parse_report(memoryview(data), HEAD.unpack_from(data)[4], first, last)
             asked = any(each.asked for each in report.missing)
             assert not asked or at + 2 * DELAY <= latest, "asked for what cannot be in time"
@@ -384,7 +384,9 @@ def test_round_trips_are_measured() -> None:
 def test_the_startup_delay_of_a_process_is_not_mistaken_for_the_round_trip_time() -> None:
     """Its first answer takes 400 ms, the way 2 ms: a lost copy waits for no half second."""
     network, sender, receiver = pair(lambda *_: (DELAY,))
-    network.fate = lambda source, at, data: (ms(400) if kind_of(data) == Kind.PONG else DELAY,)
+    network.fate = lambda source, at, data: (
+        ms(400) if kind_of(data) == DatagramKind.PONG else DELAY,
+    )
     for end in (sender, receiver):
         end.link.ping(Instant(network.now))
     network.run(network.now + ms(402))
@@ -407,8 +409,8 @@ def test_the_startup_delay_of_a_process_is_not_mistaken_for_the_round_trip_time(
     assert receiver.got[-2:] == [b"next", b"lost"]
 
 
-@given(data=st.binary(max_size=100), kind=st.sampled_from(sorted(Kind)))
-def test_garbage_after_a_valid_header_is_harmless(data: bytes, kind: Kind) -> None:
+@given(data=st.binary(max_size=100), kind=st.sampled_from(sorted(DatagramKind)))
+def test_garbage_after_a_valid_header_is_harmless(data: bytes, kind: DatagramKind) -> None:
     network, _, receiver = pair(lambda *_: (DELAY,))
     chance = Random(data)
     head = HEAD.pack(

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from protocol_harness.endpoints import run, until
 
-from orderwire.aio.net.turn import SKIP_NS, Turn
+from orderwire.aio.net.turn import SKIP_NS, LoopTurn
 from orderwire.aio.pubsub.local_socket import DATA, HEADER, LocalSocket
 
 
@@ -16,7 +16,7 @@ def test_a_reset_ends_the_connection_after_its_input(loop, is_busy):
     """uvloop stops watching a socket after it has reported an error once."""
 
     async def main() -> None:
-        events, turn = [], Turn()
+        events, turn = [], LoopTurn()
 
         def take_frame(kind, content) -> None:
             events.append(bytes(content))

@@ -10,7 +10,7 @@ from protocol_harness.two_links import End, Network, pair
 
 from orderwire import Counters, DeltaCausal, Impairment, Published
 from orderwire.aio.pubsub import frames
-from orderwire.aio.pubsub.frames import HEAD, NOTICE, SURE, Kind, Way
+from orderwire.aio.pubsub.frames import HEAD, NOTICE, SURE, DatagramKind, Way
 from orderwire.aio.pubsub.outbound import LOSSY_NS, WAITING_BYTES_MAX
 from orderwire.kernel import Instant, ms
 from orderwire.trace import MemorySink
@@ -49,7 +49,7 @@ def test_a_notice_names_the_copies_of_its_datagram() -> None:
         notice = frames.notice_datagram(data, header, sure=sure)
         assert notice is not None
         kind, flags, *_, count, session, target, first, last = HEAD.unpack_from(notice)
-        assert (kind, count, session, target, first, last) == (Kind.DATA, 2, 1, 2, 5, 99)
+        assert (kind, count, session, target, first, last) == (DatagramKind.DATA, 2, 1, 2, 5, 99)
         assert flags == (NOTICE | SURE if sure else NOTICE)
         pdus = frames.split(memoryview(notice), HEAD.size, count, flags)
         assert list(map(bytes, pdus)) == [b"notice of o", b"notice of t"]

@@ -9,7 +9,7 @@ from protocol_harness.two_links import pair
 from orderwire.aio.net.impairment import Impairment
 from orderwire.aio.pubsub import frames, inbound, segments
 from orderwire.aio.pubsub.endpoint import EndpointSettings
-from orderwire.aio.pubsub.frames import Kind, Range, Report, Way
+from orderwire.aio.pubsub.frames import AckReport, DatagramKind, Range, Way
 from orderwire.kernel import RemoteProtocolError, ms
 
 WAY = Way(0, 1, 1, 7)
@@ -23,7 +23,7 @@ def cut(pdu, count, number=0, deadline=0):
 
 
 def indices(network):
-    return [data[INDEX_AT] for _, _, data in network.sent if data[0] == Kind.SEGMENT]
+    return [data[INDEX_AT] for _, _, data in network.sent if data[0] == DatagramKind.SEGMENT]
 
 
 def test_a_run_ends_at_a_missing_segment_or_another_pdu():
@@ -31,7 +31,7 @@ def test_a_run_ends_at_a_missing_segment_or_another_pdu():
     stride = len(parts[0])
     for datagrams, taken in ((parts, 15), (parts[:4] + parts[5:], 4), (parts[:2] + other[2:], 2)):
         buffer = b"".join(datagrams)
-        found = segments.Run(buffer, 0, len(buffer), stride)
+        found = segments.SegmentRun(buffer, 0, len(buffer), stride)
         assert b"".join(found.parts) == PDU[: taken * (stride - segments.HEADER_BYTES)]
 
 
@@ -49,7 +49,7 @@ def test_a_run_ends_at_a_missing_segment_or_another_pdu():
 )
 def test_an_impossible_segment_is_refused(bad):
     with pytest.raises(RemoteProtocolError, match="segment"):
-        segments.Run(bad, 0, len(bad), len(bad))
+        segments.SegmentRun(bad, 0, len(bad), len(bad))
 
 
 def test_segments_of_one_copy_must_agree():
@@ -114,7 +114,7 @@ def test_reassembly_is_bounded(size):
 
 def test_a_report_of_many_incomplete_pdus_fits_a_datagram():
     missing = [Range(number, number, 1 << 255) for number in range(64)]
-    data = frames.report_datagram(WAY, Report(0, 64, 0, missing))
+    data = frames.report_datagram(WAY, AckReport(0, 64, 0, missing))
     _, _, _, _, count, _, _, settled, seen = frames.HEAD.unpack_from(data)
     assert len(data) <= 1_200
     assert frames.parse_report(memoryview(data), count, settled, seen).missing == missing[:seen]

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.aio.pubsub.stream import FRAME_BYTES_MAX, FrameKind, Hello, Stream
+from orderwire.aio.pubsub.stream import FRAME_BYTES_MAX, PeerStream, StreamHello, StreamKind
 from orderwire.kernel import RemoteProtocolError
 
 
@@ -44,29 +44,29 @@ class Owner:
         self.batches = 0
         self.closed: list[Exception | None] = []
 
-    def stream_opened(self, stream: Stream) -> None:
+    def stream_opened(self, stream: PeerStream) -> None:
         pass
 
-    def stream_frame(self, stream: Stream, kind: int, content: memoryview) -> None:
+    def stream_frame(self, stream: PeerStream, kind: int, content: memoryview) -> None:
         if kind == 99:
             raise RemoteProtocolError("kind 99")
         self.frames.append((kind, bytes(content)))
 
-    def stream_batch(self, stream: Stream) -> None:
+    def stream_batch(self, stream: PeerStream) -> None:
         self.batches += 1
 
-    def stream_closed(self, stream: Stream, error: Exception | None) -> None:
+    def stream_closed(self, stream: PeerStream, error: Exception | None) -> None:
         self.closed.append(error)
 
 
-def stream() -> tuple[Stream, Owner, Transport]:
+def stream() -> tuple[PeerStream, Owner, Transport]:
     owner, transport = Owner(), Transport()
-    made = Stream(owner)
+    made = PeerStream(owner)
     made.connection_made(cast(asyncio.BaseTransport, transport))
     return made, owner, transport
 
 
-def feed(to: Stream, data: bytes, step: int) -> None:
+def feed(to: PeerStream, data: bytes, step: int) -> None:
     """Give it so many bytes at a time, as far as it has room."""
     at = 0
     while at < len(data):
@@ -86,20 +86,20 @@ def feed(to: Stream, data: bytes, step: int) -> None:
 def test_frames_survive_however_they_are_cut(contents: list[bytes], step: int, tail: bytes) -> None:
     sender, _, transport = stream()
     for content in contents:
-        assert sender.send(FrameKind.CONTROL, content[:3], content[3:])
+        assert sender.send(StreamKind.CONTROL, content[:3], content[3:])
     receiver, owner, _ = stream()
     feed(receiver, bytes(transport.written) + tail, step)
-    assert owner.frames == [(FrameKind.CONTROL, content) for content in contents]
+    assert owner.frames == [(StreamKind.CONTROL, content) for content in contents]
 
 
 def test_a_frame_larger_than_the_buffer_makes_it_grow() -> None:
     sender, _, transport = stream()
     content = bytes(range(256)) * 8_192
-    sender.send(FrameKind.DATA, content)
-    sender.send(FrameKind.CONTROL, b"after")
+    sender.send(StreamKind.DATA, content)
+    sender.send(StreamKind.CONTROL, b"after")
     receiver, owner, _ = stream()
     feed(receiver, bytes(transport.written), 100_000)
-    assert owner.frames == [(FrameKind.DATA, content), (FrameKind.CONTROL, b"after")]
+    assert owner.frames == [(StreamKind.DATA, content), (StreamKind.CONTROL, b"after")]
 
 
 @pytest.mark.parametrize(
@@ -122,18 +122,18 @@ def test_a_broken_frame_ends_the_stream(data: bytes) -> None:
 
 def test_a_peer_that_does_not_read_is_cut_off() -> None:
     owner, transport = Owner(), Transport()
-    sender = Stream(owner, buffered_bytes_max=1_000)
+    sender = PeerStream(owner, buffered_bytes_max=1_000)
     sender.connection_made(cast(asyncio.BaseTransport, transport))
     transport.waiting = 900
-    assert sender.send(FrameKind.CONTROL, bytes(50))
-    assert not sender.send(FrameKind.CONTROL, bytes(101))
+    assert sender.send(StreamKind.CONTROL, bytes(50))
+    assert not sender.send(StreamKind.CONTROL, bytes(101))
     assert transport.aborted
-    assert not sender.send(FrameKind.CONTROL, b"")
+    assert not sender.send(StreamKind.CONTROL, b"")
 
 
 def test_hello_round_trips_and_anything_else_is_refused() -> None:
-    hello = Hello(7, 1 << 60, 1 << 59)
-    assert Hello.decode(memoryview(hello.encode())) == hello
-    for bad in (b"", b"OWS1" + hello.encode()[4:], hello.encode()[:-1], Hello(7, 0).encode()):
+    hello = StreamHello(7, 1 << 60, 1 << 59)
+    assert StreamHello.decode(memoryview(hello.encode())) == hello
+    for bad in (b"", b"OWS1" + hello.encode()[4:], hello.encode()[:-1], StreamHello(7, 0).encode()):
         with pytest.raises(RemoteProtocolError, match="hello"):
-            Hello.decode(memoryview(bad))
+            StreamHello.decode(memoryview(bad))

@@ -21,9 +21,7 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.trace.errors import TraceError
 from orderwire.trace.replication_schema import history_schema
 from orderwire.verify.replicated.history import by_partition, parts_from
-from orderwire.verify.replicated.invariants import Elected as ToldElected
-from orderwire.verify.replicated.invariants import Event, Missing
-from orderwire.verify.replicated.invariants import Republished as ToldRepublished
+from orderwire.verify.replicated.invariants import ElectionEvent, Event, Missing, RepublishEvent
 
 ME = BrokerId(2)
 
@@ -97,7 +95,7 @@ def test_history_has_the_events_that_the_checker_needs_and_omits_its_own_topic(
     history.noted(GROUPS_TOPIC, 0, Elected(1))
     kept = Kept()
     published(history, kept)
-    assert kept.events_by_writer() == {"2/a": [ToldElected(4, ME), ToldRepublished(9)]}
+    assert kept.events_by_writer() == {"2/a": [ElectionEvent(4, ME), RepublishEvent(9)]}
     assert (tmp_path / SPOOL).read_bytes() == b""
 
 
@@ -124,8 +122,8 @@ def test_a_killed_process_leaves_its_rows_to_the_next(tmp_path: Path) -> None:
     kept = Kept()
     published(after, kept)
     assert kept.events_by_writer() == {
-        "2/a": [ToldElected(4, ME), ToldElected(5, ME)],
-        "2/b": [ToldElected(6, ME)],
+        "2/a": [ElectionEvent(4, ME), ElectionEvent(5, ME)],
+        "2/b": [ElectionEvent(6, ME)],
     }
 
 
@@ -148,7 +146,7 @@ def test_rows_beyond_the_bound_are_counted_and_reported(
 
     asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
     *first, missing = kept.events_by_writer()["2/a"]
-    assert first == [ToldElected(epoch, ME) for epoch in range(3)]
+    assert first == [ElectionEvent(epoch, ME) for epoch in range(3)]
     assert isinstance(missing, Missing)
     assert missing.rows == 7
 
@@ -169,7 +167,7 @@ def test_a_failed_append_is_retried_and_then_reported(
 
     asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
     told = kept.events_by_writer()["2/a"]
-    assert [type(each) for each in told] == [Missing if lost else ToldElected]
+    assert [type(each) for each in told] == [Missing if lost else ElectionEvent]
 
 
 def test_a_full_disk_neither_raises_nor_tears_the_spool(tmp_path: Path) -> None:
@@ -184,5 +182,5 @@ def test_a_full_disk_neither_raises_nor_tears_the_spool(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     history.close()
     spool = HistorySpool(tmp_path / SPOOL)
-    assert [row.event for row in spool.recover()] == [ToldElected(0, ME), ToldElected(1, ME)]
+    assert [row.event for row in spool.recover()] == [ElectionEvent(0, ME), ElectionEvent(1, ME)]
     spool.close()

@@ -11,7 +11,7 @@ import pytest
 from polling import DEADLINE_S
 
 from orderwire.aio.server import outbox as module
-from orderwire.aio.server.outbox import FileCut, Outbox
+from orderwire.aio.server.outbox import FileCut, ServerOutbox
 from orderwire.kafka.parts import FileSlice, Part
 
 pytestmark = pytest.mark.network
@@ -28,7 +28,9 @@ class Pipe:
         self.errors: list[OSError] = []
         self.progress = 0
         loop = asyncio.get_running_loop()
-        self.outbox = Outbox(loop, self.near.fileno(), sent=self._sent, broken=self.errors.append)
+        self.outbox = ServerOutbox(
+            loop, self.near.fileno(), sent=self._sent, broken=self.errors.append
+        )
 
     def _sent(self) -> None:
         self.progress += 1

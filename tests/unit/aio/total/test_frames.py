@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from orderwire.aio.total.batch import Batch
+from orderwire.aio.total.batch import PduBatch
 from orderwire.aio.total.frames import (
     DOWN,
     DOWN_HEAD_BYTES,
@@ -15,10 +15,10 @@ from orderwire.aio.total.frames import (
     UP_HEAD_BYTES,
     VERSION,
     WELCOME,
-    Call,
-    Refused,
+    RelayCall,
+    RelayRefusal,
+    RelayWelcome,
     Up,
-    Welcome,
     decode_down,
     decode_join,
     decode_pdus,
@@ -38,15 +38,15 @@ from orderwire.kernel import RemoteProtocolError
 
 
 def test_every_frame_round_trips() -> None:
-    call = Call(NUMBER_MAX, 4_095, 7)
+    call = RelayCall(NUMBER_MAX, 4_095, 7)
     data = encode_join(call, 7_500)
     assert (kind_of(data), decode_join(data)) == (HELLO, (call, VERSION, 7_500))
     for multicast in (None, ("239.1.2.3", 7_501)):
-        welcome = Welcome(5, multicast, 0.02, 9, 1 << 4_095 | 1)
+        welcome = RelayWelcome(5, multicast, 0.02, 9, 1 << 4_095 | 1)
         data = encode_welcome(welcome)
         assert (kind_of(data), decode_welcome(data)) == (WELCOME, welcome)
-    data = encode_refused(Refused(5, "because ✗"))
-    assert (kind_of(data), decode_refused(data)) == (REFUSED, Refused(5, "because ✗"))
+    data = encode_refused(RelayRefusal(5, "because ✗"))
+    assert (kind_of(data), decode_refused(data)) == (REFUSED, RelayRefusal(5, "because ✗"))
     up = Up(1, 2, 3, 4)
     data = encode_up(up) + encode_pdu(2, b"ab") + encode_pdu(2, b"c")
     assert (kind_of(data), decode_up(data)) == (UP, up)
@@ -60,8 +60,8 @@ def test_every_frame_round_trips() -> None:
 def test_any_input_is_parsed_or_refused() -> None:
     chance = Random(1)
     whole = [
-        encode_join(Call(1, 2, 3), 4),
-        encode_welcome(Welcome(5, ("239.1.2.3", 7_501), 0.5, 9, 7)),
+        encode_join(RelayCall(1, 2, 3), 4),
+        encode_welcome(RelayWelcome(5, ("239.1.2.3", 7_501), 0.5, 9, 7)),
         encode_up(Up(1, 2, 3, 4)) + encode_pdu(2, b"abc"),
         encode_down(1, 2) + encode_pdu(2, b"abc"),
         encode_pack(3, [b"a", b"bc"]),
@@ -97,7 +97,7 @@ def test_a_pack_holds_what_was_written() -> None:
 @pytest.mark.parametrize("repeats", [False, True])
 def test_a_batch_is_bounded_and_its_numbers_are_dense(repeats: bool) -> None:
     sent: list[tuple[int, bytes]] = []
-    batch = Batch(
+    batch = PduBatch(
         lambda first: first.to_bytes(8, "little"),
         lambda data: sent.append((int.from_bytes(data[:8], "little"), data[8:])),
         head_bytes=8,
@@ -132,7 +132,7 @@ def test_a_batch_is_bounded_and_its_numbers_are_dense(repeats: bool) -> None:
 @pytest.mark.parametrize(("lossy", "sizes"), [(False, [241, 241, 121]), (True, [61] * 10)])
 def test_a_backlog_fills_a_burst_unless_the_link_is_lossy(lossy: bool, sizes: list[int]) -> None:
     sent: list[bytes] = []
-    batch = Batch(
+    batch = PduBatch(
         lambda first: b"#",
         sent.append,
         head_bytes=1,
@@ -149,7 +149,7 @@ def test_a_backlog_fills_a_burst_unless_the_link_is_lossy(lossy: bool, sizes: li
 
 def test_the_last_datagram_is_repeated_once() -> None:
     sent: list[bytes] = []
-    batch = Batch(lambda first: b"", sent.append, head_bytes=0, bytes_max=100, repeats=True)
+    batch = PduBatch(lambda first: b"", sent.append, head_bytes=0, bytes_max=100, repeats=True)
     batch.add(b"a")
     batch.flush()
     batch.repeat()
@@ -159,7 +159,7 @@ def test_the_last_datagram_is_repeated_once() -> None:
 
 def test_pdus_are_repeated_only_while_the_link_is_lossy() -> None:
     sent: list[bytes] = []
-    batch = Batch(
+    batch = PduBatch(
         lambda first: b"%d" % first,
         sent.append,
         head_bytes=1,

@@ -5,7 +5,13 @@ from pathlib import Path
 import pytest
 
 from orderwire.aio.discovery.zookeeper import ZookeeperBootstrap
-from orderwire.aio.discovery.zookeeper_entries import Entry, Folder, domain_path, is_before, spread
+from orderwire.aio.discovery.zookeeper_entries import (
+    Folder,
+    ZnodeEntry,
+    domain_path,
+    is_before,
+    spread,
+)
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.zookeeper.client import SERVERS_MAX, Ensemble
 from orderwire.aio.zookeeper.server import (
@@ -55,22 +61,22 @@ def test_misplaced_brackets_in_an_address_are_refused(text: str) -> None:
 def test_an_entry_round_trips_through_its_znode_name(
     identity: int | None, inc: int | None, number: int
 ) -> None:
-    entry = Entry("[::1]:7400", "5eed", identity, inc, number)
+    entry = ZnodeEntry("[::1]:7400", "5eed", identity, inc, number)
     told = number - (1 << 32) if number >= 1 << 31 else number  # ZooKeeper counts so.
-    assert Entry.parse(f"{entry.prefix()}{told:010d}") == entry
+    assert ZnodeEntry.parse(f"{entry.prefix()}{told:010d}") == entry
 
 
 def test_ids_are_derived_from_sequence_numbers_only_in_a_large_id_space() -> None:
     large = Folder("/d", ID_SPACE_MAX, 1_700_000_000)
-    contact = large.contact(Entry("127.0.0.1:1", "n", None, None, 1))
+    contact = large.contact(ZnodeEntry("127.0.0.1:1", "n", None, None, 1))
     assert contact is not None
     assert contact.inc == 1_700_000_000 << 32 | 1
     assert contact.id == spread(contact.inc)
     assert contact.id >> 63 == 1, "the lowest bit of the number is the highest of the id"
     small = Folder("/d", 16, 1_700_000_000)
-    assert small.contact(Entry("127.0.0.1:1", "n", None, None, 1)) is None
-    assert small.contact(Entry("127.0.0.1:1", "n", 16, None, 1)) is None
-    assert small.contact(Entry("127.0.0.1:1", "n", 15, None, 1)) is not None
+    assert small.contact(ZnodeEntry("127.0.0.1:1", "n", None, None, 1)) is None
+    assert small.contact(ZnodeEntry("127.0.0.1:1", "n", 16, None, 1)) is None
+    assert small.contact(ZnodeEntry("127.0.0.1:1", "n", 15, None, 1)) is not None
 
 
 def test_only_ids_of_the_domain_are_taken() -> None:

@@ -13,7 +13,7 @@ from orderwire.broker.replies import Outcome
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.batch import COMPRESSION_MASK, read_header
 from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import describe_configs as describe
@@ -57,7 +57,7 @@ def produce(node, batch, topic="t"):
 
 
 def batch(size=100, count=1, **options):
-    return build_batch([Record(bytes(size), timestamp=NOW_MS)] * count, **options)
+    return build_batch([KafkaRecord(bytes(size), timestamp=NOW_MS)] * count, **options)
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_levels_are_applied(node, codec, low, high):
     sizes = []
     for level in (low, high):
         alter(node, {"compression.type": codec, f"compression.{codec}.level": str(level)})
-        offset = produce(node, build_batch([Record(text, timestamp=NOW_MS)])).base_offset
+        offset = produce(node, build_batch([KafkaRecord(text, timestamp=NOW_MS)])).base_offset
         sizes.append(len(node.fetch("t", offset).records))
     assert sizes[0] > sizes[1]
 
@@ -196,7 +196,7 @@ def test_a_retry_gets_the_append_time_of_its_first_attempt(node):
 def test_lookup_by_time_uses_the_append_time_also_after_recovery(node, skew_ms):
     alter(node, {"message.timestamp.type": "LogAppendTime"})
     for _ in range(2):
-        produce(node, build_batch([Record(b"x", timestamp=NOW_MS + skew_ms)]))
+        produce(node, build_batch([KafkaRecord(b"x", timestamp=NOW_MS + skew_ms)]))
         node.advance(5 * NS_PER_MS)
     for each in (node, Node(node.broker.settings, node.files, node.logs)):
         log = each.broker.partition("t", 0).log

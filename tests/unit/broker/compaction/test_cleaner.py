@@ -24,7 +24,7 @@ from orderwire.broker.wire.batch import (
 )
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.marker import Marker, build_marker
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.incremental_alter_configs import (
@@ -237,9 +237,9 @@ def test_output_that_exceeds_the_spare_space_is_discarded():
 @pytest.mark.parametrize("codec", list(Compression))
 def test_survivors_keep_codec_headers_and_timestamps(codec):
     records = [
-        Record(b"1", b"a", NOW_MS + 9),
-        Record(b"", b"", NOW_MS + 1, (("h", b"v"), ("n", None)), offset=1),
-        Record(b"2", b"a", NOW_MS + 2, offset=2),
+        KafkaRecord(b"1", b"a", NOW_MS + 9),
+        KafkaRecord(b"", b"", NOW_MS + 1, (("h", b"v"), ("n", None)), offset=1),
+        KafkaRecord(b"2", b"a", NOW_MS + 2, offset=2),
     ]
     log = closed_log(MemoryStorage(), build_batch(records, compression=codec))
     assert compact(log, log.end_offset, NOW_MS)

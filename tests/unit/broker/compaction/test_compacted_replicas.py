@@ -7,7 +7,7 @@ from broker_harness.replica_group import ReplicaGroup
 from broker_harness.replication_cores import CORES
 
 from orderwire.broker.coordination.recovery import summarize_replica
-from orderwire.broker.log import Appended, LogConfig, MemoryStorage
+from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage
 from orderwire.broker.log.compaction_state import CompactionFile
 from orderwire.broker.log.storage import LogOutdated
 from orderwire.broker.replication.damage import open_or_set_aside
@@ -47,7 +47,7 @@ class Group(ReplicaGroup):
 
     def write(self, *batches):
         for pairs in batches:
-            assert isinstance(self.send(keyed(*pairs.split())), Appended)
+            assert isinstance(self.send(keyed(*pairs.split())), LogAppended)
 
     def compact(self, *brokers):
         for each in brokers or self.replicas:
@@ -121,7 +121,7 @@ def test_a_former_leader_does_not_bring_back_its_uncommitted_value(mode):
     group.held.clear()
     group.pass_time(10_000)
     for sequence, pair in enumerate(["a=1", "a", *["b=2"] * 6]):  # a retry, then a deletion
-        assert isinstance(group.send(keyed(pair, producer=(7, 0, sequence))), Appended)
+        assert isinstance(group.send(keyed(pair, producer=(7, 0, sequence))), LogAppended)
     group.compact()
     group.start(leader)
     group.pass_time(5_000)

@@ -7,10 +7,10 @@ from broker_harness.nodes import Node
 
 from orderwire.broker.consumer_groups.group_model import GroupSettings, by_topic
 from orderwire.broker.flush import Flush
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.security.acls import Operation
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import consumer_protocol as embedded
@@ -38,7 +38,7 @@ class World:
         groups = GroupSettings(initial_rebalance_delay_ns=0, **settings)
         self.node = Node(BrokerSettings(flush=Flush.NONE, groups=groups))
         self.topic_id = self.node.create("t", 4)
-        self.node.produce("t", build_batch([Record(b"")] * 7))
+        self.node.produce("t", build_batch([KafkaRecord(b"")] * 7))
 
     def call_api(self, key, version, body):
         return self.node.call_api(key, version, body)
@@ -268,7 +268,7 @@ def test_topics_are_created_grown_and_deleted(world, subscription):
 def test_an_expensive_pattern_is_matched_over_several_heartbeats(world):
     for number in range(40):
         name = f"{number:02}" + "a" * 240
-        world.node.broker.topics.take(Topic(name, name[:16].encode(), 1))
+        world.node.broker.topics.take(KafkaTopic(name, name[:16].encode(), 1))
     a = Member(world, "a", subscribed_topic_regex=r"\d+(a+)+b|(a?){900}c|39a+")
     a.beat()
     assert (len(a.owned), a.send().heartbeat_interval_ms) == (4, 250)

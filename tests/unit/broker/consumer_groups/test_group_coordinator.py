@@ -8,8 +8,8 @@ import pytest
 
 from orderwire.broker.consumer_groups.coordinator import EXPIRY_EVERY_NS, GroupCoordinator
 from orderwire.broker.consumer_groups.group_model import (
-    Answer,
     CommittedOffset,
+    GroupAnswer,
     GroupDeleted,
     GroupEffects,
     GroupRecord,
@@ -22,7 +22,7 @@ from orderwire.broker.consumer_groups.group_model import (
     SyncGroup,
     SyncResult,
 )
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S, Instant, ms
 
@@ -45,7 +45,7 @@ class World:
 
     def apply(self, effects: GroupEffects) -> None:
         for effect in effects:
-            if isinstance(effect, Answer):
+            if isinstance(effect, GroupAnswer):
                 assert effect.token not in self.answers, "answered twice"
                 self.answers[effect.token] = effect.result
             else:
@@ -445,8 +445,8 @@ def test_deleting_needs_an_empty_group() -> None:
 def test_deleting_a_topic_deletes_its_offsets() -> None:
     world = World()
     commit(world, "g", "", committed(world, 5))
-    assert world.groups.topic_deleted(Topic("other", b"o" * 16, 1, {}), world.now) == []
-    world.apply(world.groups.topic_deleted(Topic("t", b"t" * 16, 1, {}), world.now))
+    assert world.groups.topic_deleted(KafkaTopic("other", b"o" * 16, 1, {}), world.now) == []
+    world.apply(world.groups.topic_deleted(KafkaTopic("t", b"t" * 16, 1, {}), world.now))
     assert not world.groups.offsets_of("g")
 
 

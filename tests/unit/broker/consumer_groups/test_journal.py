@@ -11,7 +11,7 @@ from orderwire.broker.consumer_groups.group_model import (
     GroupDeleted,
     OffsetRecord,
 )
-from orderwire.broker.consumer_groups.journal import Journal, SnapshotDamaged
+from orderwire.broker.consumer_groups.journal import GroupJournal, SnapshotDamaged
 from orderwire.broker.log import MemoryStorage
 from orderwire.kernel import Instant
 
@@ -23,7 +23,7 @@ def record(number: int) -> DurableRecord:
 
 
 def written(files: MemoryStorage, count: int) -> list[DurableRecord]:
-    assert Journal(files).recover() == []
+    assert GroupJournal(files).recover() == []
     records = [record(number) for number in range(count)]
     write_journal(files, records)
     return records
@@ -32,7 +32,7 @@ def written(files: MemoryStorage, count: int) -> list[DurableRecord]:
 def test_records_are_recovered_in_order() -> None:
     files = MemoryStorage()
     records = written(files, 7)
-    assert Journal(files).recover() == records
+    assert GroupJournal(files).recover() == records
 
 
 @given(cut=st.integers(1, 300))
@@ -41,7 +41,7 @@ def test_torn_tail_is_cut_at_the_last_whole_record(cut: int) -> None:
     records = written(files, 9)
     content = files.files["groups-0.journal"].content
     del content[max(len(content) - cut, 0) :]
-    kept = Journal(files).recover()
+    kept = GroupJournal(files).recover()
     assert kept == records[: len(kept)]
     whole = MemoryStorage()
     write_journal(whole, kept)
@@ -54,7 +54,7 @@ def test_flipped_bit_ends_the_journal_before_it(place: int, bit: int) -> None:
     records = written(files, 9)
     content = files.files["groups-0.journal"].content
     content[place % len(content)] ^= 1 << bit
-    kept = Journal(files).recover()
+    kept = GroupJournal(files).recover()
     assert len(kept) < len(records)
     assert kept == records[: len(kept)]
 
@@ -63,14 +63,14 @@ def test_journal_continues_its_snapshot() -> None:
     files = MemoryStorage()
     write_snapshot(files, [record(1), record(2)])
     write_journal(files, [record(3)], number=1)
-    assert Journal(files).recover() == [record(1), record(2), record(3)]
+    assert GroupJournal(files).recover() == [record(1), record(2), record(3)]
 
 
 def test_journal_that_a_crash_left_beside_its_snapshot_is_not_read_again() -> None:
     files = MemoryStorage()
     written(files, 3)
     write_snapshot(files, [record(7)])
-    assert Journal(files).recover() == [record(7)]
+    assert GroupJournal(files).recover() == [record(7)]
     assert files.names() == ["groups.snapshot"]
 
 
@@ -80,4 +80,4 @@ def test_corrupt_snapshot_is_not_treated_as_a_torn_write(place: int) -> None:
     write_snapshot(files, [record(1)])
     files.files["groups.snapshot"].content[place] ^= 1
     with pytest.raises(SnapshotDamaged, match="restore it"):
-        Journal(files).recover()
+        GroupJournal(files).recover()

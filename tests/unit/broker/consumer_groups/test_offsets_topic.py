@@ -12,16 +12,16 @@ from released import unpack
 from orderwire.aio.cluster.recovery_files import StoppedDirectory
 from orderwire.broker import internal_topics
 from orderwire.broker.consumer_groups import group_model as model
-from orderwire.broker.consumer_groups.journal import Journal
+from orderwire.broker.consumer_groups.journal import GroupJournal
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_record
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import MemoryStorage
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.transactions.service import Transactions
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.transactions.service import TransactionService
+from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import offset_commit, offset_fetch
@@ -43,21 +43,21 @@ RECORDS = [
     model.ProducerRecord(9, 1, 3, START),
     model.ConsumerGroupRecord("g", 2, 1, START),
     model.ConsumerMember("g", "m", topics=frozenset("t"), assigned=frozenset({(bytes(16), 1)})),
-    model.MemberRemoved("g", "m"),
+    model.ConsumerRemoved("g", "m"),
 ]
 
 
 @pytest.fixture(autouse=True)
 def markers_come_from_the_test(monkeypatch):
     """Otherwise a restart aborts pending offsets that the transaction coordinator does not know."""
-    monkeypatch.setattr(Transactions, "abort_orphans", lambda *_: None)
+    monkeypatch.setattr(TransactionService, "abort_orphans", lambda *_: None)
 
 
 def start(flush=Flush.GROUP):
     """A broker with 1,000 records in `t`, whose offsets topic is on a faulty disk."""
     node = Node(BrokerSettings(flush=flush), FaultyStorage())
     node.create("t")
-    node.produce("t", build_batch([Record(b"")] * 1_000))
+    node.produce("t", build_batch([KafkaRecord(b"")] * 1_000))
     node.commit()
     topic = internal_topics.standalone_topic(GROUPS_TOPIC, node.broker.cluster_id)
     disk = node.logs[topic.topic_id, 0] = FaultyStorage()
@@ -93,7 +93,7 @@ def test_stored_records_decode_and_both_formats_round_trip():
     for record in [*RECORDS, model.OffsetRecord("g" * 40_000, "t", 1, COMMITTED)]:
         assert decode_record(encode_record(record)) == record
     for record in RECORDS[:4]:
-        assert decode_record(Record(msgspec.msgpack.encode(record))) == record
+        assert decode_record(KafkaRecord(msgspec.msgpack.encode(record))) == record
 
 
 def test_stored_offsets_with_topic_ids_decode():
@@ -114,7 +114,7 @@ def test_clients_read_kafkas_records_and_cannot_write_any():
     value += b"\1\0\x10" + node.broker.topics.get("t").topic_id
     stored = [(r.key, r.value) for r in read_records(bytes(node.fetch(GROUPS_TOPIC).records))]
     assert stored == [(key, value), (key, None), (b"\0\2\0\1g", None)]
-    refused = node.produce(GROUPS_TOPIC, build_batch([Record(value, key)]))
+    refused = node.produce(GROUPS_TOPIC, build_batch([KafkaRecord(value, key)]))
     assert refused.error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
 
 
@@ -127,7 +127,7 @@ def test_an_offset_ends_with_its_topic_even_if_the_coordinator_missed_the_deleti
     node.broker.topic_gone(node.broker.topics.get("t").topic_id, node.now)
     disk.disk.room_bytes = None
     node.create("t")
-    node.produce("t", build_batch([Record(b"")] * 150))
+    node.produce("t", build_batch([KafkaRecord(b"")] * 150))
     node.advance(internal_topics.RELOAD_NS)
     assert fetch(node) == fetch(restart(node)) == -1
 
@@ -168,7 +168,7 @@ def test_metadata_marks_the_topic_as_internal_and_resolves_ids_as_java_sends_the
 
 def test_a_released_journal_is_imported_once_even_if_the_disk_is_full_at_first():
     node, disk = start()
-    journal = Journal(node.files)
+    journal = GroupJournal(node.files)
     write_snapshot(node.files, [model.OffsetRecord("g", "t", 0, COMMITTED)])
     write_journal(node.files, [model.OffsetRecord("h", "t", 0, COMMITTED)], number=1)
     disk.disk.room_bytes = 100
@@ -207,11 +207,11 @@ def test_cluster_recover_converts_a_released_journal(tmp_path):
 
 def test_a_clients_topic_with_the_reserved_name_is_renamed():
     node, _ = start()
-    topic = Topic(GROUPS_TOPIC, b"\1" * 16, 1)
+    topic = KafkaTopic(GROUPS_TOPIC, b"\1" * 16, 1)
     node.broker.topics.take(topic)
     node.logs[topic.topic_id, 0] = MemoryStorage()
     node.broker.open_partitions(topic, node.now)
-    node.broker.partition(GROUPS_TOPIC, 0).log.append(build_batch([Record(b"mine")]), 0, 0)
+    node.broker.partition(GROUPS_TOPIC, 0).log.append(build_batch([KafkaRecord(b"mine")]), 0, 0)
     node = restart(restart(node))
     renamed = node.fetch(f"{GROUPS_TOPIC}-{topic.topic_id.hex()}")
     assert [each.value for each in read_records(bytes(renamed.records))] == [b"mine"]

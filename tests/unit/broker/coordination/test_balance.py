@@ -9,11 +9,11 @@ import pytest
 from orderwire.broker.coordination.balance import Placement, TooFewBrokers
 from orderwire.broker.coordination.reassignment import start_moves
 from orderwire.broker.metadata.cluster import placed
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 
 
 def topic(name, rows):
-    return Topic(name, bytes(16), len(rows), {}, tuple(map(tuple, rows)))
+    return KafkaTopic(name, bytes(16), len(rows), {}, tuple(map(tuple, rows)))
 
 
 def spread(brokers, counted):

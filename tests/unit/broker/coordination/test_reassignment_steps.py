@@ -11,19 +11,19 @@ from orderwire.aio.storage.files import BrokerFiles
 from orderwire.broker.coordination.layout import Malformed, decode_topic, encode_topic
 from orderwire.broker.coordination.reassignment import finish_moves, merge_changes, start_moves
 from orderwire.broker.log import DiskStorage, MemoryStorage
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replica_manager.maintenance import filled_up
 from orderwire.broker.replication.active.orphans import Orphans
 from orderwire.broker.replication.durable_state import DurableState
-from orderwire.broker.replication.effects import Elect, Resign, Switch
+from orderwire.broker.replication.effects import Elect, Resign, SwitchIsr
 from orderwire.broker.replication.lanes.cuts import CutHistory
-from orderwire.broker.replication.lanes.lane import Lane
+from orderwire.broker.replication.lanes.lane import LaneFiles
 from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.broker.replication.leadership import FIRST_PRECEDENCE_NS, PRECEDENCE_NS, Leadership
 from orderwire.broker.replication.view import Move, PartitionView
 from orderwire.kernel import NS_PER_S
 
-TOPIC = Topic("t", b"t" * 16, 2, {}, ((0, 1), (1, 0)), 2)
+TOPIC = KafkaTopic("t", b"t" * 16, 2, {}, ((0, 1), (1, 0)), 2)
 STORED = (Path(__file__).parents[1] / "data" / "topic-reassigned.json").read_bytes().strip()
 NOW = 1_700_000_000 * NS_PER_S
 
@@ -114,7 +114,7 @@ def test_no_switch_costs_redundancy(case):
 
 def test_a_cancellation_drops_the_new_replica_once_the_old_one_is_back():
     office = leader((0, 1), (0, 1), (0, 1, 2), minimum=2)
-    assert office.hand_over() == [Switch((0, 1), 7, 5, 9, True), Resign(5)]
+    assert office.hand_over() == [SwitchIsr((0, 1), 7, 5, 9, True), Resign(5)]
 
 
 def test_a_leader_pauses_writes_and_resigns_when_the_isr_shrinks():
@@ -126,12 +126,12 @@ def test_a_leader_pauses_writes_and_resigns_when_the_isr_shrinks():
     )
     office.wake(office.next_deadline())
     assert office.transfer is not None
-    assert office.hand_over() == [Switch((2, 3), 7, 5, 9, True), Resign(5)]
+    assert office.hand_over() == [SwitchIsr((2, 3), 7, 5, 9, True), Resign(5)]
 
 
 def test_a_dead_replica_is_replaced_without_an_election_even_if_another_is_dead():
     office = leader((0, 1, 2), (0, 1, 3), (0, 3), dead=(1, 2))
-    assert office.wake(NOW) == [Switch((0, 3), 7, 5, 9, False)]
+    assert office.wake(NOW) == [SwitchIsr((0, 3), 7, 5, 9, False)]
     assert office.transfer is None
 
 
@@ -166,7 +166,7 @@ def test_a_removed_replicas_lane_is_kept_unless_all_of_it_is_committed(tmp_path,
     records = bytes(batch(b"acknowledged"))
     with closing(BrokerFiles(tmp_path)) as files:
         storage = files.storage_of(TOPIC, 0)
-        cuts, lane = CutHistory(storage, 0), Lane(storage, 0)
+        cuts, lane = CutHistory(storage, 0), LaneFiles(storage, 0)
         lane.begin(0)
         lane.append(records)
         cuts.append(CutRecord(0, 1, 0, ((1, lane.end if committed else 0), (2, lane.end)), 0))

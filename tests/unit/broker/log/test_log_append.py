@@ -6,11 +6,11 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, content, everything, open_log
 from crc32c import crc32c
 
-from orderwire.broker.log import Appended, LogConfig, LogDamaged, MemoryStorage, Refused
+from orderwire.broker.log import LogAppended, LogConfig, LogDamaged, MemoryStorage, Refused
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.log.storage import StorageError
 from orderwire.broker.wire.batch import CONTROL, read_header
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel.errors import LocalProtocolError
 
@@ -23,8 +23,8 @@ def refused(result: object) -> ErrorCode:
 def test_offsets_and_epoch_are_set_in_the_callers_buffer() -> None:
     log = open_log(MemoryStorage())
     first, second = batch(b"a", b"b"), batch(b"c")
-    assert log.append(first, 3, NOW_MS) == Appended(0, 1)
-    assert log.append(second, 4, NOW_MS) == Appended(2, 2)
+    assert log.append(first, 3, NOW_MS) == LogAppended(0, 1)
+    assert log.append(second, 4, NOW_MS) == LogAppended(2, 2)
     header = read_header(second)
     assert (header.base_offset, header.leader_epoch) == (2, 4)
     assert content(log.read(0, 1 << 20)) == first + second
@@ -35,7 +35,7 @@ def test_offsets_and_epoch_are_set_in_the_callers_buffer() -> None:
 
 def test_several_batches_go_in_together() -> None:
     log = open_log(MemoryStorage())
-    assert log.append(batch(b"a", b"b") + batch(b"c"), 0, NOW_MS) == Appended(0, 2)
+    assert log.append(batch(b"a", b"b") + batch(b"c"), 0, NOW_MS) == LogAppended(0, 2)
     assert everything(log) == [(0, b"a"), (1, b"b"), (2, b"c")]
 
 
@@ -69,7 +69,7 @@ def test_old_formats_get_their_own_code(magic: int) -> None:
 def test_a_batch_at_the_size_limit_is_taken_and_one_byte_more_is_not() -> None:
     size = len(batch(b"x" * 1_000))
     log = open_log(MemoryStorage(), max_message_bytes=size)
-    assert isinstance(log.append(batch(b"x" * 1_000), 0, NOW_MS), Appended)
+    assert isinstance(log.append(batch(b"x" * 1_000), 0, NOW_MS), LogAppended)
     answer = log.append(batch(b"x" * 1_001), 0, NOW_MS)
     assert refused(answer) is ErrorCode.MESSAGE_TOO_LARGE
     assert f"{size + 1} bytes exceeds max.message.bytes ({size})" in answer.message
@@ -78,17 +78,17 @@ def test_a_batch_at_the_size_limit_is_taken_and_one_byte_more_is_not() -> None:
 def test_too_many_batches_are_refused() -> None:
     log = open_log(MemoryStorage(), batches_per_append_max=2)
     assert refused(log.append(batch() * 3, 0, NOW_MS)) is ErrorCode.INVALID_RECORD
-    assert log.append(batch() * 2, 0, NOW_MS) == Appended(0, 1)
+    assert log.append(batch() * 2, 0, NOW_MS) == LogAppended(0, 1)
 
 
 def test_clients_cannot_append_control_batches() -> None:
     log = open_log(MemoryStorage())
-    seal = build_batch([Record(b"seal")], attributes=CONTROL)
+    seal = build_batch([KafkaRecord(b"seal")], attributes=CONTROL)
     pack_into(">i", seal, 23, 499)  # stands for 500 offsets
     pack_into(">I", seal, 17, crc32c(bytes(seal[21:])))
     assert refused(log.append(seal, 0, NOW_MS)) is ErrorCode.INVALID_RECORD
-    assert log.append(seal, 0, NOW_MS, internal=True) == Appended(0, 499)
-    assert log.append(batch(b"next"), 0, NOW_MS) == Appended(500, 500)
+    assert log.append(seal, 0, NOW_MS, internal=True) == LogAppended(0, 499)
+    assert log.append(batch(b"next"), 0, NOW_MS) == LogAppended(500, 500)
     assert content(log.read(499, 1 << 20))[:61] == seal[:61]
     assert content(log.read(500, 1 << 20)) == content(log.read(0, 1 << 20))[len(seal) :]
 
@@ -167,7 +167,7 @@ def test_a_full_disk_leaves_the_log_as_it_was() -> None:
             log.append(batch(b"x" * 100), 0, NOW_MS)
         assert (log.size_bytes, log.end_offset) == (size, 1)
     storage.disk.room_bytes = None
-    assert log.append(batch(b"later"), 0, NOW_MS) == Appended(1, 1)
+    assert log.append(batch(b"later"), 0, NOW_MS) == LogAppended(1, 1)
     assert everything(log) == [(0, b"kept"), (1, b"later")]
 
 

@@ -9,7 +9,7 @@ from broker_harness.logs import batch
 from msgspec.structs import replace
 
 from orderwire.broker.log import DiskStorage, LogConfig, MemoryStorage, PartitionLog
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 
 DAY_MS = 86_400_000
 CONFIG = LogConfig(retention_ms=7 * DAY_MS, segment_bytes=1_024, retains_from_arrival=True)
@@ -55,7 +55,7 @@ def test_compaction_keeps_the_arrival_time_across_a_restart(tmp_path, now_ms):
     config, arrival_ms = replace(CONFIG, cleanup_policy="compact,delete"), now_ms - 5 * DAY_MS
     log = PartitionLog.open(DiskStorage(tmp_path), config, arrival_ms)
     for _ in range(4):
-        log.append(build_batch([Record(VALUE, key=b"k", timestamp=40_000)]), 0, arrival_ms)
+        log.append(build_batch([KafkaRecord(VALUE, key=b"k", timestamp=40_000)]), 0, arrival_ms)
     log.sync()
     date_files(tmp_path, arrival_ms)
     assert compact(log, 4, now_ms)

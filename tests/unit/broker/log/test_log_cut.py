@@ -6,7 +6,7 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, everything, open_log, random_batch
 
 from orderwire.broker.log import (
-    Appended,
+    LogAppended,
     LogDamaged,
     MemoryStorage,
     PartitionLog,
@@ -87,9 +87,9 @@ def test_producer_state_reflects_only_the_batches_left_by_a_truncation() -> None
     log.truncate(8, NOW_MS)
     for each in (log, open_log(storage, segment_bytes=400)):
         last = batch(b"x" * 50, producer=(5, 0, 7))
-        assert each.append(last, 0, NOW_MS) == Appended(7, 7, duplicate=True)
+        assert each.append(last, 0, NOW_MS) == LogAppended(7, 7, duplicate=True)
         gone = batch(b"y", producer=(5, 0, 8))
-        assert each.append(gone, 0, NOW_MS) == Appended(8, 8)
+        assert each.append(gone, 0, NOW_MS) == LogAppended(8, 8)
         each.truncate(8, NOW_MS)
 
 
@@ -104,7 +104,7 @@ def test_a_log_can_be_reset_to_any_offset() -> None:
             each = log if number == 0 else open_log(storage, **SIZES)
             assert (each.start_offset, each.end_offset, each.size_bytes) == (offset, offset, 0)
             assert each.epochs.entries == []
-            assert each.append(batch(b"v"), 1, NOW_MS) == Appended(offset, offset)
+            assert each.append(batch(b"v"), 1, NOW_MS) == LogAppended(offset, offset)
             each.sync()
             assert everything(open_log(storage, **SIZES)) == [(offset, b"v")]
             each.reset(offset, NOW_MS)

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 from broker_harness.logs import NOW_MS, batch, content, everything, open_log, placed, random_batch
 
-from orderwire.broker.log import Appended, MemoryStorage, PartitionLog, Refused
+from orderwire.broker.log import LogAppended, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.wire.batch import CONTROL, place, read_header, walk
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 
 
@@ -18,7 +18,7 @@ def copied(log: PartitionLog, max_bytes: int = 1 << 20, **config: int) -> Partit
     while other.end_offset < log.end_offset:
         data = log.copy(other.end_offset, max_bytes)
         assert isinstance(data, bytes)
-        assert isinstance(other.append_placed(data, NOW_MS), Appended)
+        assert isinstance(other.append_placed(data, NOW_MS), LogAppended)
     return other
 
 
@@ -39,7 +39,7 @@ def test_several_epochs_are_appended_together_and_are_durable() -> None:
     storage = MemoryStorage()
     log = open_log(storage)
     data = placed(0, 2, b"a") + placed(1, 2, b"b") + placed(2, 5, b"c", b"d") + placed(4, 7, b"e")
-    assert log.append_placed(bytes(data), NOW_MS) == Appended(0, 4)
+    assert log.append_placed(bytes(data), NOW_MS) == LogAppended(0, 4)
     assert log.epochs.entries == [(2, 0), (5, 2), (7, 4)]
     again = open_log(storage)
     assert again.recovery.reason is None
@@ -48,11 +48,11 @@ def test_several_epochs_are_appended_together_and_are_durable() -> None:
 
 
 def test_seals_and_control_batches_are_taken() -> None:
-    seal = build_batch([Record(b"why", key=b"\0\0OW")], attributes=CONTROL, base_offset=0)
+    seal = build_batch([KafkaRecord(b"why", key=b"\0\0OW")], attributes=CONTROL, base_offset=0)
     place(seal, 0, read_header(seal).batch_length, 0, 3)
     log = open_log(MemoryStorage())
-    assert log.append_placed(seal, NOW_MS) == Appended(0, 0)
-    assert log.append_placed(placed(1, 3, b"v"), NOW_MS) == Appended(1, 1)
+    assert log.append_placed(seal, NOW_MS) == LogAppended(0, 0)
+    assert log.append_placed(placed(1, 3, b"v"), NOW_MS) == LogAppended(1, 1)
 
 
 def test_a_misplaced_batch_is_refused_with_details() -> None:
@@ -89,8 +89,8 @@ def test_producer_sequences_are_recorded_without_validation() -> None:
     for number, sequence in enumerate((7, 40, 41)):  # as no producer would
         log.append_placed(placed(number, 0, b"v", producer=(9, 0, sequence)), NOW_MS)
     again = log.append(batch(b"v", producer=(9, 0, 41)), 0, NOW_MS)
-    assert again == Appended(2, 2, duplicate=True)
-    assert log.append(batch(b"v", producer=(9, 0, 42)), 0, NOW_MS) == Appended(3, 3)
+    assert again == LogAppended(2, 2, duplicate=True)
+    assert log.append(batch(b"v", producer=(9, 0, 42)), 0, NOW_MS) == LogAppended(3, 3)
 
 
 def test_a_republished_batch_does_not_rewind_its_producer() -> None:
@@ -98,7 +98,7 @@ def test_a_republished_batch_does_not_rewind_its_producer() -> None:
     for number, sequence in enumerate((40, 41, 12)):
         log.append_placed(placed(number, 0, b"v", producer=(9, 0, sequence)), NOW_MS)
     log.append_placed(placed(3, 0, b"v", producer=(9, 0, 0)), NOW_MS)
-    assert log.append(batch(b"v", producer=(9, 0, 42)), 0, NOW_MS) == Appended(4, 4)
+    assert log.append(batch(b"v", producer=(9, 0, 42)), 0, NOW_MS) == LogAppended(4, 4)
 
 
 def test_headers_of_a_range() -> None:

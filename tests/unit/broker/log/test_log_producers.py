@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from broker_harness.logs import NOW_MS, batch, open_log
 
-from orderwire.broker.log import Appended, MemoryStorage, PartitionLog, Refused
+from orderwire.broker.log import LogAppended, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.kafka.error_codes import ErrorCode
 
@@ -14,12 +14,12 @@ ID = 77
 
 def send(
     log: PartitionLog, sequence: int, count: int = 1, epoch: int = 0, now_ms: int = NOW_MS
-) -> Appended | Refused:
+) -> LogAppended | Refused:
     values = [b"v"] * count
     return log.append(batch(*values, producer=(ID, epoch, sequence)), 0, now_ms)
 
 
-def error(answer: Appended | Refused) -> ErrorCode:
+def error(answer: LogAppended | Refused) -> ErrorCode:
     assert isinstance(answer, Refused), answer
     return answer.error
 
@@ -32,9 +32,9 @@ def test_the_last_five_batches_are_recognised() -> None:
     """
     log = open_log(MemoryStorage())
     for sequence in range(0, 14, 2):
-        assert send(log, sequence, 2) == Appended(sequence, sequence + 1)
+        assert send(log, sequence, 2) == LogAppended(sequence, sequence + 1)
     for sequence in range(4, 14, 2):
-        assert send(log, sequence, 2) == Appended(sequence, sequence + 1, duplicate=True)
+        assert send(log, sequence, 2) == LogAppended(sequence, sequence + 1, duplicate=True)
     assert error(send(log, 2, 2)) is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
     assert log.end_offset == 14
 
@@ -45,8 +45,8 @@ def test_each_of_five_requests_in_flight_may_lose_its_response() -> None:
         for sequence in range(5):
             send(log, sequence)
         for sequence in range(lost, 5):
-            assert send(log, sequence) == Appended(sequence, sequence, duplicate=True)
-        assert send(log, 5) == Appended(5, 5)
+            assert send(log, sequence) == LogAppended(sequence, sequence, duplicate=True)
+        assert send(log, 5) == LogAppended(5, 5)
 
 
 def test_a_gap_is_out_of_order() -> None:
@@ -67,21 +67,21 @@ def test_epochs_fence() -> None:
     log = open_log(MemoryStorage())
     send(log, 0)
     assert error(send(log, 5, epoch=1)) is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
-    assert send(log, 0, epoch=1) == Appended(1, 1)
+    assert send(log, 0, epoch=1) == LogAppended(1, 1)
     assert error(send(log, 1, epoch=0)) is ErrorCode.INVALID_PRODUCER_EPOCH
-    assert send(log, 0, epoch=1) == Appended(1, 1, duplicate=True)
+    assert send(log, 0, epoch=1) == LogAppended(1, 1, duplicate=True)
 
 
 def test_sequences_wrap_at_two_to_the_31() -> None:
     log = open_log(MemoryStorage())
     top = 2**31 - 1
-    assert send(log, top - 1, 4) == Appended(0, 3)
-    assert send(log, 2) == Appended(4, 4)
-    assert send(log, top - 1, 4) == Appended(0, 3, duplicate=True)
+    assert send(log, top - 1, 4) == LogAppended(0, 3)
+    assert send(log, 2) == LogAppended(4, 4)
+    assert send(log, top - 1, 4) == LogAppended(0, 3, duplicate=True)
 
 
 def test_an_unknown_producer_may_begin_anywhere() -> None:
-    assert send(open_log(MemoryStorage()), 1_000) == Appended(0, 0)
+    assert send(open_log(MemoryStorage()), 1_000) == LogAppended(0, 0)
 
 
 def test_an_expired_producer_may_continue() -> None:
@@ -94,7 +94,7 @@ def test_an_expired_producer_may_continue() -> None:
     log.maintain(NOW_MS + 1_000)
     assert error(send(log, 7)) is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
     log.maintain(NOW_MS + 1_001)
-    assert send(log, 7) == Appended(1, 1)
+    assert send(log, 7) == LogAppended(1, 1)
 
 
 def test_the_number_of_producers_is_bounded() -> None:
@@ -124,9 +124,9 @@ def test_retries_are_recognised_across_a_restart(closed: bool, segment_bytes: in
     log = open_log(storage, segment_bytes=segment_bytes)
     assert log.recovery.clean is closed
     for sequence in range(3, 8):
-        assert send(log, sequence) == Appended(sequence, sequence, duplicate=True)
+        assert send(log, sequence) == LogAppended(sequence, sequence, duplicate=True)
     assert error(send(log, 9)) is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
-    assert send(log, 8) == Appended(8, 8)
+    assert send(log, 8) == LogAppended(8, 8)
 
 
 @pytest.mark.parametrize("closed", [True, False])
@@ -141,7 +141,7 @@ def test_a_producer_outlives_its_deleted_records(closed: bool) -> None:
         log.close()
     log = open_log(storage, segment_bytes=100)
     assert log.start_offset == 3
-    assert send(log, 0) == Appended(0, 0, duplicate=True)
+    assert send(log, 0) == LogAppended(0, 0, duplicate=True)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -158,5 +158,5 @@ def test_a_retry_of_a_deleted_batch_is_recognised_after_a_power_failure(seed: in
     assert log.segment_count == 1
     log = open_log(storage.after_crash(Random(seed)), segment_bytes=200)
     assert log.start_offset == kept
-    assert send(log, 0) == Appended(0, 0, duplicate=True)
-    assert first == Appended(0, 0)
+    assert send(log, 0) == LogAppended(0, 0, duplicate=True)
+    assert first == LogAppended(0, 0)

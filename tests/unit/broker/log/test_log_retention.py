@@ -16,7 +16,7 @@ from orderwire.broker.log import (
 )
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 
 SIZE = len(batch(b"x" * 100))
@@ -125,7 +125,7 @@ def test_times_are_found_exactly(codec: Compression) -> None:
     for _ in range(60):
         stamps = [chance.randint(0, 3_000) for _ in range(chance.randint(1, 6))]
         log.append(
-            build_batch([Record(b"v" * 40, timestamp=at) for at in stamps], compression=codec),
+            build_batch([KafkaRecord(b"v" * 40, timestamp=at) for at in stamps], compression=codec),
             0,
             NOW_MS,
         )

@@ -5,12 +5,12 @@ from random import Random
 import pytest
 from broker_harness.logs import NOW_MS, content, open_log
 
-from orderwire.broker.log import Appended, MemoryStorage, PartitionLog, Refused
+from orderwire.broker.log import LogAppended, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.log.transactions import UNVERIFIED, Aborted
 from orderwire.broker.wire.batch import TRANSACTIONAL, walk
 from orderwire.broker.wire.marker import Marker, build_marker
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 
 SMALL = {"segment_bytes": 700, "index_interval_bytes": 150, "recovery_bytes": 300}
@@ -19,7 +19,7 @@ SMALL = {"segment_bytes": 700, "index_interval_bytes": 150, "recovery_bytes": 30
 def write(log: PartitionLog, producer, epoch=0, *, verified=True):
     known = {row[:2]: row[2] for row in log.producers.describe()}
     batch = build_batch(
-        [Record(b"v", timestamp=NOW_MS)],
+        [KafkaRecord(b"v", timestamp=NOW_MS)],
         attributes=TRANSACTIONAL,
         producer_id=producer,
         producer_epoch=epoch,
@@ -50,7 +50,7 @@ def test_late_writes_and_stale_markers_are_refused():
     log = open_log(MemoryStorage())
     assert write(log, 1, verified=False).error is ErrorCode.INVALID_TXN_STATE
     write(log, 1)
-    assert isinstance(write(log, 1, verified=False), Appended)
+    assert isinstance(write(log, 1, verified=False), LogAppended)
     end(log, 1, commit=True, coordinator=5)
     assert write(log, 1, verified=False).error is ErrorCode.INVALID_TXN_STATE
     assert end(log, 1, False, coordinator=4).error is ErrorCode.TRANSACTION_COORDINATOR_FENCED

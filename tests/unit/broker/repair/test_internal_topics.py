@@ -14,7 +14,7 @@ from orderwire.broker.replies import Reply
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.markers import MarkerWriter
 from orderwire.broker.wire.batch import TRANSACTIONAL
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import add_partitions_to_txn as adding
@@ -95,7 +95,7 @@ class Broker(Node):
         added = adding.AddPartitionsToTxnRequest("x", *producer, topics)
         self.call_api(ApiKey.ADD_PARTITIONS_TO_TXN, 3, added)
         batch = build_batch(
-            [Record(b"v", timestamp=self.now // NS_PER_MS)],
+            [KafkaRecord(b"v", timestamp=self.now // NS_PER_MS)],
             attributes=TRANSACTIONAL,
             producer_id=producer[0],
             producer_epoch=producer[1],

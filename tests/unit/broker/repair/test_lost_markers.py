@@ -15,10 +15,10 @@ from orderwire.broker.compaction.job import Compaction
 from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.repair import opening
-from orderwire.broker.repair.salvage import FETCHED, Survey, salvage
+from orderwire.broker.repair.salvage import FETCHED, LogSurvey, salvage
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.batch import CONTROL
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import list_offsets
@@ -62,7 +62,7 @@ def consume(node):
 def repair(storage, committed=None):
     """Accept the losses, decide according to `committed`, and return what was undecided."""
     salvage(storage, CONFIG, NOW_MS, None)
-    undecided = Survey(storage).transactions.undecided
+    undecided = LogSurvey(storage).transactions.undecided
     decisions = []
     if committed is not None:
         decisions = [each.ended(commit=each.start in committed) for each in undecided]
@@ -111,7 +111,7 @@ def test_damage_at_every_position(seed, ending, fault):
         others = {"run": batches[position : position + 4], "scattered": rng.sample(batches, 2)}
         for each in [batch, *others.get(fault, ())]:
             damage(storage, each, rng.randrange(1 << 16) if fault == "bit" else None)
-        lost = {at for hole in Survey(storage).holes for at in range(hole.start, hole.end)}
+        lost = {at for hole in LogSurvey(storage).holes for at in range(hole.start, hole.end)}
         check_right_or_refused(storage if seed % 2 else deepcopy(storage), committed)
         undecided = repair(storage)
         if fault == "bit" or ending == "stopped":
@@ -197,14 +197,14 @@ def test_a_skipped_loss_stays_known_after_compaction():
         work()
     assert job.removed_bytes
     log.close()
-    assert [set(range(hole.start, hole.end)) for hole in Survey(storage).holes] == [lost]
+    assert [set(range(hole.start, hole.end)) for hole in LogSurvey(storage).holes] == [lost]
 
 
 def test_a_search_by_time_does_not_pass_lost_records():
     storage = MemoryStorage()
     log = PartitionLog.open(storage, CONFIG, NOW_MS)
     for number in range(5):
-        log.append(build_batch([Record(b"v", timestamp=NOW_MS + number)]), 0, NOW_MS)
+        log.append(build_batch([KafkaRecord(b"v", timestamp=NOW_MS + number)]), 0, NOW_MS)
     log.close()
     for batch in stored_batches(storage)[1::3]:
         damage(storage, batch, 500)

@@ -9,8 +9,8 @@ import pytest
 from broker_harness.logs import NOW_MS, batch
 
 from orderwire.broker.log import (
-    Appended,
     DiskStorage,
+    LogAppended,
     LogConfig,
     LogDamaged,
     MemoryStorage,
@@ -23,7 +23,7 @@ from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.repair.opening import open_log
 from orderwire.broker.repair.salvage import FETCHED, salvage
 from orderwire.broker.wire.batch import walk
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import FileSlice
 
@@ -78,7 +78,7 @@ def repaired(storage: Storage) -> PartitionLog:
 def check(log: PartitionLog, lost: set[int]) -> None:
     assert served(log) == sorted(set(range(END)) - lost)
     assert {each for hole in log.damaged_ranges for each in range(hole.start, hole.end)} == lost
-    assert log.append(batch(b"%08d" % END), 9, NOW_MS) == Appended(END, END)
+    assert log.append(batch(b"%08d" % END), 9, NOW_MS) == LogAppended(END, END)
 
 
 def batch_locations(folder: Path) -> Iterator[tuple[Path, range, set[int]]]:
@@ -191,7 +191,7 @@ def test_a_flipped_offset_after_a_corrupt_batch_does_not_move_records(folder: Pa
 def test_a_batch_inside_a_record_is_not_taken_for_the_next_batch() -> None:
     storage = MemoryStorage()
     log = PartitionLog.open(storage, LogConfig(), NOW_MS)
-    inner = build_batch([Record(b"inner")], base_offset=1, leader_epoch=0)
+    inner = build_batch([KafkaRecord(b"inner")], base_offset=1, leader_epoch=0)
     for value in (bytes(inner) + b"x" * 70, b"%08d" % 1):
         log.append(batch(value), 0, NOW_MS)
     log.close()
@@ -223,7 +223,7 @@ def test_fetched_batches_restore_the_files_and_the_producer_state(folder: Path) 
     log = repaired(storage)
     assert last.read_bytes() == (whole / last.name).read_bytes()
     retry = batch(b"a", b"b", producer=(PRODUCER, 0, END - 2))
-    assert log.append(retry, 2, NOW_MS) == Appended(END - 2, END - 1, duplicate=True)
+    assert log.append(retry, 2, NOW_MS) == LogAppended(END - 2, END - 1, duplicate=True)
     check(log, set())
 
 
@@ -291,5 +291,5 @@ def test_a_producer_continues_after_its_lost_last_batch(folder: Path) -> None:
     flip(path, positions[-1])
     repaired(DiskStorage(folder)).close()
     log = repaired(DiskStorage(folder))
-    assert log.append(batch(b"a", producer=(PRODUCER, 0, END)), 2, NOW_MS) == Appended(END, END)
+    assert log.append(batch(b"a", producer=(PRODUCER, 0, END)), 2, NOW_MS) == LogAppended(END, END)
     assert isinstance(log.append(batch(b"b", producer=(PRODUCER, 0, END + 2)), 2, NOW_MS), Refused)

@@ -13,7 +13,7 @@ from orderwire.broker.replica_manager.disk_health import (
     DiskState,
 )
 from orderwire.broker.replica_manager.suspended_replicas import LEADERLESS_NS
-from orderwire.broker.replication.effects import Evict, Note, Resign
+from orderwire.broker.replication.effects import Evict, ReportEvent, Resign
 
 
 class Disks(World):
@@ -38,7 +38,7 @@ class Disks(World):
         self.manager.check_space(self.now, full=full)
 
     def requests(self):
-        return [each for each in self.effects if not isinstance(each, Note)]
+        return [each for each in self.effects if not isinstance(each, ReportEvent)]
 
     @property
     def is_open(self):

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import BrokerAddress, Question
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replica_manager.lane_ranks import UNKNOWN, WAIT_NS, LaneRanks, lane_of
 from orderwire.kafka.error_codes import ErrorCode
 
-TOPIC = Topic("t", bytes(range(16)), 1, {}, ((0, 1, 2),))
+TOPIC = KafkaTopic("t", bytes(range(16)), 1, {}, ((0, 1, 2),))
 
 
 class Brokers:

@@ -7,8 +7,13 @@ import msgspec
 
 from orderwire.broker.metadata.cluster import BrokerAddress, Done, placed
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import Topic
-from orderwire.broker.replica_manager.maintenance import PERIOD_NS, SETTLE_NS, Upkeep, filled_up
+from orderwire.broker.metadata.topics import KafkaTopic
+from orderwire.broker.replica_manager.maintenance import (
+    PERIOD_NS,
+    SETTLE_NS,
+    BrokerUpkeep,
+    filled_up,
+)
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.settings import BrokerSettings
 from orderwire.kafka.error_codes import ErrorCode
@@ -21,8 +26,8 @@ def ids(*numbers: int) -> list[BrokerId]:
     return [BrokerId(number) for number in numbers]
 
 
-def topic(*replicas: tuple[int, ...], replication: int = 3, name: str = "t") -> Topic:
-    return Topic(name, name.encode() * 16, len(replicas), {}, replicas, replication)
+def topic(*replicas: tuple[int, ...], replication: int = 3, name: str = "t") -> KafkaTopic:
+    return KafkaTopic(name, name.encode() * 16, len(replicas), {}, replicas, replication)
 
 
 def test_each_partition_prefers_another_leader() -> None:
@@ -77,7 +82,7 @@ def test_a_preferred_leader_that_stays_in_sync_gets_its_partition_back() -> None
     )
     bad: dict[int, str] = {}
     replicas.disks = SimpleNamespace(bad=lambda: bad)
-    upkeep = Upkeep(broker, replicas)
+    upkeep = BrokerUpkeep(broker, replicas)
     upkeep.look_soon(NOW)
 
     def after(seconds: int) -> int:
@@ -114,7 +119,7 @@ class Cluster:
     def __init__(self) -> None:
         self.alive = ids(0)
         self.sure = True
-        self.changed: list[tuple[Topic, Done]] = []
+        self.changed: list[tuple[KafkaTopic, Done]] = []
 
     def brokers(self) -> list[BrokerAddress]:
         return [BrokerAddress(one, "h", 1) for one in self.alive]
@@ -122,22 +127,22 @@ class Cluster:
     def is_sure(self) -> bool:
         return self.sure
 
-    def change(self, changed: Topic, done: Done) -> None:
+    def change(self, changed: KafkaTopic, done: Done) -> None:
         self.changed.append((changed, done))
 
 
-class Topics(list[Topic]):
-    def config(self, topic: Topic, name: str) -> str:
+class Topics(list[KafkaTopic]):
+    def config(self, topic: KafkaTopic, name: str) -> str:
         return "false"
 
 
-def kept(cluster: Cluster, *topics: Topic) -> tuple[Upkeep, list[Topic]]:
+def kept(cluster: Cluster, *topics: KafkaTopic) -> tuple[BrokerUpkeep, list[KafkaTopic]]:
     known = Topics(topics)
     broker: Any = SimpleNamespace(
         topics=known, all_partitions=lambda: iter(()), settings=BrokerSettings()
     )
     replicas: Any = SimpleNamespace(cluster=cluster, me=cluster.me, disks=SimpleNamespace(bad=dict))
-    return Upkeep(broker, replicas), known
+    return BrokerUpkeep(broker, replicas), known
 
 
 def test_the_first_live_broker_adds_replicas_one_topic_at_a_time() -> None:

@@ -7,12 +7,12 @@ import pytest
 from broker_harness.nodes import decode
 from broker_harness.replicated_world import ALL, ID, World, produce, produced
 
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.metadata.cluster import Question
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replica_manager.leader_probe import HEAR_NS
 from orderwire.broker.replica_manager.metadata_wait import HELD_BYTES_MAX, HOLD_NS, Named
-from orderwire.broker.replication.effects import Note, Recovered
+from orderwire.broker.replication.effects import Recovered, ReportEvent
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.replies import Outcome
 from orderwire.kafka.apis import ApiKey
@@ -62,7 +62,7 @@ def test_a_request_waits_for_the_metadata_of_a_new_topic() -> None:
     token, done = world.begin(ApiKey.DELETE_RECORDS, 2, records("u"))
     assert done is Outcome.PARKED
     assert [asked for asked, _ in world.cluster.learning] == [["u"]]
-    world.broker.topic_changed(Topic("u", NEW, 1, {}, (ALL,)), world.now)
+    world.broker.topic_changed(KafkaTopic("u", NEW, 1, {}, (ALL,)), world.now)
     assert world.learn() == ["u"]
     world.cluster.answer(Question.START, 0)  # the members have forgotten as much
     world.take()
@@ -110,7 +110,7 @@ def test_a_topic_is_changed_as_it_is_in_zookeeper() -> None:
     world.begin(ApiKey.CREATE_PARTITIONS, 2, ask)
     assert world.cluster.changed == []
     configs = {"orderwire.mode": "active-active", "retention.ms": "7"}
-    newer = Topic("t", ID, 1, configs, (ALL,))
+    newer = KafkaTopic("t", ID, 1, configs, (ALL,))
     world.broker.topic_changed(newer, world.now)
     assert world.learn() == ["t"]
     ((grown, _),) = world.cluster.changed
@@ -247,13 +247,13 @@ def test_a_recovered_leader_accepts_the_waiting_requests(version: int, places: i
     world = World("active-standby", partitions=places)
     for replica in world.replicas:
         replica.takes_produce = False
-        replica.at_once = Appended(7, 7, False)
+        replica.at_once = LogAppended(7, 7, False)
     token, done = world.begin(ApiKey.PRODUCE, version, produce(places=places))
     assert done is Outcome.PARKED
     for index, replica in enumerate(world.replicas):
         assert token not in world.late
         replica.takes_produce = True
-        world.tell(Note(Recovered(3, 0)), index=index)
+        world.tell(ReportEvent(Recovered(3, 0)), index=index)
     done = decode(ApiKey.PRODUCE, version, world.late[token])
     assert [one.base_offset for one in done.responses[0].partition_responses] == [7] * places
 
@@ -273,7 +273,7 @@ def test_the_request_of_a_disconnected_client_is_dropped() -> None:
     token, _ = world.begin(ApiKey.PRODUCE, 9, produce())
     world.broker.parked.forget(token)
     world.replica.takes_produce = True
-    world.tell(Note(Recovered(3, 0)))
+    world.tell(ReportEvent(Recovered(3, 0)))
     assert world.replica.asked == []
     assert not world.settling.holds_any
 

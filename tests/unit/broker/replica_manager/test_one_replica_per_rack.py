@@ -1,11 +1,11 @@
 """Replicas that are added later respect `--one-replica-per-rack`."""
 
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replica_manager.maintenance import filled_up
 
 
 def test_a_partition_waits_for_a_third_rack():
-    short = Topic("t", b"t" * 16, 1, {}, ((0, 1),), 3)
+    short = KafkaTopic("t", b"t" * 16, 1, {}, ((0, 1),), 3)
 
     def filled(racks, *, one_per_rack=True):
         topic = filled_up(short, list(racks), [short], racks, one_per_rack=one_per_rack)

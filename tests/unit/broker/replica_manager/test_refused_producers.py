@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from orderwire.broker.log import Appended, LogConfig, MemoryStorage, PartitionLog
+from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage, PartitionLog
 from orderwire.broker.replica_manager import refused_producers
 from orderwire.broker.replica_manager.refused_producers import PATIENCE_NS, RefusedProducers
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kernel import Instant
 
 TOPIC = b"t" * 16
@@ -15,7 +15,7 @@ TOPIC = b"t" * 16
 
 def batch(sequence: int, producer_id: int = 7, epoch: int = 0) -> bytearray:
     return build_batch(
-        [Record(b"x", timestamp=1)],
+        [KafkaRecord(b"x", timestamp=1)],
         producer_id=producer_id,
         producer_epoch=epoch,
         base_sequence=sequence,
@@ -60,7 +60,7 @@ def test_a_log_that_knows_the_producer_checks_the_sequence_itself(
     early: Callable[..., bool], log: PartitionLog
 ) -> None:
     assert early(batch(1))
-    assert isinstance(log.append(batch(0), 0, 0), Appended)
+    assert isinstance(log.append(batch(0), 0, 0), LogAppended)
     assert not early(batch(1))
 
 

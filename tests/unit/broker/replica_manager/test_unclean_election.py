@@ -7,7 +7,7 @@ from broker_harness.replica_group import ReplicaGroup
 from broker_harness.replicated_world import ALL, ID, World
 from broker_harness.replication_cores import CORES
 
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.metadata.cluster import Question
 from orderwire.broker.replica_manager.unclean_election import put_in_place
 from orderwire.broker.replication.effects import Replace
@@ -110,7 +110,7 @@ def test_the_winner_keeps_the_records_above_its_own_high_watermark(mode):
             for each in group.ids:
                 group.sync(each)
             group.pass_time(1, run=False)
-    assert isinstance(group.answers[token], Appended)
+    assert isinstance(group.answers[token], LogAppended)
     group.held.add((leader, winner))
     group.run()
     assert (group.at(winner).high_watermark, group.at(informed).high_watermark) == (0, 1)

@@ -7,7 +7,7 @@ from broker_harness.replica_group import ReplicaGroup
 from broker_harness.replication_cores import CORES
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Appended, MemoryStorage
+from orderwire.broker.log import LogAppended, MemoryStorage
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.settings import Mode
 
@@ -25,7 +25,7 @@ def group_of(mode, **settings):
 def write(group, value):
     token = group.produce(value)
     group.pass_time(100)
-    assert isinstance(group.answers[token], Appended)
+    assert isinstance(group.answers[token], LogAppended)
 
 
 def crash_all(group):

@@ -6,7 +6,7 @@ import pytest
 from broker_harness.counting_storage import CountingStorage
 from broker_harness.replica_group import ReplicaGroup
 
-from orderwire.broker.log import Appended, LogConfig, LogDamaged, PartitionLog
+from orderwire.broker.log import LogAppended, LogConfig, LogDamaged, PartitionLog
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
 from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
@@ -14,7 +14,7 @@ from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import HEADER_BYTES
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kernel import NS_PER_MS, Instant
 
 MODES = list(Mode)
@@ -74,7 +74,7 @@ def filled(mode: Mode) -> tuple[ReplicaGroup, Opening]:
     for number in range(6):
         token = group.produce(b"%d" % number)
         group.pass_time(20)
-        assert isinstance(group.answers[token], Appended)
+        assert isinstance(group.answers[token], LogAppended)
     return group, opening
 
 
@@ -131,7 +131,7 @@ def test_a_damaged_replica_is_not_elected_even_when_it_is_the_first(mode: Mode) 
     assert same(group)
     token = group.produce(b"more")
     group.pass_time(20)
-    assert group.answers[token] == Appended(6, 6)
+    assert group.answers[token] == LogAppended(6, 6)
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
@@ -196,7 +196,7 @@ def test_a_corrupt_log_is_not_truncated_before_the_corruption_is_recorded() -> N
     storage = CountingStorage()
     log = PartitionLog.open(storage, LogConfig(), 0)
     for number in range(4):
-        log.append(build_batch([Record(value=b"%d" % number)]), 0, 0)
+        log.append(build_batch([KafkaRecord(value=b"%d" % number)]), 0, 0)
     file = storage.open(LOG)
     whole = bytearray(file.read(0, file.size))
     whole[file.size // 4 + HEADER_BYTES + 3] ^= 1

@@ -4,7 +4,7 @@ import msgspec
 
 from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog
 from orderwire.broker.replication.durable_state import DurableState
-from orderwire.broker.replication.effects import Elect, LostRange, Note, RecordLoss, Resign
+from orderwire.broker.replication.effects import Elect, LostRange, RecordLoss, ReportEvent, Resign
 from orderwire.broker.replication.leadership import PRECEDENCE_NS, Leadership
 from orderwire.broker.replication.view import BrokerId, Loss, PartitionView
 from orderwire.kernel import NS_PER_S, Instant
@@ -88,7 +88,7 @@ def test_an_unclean_election_accepts_an_empty_replica_which_reports_the_loss() -
     losses = (Loss(5, 3, 9, True),)
     me.viewed(view(5, ME, isr=(ME,), version=9, losses=losses), NOW)
     assert me.unclean, "until its epoch is over"
-    assert me.record_loss(3, 9, NOW) == (True, [Note(LostRange(5, 3, 9, True))])
+    assert me.record_loss(3, 9, NOW) == (True, [ReportEvent(LostRange(5, 3, 9, True))])
     me.step_down()
     me.viewed(view(5, isr=(ME,), version=9, losses=losses), NOW)
     me.viewed(view(6, ME, isr=(ME,), version=9, losses=losses), NOW)

@@ -8,7 +8,7 @@ from broker_harness.replication_lanes import Side, batch
 from broker_harness.standby_group import Group, running
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication.settings import Coordination, OrphanPolicy, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kafka.error_codes import ErrorCode
@@ -47,7 +47,7 @@ def test_a_standby_partition_applies_a_new_min_isr() -> None:
     assert refused.error is ErrorCode.NOT_ENOUGH_REPLICAS
     configure(group, min_insync_replicas=1)
     assert group.high(0) == 1, "what waited for a second replica is committed"
-    assert isinstance(group.answers[group.send(0, b"alone")], Appended)
+    assert isinstance(group.answers[group.send(0, b"alone")], LogAppended)
     configure(group, min_insync_replicas=2)
     assert isinstance(group.answers[group.send(0, b"again")], Refused)
 

@@ -8,7 +8,7 @@ from broker_harness.standby_group import Group, running
 
 from orderwire.broker.log import LogConfig, LogDamaged, MemoryStorage, PartitionLog
 from orderwire.broker.log.model import DAMAGED
-from orderwire.broker.metadata.topics import Topic, TopicSettings, TopicStore
+from orderwire.broker.metadata.topics import KafkaTopic, TopicSettings, TopicStore
 from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.effects import Resign
@@ -90,5 +90,6 @@ def test_a_new_default_mode_does_not_apply_to_existing_replicas() -> None:
     settings = TopicSettings(configs={"orderwire.mode": "active-active-lanes"})
     topics = TopicStore(MemoryStorage(), settings, Random(0))
     assert (
-        topics.config(Topic("t", bytes(16), 1, {}, ((0,),)), "orderwire.mode") == "active-standby"
+        topics.config(KafkaTopic("t", bytes(16), 1, {}, ((0,),)), "orderwire.mode")
+        == "active-standby"
     )

@@ -13,7 +13,7 @@ from orderwire.broker.security.login import (
     CheckAside,
     LoggedIn,
     Login,
-    Refusal,
+    LoginRefusal,
 )
 from orderwire.broker.security.scram import (
     MESSAGE_BYTES_MAX,
@@ -87,10 +87,12 @@ def test_only_the_right_password_logs_in(
     done = one.authenticate(proof_of(mechanism, user, password, challenge.data))
     assert isinstance(done, LoggedIn) is is_right
     if not is_right:
-        assert done == Refusal(ErrorCode.SASL_AUTHENTICATION_FAILED, NO_SUCH_LOGIN)
+        assert done == LoginRefusal(ErrorCode.SASL_AUTHENTICATION_FAILED, NO_SUCH_LOGIN)
         assert one.principal is None
         again = one.authenticate(proof_of(mechanism, user, "pencil", challenge.data))
-        assert again == Refusal(ErrorCode.ILLEGAL_SASL_STATE, "unexpected SaslAuthenticate request")
+        assert again == LoginRefusal(
+            ErrorCode.ILLEGAL_SASL_STATE, "unexpected SaslAuthenticate request"
+        )
 
 
 def test_unknown_users_look_like_known_ones() -> None:
@@ -134,7 +136,7 @@ def test_names_are_unescaped() -> None:
 )
 def test_malformed_first_messages_are_refused(data: bytes) -> None:
     refused = login(Mechanism.SCRAM_SHA_256).authenticate(data)
-    assert isinstance(refused, Refusal)
+    assert isinstance(refused, LoginRefusal)
     assert refused.error is ErrorCode.SASL_AUTHENTICATION_FAILED
 
 
@@ -154,7 +156,7 @@ def test_malformed_final_messages_are_refused(data: bytes) -> None:
     one = login(Mechanism.SCRAM_SHA_256)
     one.authenticate(FIRST)
     refused = one.authenticate(data)
-    assert isinstance(refused, Refusal)
+    assert isinstance(refused, LoginRefusal)
     assert one.principal is None
 
 
@@ -164,7 +166,7 @@ def test_plain_is_verified_once_in_a_worker_thread() -> None:
     aside = one.authenticate(b"\0user\0pencil")
     assert isinstance(aside, CheckAside)
     assert "pencil" not in repr(aside)
-    assert isinstance(one.authenticate(b"\0user\0pencil"), Refusal)
+    assert isinstance(one.authenticate(b"\0user\0pencil"), LoginRefusal)
     one = login(Mechanism.PLAIN, known)
     aside = one.authenticate(b"user\0user\0pencil")
     assert isinstance(aside, CheckAside)
@@ -181,12 +183,12 @@ def test_plain_refuses_wrong_credentials(user: str, password: str) -> None:
     aside = one.authenticate(f"\0{user}\0{password}".encode())
     assert isinstance(aside, CheckAside)
     refused = one.checked(is_right=known.is_right(aside.login))
-    assert refused == Refusal(ErrorCode.SASL_AUTHENTICATION_FAILED, NO_SUCH_LOGIN)
+    assert refused == LoginRefusal(ErrorCode.SASL_AUTHENTICATION_FAILED, NO_SUCH_LOGIN)
 
 
 @pytest.mark.parametrize("data", [b"", b"user", b"\0user", b"\0\0x", b"\0user\0", b"a\0b\0c\0d"])
 def test_malformed_plain_is_refused(data: bytes) -> None:
-    assert isinstance(login(Mechanism.PLAIN).authenticate(data), Refusal)
+    assert isinstance(login(Mechanism.PLAIN).authenticate(data), LoginRefusal)
     with pytest.raises(RemoteProtocolError, match="PLAIN"):
         PlainLogin.parse(data)
 
@@ -199,7 +201,9 @@ def test_handshake_comes_first_and_once() -> None:
     assert one.handshake("SCRAM-SHA-512") is ErrorCode.NONE
     assert one.handshake("SCRAM-SHA-512") is ErrorCode.ILLEGAL_SASL_STATE
     early = Login(accounts(), SCRAM, lambda: NONCE).authenticate(FIRST)
-    assert early == Refusal(ErrorCode.ILLEGAL_SASL_STATE, "unexpected SaslAuthenticate request")
+    assert early == LoginRefusal(
+        ErrorCode.ILLEGAL_SASL_STATE, "unexpected SaslAuthenticate request"
+    )
 
 
 def test_corrupt_credentials_are_counted_and_unusable() -> None:

@@ -12,7 +12,7 @@ from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.doubts import Doubt, read_doubts, write_doubts
 from orderwire.broker.transactions.markers import MarkerWriter
 from orderwire.broker.wire.batch import TRANSACTIONAL
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import add_partitions_to_txn as adding
@@ -65,7 +65,7 @@ class Line(Node):
             key = self.producer, index
             self.sequences[key] = self.sequences.get(key, -1) + 1
             batch = build_batch(
-                [Record(b"v", timestamp=self.now // NS_PER_MS)],
+                [KafkaRecord(b"v", timestamp=self.now // NS_PER_MS)],
                 attributes=TRANSACTIONAL,
                 producer_id=self.producer[0],
                 producer_epoch=self.producer[1],

@@ -6,7 +6,7 @@ from broker_harness.nodes import decode
 from broker_harness.replicated_world import World, produced
 from msgspec.structs import replace
 
-from orderwire.broker.log import Appended
+from orderwire.broker.log import LogAppended
 from orderwire.broker.requests.changes import of_the_cluster
 from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
 from orderwire.kafka.apis import ApiKey
@@ -32,7 +32,7 @@ def test_a_clients_topic_is_not_replayed_and_transactions_are_refused(world):
 
 
 def test_a_clients_topic_stays_writable_and_deletable_and_keeps_its_policy(world):
-    world.replica.at_once = Appended(0, 0)
+    world.replica.at_once = LogAppended(0, 0)
     data = [produce.PartitionProduceData(0, batch(b"x"))]
     topics = [produce.TopicProduceData(TRANSACTIONS_TOPIC, partition_data=data)]
     _, reply = world.send(ApiKey.PRODUCE, 9, produce.ProduceRequest(None, -1, 1_000, topics))

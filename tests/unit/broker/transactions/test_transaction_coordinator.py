@@ -5,10 +5,10 @@ import pytest
 from orderwire.broker.transactions.coordinator import TransactionCoordinator
 from orderwire.broker.transactions.model import (
     EPOCH_MAX,
-    State,
     Transaction,
     TransactionCounters,
     TransactionSettings,
+    TxnState,
 )
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import NS_PER_S
@@ -33,7 +33,7 @@ def test_a_decision_can_be_repeated_but_not_reversed():
     assert rules.add_partitions("x", producer, T, 0) is ErrorCode.CONCURRENT_TRANSACTIONS
     assert init(rules) is ErrorCode.CONCURRENT_TRANSACTIONS
     rules.wake(3_600 * NS_PER_S)
-    assert rules.get("x").state is State.PREPARE_COMMIT
+    assert rules.get("x").state is TxnState.PREPARE_COMMIT
     rules.complete("x", 0)
     assert rules.end("x", producer, commit=True, now=0) is ErrorCode.NONE
     assert rules.end("x", producer, commit=False, now=0) is ErrorCode.INVALID_TXN_STATE
@@ -46,7 +46,7 @@ def test_a_producer_may_retry_its_own_bump_until_a_successor_arrives():
     successor = init(rules)
     rules.add_partitions("x", successor, T, 0)
     assert init(rules, first) is init(rules, (7, 1)) is ErrorCode.PRODUCER_FENCED
-    assert rules.get("x").state is State.ONGOING
+    assert rules.get("x").state is TxnState.ONGOING
 
 
 @pytest.mark.parametrize("ongoing", [False, True])
@@ -76,7 +76,7 @@ def test_the_timeout_counts_from_the_first_partition_and_survives_a_failover():
     for each in (rules, successor):
         assert each.next_deadline() == 15 * NS_PER_S
         each.wake(15 * NS_PER_S)
-        assert each.get("x").state is State.PREPARE_ABORT
+        assert each.get("x").state is TxnState.PREPARE_ABORT
         assert each.end("x", producer, commit=True, now=0) is ErrorCode.PRODUCER_FENCED
 
 

@@ -28,7 +28,7 @@ from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.model import EPOCH_MAX, Transaction
 from orderwire.broker.wire.batch import TRANSACTIONAL
 from orderwire.broker.wire.marker import Marker
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import add_partitions_to_txn as adding
@@ -98,7 +98,7 @@ class Session:
 
     def write_request(self, index, sequence=0, transactional_id="x"):
         batch = build_batch(
-            [Record(b"v", timestamp=self.node.now // NS_PER_MS)],
+            [KafkaRecord(b"v", timestamp=self.node.now // NS_PER_MS)],
             attributes=TRANSACTIONAL,
             producer_id=self.producer[0],
             producer_epoch=self.producer[1],

@@ -7,7 +7,7 @@ from broker_harness.logs import NOW_MS
 
 from orderwire.broker.wire.batch import HEADER_BYTES
 from orderwire.broker.wire.record_scan import timestamp_range
-from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 from orderwire.kernel.errors import RemoteProtocolError
 
 
@@ -36,19 +36,19 @@ def test_valid_batches_of_every_layout():
         for _ in range(5):
             headers = (("h" * rng.choice([0, 3, 70]), rng.choice(fields)),) * rng.choice([0, 0, 2])
             at_ms = NOW_MS + rng.randint(-9, 9) * rng.choice([1, 100, 10**9])
-            record = Record(rng.choice(fields), rng.choice(fields), at_ms, headers)
+            record = KafkaRecord(rng.choice(fields), rng.choice(fields), at_ms, headers)
             records += [record] * rng.choice([1, 2, 40])
         batch = build_batch(records)
         assert by_scan(batch, records) == by_reader(batch) is not None
 
 
 def test_offset_deltas_of_every_width():
-    records = [Record(b"", timestamp=NOW_MS + n // 1000) for n in range(66_000)]
+    records = [KafkaRecord(b"", timestamp=NOW_MS + n // 1000) for n in range(66_000)]
     assert by_scan(build_batch(records), records) == (NOW_MS, NOW_MS + 65)
 
 
 def test_timestamps_beyond_64_bits_do_not_wrap():
-    records = [Record(b"", timestamp=0), Record(b"", timestamp=2**63 - 1)]
+    records = [KafkaRecord(b"", timestamp=0), KafkaRecord(b"", timestamp=2**63 - 1)]
     body = build_batch(records)[HEADER_BYTES:]
     assert timestamp_range(body, 2, 2**63 - 1) == (2**63 - 1, 2**64 - 2)
 
@@ -58,7 +58,7 @@ def test_timestamps_beyond_64_bits_do_not_wrap():
     ("count", "headers"), [(85, ()), (3, (("", b"x"),)), (2, (("", bytes(70)),))]
 )
 def test_every_corrupted_byte(count, headers, bit):
-    records = [Record(b"v", b"k", NOW_MS, headers)] * count
+    records = [KafkaRecord(b"v", b"k", NOW_MS, headers)] * count
     batch = build_batch(records)
     for at in range(HEADER_BYTES, len(batch)):
         batch[at] ^= bit

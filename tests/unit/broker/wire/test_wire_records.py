@@ -8,16 +8,16 @@ from kafka.record.memory_records import MemoryRecords, MemoryRecordsBuilder
 from orderwire.broker.wire import compression
 from orderwire.broker.wire.batch import CRC_FROM, place, read_header, walk
 from orderwire.broker.wire.compression import Compression, compress, decompress
-from orderwire.broker.wire.records import Record, build_batch, read_records
+from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
 from orderwire.kernel.errors import RemoteProtocolError
 
 CODECS = list(Compression)
 
 
-def records(count: int, seed: str) -> list[Record]:
+def records(count: int, seed: str) -> list[KafkaRecord]:
     chance = Random(seed)
     return [
-        Record(
+        KafkaRecord(
             value=chance.choice((None, b"", chance.randbytes(chance.randint(0, 300)))),
             key=chance.choice((None, b"key")),
             timestamp=1_700_000_000_000 + chance.randint(-5_000, 5_000),
@@ -54,7 +54,8 @@ def test_kafka_python_reads_what_we_build(codec: Compression) -> None:
 def test_we_read_what_kafka_python_builds(codec: Compression) -> None:
     builder = MemoryRecordsBuilder(magic=2, compression_type=int(codec), batch_size=1 << 20)
     given = [
-        Record(b"v%d" % index, b"k", timestamp=1_000 + index, offset=index) for index in range(30)
+        KafkaRecord(b"v%d" % index, b"k", timestamp=1_000 + index, offset=index)
+        for index in range(30)
     ]
     for each in given:
         builder.append(timestamp=each.timestamp, key=each.key, value=each.value)
@@ -63,7 +64,7 @@ def test_we_read_what_kafka_python_builds(codec: Compression) -> None:
 
 
 def test_place_touches_offset_and_epoch_only() -> None:
-    batch = build_batch([Record(b"x")])
+    batch = build_batch([KafkaRecord(b"x")])
     before = bytes(batch)
     place(batch, 0, read_header(batch).batch_length, 1 << 40, 9)
     header = read_header(batch)
@@ -73,7 +74,7 @@ def test_place_touches_offset_and_epoch_only() -> None:
 
 
 def test_walk_leaves_a_cut_batch_out() -> None:
-    one, two = build_batch([Record(b"1")]), build_batch([Record(b"2")])
+    one, two = build_batch([KafkaRecord(b"1")]), build_batch([KafkaRecord(b"2")])
     for cut in range(len(two)):
         assert [at for at, _ in walk(one + two[:cut])] == [0]
     assert [at for at, _ in walk(one + two)] == [0, len(one)]

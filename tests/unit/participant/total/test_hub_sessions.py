@@ -12,15 +12,15 @@ from orderwire.aio.net.identity import Identity
 from orderwire.ordering.total.pdu import Member
 from orderwire.participant.total.durable.reports import StreamInfo
 from orderwire.participant.total.hub import messages as m
-from orderwire.participant.total.hub.sessions import Sessions
-from orderwire.participant.total.hub.state import State
+from orderwire.participant.total.hub.sessions import HubSessions
+from orderwire.participant.total.hub.state import HubState
 
 HUB = Member(0, 1)
 
 
 def started():
-    sessions = Sessions(State(era=1, view=0, least=1, quarantine_ns=50))
-    sessions.install({HUB: m.Status(1, "1", False, True, 1, 1, 50)})
+    sessions = HubSessions(HubState(era=1, view=0, least=1, quarantine_ns=50))
+    sessions.install({HUB: m.HubStatus(1, "1", False, True, 1, 1, 50)})
     return sessions
 
 
@@ -37,12 +37,12 @@ def random_change(rng, state, written):
         return attached(session)
     session = rng.choice(live)
     if kind < 0.08:
-        return m.Ended(session, 1, rng.random() < 0.5)
+        return m.SessionEnded(session, 1, rng.random() < 0.5)
     if kind < 0.2:
         return m.Logged(state.term, rng.randint(state.logged, state.ticket), {})
     parts = written[session]
     mask = None if rng.random() < 0.3 else m.encode_mask(rng.getrandbits(8))
-    parts.append(m.Part(len(parts), 1, b"%d" % session, mask, state.view, 0))
+    parts.append(m.MessagePart(len(parts), 1, b"%d" % session, mask, state.view, 0))
     if rng.random() < 0.4:
         parts[-1].stream = session
         parts[-1].info = StreamInfo(session, "t", Persistent(), "", None, b"", False)
@@ -61,11 +61,11 @@ def test_clients_get_one_order_and_a_copy_of_the_state_continues_alike(seed):
             each.apply(HUB, m.decode_operation(m.encode(change)), step)
         assert copy.state == state
         if step % 25 == 0:
-            copy = Sessions(msgspec.msgpack.decode(m.encode(state), type=State))
+            copy = HubSessions(msgspec.msgpack.decode(m.encode(state), type=HubState))
         tickets |= {(it.session, it.parts[-1].number): it.ticket for it in state.waiting}
         for session, client in state.clients.items():
             for item in map(m.decode_item, client.items):
-                if isinstance(item, m.Delivery):
+                if isinstance(item, m.HubDelivery):
                     source = int(item.payload)
                     part = written[source][item.number]
                     assert not part.stream or tickets[source, item.number] <= state.logged
@@ -87,7 +87,7 @@ def test_a_client_that_never_reads_is_excluded_at_the_limit(monkeypatch):
     for session in 1, 2:
         sessions.apply(HUB, attached(session), 0)
     for number in range(11):
-        part = m.Part(number, 1, bytes(10_000), m.encode_mask(0b10), sessions.state.view, 0)
+        part = m.MessagePart(number, 1, bytes(10_000), m.encode_mask(0b10), sessions.state.view, 0)
         sessions.apply(HUB, m.Submit(1, 1, number - 1, [part]), 0)
     assert list(sessions.state.clients) == [1]
     sessions.apply(HUB, attached(3), 10)

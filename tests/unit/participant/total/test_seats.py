@@ -9,8 +9,8 @@ from orderwire.kernel import Instant, ProcessId, RemoteProtocolError
 from orderwire.ordering.total.pdu import Member
 from orderwire.participant.envelopes import pack_envelopes
 from orderwire.participant.total.payload import (
-    Entry,
     Greeting,
+    WriteEntry,
     decode,
     digest,
     encode_greeting,
@@ -97,10 +97,12 @@ def test_messages_round_trip() -> None:
     said = Greeting(ProcessId(2), "ana", digest("order", "group"))
     assert decode(encode_greeting(said)) == said
     stamp = encode_stamp(Instant(12))
-    assert decode(head("a/b", several=False) + stamp + b"x") == Entry("a/b", Instant(12), (b"x",))
+    assert decode(head("a/b", several=False) + stamp + b"x") == WriteEntry(
+        "a/b", Instant(12), (b"x",)
+    )
     ((packed, _, _),) = pack_envelopes([Envelope(b"x"), Envelope(b"yy")], 100)
     batch = decode(head("a/b", several=True) + stamp + packed)
-    assert isinstance(batch, Entry)
+    assert isinstance(batch, WriteEntry)
     assert [*batch.data] == [b"x", b"yy"]
 
 

@@ -15,10 +15,14 @@ from orderwire.cli.audit import follow as command
 from orderwire.cli.main import main
 from orderwire.pipeline import PipelineError, TopicChangedError, follow_audit
 from orderwire.pipeline.analysis.audit import follow, trace_cursor
-from orderwire.pipeline.analysis.audit.live import LiveAudit, Progress
+from orderwire.pipeline.analysis.audit.live import AuditProgress, LiveAudit
 from orderwire.pipeline.log.offsets import TopicPartition, Watermarks
 from orderwire.pipeline.storage.lake_files import exclusive
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.trace.reader import record_bytes
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
@@ -37,7 +41,7 @@ def trace_of(**settings):
 
 
 GOOD = trace_of()
-FAULTY = trace_of(faults=Faults(delayed=0.05, doubled=0.01, vanished=0.01))
+FAULTY = trace_of(faults=SyntheticFaults(delayed=0.05, doubled=0.01, vanished=0.01))
 
 
 class Polls:
@@ -125,7 +129,7 @@ def test_a_backlog_is_read_in_the_order_of_time(broker, monkeypatch):
             members=MEMBERS,
             fan_out=2,
             interval_ns=200_000_000,
-            faults=Faults(doubled=0.03),
+            faults=SyntheticFaults(doubled=0.03),
         )
     )
     publish(broker, trace)
@@ -136,7 +140,7 @@ def test_a_backlog_is_read_in_the_order_of_time(broker, monkeypatch):
 
 def test_an_idle_run_is_checked_and_can_resume(broker, monkeypatch):
     monkeypatch.setattr(follow, "POLL_SECONDS", 20)
-    trace = trace_of(events=60, faults=Faults(doubled=0.2))
+    trace = trace_of(events=60, faults=SyntheticFaults(doubled=0.2))
     is_end = pc.field("kind") == "end"
     ends = trace.filter(is_end)
     at = ends.schema.get_field_index("time_ns")
@@ -213,7 +217,7 @@ def test_unusable_checkpoints_are_refused(broker, tmp_path):
     refused("is not an audit's checkpoint", checkpoint=tmp_path)
     with exclusive(tmp_path / "audit/lock", "test", 0):
         refused("another streaming audit is running")
-    LiveAudit(tmp_path / "spark").commit(Progress(batch=0), [])
+    LiveAudit(tmp_path / "spark").commit(AuditProgress(batch=0), [])
     refused("belongs to a Spark query", checkpoint=tmp_path / "spark")
     with pytest.raises(PipelineError, match="a Spark query cannot continue"):
         LiveAudit(tmp_path / "audit").take(None, 0)
@@ -240,7 +244,9 @@ def cli(broker, monkeypatch):
 
 def test_json_lines_and_exit_status(broker, cli, tmp_path):
     assert cli("--follow").exit_code == 1  # nothing to check
-    publish(broker, trace_of(algorithm="unordered", faults=Faults(delayed=0.05), run_id="free"))
+    publish(
+        broker, trace_of(algorithm="unordered", faults=SyntheticFaults(delayed=0.05), run_id="free")
+    )
     result = cli("--follow", "--json")
     assert result.exit_code == 0
     assert [json.loads(line)["type"] for line in result.stdout.splitlines()] == ["run", "summary"]
@@ -252,7 +258,9 @@ def test_json_lines_and_exit_status(broker, cli, tmp_path):
 
 
 def test_run_names_stay_text(broker, cli):
-    publish(broker, trace_of(run_id="[red]\x1b[2J\nx", events=60, faults=Faults(doubled=0.2)))
+    publish(
+        broker, trace_of(run_id="[red]\x1b[2J\nx", events=60, faults=SyntheticFaults(doubled=0.2))
+    )
     printed = cli("--follow").stdout
     assert "\x1b" not in printed
     assert "[red]\\u001b[2J\\nx: C1 (" in printed

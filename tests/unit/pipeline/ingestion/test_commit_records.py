@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.journal.records import Records, decode_record
+from orderwire.pipeline.journal.records import CommitRecords, decode_record
 from orderwire.pipeline.storage.lake import Lake
 
 VERSION_2 = (Path(__file__).parent / "fixtures/records_v2.jsonl").read_bytes().splitlines()
@@ -26,7 +26,7 @@ def test_version_2_is_read_whole():
 
 
 def test_a_record_is_never_overwritten(tmp_path):
-    records, first = Records(Lake(tmp_path), "events"), decode_record(VERSION_2[0], "fixture")
+    records, first = CommitRecords(Lake(tmp_path), "events"), decode_record(VERSION_2[0], "fixture")
     assert records.create(first)
     assert not records.create(msgspec.structs.replace(first, topics={}))
     assert records.read(first.batch) == first

@@ -7,7 +7,7 @@ import pytest
 
 from orderwire.pipeline.decoding.kinds import arrow_type
 from orderwire.pipeline.errors import LakeError, OptionError
-from orderwire.pipeline.journal.log import IngestLog, Tally, decode_commit
+from orderwire.pipeline.journal.log import IngestLog, PartitionTally, decode_commit
 from orderwire.pipeline.log.topic_probe import RecordDigest
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
@@ -32,7 +32,7 @@ def test_version_1_is_read_whole(tmp_path: Path) -> None:
         (5, 5),
         (0, 3),
     ]
-    assert commits[0].tallies == {0: Tally(rows=5, lowest=0, highest=6)}
+    assert commits[0].tallies == {0: PartitionTally(rows=5, lowest=0, highest=6)}
     assert [msgspec.json.encode(commit) for commit in reversed(commits)] == VERSION_1
 
 

@@ -8,7 +8,7 @@ import pytest
 from orderwire.persistence.status.records import StreamStatus
 from orderwire.pipeline.account.readings import Surveyed
 from orderwire.pipeline.ingestion.auto.log_retention import LogRetention
-from orderwire.pipeline.ingestion.auto.lookahead import Waiting
+from orderwire.pipeline.ingestion.auto.lookahead import WaitingRecords
 from orderwire.pipeline.ingestion.auto.settlement import Settlement
 
 DAY_MS = 86_400_000
@@ -40,7 +40,7 @@ def test_an_old_backlog_has_less_retention_left(counts_from, age_ms, is_near):
         "retention.ms": str(DAY_MS),
         "orderwire.retention.from": counts_from,
     }
-    waiting = Waiting(oldest_ms=time.time() * 1_000 - age_ms, records=1, size_bytes=100)
+    waiting = WaitingRecords(oldest_ms=time.time() * 1_000 - age_ms, records=1, size_bytes=100)
     assert retention_of(settings).is_near({"fleet": waiting}, waited_s=10) == is_near
 
 

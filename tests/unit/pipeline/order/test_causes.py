@@ -9,7 +9,7 @@ from order_harness.traffic import HOUR, Traffic
 
 from orderwire.pipeline.queries.order.parts import LocalParts
 from orderwire.pipeline.queries.order.reach import as_frontier, follow_in_slices, read_edges
-from orderwire.pipeline.queries.order.survey import Link, missing_causes
+from orderwire.pipeline.queries.order.survey import StreamLink, missing_causes
 from orderwire.pipeline.queries.order.tasks import follow_edges
 
 
@@ -52,18 +52,21 @@ def test_a_chain_that_keeps_leaving_its_slice_is_reported_incomplete():
     assert not complete
 
 
-SENSOR, MONITOR = Link(1, None, "sensor", "heat"), Link(2, None, "monitor", "alarms")
-PLAIN = Link(0, None, "", "")
+SENSOR, MONITOR = StreamLink(1, None, "sensor", "heat"), StreamLink(2, None, "monitor", "alarms")
+PLAIN = StreamLink(0, None, "", "")
 
 
 @pytest.mark.parametrize(
     ("links", "problem"),
     [
         ([SENSOR, MONITOR], "topics 'alarms', 'heat'"),
-        ([SENSOR, MONITOR._replace(cause=1), Link(3, None, "sensor", "log")], "'alarms', 'log'"),
+        (
+            [SENSOR, MONITOR._replace(cause=1), StreamLink(3, None, "sensor", "log")],
+            "'alarms', 'log'",
+        ),
         ([SENSOR, MONITOR._replace(topic="heat")], "writers 'monitor', 'sensor'"),
-        ([SENSOR, MONITOR, Link(3, 1, "sensor", "alarms")], "writers 'monitor', 'sensor'"),
-        ([Link(n, None, "w", f"t{n}") for n in range(1, 9)], "'t5' and 3 more"),
+        ([SENSOR, MONITOR, StreamLink(3, 1, "sensor", "alarms")], "writers 'monitor', 'sensor'"),
+        ([StreamLink(n, None, "w", f"t{n}") for n in range(1, 9)], "'t5' and 3 more"),
         ([PLAIN], "no row is from a persistent topic"),
     ],
 )
@@ -76,7 +79,12 @@ def test_rows_that_no_cause_connects_are_explained(links, problem):
     [
         [],
         [SENSOR, SENSOR._replace(stream=3), PLAIN],
-        [SENSOR, MONITOR, Link(2, 1, None, None), Link(3, None, "other sensor", "heat")],
+        [
+            SENSOR,
+            MONITOR,
+            StreamLink(2, 1, None, None),
+            StreamLink(3, None, "other sensor", "heat"),
+        ],
         [SENSOR._replace(cause=9), MONITOR._replace(cause=9)],
     ],
     ids=["no rows", "one writer", "a reply", "a common cause that is left out"],

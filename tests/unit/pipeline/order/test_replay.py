@@ -13,7 +13,7 @@ from order_harness.traffic import HOUR, SCHEMA, Traffic, in_order, in_slices
 from orderwire.pipeline.queries.order import slices, tasks
 from orderwire.pipeline.queries.order.blocks import prepare, read_block
 from orderwire.pipeline.queries.order.parts import LocalParts
-from orderwire.pipeline.queries.order.replay import Box, Replay, State
+from orderwire.pipeline.queries.order.replay import Box, Replay, ReplayState
 
 
 def in_one_task(rows):
@@ -83,7 +83,7 @@ def test_a_replay_continues_from_its_state_after_every_step(seeds):
         rng = Random(seed)
         rows = replace(Traffic.random(rng), duplicates=0.5).rows(rng, 40)
         layout, blocks = prepare(lambda changed, r=rows: LocalParts(read_block(changed, 0, r)), 1)
-        ((_, rows),), state, box = blocks.values, State.first(layout), Box.whole(layout)
+        ((_, rows),), state, box = blocks.values, ReplayState.first(layout), Box.whole(layout)
         whole, released, done = Replay(layout, rows, state, box, 4), [], False
         assert whole.advance()
         while not done:

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log import offsets as plan
-from orderwire.pipeline.log.offsets import Loss, OffsetRange, TopicPartition, Watermarks
+from orderwire.pipeline.log.offsets import OffsetLoss, OffsetRange, TopicPartition, Watermarks
 
 A0, A1, B0 = TopicPartition("a", 0), TopicPartition("a", 1), TopicPartition("b", 0)
 BOUNDS = {A0: Watermarks(3, 10), A1: Watermarks(0, 7)}
@@ -105,7 +105,7 @@ def test_split_makes_as_many_pieces_as_requested() -> None:
 
 def test_loss_at_either_end_is_found_and_clipped() -> None:
     wanted = [OffsetRange("a", 0, 0, 12), OffsetRange("a", 1, 1, 7), OffsetRange("b", 0, 0, 9)]
-    assert plan.losses(wanted, BOUNDS) == [Loss("a", 0, 0, 3), Loss("a", 0, 10, 12)]
+    assert plan.losses(wanted, BOUNDS) == [OffsetLoss("a", 0, 0, 3), OffsetLoss("a", 0, 10, 12)]
     assert plan.clip(wanted, BOUNDS) == [OffsetRange("a", 0, 3, 10), *wanted[1:]]
     assert plan.clip([OffsetRange("a", 0, 0, 2)], BOUNDS) == []
 

@@ -12,8 +12,8 @@ import pytest
 
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.encodings import avro, avro_bulk
-from orderwire.pipeline.decoding.encodings.columns import Rows
-from orderwire.pipeline.decoding.encodings.payloads import Group, PayloadDecoder
+from orderwire.pipeline.decoding.encodings.columns import ValueRows
+from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder, SchemaGroup
 
 LOGICAL = {
     "int": ["date", "time-millis"],
@@ -112,7 +112,7 @@ def compare(monkeypatch):
         monkeypatch.setattr(avro_bulk, "read_all", bulk)
         reader = avro.reader(json.dumps([schema]).encode())
         values = pa.array([b"before the slice", *payloads], pa.binary())[1:]
-        groups = [Group(reader, np.arange(len(values)))]
+        groups = [SchemaGroup(reader, np.arange(len(values)))]
         rows, reasons = PayloadDecoder(kinds.EMPTY).decode_groups(values, groups)
         rows.validate(full=True)
         return rows.schema, repr(rows.to_pylist()), reasons  # NaN is not equal to itself
@@ -176,7 +176,7 @@ def test_too_few_long_arrays_are_left_to_fastavro():
     read = avro_bulk.array(avro_bulk.PRIMITIVES["long"])
 
     def in_bulk(payloads):
-        rows = Rows(np.arange(len(payloads)), np.zeros(len(payloads), bool))
+        rows = ValueRows(np.arange(len(payloads)), np.zeros(len(payloads), bool))
         return avro_bulk.read_all(read, pa.array(payloads), rows)
 
     payload = long(50) + long(7) * 50 + long(0)

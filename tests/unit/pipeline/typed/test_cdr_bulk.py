@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from orderwire.pipeline.decoding.encodings import cdr_bulk
-from orderwire.pipeline.decoding.encodings.columns import Rows
+from orderwire.pipeline.decoding.encodings.columns import ValueRows
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.fields import Fit
@@ -53,7 +53,7 @@ def random_messages(random, count):
 def compare(monkeypatch):
     """A function that checks both readers, and returns whether the bulk reader accepted."""
     monkeypatch.setattr(cdr_bulk, "BYTES_PER_STEP", 0.01)
-    read = cdr_bulk.BulkReader.read
+    read = cdr_bulk.CdrBulkReader.read
     results = []
 
     def watched(*arguments):
@@ -62,7 +62,7 @@ def compare(monkeypatch):
 
     def outcome(reader, payloads, payloads_min):
         monkeypatch.setattr(cdr_bulk, "PAYLOADS_MIN", payloads_min)
-        rows = Rows(np.arange(len(payloads)), np.zeros(len(payloads), bool))
+        rows = ValueRows(np.arange(len(payloads)), np.zeros(len(payloads), bool))
         try:
             found = reader.read(pa.array([b"odd", *payloads])[1:], rows)
         except SchemaError as error:
@@ -75,7 +75,7 @@ def compare(monkeypatch):
         assert outcome(reader, payloads, 10**9) == outcome(reader, payloads, 1)
         return results[-1] is not None
 
-    monkeypatch.setattr(cdr_bulk.BulkReader, "read", watched)
+    monkeypatch.setattr(cdr_bulk.CdrBulkReader, "read", watched)
     return check
 
 

@@ -10,7 +10,7 @@ from debezium_harness.expected import NOT_SENT, differences
 from debezium_harness.feeds import Record, events, recorded
 
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.encodings.framing import Reference
+from orderwire.pipeline.decoding.encodings.framing import SchemaReference
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.debezium.mirror import Mirror
@@ -35,7 +35,7 @@ def decode(tmp_path):
     def run(records, declared=kinds.EMPTY):
         avro = any(each.value and each.value[0] == 0 for each in records[:1])
         schemas = {
-            Reference(place, number): Schema("", "avro", "avro", f"[{text}]".encode())
+            SchemaReference(place, number): Schema("", "avro", "avro", f"[{text}]".encode())
             for number, text in enumerate(recorded().schemas if avro else (), 1)
             for place in ("key", "value")
         }

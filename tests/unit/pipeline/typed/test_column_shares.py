@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from orderwire.pipeline.decoding import column_limit, evolution, kinds, values
-from orderwire.pipeline.decoding.notes import Note, NoteKind
+from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.rows import RowMaker
@@ -56,7 +56,7 @@ class Table:
         (self.rows,) = maker.decode(batch_of(topic, texts))
         self.kind, raw = kinds.settled(maker.decoder.kind), self.rows["_raw"].to_pylist()
         assert all(kept in (None, text) for kept, text in zip(raw, texts, strict=True))
-        assert maker.notes[Note(NoteKind.OVERSIZED, topic)] == sum(map(bool, raw))
+        assert maker.notes[Remark(NoteKind.OVERSIZED, topic)] == sum(map(bool, raw))
         return [each is None for each in raw]
 
     @property
@@ -114,7 +114,7 @@ def test_writers_and_transforms_keep_their_columns_beside_a_full_topic():
     table = Table()
     table.add("gateway", *objects("word{}", 12))
     written = kinds.struct_of((name, kinds.Kind("int")) for name in ("bar", "k" * 256))
-    kind = evolution.with_writer(table.kind, evolution.Writer(written, text=False))
+    kind = evolution.with_writer(table.kind, evolution.SchemaType(written, text=False))
     resumed = Table(evolution.redeclared(evolution.joined(kinds.EMPTY, kind), kinds.EMPTY))
     assert resumed.kind.fields.keys() - table.kind.fields.keys() == {"bar"}
     assert resumed.add("gateway", {"another": 1}) == [False]

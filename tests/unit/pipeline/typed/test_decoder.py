@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orderwire.pipeline.decoding.decoder import Decoder
+from orderwire.pipeline.decoding.decoder import RecordDecoder
 from orderwire.pipeline.decoding.kinds import (
     EMPTY,
     SCALARS,
@@ -42,7 +42,7 @@ def decode(values, kind=EMPTY):
     """Return rows without their nulls, and reasons. Both parsers must give the same."""
     results = []
     for padding in ([], PADDING):
-        table, reasons = Decoder(kind).decode(pa.array([*values, *padding], pa.binary()))
+        table, reasons = RecordDecoder(kind).decode(pa.array([*values, *padding], pa.binary()))
         rows = table.to_pylist()[: len(values) - len(reasons)]
         results.append(([{k: v for k, v in r.items() if v is not None} for r in rows], reasons))
     assert results[0] == results[1]
@@ -169,9 +169,9 @@ def test_a_fraction_that_prints_differently_is_kept_in_the_raw_record(name, text
 def test_printed_doubles_and_other_spellings_use_the_bulk_parser(monkeypatch):
     numbers = np.random.default_rng(1).normal(size=2_000) * 10.0 ** np.arange(-8, 12).repeat(100)
     values = pa.array([json.dumps({"Level": each}) for each in numbers], pa.binary())
-    decoder = Decoder(as_declared(from_arrow(pa.struct([("level", pa.float64())]))))
+    decoder = RecordDecoder(as_declared(from_arrow(pa.struct([("level", pa.float64())]))))
     decoder.decode(values[:1])
-    monkeypatch.setattr(Decoder, "_singly", None)
+    monkeypatch.setattr(RecordDecoder, "_singly", None)
     assert decoder.decode(values)[0]["level"].to_pylist() == list(numbers)
 
 
@@ -198,7 +198,7 @@ def test_a_declared_name_matches_in_any_case():
         [{"orderid": 1, "to": [{"price": Decimal("9.99")}], "n": 2}],
         [1],
     )
-    (decoder := Decoder(kind)).decode(pa.array([b'{"orderid": 1, "orderId": 2}']))
+    (decoder := RecordDecoder(kind)).decode(pa.array([b'{"orderid": 1, "orderId": 2}']))
     (warning,) = shadowed(decoder.kind)
     assert warning == "field orderId is in column orderId__fa237437, not in orderid"
 
@@ -274,9 +274,9 @@ def original(value, kind):
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.dictionaries(NAMES, VALUES), min_size=1, max_size=4))
 def test_every_record_can_be_rebuilt_from_its_row(records):
-    values, decoder = list(map(json.dumps, records)), Decoder(EMPTY)
+    values, decoder = list(map(json.dumps, records)), RecordDecoder(EMPTY)
     for _ in range(2):  # after the commit, `[]` may need a stray column
-        (decoder := Decoder(settled(decoder.kind))).decode(pa.array(values, pa.binary()))
+        (decoder := RecordDecoder(settled(decoder.kind))).decode(pa.array(values, pa.binary()))
     rows, reasons = decode(values, settled(decoder.kind))
     assert not reasons
     for row, record in zip(rows, records, strict=True):

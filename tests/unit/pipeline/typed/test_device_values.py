@@ -10,14 +10,14 @@ import pytest
 from pyspark.sql import types
 
 from orderwire.pipeline.decoding import assembly, kinds
-from orderwire.pipeline.decoding.encodings.columns import Reader
-from orderwire.pipeline.decoding.encodings.payloads import TEXT, Group, PayloadDecoder
+from orderwire.pipeline.decoding.encodings.columns import PayloadReader
+from orderwire.pipeline.decoding.encodings.payloads import TEXT, PayloadDecoder, SchemaGroup
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.errors import OptionError
 
 DOUBLE, LONG, STRING = types.DoubleType(), types.LongType(), types.StringType()
 TIMESTAMP = types.TimestampType()
-JSON = Reader(kinds.EMPTY)
+JSON = PayloadReader(kinds.EMPTY)
 
 
 def declared(fields, **options):
@@ -32,7 +32,7 @@ def decode(payloads, kind=kinds.EMPTY, reader=JSON, copies=64):
     results = []
     for times in (1, copies):
         values = pa.array(payloads * times, pa.binary())
-        group = Group(reader, np.arange(len(values)))
+        group = SchemaGroup(reader, np.arange(len(values)))
         table, reasons = PayloadDecoder(kind).decode_groups(values, [group])
         assert len(table) + len(reasons) == len(values)
         rows = table[: len(table) // times].to_pylist()

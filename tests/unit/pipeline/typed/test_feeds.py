@@ -9,7 +9,7 @@ import pytest
 from pyspark.sql import types
 
 from orderwire.pipeline.decoding.declarations import declared_kind
-from orderwire.pipeline.decoding.decoder import Decoder
+from orderwire.pipeline.decoding.decoder import RecordDecoder
 from orderwire.pipeline.decoding.kinds import EMPTY, as_inferred, from_arrow
 from orderwire.pipeline.errors import OptionError
 
@@ -20,7 +20,9 @@ def decode(values, kind=EMPTY, **options):
     """Return rows without their nulls, and reasons; singly and in bulk, which must agree."""
     results = []
     for times in (1, 64):
-        table, reasons = Decoder(kind, **options).decode(pa.array(values * times, pa.binary()))
+        table, reasons = RecordDecoder(kind, **options).decode(
+            pa.array(values * times, pa.binary())
+        )
         rows = table.to_pylist()[: table.num_rows // times]
         rows = [{name: v for name, v in row.items() if v is not None} for row in rows]
         results.append((rows, {at: why for at, why in reasons.items() if at < len(values)}))
@@ -165,8 +167,8 @@ def test_only_a_decimal_with_an_exponent_needs_the_slow_parser(monkeypatch):
     kind = from_arrow(pa.struct([("x", pa.float64()), ("price", pa.decimal128(38, 30))]))
     for name in (b"price", b"\\u0070rice"):
         assert list(decode([b'{"%s": 1e9}' % name], kind)[1]) == [0]
-    monkeypatch.delattr(Decoder, "_singly")
-    table, _ = Decoder(kind).decode(pa.array([b'{"x": 1e-05, "price": 1.5}'] * 64))
+    monkeypatch.delattr(RecordDecoder, "_singly")
+    table, _ = RecordDecoder(kind).decode(pa.array([b'{"x": 1e-05, "price": 1.5}'] * 64))
     assert table["x"].unique().to_pylist() == [1e-05]
 
 
@@ -190,5 +192,5 @@ def test_long_numbers_stay_in_the_bulk_parser(monkeypatch):
     values = [f"{{{each}}}".encode() for each in (*exact, *rounded, *exact)]
     rows, _ = decode(values, kind)  # compares both parsers
     assert [row["_raw"] for row in rows if "_raw" in row] == values[len(exact) : -len(exact)]
-    monkeypatch.delattr(Decoder, "_singly")
-    assert Decoder(kind).decode(pa.array(values * 5))[0].num_rows == 5 * len(values)
+    monkeypatch.delattr(RecordDecoder, "_singly")
+    assert RecordDecoder(kind).decode(pa.array(values * 5))[0].num_rows == 5 * len(values)

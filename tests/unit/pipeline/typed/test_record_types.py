@@ -19,8 +19,8 @@ from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.persistence.schemas import reference
 from orderwire.pipeline.decoding.declarations import with_partition_columns
 from orderwire.pipeline.decoding.encodings import keys, proto_files
-from orderwire.pipeline.decoding.encodings.columns import Reader
-from orderwire.pipeline.decoding.encodings.payloads import Group, PayloadDecoder
+from orderwire.pipeline.decoding.encodings.columns import PayloadReader
+from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder, SchemaGroup
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.decoding.kinds import EMPTY
@@ -262,7 +262,7 @@ def test_a_record_that_exhausts_memory_is_a_dead_letter():
             raise MemoryError
         return real.read(payloads, rows)
 
-    group = Group(Reader(real.kind, read), pa.array(range(3)).to_numpy())
+    group = SchemaGroup(PayloadReader(real.kind, read), pa.array(range(3)).to_numpy())
     rows, reasons = PayloadDecoder(EMPTY).decode_groups(pa.array([b"\2", b"\4", b"\6"]), [group])
     assert (rows["value"].to_pylist(), [*reasons]) == ([1, 3], [1])
     assert "memory" in reasons[1]

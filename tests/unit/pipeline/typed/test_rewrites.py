@@ -9,9 +9,9 @@ from deltalake import write_deltalake
 from lake_filters import append, wrong_filters
 
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.decoder import Decoder
+from orderwire.pipeline.decoding.decoder import RecordDecoder
 from orderwire.pipeline.errors import InterferenceError, LakeError, OptionError
-from orderwire.pipeline.ingestion.typed.target import Target
+from orderwire.pipeline.ingestion.typed.target import TargetTable
 from orderwire.pipeline.ingestion.typed.upserts import Upserts
 from orderwire.pipeline.maintenance.operations import optimize, repair, vacuum
 from orderwire.pipeline.storage.lake import Lake
@@ -29,9 +29,9 @@ def write(folder, rows, partition_by=()):
 
 
 def ingest(lake, batch, *texts, runner=run):
-    target = Target(lake, "t", runner, (), False)
+    target = TargetTable(lake, "t", runner, (), False)
     values = pa.array([f'{{"id": {batch}, "a": {text}}}' for text in texts], pa.binary())
-    rows, reasons = Decoder(target.stored_kind()).decode(values)
+    rows, reasons = RecordDecoder(target.stored_kind()).decode(values)
     assert not reasons
     if not (inexact := target.widen(rows.schema)):
         append(lake, "t", rows, batch)
@@ -91,7 +91,7 @@ def test_widening_does_not_drop_rows_that_were_added_meanwhile(lake):
 
 def test_the_columns_of_another_program_count_as_declared(lake):
     write_deltalake(lake.path("t"), pa.table({"ID": [1]}))
-    decoder = Decoder(Target(lake, "t", run, (), False).stored_kind())
+    decoder = RecordDecoder(TargetTable(lake, "t", run, (), False).stored_kind())
     rows, reasons = decoder.decode(pa.array([b'{"id": 2}', b'{"ID": 2.5}']))
     assert (rows.to_pylist(), list(reasons)) == ([{"ID": 2, "_raw": None}], [1])
 
@@ -99,7 +99,7 @@ def test_the_columns_of_another_program_count_as_declared(lake):
 def test_partitions_survive_widening_and_maintenance(lake):
     places = ["a/b=c %20é", None, "x", "x"]
     rows = pa.table({"id": range(4), "place": places, "day": [date(2024, 3, 9)] * 4, "a": range(4)})
-    target = Target(lake, "t", run, ("place", "day"), False)
+    target = TargetTable(lake, "t", run, ("place", "day"), False)
     target.create(rows.schema, kinds.EMPTY)
     for batch in range(2):
         lake.append_files(
@@ -115,13 +115,13 @@ def test_partitions_survive_widening_and_maintenance(lake):
     with pytest.raises(LakeError, match="3 values of partition column place"):
         append(lake, "t", rows.drop_columns("a"), 0)
     with pytest.raises(OptionError, match="partitioned by place, day, not by id"):
-        Target(lake, "t", run, ("id",), False)
+        TargetTable(lake, "t", run, ("id",), False)
 
 
 @pytest.mark.parametrize("partition_by", [(), ("place",)])
 def test_upserts_leave_the_last_value_of_each_key(lake, partition_by):
     schema = pa.schema([("place", pa.string()), *kinds.METADATA])
-    target, rng, expected = Target(lake, "t", run, partition_by, True), random.Random(1), {}
+    target, rng, expected = TargetTable(lake, "t", run, partition_by, True), random.Random(1), {}
     target.create(schema, kinds.EMPTY)
     for batch in range(8):
         topic, records = "ab"[batch % 2], []
@@ -141,7 +141,7 @@ def test_upserts_leave_the_last_value_of_each_key(lake, partition_by):
         rows = lake.delta("t").to_pyarrow_dataset().to_table().to_pylist()
         found = sorted(((r["_topic"], r["_key"]), (r["place"], r["_offset"])) for r in rows)
         assert found == sorted((key, value) for key, value in expected.items() if value)
-    assert Target(lake, "t", run, (), False).upsert
+    assert TargetTable(lake, "t", run, (), False).upsert
 
 
 @pytest.mark.parametrize("field", ["id", "_causes", "_stream_topic"])
@@ -149,7 +149,7 @@ def test_an_older_table_gains_the_causes_unless_a_field_has_their_name(lake, fie
     metadata = [each for each in kinds.METADATA if each.name not in ("_causes", "_stream_topic")]
     lake.create("t", pa.schema([(field, pa.int64()), *metadata]))
     for _ in range(2):
-        target = Target(lake, "t", run, (), False)
+        target = TargetTable(lake, "t", run, (), False)
         assert [*target.stored_kind().fields] == [field]
         target.create(kinds.row_schema(target.stored_kind()), kinds.EMPTY)
     added = lake.schema("t").names[1 + len(metadata) :]

@@ -30,7 +30,7 @@ from registry_harness.sparkplug import (
 )
 from registry_harness.sparkplug_sessions import REORDERINGS, delayed, sessions, shuffled
 
-from orderwire.bridges.mqtt.sparkplug import Sequences
+from orderwire.bridges.mqtt.sparkplug import NodeSequences
 from orderwire.bridges.names import topic_name
 from orderwire.bridges.report import Report
 from orderwire.persistence.names import kafka_name
@@ -77,7 +77,7 @@ class Plant:
 
     def receive(self, arriving, *, checked=True):
         """Log messages, with the headers of a bridge that checks their order."""
-        sequences = Sequences(Report(), lambda _: checked)
+        sequences = NodeSequences(Report(), lambda _: checked)
         for at, each in enumerate(arriving):
             headers = sequences.headers(each.as_mqtt(), at / 1_000)
             self.publish(each.kind, value=each.data, headers=headers.items())

@@ -5,7 +5,7 @@ import json
 import pyarrow as pa
 import pytest
 
-from orderwire.pipeline.decoding.decoder import Decoder
+from orderwire.pipeline.decoding.decoder import RecordDecoder
 from orderwire.pipeline.decoding.kinds import EMPTY, Kind, struct_of
 from orderwire.pipeline.maintenance.operations import optimize, status, vacuum
 from orderwire.pipeline.storage.lake import Lake
@@ -24,7 +24,7 @@ from orderwire.pipeline.storage.parts import PartWriter
     ],
 )
 def test_maintenance_during_a_batch_keeps_every_row(tmp_path, old, new, expected):
-    lake, decoder = Lake(tmp_path), Decoder(struct_of([("map", Kind("map", EMPTY))]))
+    lake, decoder = Lake(tmp_path), RecordDecoder(struct_of([("map", Kind("map", EMPTY))]))
 
     def append(batch, record):
         rows = decoder.decode(pa.array([json.dumps(record)], pa.binary()))[0].drop_columns("_raw")

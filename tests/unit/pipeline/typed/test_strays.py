@@ -14,10 +14,10 @@ from lake_harness.inline_spark import inline_spark
 from registry_harness.tables import declared
 
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.decoder import Decoder
+from orderwire.pipeline.decoding.decoder import RecordDecoder
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.decoding.inference.ownership import column_types
-from orderwire.pipeline.decoding.notes import Note, NoteKind, of_kind
+from orderwire.pipeline.decoding.notes import NoteKind, Remark, of_kind
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.ingestion.typed.landing import Landing
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
@@ -40,7 +40,7 @@ def encoded(records):
 
 
 def decode(*records, kind=kinds.EMPTY):
-    table, reasons = Decoder(kind).decode(pa.array(encoded(records), pa.binary()))
+    table, reasons = RecordDecoder(kind).decode(pa.array(encoded(records), pa.binary()))
     assert reasons == {}
     return without_nulls(table.to_pylist())
 
@@ -102,7 +102,7 @@ def test_a_field_cannot_pass_for_a_stray_column():
 
 def test_the_columns_of_a_field_are_found_in_any_case():
     records = [{"power": 1, "powers": 2}, {"power": ""}, {"POWER": "ON"}]
-    schema = Decoder(kinds.EMPTY).decode(pa.array(encoded(records)))[0].schema
+    schema = RecordDecoder(kinds.EMPTY).decode(pa.array(encoded(records)))[0].schema
     found = {each.name: kinds.is_stray(each) for each in kinds.columns_of(schema, "Power")}
     assert found == {"power": False, "power__text": True, "POWER__upper": False}
 
@@ -125,14 +125,14 @@ def test_words_numbers_and_objects_share_a_table(kind):
 def test_strays_and_words_leave_the_other_records_to_the_bulk_parser(odd, monkeypatch):
     regular = {"t": 20.5, "on": True, "note": ""}
     values = pa.array(encoded(odd if n % 50 == 49 else regular for n in range(5_000)))
-    singly, row = Counter(), Decoder._row
-    monkeypatch.setattr(Decoder, "_row", lambda *given: singly.update("n") or row(*given))
-    table, _ = (decoder := Decoder(kinds.EMPTY)).decode(values)
+    singly, row = Counter(), RecordDecoder._row
+    monkeypatch.setattr(RecordDecoder, "_row", lambda *given: singly.update("n") or row(*given))
+    table, _ = (decoder := RecordDecoder(kinds.EMPTY)).decode(values)
     assert table["t"].is_valid().to_pylist() == [n % 50 != 49 for n in range(5_000)]
-    assert decoder.notes[Note(NoteKind.STRAY, "note__text")] == 4_900
+    assert decoder.notes[Remark(NoteKind.STRAY, "note__text")] == 4_900
     assert singly["n"] < 700
     singly.clear()
-    Decoder(kinds.settled(decoder.kind)).decode(values)
+    RecordDecoder(kinds.settled(decoder.kind)).decode(values)
     assert singly["n"] == 100
 
 

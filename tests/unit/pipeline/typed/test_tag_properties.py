@@ -8,7 +8,7 @@ import pytest
 from lake_harness import reference_plant
 from lake_harness.tag_rows import records_of, row_maker, rows_by_offset
 
-from orderwire.pipeline.decoding.formats.tags.bulk import BulkReader
+from orderwire.pipeline.decoding.formats.tags.bulk import TagBulkReader
 
 START = datetime(2026, 3, 2, 8, tzinfo=UTC)
 KEYS = (
@@ -76,7 +76,7 @@ def test_other_messages_their_order_and_the_batching_change_no_rows(seed, monkey
     messages = traffic(random)
     records = records_of(messages)
     with monkeypatch.context() as patch:
-        patch.setattr(BulkReader, "read", lambda *_: None)
+        patch.setattr(TagBulkReader, "read", lambda *_: None)
         expected = rows_by_offset(row_maker(records, **options), [records])
     assert list(expected) == list(range(len(messages)))
     for rows in expected.values():

@@ -14,7 +14,7 @@ from registry_harness import sparkplug
 
 from orderwire.persistence.records import PREFIX_HEADER, SCHEMA_HEADER
 from orderwire.persistence.schemas import reference
-from orderwire.pipeline.decoding.encodings.framing import Reference
+from orderwire.pipeline.decoding.encodings.framing import SchemaReference
 from orderwire.pipeline.decoding.formats.tags.readings import LEAVES_MAX
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.errors import OptionError
@@ -350,7 +350,7 @@ def test_other_messages_in_sparkplugs_namespace():
 
 
 def typed_rows(payload, schema):
-    schemas = {Reference("log", schema.id): schema}
+    schemas = {SchemaReference("log", schema.id): schema}
     return rows(payload, headers={SCHEMA_HEADER: reference(schema)}, schemas=schemas)
 
 

@@ -9,7 +9,7 @@ import pyarrow.dataset as ds
 import pytest
 
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.decoder import Decoder
+from orderwire.pipeline.decoding.decoder import RecordDecoder
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
 
@@ -22,7 +22,7 @@ def declared(**fields):
 
 
 def decode(payloads, kind, **options):
-    table, reasons = Decoder(kind).decode(pa.array(payloads, pa.binary()), **options)
+    table, reasons = RecordDecoder(kind).decode(pa.array(payloads, pa.binary()), **options)
     return [{k: v for k, v in r.items() if v is not None} for r in table.to_pylist()], reasons
 
 

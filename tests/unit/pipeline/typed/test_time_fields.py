@@ -14,12 +14,12 @@ import pytest
 from pyspark.sql import types
 
 from orderwire.pipeline.decoding import assembly
-from orderwire.pipeline.decoding.encodings.framing import Reference
-from orderwire.pipeline.decoding.encodings.payloads import Group, PayloadDecoder
+from orderwire.pipeline.decoding.encodings.framing import SchemaReference
+from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder, SchemaGroup
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.formats.csv import Csv
 from orderwire.pipeline.decoding.kinds import Kind
-from orderwire.pipeline.decoding.notes import Note, NoteKind
+from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
@@ -99,14 +99,14 @@ def test_each_spelling(value, expected):
 def test_an_absurd_value_is_counted_and_leaves_the_records_time(value):
     payloads = [f'{{"ts":{value}}}', '{"ts":"2024-07-01T12:00:00Z"}']
     kind = declared(time_field="ts", time_zone=BERLIN)
-    assert times(payloads, kind) == ([RECORDED, NOON], {Note(NoteKind.WRONG_TIME, "ts"): 1})
+    assert times(payloads, kind) == ([RECORDED, NOON], {Remark(NoteKind.WRONG_TIME, "ts"): 1})
 
 
 def test_a_missing_value_is_counted_but_not_a_tombstone():
     payloads = ['{"ts":null}', '{"ts":""}', '{"a":{"ts":1719835200}}', "21.5", None]
     assert times(payloads, declared(time_field="ts")) == (
         [RECORDED] * 5,
-        {Note(NoteKind.NO_TIME, "ts"): 4},
+        {Remark(NoteKind.NO_TIME, "ts"): 4},
     )
 
 
@@ -120,7 +120,7 @@ def test_neither_the_column_nor_other_records_matter(fields, step):
     payloads = [f'{{"ts":{value}}}' for value, _ in cases]
     found, notes = times(payloads, kind, declared_only="other" in (fields or ()))
     assert found == [expected for _, expected in cases]
-    assert notes == {Note(NoteKind.WRONG_TIME, "ts"): len(ABSURD)}
+    assert notes == {Remark(NoteKind.WRONG_TIME, "ts"): len(ABSURD)}
 
 
 def test_mixed_devices_have_their_own_fields():
@@ -138,7 +138,7 @@ def test_mixed_devices_have_their_own_fields():
     names = ["Time", "last_seen", "received_at", "params.ts"]
     found, notes = times(map(json.dumps, payloads), declared(time_field=names, time_zone=BERLIN))
     assert found == [NOON] * 8 + [RECORDED]
-    assert notes == {Note(NoteKind.NO_TIME, " or ".join(names)): 1}
+    assert notes == {Remark(NoteKind.NO_TIME, " or ".join(names)): 1}
 
 
 @pytest.mark.parametrize("fields", [None, {"ts": TIMESTAMP}])
@@ -156,7 +156,7 @@ def test_mixed_devices_have_their_own_fields():
 def test_the_records_time_decides_the_repeated_hour(fields, local, recorded, expected):
     kind = declared(fields, time_field="ts", time_zone=BERLIN)
     found = times([json.dumps({"ts": local})], kind, utc(recorded))
-    assert found == ([utc(expected)], {Note(NoteKind.UNSURE_TIME, "ts"): 1})
+    assert found == ([utc(expected)], {Remark(NoteKind.UNSURE_TIME, "ts"): 1})
 
 
 def test_a_recorder_whose_clock_is_unset_does_not_overrule_the_payload():
@@ -174,7 +174,9 @@ def test_csv_and_avro():
     assert times(["1719835200,1\n2024-07-01 12:00,2"], kind, format=Csv)[0] == [NOON] * 2
     millis = {"type": "long", "logicalType": "timestamp-millis"}
     record = {"type": "record", "name": "R", "fields": [{"name": "ts", "type": millis}]}
-    schemas = {Reference("value", None): Schema("R", "avro", "avro", json.dumps([record]).encode())}
+    schemas = {
+        SchemaReference("value", None): Schema("R", "avro", "avro", json.dumps([record]).encode())
+    }
     options = {"schemas": schemas, "value_framing": "unframed"}
     fastavro.schemaless_writer(payload := io.BytesIO(), record, {"ts": NOON})
     assert times([payload.getvalue()], declared(time_field="ts"), **options)[0] == [NOON]
@@ -203,7 +205,7 @@ def test_invalid_options(options, message):
 def stored(text, column, **options):
     """Return the value of a declared column, or the dead letter's reason."""
     values = pa.array([json.dumps({"at": text})] * 64, pa.binary())
-    group = Group(reader_of(Schema("", "json")), np.arange(len(values)))
+    group = SchemaGroup(reader_of(Schema("", "json")), np.arange(len(values)))
     decoder = PayloadDecoder(declared({"at": column}, **options))
     rows, reasons = decoder.decode_groups(values, [group])
     return reasons.get(0) or rows["at"][0].as_py()

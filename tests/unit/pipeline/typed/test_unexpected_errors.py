@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from orderwire.pipeline.decoding import kinds, rows
-from orderwire.pipeline.decoding.formats.base import Refused
+from orderwire.pipeline.decoding.formats.base import RefusedRecords
 from orderwire.pipeline.decoding.formats.by_schema import BySchema
 from orderwire.pipeline.decoding.formats.debezium.format import Debezium
 from orderwire.pipeline.decoding.formats.text import Text
@@ -29,7 +29,7 @@ def decode(records, payload_format=BySchema, **options):
     maker = rows.RowMaker(Decoding((), kind, format=payload_format, extra=extra, **options))
     found, reasons = [], {}
     for piece in maker.decode(records):
-        if isinstance(piece, Refused):
+        if isinstance(piece, RefusedRecords):
             reasons.update(zip(piece.records["offset"].to_pylist(), piece.reasons, strict=True))
         else:
             found += piece.to_pylist()

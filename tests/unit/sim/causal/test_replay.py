@@ -16,7 +16,7 @@ from orderwire.kernel import (
 )
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.ordering.unordered import Unordered
+from orderwire.ordering.unordered import UnorderedCore
 from orderwire.research.sim.causal.replay import FAMILY, replay_inputs, replay_line
 from orderwire.research.sim.causal.run import simulate
 from orderwire.research.sim.causal.scenarios import SCENARIOS
@@ -98,7 +98,7 @@ def test_replay_line_names_command_commit_and_python() -> None:
     assert "--algorithm" not in simulate(SCENARIOS["s000-small"], 4).replay_line
 
 
-class Failing(Unordered):
+class Failing(UnorderedCore):
     def next_deadline(self) -> Instant | None:
         raise AssertionError("our bug")
 

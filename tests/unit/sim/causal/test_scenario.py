@@ -11,10 +11,10 @@ from orderwire.kernel import ms
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.research.sim.causal.run import simulate
 from orderwire.research.sim.causal.scenario import (
+    CausalFaults,
     Crash,
-    Faults,
-    Liveness,
-    Partition,
+    LivenessPhase,
+    NetSplit,
     Scenario,
     ScriptedSend,
     Workload,
@@ -74,14 +74,14 @@ def test_an_unknown_name_lists_the_scenarios() -> None:
 @pytest.mark.parametrize(
     ("parts", "complaint"),
     [
-        ({"faults": Faults(crashes=(Crash(process=3, at_ns=0),))}, "names process 3"),
+        ({"faults": CausalFaults(crashes=(Crash(process=3, at_ns=0),))}, "names process 3"),
         ({"workload": Workload(own_lifetime_ratio=0.5)}, "jang-delta does not support per-message"),
         (
-            {"faults": Faults(crashes=(Crash(process=1, at_ns=5, restart_ns=4),))},
+            {"faults": CausalFaults(crashes=(Crash(process=1, at_ns=5, restart_ns=4),))},
             "restarts before it crashes",
         ),
         (
-            {"faults": Faults(partitions=(Partition(start_ns=2, end_ns=1, side=(0,)),))},
+            {"faults": CausalFaults(partitions=(NetSplit(start_ns=2, end_ns=1, side=(0,)),))},
             "ends before it starts",
         ),
         ({"workload": Workload(fan_out=3)}, "fan_out=3 must be below the group size 3"),
@@ -94,10 +94,10 @@ def test_contradictions_are_refused(parts: dict[str, Any], complaint: str) -> No
 
 def test_a_healed_phase_that_demands_the_impossible_is_refused() -> None:
     base = Scenario(name="x", settings=SETTINGS, workload=Workload(messages=1))
-    slow = replace(base, liveness=Liveness(delay=Constant(delay_ns=ms(51))))
+    slow = replace(base, liveness=LivenessPhase(delay=Constant(delay_ns=ms(51))))
     with pytest.raises(ValueError, match="liveness cannot be checked"):
         simulate(slow, 1)
-    endless = replace(base, liveness=Liveness(delay=Exponential(offset_ns=0, mean_ns=1)))
+    endless = replace(base, liveness=LivenessPhase(delay=Exponential(offset_ns=0, mean_ns=1)))
     with pytest.raises(ValueError, match="must be bounded"):
         simulate(endless, 1)
 
@@ -121,7 +121,7 @@ def test_a_script_sets_senders_messages_and_times() -> None:
                 type=NetworkSettings.__annotations__["links"],
             ),
         ),
-        liveness=Liveness(rounds=0),
+        liveness=LivenessPhase(rounds=0),
     )
     delivered = {
         algorithm: [
@@ -150,7 +150,7 @@ def test_computation_delays_deliveries_and_keeps_the_guarantee() -> None:
         workload=Workload(messages=80, gap_mean_ns=ms(30)),
         network=NetworkSettings(delay=Constant(delay_ns=ms(10))),
         computation=Computation(input_ns=ms(1)),
-        liveness=Liveness(rounds=0),
+        liveness=LivenessPhase(rounds=0),
     )
     run = simulate(scenario, 1)
     assert run.verdict is Verdict.VALID, run.judgement.why()
@@ -172,7 +172,7 @@ def test_a_run_without_messages_is_not_called_valid() -> None:
             name="idle",
             settings=SETTINGS,
             workload=Workload(messages=0),
-            liveness=Liveness(rounds=0),
+            liveness=LivenessPhase(rounds=0),
         ),
         1,
     )

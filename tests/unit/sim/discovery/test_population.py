@@ -7,7 +7,7 @@ from orderwire.research.sim.discovery.population import (
     TABLE_4_ENDPOINTS,
     TABLE_4_ENDPOINTS_PRINTED,
     TABLE_4_SPLITS,
-    TopicSettings,
+    TopicPopulation,
     case,
     draw_topics,
     match_ratio,
@@ -102,7 +102,7 @@ def test_a_reader_matches_writers_of_its_topic_only() -> None:
 def test_random_topics_match_as_often_as_in_the_reference_run(
     topics: int, exponent: float, ratio: float
 ) -> None:
-    settings = TopicSettings(topics=topics, zipf_exponent=exponent)
+    settings = TopicPopulation(topics=topics, zipf_exponent=exponent)
     population = case("1-4")
     drawn = draw_topics(population, settings, 1)
     assert draw_topics(population, settings, 1) == drawn

@@ -5,7 +5,7 @@ import pytest
 
 from orderwire.kernel import ms
 from orderwire.research.baselines.discovery.sdp_settings import MODERN, PAPER, VENDORS
-from orderwire.research.sim.discovery.population import TopicSettings, uniform
+from orderwire.research.sim.discovery.population import TopicPopulation, uniform
 from orderwire.research.sim.discovery.sdp_run import SdpScenario, run_sdp
 from orderwire.research.sim.switched.lan import LanSettings
 
@@ -23,7 +23,7 @@ def test_the_same_seed_is_the_same_run() -> None:
 def test_without_loss_each_datum_goes_once_to_each_peer() -> None:
     result = run_sdp(SdpScenario(population=uniform(5, 20), lan=ROOMY), 1)
     assert result.pairs_missing == 0
-    assert result.kinds["Endpoint"] == result.kinds["EndpointAck"] == 20 * 5 * 4
+    assert result.kinds["SedpData"] == result.kinds["EndpointAck"] == 20 * 5 * 4
     assert result.max_s < 0.02
     assert [row.endpoints for row in result.rows] == [20] * 5
 
@@ -63,7 +63,7 @@ def test_a_sender_that_waits_loses_nothing_in_its_own_queue() -> None:
     result = run_sdp(SdpScenario(population=uniform(4, 200), sdp=MODERN, lan=lan), 1)
     assert result.pairs_missing == 0
     assert result.max_s < 0.1
-    assert result.kinds["Endpoint"] == 200 * 4 * 3
+    assert result.kinds["SedpData"] == 200 * 4 * 3
 
 
 @pytest.mark.parametrize("name", VENDORS)
@@ -77,20 +77,20 @@ def test_every_endpoint_is_counted_however_many_share_a_datagram(per_datagram: i
     sdp = msgspec.structs.replace(PAPER, endpoints_per_datagram=per_datagram)
     result = run_sdp(SdpScenario(population=uniform(4, 30), sdp=sdp, lan=ROOMY), 1)
     assert result.pairs_missing == 0
-    assert result.kinds["Endpoint"] == -(-30 // per_datagram) * 4 * 3
+    assert result.kinds["SedpData"] == -(-30 // per_datagram) * 4 * 3
 
 
 def test_bloom_brings_what_matches_and_nothing_else() -> None:
     population = uniform(8, 40)
     some, everything = (
         run_sdp(
-            SdpScenario(population=population, lan=ROOMY, topics=TopicSettings(topics=topics)), 1
+            SdpScenario(population=population, lan=ROOMY, topics=TopicPopulation(topics=topics)), 1
         )
         for topics in (400, 1)
     )
     assert some.pairs_missing == everything.pairs_missing == 0
-    assert everything.kinds["Endpoint"] == 40 * 8 * 7
-    assert 0 < some.kinds["Endpoint"] < 0.1 * everything.kinds["Endpoint"]
+    assert everything.kinds["SedpData"] == 40 * 8 * 7
+    assert 0 < some.kinds["SedpData"] < 0.1 * everything.kinds["SedpData"]
 
 
 def test_loss_is_repaired() -> None:

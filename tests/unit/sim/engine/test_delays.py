@@ -7,7 +7,7 @@ from orderwire.research.sim.engine.delays import (
     Bimodal,
     Constant,
     Delay,
-    Edge,
+    EdgeDelay,
     Exponential,
     Pareto,
     Uniform,
@@ -21,7 +21,7 @@ CASES: list[tuple[Delay, int, int | None, float]] = [
     (Exponential(offset_ns=500, mean_ns=1_000), 500, None, 1_500),
     (Bimodal(near_ns=100, far_ns=900, far_ratio=0.25, spread_ns=10), 100, 910, 305),
     (Pareto(offset_ns=10, scale_ns=100, alpha=3.0, cap_ns=10_000), 10, 10_000, 60),
-    (Edge(low_ns=0, high_ns=100, edge_ns=1_000, edge_ratio=0.5), 0, 1_001, 525),
+    (EdgeDelay(low_ns=0, high_ns=100, edge_ns=1_000, edge_ratio=0.5), 0, 1_001, 525),
 ]
 
 
@@ -40,7 +40,7 @@ def test_random_delays_stay_within_limits(
 
 
 def test_edge_hits_the_deadline_and_one_nanosecond_on_each_side() -> None:
-    draw = sampler(Edge(low_ns=0, high_ns=10, edge_ns=1_000, edge_ratio=0.5), stream(2, "d"))
+    draw = sampler(EdgeDelay(low_ns=0, high_ns=10, edge_ns=1_000, edge_ratio=0.5), stream(2, "d"))
     late = {each for each in (draw() for _ in range(200)) if each > 10}
     assert late == {999, 1_000, 1_001}
 
@@ -53,7 +53,7 @@ def test_edge_hits_the_deadline_and_one_nanosecond_on_each_side() -> None:
         Exponential(offset_ns=0, mean_ns=-5),
         Bimodal(near_ns=1, far_ns=2, far_ratio=1.5),
         Pareto(offset_ns=10, scale_ns=1, alpha=1.0, cap_ns=9),
-        Edge(low_ns=0, high_ns=1, edge_ns=0, edge_ratio=0.5),
+        EdgeDelay(low_ns=0, high_ns=1, edge_ns=0, edge_ratio=0.5),
     ],
 )
 def test_invalid_limits_are_refused(delay: Delay) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from orderwire.kernel import Via, stream
 from orderwire.research.sim.engine.delays import Bimodal, Constant, Uniform
-from orderwire.research.sim.engine.network import LinkDelay, Network, NetworkSettings
+from orderwire.research.sim.engine.network import LinkDelay, NetworkSettings, SimNetwork
 from orderwire.research.sim.engine.world import World
 
 DATAGRAM, STREAM = Via.DATAGRAM, Via.STREAM
@@ -20,7 +20,7 @@ class Links:
         self.lost: list[tuple[int, int, int, int]] = []
         self.reported_losses: list[tuple[int, tuple[int, int, int, int]]] = []
         self.arrived: list[tuple[int, int, int, bytes]] = []
-        self.network = Network(
+        self.network = SimNetwork(
             self.world,
             3,
             NetworkSettings(**{"delay": Constant(delay_ns=10)} | settings),

@@ -20,10 +20,10 @@ from orderwire.kernel import (
     Woken,
     stream,
 )
-from orderwire.research.sim.engine.clocks import BoundedClock, Clock, TrueClock
+from orderwire.research.sim.engine.clocks import BoundedClock, ProcessClock, TrueClock
 from orderwire.research.sim.engine.delays import Constant
-from orderwire.research.sim.engine.host import ChargedHost, Computation, Host
-from orderwire.research.sim.engine.network import Network, NetworkSettings
+from orderwire.research.sim.engine.host import ChargedHost, Computation, SimHost
+from orderwire.research.sim.engine.network import NetworkSettings, SimNetwork
 from orderwire.research.sim.engine.world import COMMAND, World
 
 
@@ -110,7 +110,7 @@ class Group:
     def __init__(
         self,
         *,
-        clock: Clock | None = None,
+        clock: ProcessClock | None = None,
         computation: Computation | None = None,
         granularity_ns: int = 1,
         core: type[Pinger] = Pinger,
@@ -120,7 +120,7 @@ class Group:
         self.inputs: list[tuple[ProcessId, Input]] = []
         self.cores: dict[ProcessId, Pinger] = {}
         self.core = core
-        network = Network(
+        network = SimNetwork(
             self.world,
             3,
             NetworkSettings(delay=Constant(delay_ns=10)),
@@ -133,7 +133,7 @@ class Group:
             "timer_granularity_ns": granularity_ns,
             "record": lambda me, record: self.inputs.append((me, record)),
         }
-        make: type[Host] = Host
+        make: type[SimHost] = SimHost
         if computation is not None:
             make = ChargedHost
             named["computation"] = computation

@@ -67,7 +67,7 @@ def test_targeted_message_names_exist() -> None:
     names = {name for module in modules for name in vars(module)}
     assert set(WORK) <= names
     assert kind_of(effects.Elect(0)) == "election"
-    assert kind_of(effects.Note(effects.RoundOpened(0, 1, 0, 0, 1))) == "round"
+    assert kind_of(effects.ReportEvent(effects.RoundOpened(0, 1, 0, 0, 1))) == "round"
     assert kind_of(effects.Tell(BrokerId(1), active_standby_messages.Here(0))) == "membership"
     assert kind_of(effects.Advance(1)) is None
 

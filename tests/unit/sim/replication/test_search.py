@@ -6,7 +6,7 @@ from orderwire.broker.replication.effects import Effects
 from orderwire.kafka.parts import Buffer
 from orderwire.kernel import Instant
 from orderwire.research.sim.replication.clients import ProducerSettings
-from orderwire.research.sim.replication.search import SEARCH_SETTINGS, Scope, Search
+from orderwire.research.sim.replication.search import SEARCH_SETTINGS, SearchScope, StateSearch
 
 ONE = (ProducerSettings(batches=(1,)),)
 
@@ -21,7 +21,7 @@ class Hasty(CrudeReplica):
 
 
 def test_everything_is_visited() -> None:
-    found = Search(CrudeReplica, SEARCH_SETTINGS, Scope(producers=ONE)).run()
+    found = StateSearch(CrudeReplica, SEARCH_SETTINGS, SearchScope(producers=ONE)).run()
     assert found.complete
     assert found.violations == {}
     assert found.stuck == 0
@@ -29,14 +29,16 @@ def test_everything_is_visited() -> None:
 
 
 def test_a_violation_is_found_by_a_short_history() -> None:
-    found = Search(Hasty, SEARCH_SETTINGS, Scope(producers=ONE)).run()
+    found = StateSearch(Hasty, SEARCH_SETTINGS, SearchScope(producers=ONE)).run()
     assert found.violations.keys() == {"I1"}
     assert found.violations["I1"][1:] == ["send 0 0"]
 
 
 def test_the_same_search_finds_the_same() -> None:
     first, second = (
-        Search(CrudeReplica, SEARCH_SETTINGS, Scope(producers=ONE, breaks=1, states_max=300)).run()
+        StateSearch(
+            CrudeReplica, SEARCH_SETTINGS, SearchScope(producers=ONE, breaks=1, states_max=300)
+        ).run()
         for _ in range(2)
     )
     assert first == second

@@ -10,10 +10,10 @@ from orderwire.broker.replication.settings import (
     Mode,
     ReplicationSettings,
 )
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.errors import LocalProtocolError
-from orderwire.research.sim.replication.costs import Costs, Meter, batches_in
+from orderwire.research.sim.replication.costs import Costs, DiskMeter, batches_in
 from orderwire.research.sim.replication.timed import TimedPlan, run_timed
 
 PATIENT = ReplicationSettings(
@@ -42,7 +42,7 @@ def test_costs_count_the_first_in_full_and_the_others_in_part() -> None:
 
 
 def test_batches_are_counted_by_their_lengths() -> None:
-    batch = bytes(build_batch([Record(value=b"x" * 100)]))
+    batch = bytes(build_batch([KafkaRecord(value=b"x" * 100)]))
     assert [batches_in(data) for data in (b"", batch, batch * 3, batch * 2 + batch[:30])] == [
         0,
         1,
@@ -52,7 +52,7 @@ def test_batches_are_counted_by_their_lengths() -> None:
 
 
 def test_a_meter_distinguishes_single_from_batched_writes() -> None:
-    meter = Meter(Costs(store_ns=100, sigma=0.5))
+    meter = DiskMeter(Costs(store_ns=100, sigma=0.5))
     for count in (1, 0, 3):
         meter.sync(count)
     assert (meter.take(), meter.take()) == (300, 0)

@@ -7,7 +7,11 @@ from orderwire.broker.replication.effects import Effects
 from orderwire.kafka.parts import Buffer
 from orderwire.kernel import Instant
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.research.sim.replication.run import Faults, RunSettings, run_replication
+from orderwire.research.sim.replication.run import (
+    ReplicationFaults,
+    ReplicationRunSettings,
+    run_replication,
+)
 from orderwire.verify.replicated.invariants import by_invariant
 
 CLIENTS = (
@@ -16,8 +20,10 @@ CLIENTS = (
 )
 
 
-def settings(**faults: int) -> RunSettings:
-    return RunSettings(world=WorldSettings(producers=CLIENTS), faults=Faults(**faults))
+def settings(**faults: int) -> ReplicationRunSettings:
+    return ReplicationRunSettings(
+        world=WorldSettings(producers=CLIENTS), faults=ReplicationFaults(**faults)
+    )
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -6,18 +6,24 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.generators.synthetic import (
+    SyntheticFaults,
+    SyntheticSettings,
+    synthetic_table,
+)
 from orderwire.trace.errors import TraceError, TraceVersionError
 from orderwire.trace.events import Event, EventKind, RunSettings
 from orderwire.trace.schema import arrow_schema, table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import ParquetSource, TableSource
-from orderwire.verify.kernels.slices import Extent, Slice, plan_slices
+from orderwire.verify.kernels.slices import RunExtent, Slice, plan_slices
 from orderwire.verify.kernels.survey import SURVEYED, survey
 from orderwire.verify.report import promised
 from orderwire.verify.verdict import Verdict
 
-SETTINGS = SyntheticSettings(events=4_000, members=6, fan_out=3, faults=Faults(delayed=0.02))
+SETTINGS = SyntheticSettings(
+    events=4_000, members=6, fan_out=3, faults=SyntheticFaults(delayed=0.02)
+)
 
 
 def verdict_of(algorithm: str, expect: str | None = None) -> tuple[Verdict, dict[str, Verdict]]:
@@ -79,7 +85,7 @@ def test_guarantees_of_each_algorithm() -> None:
 
 def test_each_run_of_a_source_counts_only_for_its_own_guarantees() -> None:
     control = msgspec.structs.replace(SETTINGS, algorithm="unordered", run_id="control")
-    ordered = msgspec.structs.replace(SETTINGS, faults=Faults(), run_id="ordered")
+    ordered = msgspec.structs.replace(SETTINGS, faults=SyntheticFaults(), run_id="ordered")
     both = pa.concat_tables([synthetic_table(control), synthetic_table(ordered)])
     report, rows = audit(TableSource(both))
     assert report.verdict is Verdict.VALID
@@ -89,7 +95,7 @@ def test_each_run_of_a_source_counts_only_for_its_own_guarantees() -> None:
 
 
 def test_plan_cuts_long_runs_at_multiples_of_the_window() -> None:
-    extent = Extent("r", 1_000, 0, 99_999, 100)
+    extent = RunExtent("r", 1_000, 0, 99_999, 100)
     settings = RunSettings(algorithm="fifo", members=2)
     buckets, counts = np.arange(0, 100_000, 1_000), np.full(100, 10)
     slices = plan_slices(extent, settings, buckets, counts, 200)
@@ -100,7 +106,7 @@ def test_plan_cuts_long_runs_at_multiples_of_the_window() -> None:
 
 
 def test_window_bounds_the_longest_latency() -> None:
-    made = msgspec.structs.replace(SETTINGS, faults=Faults())
+    made = msgspec.structs.replace(SETTINGS, faults=SyntheticFaults())
     source = TableSource(synthetic_table(made))
     (found,) = survey(source.batches(SURVEYED, None)).values()
     assert found.extent().window_ns == made.latency_ns

@@ -12,7 +12,7 @@ from protocol_harness.random_domains import SECONDS, S, trio
 
 from orderwire.research.generators.discovery_synthetic import (
     DomainFaults,
-    DomainSettings,
+    SyntheticDomain,
     synthetic_domain,
 )
 from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
@@ -24,18 +24,18 @@ from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.discovery_audit import open_domain
 from orderwire.verify.batch.source import ParquetSource, TableSource, settings_of
 from orderwire.verify.kernels.survey import SURVEYED, survey
-from orderwire.verify.oracles.discovery import Domain as Definitions
-from orderwire.verify.report import Report, RunReport
+from orderwire.verify.oracles.discovery import DiscoveryOracle
+from orderwire.verify.report import AuditReport, RunReport
 from orderwire.verify.verdict import Verdict
 
-SMALL = DomainSettings(participants=7, crash_ratio=0.3, leave_ratio=0.3, heartbeats=1, seed=2)
+SMALL = SyntheticDomain(participants=7, crash_ratio=0.3, leave_ratio=0.3, heartbeats=1, seed=2)
 
 
-def verdicts(report: Report) -> dict[str, Verdict]:
+def verdicts(report: AuditReport) -> dict[str, Verdict]:
     return {check.id: check.verdict for check in report.checks}
 
 
-def audited(table: pa.Table, expect: str | None = None) -> tuple[Report, Counter[str]]:
+def audited(table: pa.Table, expect: str | None = None) -> tuple[AuditReport, Counter[str]]:
     report, rows = audit(TableSource(table), AuditOptions(expect=expect))
     return report, Counter(rows.column("kind").to_pylist())
 
@@ -48,7 +48,7 @@ def test_a_correct_domain_is_valid_and_measured() -> None:
     (run,) = report.runs
     found = run.discovery
     assert found is not None
-    domain = Definitions(events_from_table(table), SMALL.run_settings())
+    domain = DiscoveryOracle(events_from_table(table), SMALL.run_settings())
     pairs = domain.pairs()
     assert (found.pairs, found.learnt) == (domain.pairs_together(), len(pairs))
     assert 7 * 6 < found.learnt <= found.pairs
@@ -94,7 +94,7 @@ def test_a_mutant_is_rejected(faults: DomainFaults, kinds: set[str], check: str)
     assert report.verdict is Verdict.INVALID
     assert verdicts(report)[check] is Verdict.INVALID
     assert set(found) == kinds
-    domain = Definitions(events_from_table(table), SMALL.run_settings())
+    domain = DiscoveryOracle(events_from_table(table), SMALL.run_settings())
     assert found == Counter(finding.kind for finding in domain.findings())
 
 

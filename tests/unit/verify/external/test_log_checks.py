@@ -9,7 +9,7 @@ import pytest
 
 from orderwire.verify.external import audit, causal
 from orderwire.verify.external.audit import audit_events, named_violations
-from orderwire.verify.external.log import Log
+from orderwire.verify.external.log import EventLog
 from orderwire.verify.kernels.matching import match
 from orderwire.verify.kernels.order import causal_order, replay
 from orderwire.verify.kernels.replay import steps_of
@@ -17,7 +17,7 @@ from orderwire.verify.kernels.replay import steps_of
 
 def log_of(tmp_path, rows, header="process,event,message"):
     (file := tmp_path / "log.csv").write_text("\n".join([header, *rows]))
-    return Log([file])
+    return EventLog([file])
 
 
 def traffic(rng, processes, steps, disorder):

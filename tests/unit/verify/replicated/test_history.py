@@ -14,10 +14,10 @@ from orderwire.verify.replicated import history as written
 from orderwire.verify.replicated.audit import TITLES, audit_table, judge_partition
 from orderwire.verify.replicated.invariants import (
     Acknowledged,
-    Elected,
+    ElectionEvent,
     Held,
     OnDisk,
-    Republished,
+    RepublishEvent,
     Requested,
     Settled,
     TookLower,
@@ -32,7 +32,7 @@ KEY = ("r", "t", 0)
 @pytest.mark.parametrize("seed", range(5))
 def test_every_event_round_trips(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     draw = Random(seed)
-    events = [*history(draw), Republished(3), TookLower(1, 2, 3), Held(0, False, None, ())]
+    events = [*history(draw), RepublishEvent(3), TookLower(1, 2, 3), Held(0, False, None, ())]
     for most in (1, 3, 4_096):
         monkeypatch.setattr(replication_rows, "PART_ITEMS_MAX", most)
         table = written.table_of({KEY: events})
@@ -73,7 +73,7 @@ def test_the_audit_agrees_with_the_checker_and_counts_examined_events() -> None:
     assert all(each.examined for each in found)
     report = audit_table(written.table_of({KEY: events}))
     assert report.verdict is Verdict.VALID
-    nothing = audit_table(written.table_of({KEY: [Elected(0, 1)]}))
+    nothing = audit_table(written.table_of({KEY: [ElectionEvent(0, 1)]}))
     assert nothing.verdict is Verdict.UNKNOWN
 
 

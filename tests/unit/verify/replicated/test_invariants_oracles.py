@@ -6,15 +6,15 @@ import pytest
 from orderwire.verify.replicated.invariants import (
     Acknowledged,
     Batch,
-    Committed,
-    Delivered,
-    Elected,
+    CommitEvent,
+    DeliveryEvent,
+    ElectionEvent,
     Event,
     Held,
     Judge,
     LogStart,
     OnDisk,
-    Republished,
+    RepublishEvent,
     Requested,
     RoundEnd,
     Settled,
@@ -29,7 +29,7 @@ B = Batch(4, 4, 1, 33, ("b0",))
 LOG = (A, HOLE, B)
 
 GOOD: list[Event] = [
-    Elected(1, 0),
+    ElectionEvent(1, 0),
     Requested("p", ("a0", "a1"), -1),
     Requested("p", ("b0",), 1),
     Requested("q", ("z0",), 1),
@@ -37,13 +37,13 @@ GOOD: list[Event] = [
     OnDisk(frozenset({"b0", "a0", "a1"})),
     RoundEnd(1, 0, 5),
     RoundEnd(1, 5, 5),
-    Committed(0, 1, 0, 5, LOG),
+    CommitEvent(0, 1, 0, 5, LOG),
     Acknowledged(("a0", "a1"), -1, 0),
-    Committed(1, 1, 0, 2, (A,)),
-    Delivered("c", 1, 0, 2, 2, ((0, "a0"), (1, "a1"))),
-    Delivered("c", 0, 2, 5, 5, ((4, "b0"),)),
-    Committed(1, 1, 2, 5, (HOLE, B)),
-    Committed(1, 2, 0, 2, (A,)),
+    CommitEvent(1, 1, 0, 2, (A,)),
+    DeliveryEvent("c", 1, 0, 2, 2, ((0, "a0"), (1, "a1"))),
+    DeliveryEvent("c", 0, 2, 5, 5, ((4, "b0"),)),
+    CommitEvent(1, 1, 2, 5, (HOLE, B)),
+    CommitEvent(1, 2, 0, 2, (A,)),
     Held(0, True, 5, LOG),
     Held(1, True, None, LOG),
     Held(2, False, 2, (A,)),
@@ -85,10 +85,10 @@ def test_i1_a_member_that_has_lost_an_acknowledged_message() -> None:
 @pytest.mark.paper("S004:I2")
 def test_i2_two_replicas_commit_different_batches() -> None:
     other = Batch(0, 1, 2, 99, ("a0", "a1"))
-    assert "I2" in broken(index_of(Committed, 1), Committed(1, 1, 0, 2, (other,)))
+    assert "I2" in broken(index_of(CommitEvent, 1), CommitEvent(1, 1, 0, 2, (other,)))
     assert "I2" in broken(index_of(Held), Held(0, True, 5, (other, HOLE, B)))
     inside = Batch(1, 1, 1, 5, ("a1",))
-    assert "I2" in broken(index_of(Committed, 1), Committed(1, 1, 1, 2, (inside,)))
+    assert "I2" in broken(index_of(CommitEvent, 1), CommitEvent(1, 1, 1, 2, (inside,)))
 
 
 @pytest.mark.paper("S004:I2")
@@ -101,17 +101,17 @@ def test_i2_a_member_that_lacks_what_is_committed() -> None:
 @pytest.mark.parametrize(
     "delivered",
     [
-        Delivered("c", 1, 0, 2, 2, ((1, "a1"),)),
-        Delivered("c", 1, 0, 2, 2, ((1, "a1"), (0, "a0"))),
-        Delivered("c", 1, 0, 2, 2, ((0, "a0"), (1, "z0"))),
-        Delivered("c", 1, 0, 2, 1, ((0, "a0"), (1, "a1"))),
-        Delivered("c", 1, 0, 4, 4, ((0, "a0"), (1, "a1"), (2, "z0"))),
-        Delivered("c", 1, 0, 9, 9, ((0, "a0"), (1, "a1"))),
+        DeliveryEvent("c", 1, 0, 2, 2, ((1, "a1"),)),
+        DeliveryEvent("c", 1, 0, 2, 2, ((1, "a1"), (0, "a0"))),
+        DeliveryEvent("c", 1, 0, 2, 2, ((0, "a0"), (1, "z0"))),
+        DeliveryEvent("c", 1, 0, 2, 1, ((0, "a0"), (1, "a1"))),
+        DeliveryEvent("c", 1, 0, 4, 4, ((0, "a0"), (1, "a1"), (2, "z0"))),
+        DeliveryEvent("c", 1, 0, 9, 9, ((0, "a0"), (1, "a1"))),
     ],
     ids=["skipped", "disordered", "another", "above the watermark", "from a hole", "ahead of all"],
 )
-def test_i3_a_consumer_that_gets_something_else(delivered: Delivered) -> None:
-    assert broken(index_of(Delivered), delivered).keys() == {"I3"}
+def test_i3_a_consumer_that_gets_something_else(delivered: DeliveryEvent) -> None:
+    assert broken(index_of(DeliveryEvent), delivered).keys() == {"I3"}
 
 
 @pytest.mark.paper("S004:I4")
@@ -124,9 +124,9 @@ def test_i4_acknowledged_by_one_and_on_no_disk() -> None:
 @pytest.mark.paper("S004:I5")
 def test_i5_committed_twice_or_from_nowhere() -> None:
     twice = Batch(5, 5, 1, 44, ("a0",))
-    assert broken(index_of(Committed), Committed(0, 1, 0, 6, (*LOG, twice)))["I5"] == 1
+    assert broken(index_of(CommitEvent), CommitEvent(0, 1, 0, 6, (*LOG, twice)))["I5"] == 1
     nobody = Batch(5, 5, 1, 44, ("ghost",))
-    assert broken(index_of(Committed), Committed(0, 1, 0, 6, (*LOG, nobody)))["I5"] == 1
+    assert broken(index_of(CommitEvent), CommitEvent(0, 1, 0, 6, (*LOG, nobody)))["I5"] == 1
     assert broken(index_of(Acknowledged, 1), GOOD[9], Acknowledged(("b0",), -1, 0))["I5"] == 1
 
 
@@ -135,14 +135,14 @@ def test_i6_offsets_that_must_be_monotonic() -> None:
     assert broken(index_of(RoundEnd, 1), RoundEnd(1, 5, 4)) == {"I6": 1}
     assert broken(index_of(RoundEnd, 1), RoundEnd(1, 5, 5), RoundEnd(1, 3, 5)) == {"I6": 1}
     assert broken(index_of(RoundEnd, 1), RoundEnd(1, 5, 5), RoundEnd(2, 3, 5)) == {"I6": 1}
-    back = Committed(1, 1, 0, 2, (A,))
-    assert broken(index_of(Committed, 2), GOOD[index_of(Committed, 2)], back) == {"I6": 1}
+    back = CommitEvent(1, 1, 0, 2, (A,))
+    assert broken(index_of(CommitEvent, 2), GOOD[index_of(CommitEvent, 2)], back) == {"I6": 1}
 
 
 @pytest.mark.paper("S004:I7")
 def test_i7_two_leaders_or_a_lower_epoch_stored() -> None:
-    assert broken(0, Elected(1, 0), Elected(1, 2)) == {"I7": 1}
-    assert broken(0, Elected(1, 0), TookLower(2, 1, 2)) == {"I7": 1}
+    assert broken(0, ElectionEvent(1, 0), ElectionEvent(1, 2)) == {"I7": 1}
+    assert broken(0, ElectionEvent(1, 0), TookLower(2, 1, 2)) == {"I7": 1}
 
 
 @pytest.mark.paper("S004:I8")
@@ -158,21 +158,21 @@ def test_i8_a_partition_that_never_recovers() -> None:
 def test_i9_a_session_out_of_order() -> None:
     swapped = [Requested("p", ("b0",), 1), Requested("p", ("a0", "a1"), -1)]
     assert broken(1, *swapped)["I9"] == 1
-    assert broken(1, *swapped, Republished(4)) == {}
-    late = [*GOOD[2:-1], Republished(4), GOOD[-1]]
+    assert broken(1, *swapped, RepublishEvent(4)) == {}
+    late = [*GOOD[2:-1], RepublishEvent(4), GOOD[-1]]
     assert judge([GOOD[0], *swapped, *late]) == []
 
 
 @pytest.mark.paper("S004:I10")
 def test_i10_gaps() -> None:
-    assert "I10" in broken(index_of(Committed), Committed(0, 1, 0, 5, (A, B)))
-    assert "I10" in broken(index_of(Committed), Committed(0, 1, 0, 7, LOG))
+    assert "I10" in broken(index_of(CommitEvent), CommitEvent(0, 1, 0, 5, (A, B)))
+    assert "I10" in broken(index_of(CommitEvent), CommitEvent(0, 1, 0, 7, LOG))
     assert "I10" in broken(index_of(Held, 2), Held(2, False, 5, (A, B)))
     assert "I10" in broken(index_of(Held, 2), Held(2, False, 5, (A,)))
 
 
 def test_nothing_is_guaranteed_below_the_log_start() -> None:
-    cut = [LogStart(4), Held(0, True, 5, (A, B)), Committed(2, 1, 4, 5, (B,))]
+    cut = [LogStart(4), Held(0, True, 5, (A, B)), CommitEvent(2, 1, 4, 5, (B,))]
     assert broken(index_of(Held), *cut) == {}
 
 

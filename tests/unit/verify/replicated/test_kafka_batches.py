@@ -3,7 +3,7 @@
 import pytest
 
 from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.trace import kafka_batches
 from orderwire.trace.kafka_batches import HEADER, batches_of
 
@@ -12,7 +12,7 @@ NAMES = tuple(f"c.{number}" for number in range(2_000))
 
 def packed(codec: Compression) -> bytes:
     """A batch of records of some 100 bytes, which takes several of snappy's blocks."""
-    records = [Record(f"<{name}>".encode() + b"x" * 100, timestamp=1) for name in NAMES]
+    records = [KafkaRecord(f"<{name}>".encode() + b"x" * 100, timestamp=1) for name in NAMES]
     return bytes(build_batch(records, compression=codec))
 
 

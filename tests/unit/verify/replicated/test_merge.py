@@ -14,20 +14,20 @@ from orderwire.verify.replicated.history import noted_batches, read_history_file
 from orderwire.verify.replicated.invariants import (
     Acknowledged,
     Batch,
-    Committed,
-    Delivered,
-    Elected,
+    CommitEvent,
+    DeliveryEvent,
+    ElectionEvent,
     Event,
     LogStart,
-    Lost,
+    LossEvent,
     Missing,
-    Republished,
+    RepublishEvent,
     Requested,
 )
 from orderwire.verify.verdict import Verdict
 
 KEY = ("r", "t", 0)
-BY_BROKERS = (Committed, Elected, Republished, LogStart)
+BY_BROKERS = (CommitEvent, ElectionEvent, RepublishEvent, LogStart)
 
 
 def split(events: list[Event]) -> tuple[list[Event], dict[str, list[tuple[int, int, Event]]]]:
@@ -36,7 +36,7 @@ def split(events: list[Event]) -> tuple[list[Event], dict[str, list[tuple[int, i
     own: list[Event] = []
     for at, event in enumerate(events):
         if isinstance(event, BY_BROKERS):
-            who = event.broker if isinstance(event, Committed | Elected) else 0
+            who = event.broker if isinstance(event, CommitEvent | ElectionEvent) else 0
             mine = written.setdefault(f"{who}/life", [])
             mine.append((len(mine), at, event))
         else:
@@ -89,10 +89,10 @@ def test_unreported_events_make_the_verdict_unknown() -> None:
     own, written = split(history(Random(2)))
     cut = {writer: noted[:-3] for writer, noted in written.items()}
     high = written["1/life"][-1][2]
-    assert isinstance(high, Committed)
+    assert isinstance(high, CommitEvent)
     cut["1/life"].append((len(cut["1/life"]), 999, high))
     assert audit_table(joined(own, cut)).verdict is Verdict.UNKNOWN
-    skipped = {**written, "9/life": [(0, 0, Elected(7, 9))]}
+    skipped = {**written, "9/life": [(0, 0, ElectionEvent(7, 9))]}
     report = audit_table(joined(own, skipped))
     assert report.partitions[0].missing == ["leader elections between epochs 1 and 7"]
     alone = audit_table(joined([], written))
@@ -108,21 +108,21 @@ def test_dropped_rows_never_give_valid_and_hide_no_contradiction() -> None:
     report = audit_table(joined(own, written))
     assert set(verdicts(report).values()) == {Verdict.UNKNOWN}
     assert report.partitions[0].missing == ["rows (3 rows)"]
-    last = [event for _, _, event in noted if isinstance(event, Committed)][-1]
+    last = [event for _, _, event in noted if isinstance(event, CommitEvent)][-1]
     batch = last.batches[-1]
     other = Batch(batch.first, batch.last, batch.epoch, batch.digest ^ 1, batch.messages)
-    twin = Committed(0, 5, batch.first, batch.last + 1, (other,))
+    twin = CommitEvent(0, 5, batch.first, batch.last + 1, (other,))
     noted.append((len(noted), 1_000, twin))
     assert verdicts(audit_table(joined(own, written)))["I2"] is Verdict.INVALID
 
 
 def test_two_leaders_and_a_falling_high_watermark_are_detected_across_writers() -> None:
     own, written = split(history(Random(4)))
-    written["2/other"] = [(0, 0, Elected(1, 0))]
+    written["2/other"] = [(0, 0, ElectionEvent(1, 0))]
     assert verdicts(audit_table(joined(own, written)))["I7"] is Verdict.INVALID
     own, written = split(history(Random(4)))
     noted = written["1/life"]
-    noted.append((len(noted), 999, Committed(1, 0, 3, 2, ())))
+    noted.append((len(noted), 999, CommitEvent(1, 0, 3, 2, ())))
     assert verdicts(audit_table(joined(own, written)))["I6"] is Verdict.INVALID
 
 
@@ -146,11 +146,11 @@ def test_only_offsets_before_a_loss_are_checked() -> None:
         Acknowledged(("a",), -1, 0),
         Acknowledged(("b",), -1, 1),
         Acknowledged(("c",), -1, 1),
-        Delivered("d", 0, 0, 2, 2, ((0, "a"), (1, "b"))),
+        DeliveryEvent("d", 0, 0, 2, 2, ((0, "a"), (1, "b"))),
     ]
-    before: list[Event] = [Elected(0, 0), Committed(0, 1, 0, 2, (first, lost))]
-    after: list[Event] = [Elected(1, 1), Committed(1, 1, 0, 2, (first, new))]
-    told = Lost(1, 1, 1, 2, unclean=True)
+    before: list[Event] = [ElectionEvent(0, 0), CommitEvent(0, 1, 0, 2, (first, lost))]
+    after: list[Event] = [ElectionEvent(1, 1), CommitEvent(1, 1, 0, 2, (first, new))]
+    told = LossEvent(1, 1, 1, 2, unclean=True)
 
     def audit(*second: Event) -> HistoryReport:
         writers = {"0/life": before, "1/life": list(second)}
@@ -165,5 +165,5 @@ def test_only_offsets_before_a_loss_are_checked() -> None:
     assert not [check.id for check in report.checks if check.verdict is Verdict.INVALID]
     assert report.verdict is Verdict.UNKNOWN
     assert any("offset 1" in said for each in report.partitions for said in each.missing)
-    other = Committed(1, 1, 0, 1, (batch(0, 1, "c"),))
+    other = CommitEvent(1, 1, 0, 1, (batch(0, 1, "c"),))
     assert audit(after[0], told, other).verdict is Verdict.INVALID, "before the loss"

@@ -6,7 +6,7 @@ import pytest
 from broker_harness.visibility_histories import BROKEN, history, records
 
 from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.trace.kafka_batches import records_of
 from orderwire.verify.replicated.audit import audit_table
 from orderwire.verify.replicated.history import histories_from, read_history_file, table_of
@@ -85,6 +85,9 @@ def test_version_3_stays_readable():
 
 @pytest.mark.parametrize("codec", Compression)
 def test_records_are_read_with_their_offsets(codec):
-    written = [Record(b"v" * 200, b"k", headers=(("h", b"1"),)), Record(None, b"gone", 1 << 40)]
+    written = [
+        KafkaRecord(b"v" * 200, b"k", headers=(("h", b"1"),)),
+        KafkaRecord(None, b"gone", 1 << 40),
+    ]
     data = bytes(build_batch(written, base_offset=7, first_delta=2, compression=codec))
     assert list(records_of(data)) == [(9, b"k", b"v" * 200, [b"1"]), (10, b"gone", None, [])]

@@ -7,7 +7,7 @@ from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.link import _SMALL_BYTES, NOTICE_BYTES_MAX, Lane
 from orderwire.aio.pubsub.local_link import LocalLink
 from orderwire.aio.pubsub.local_socket import DATA, LocalSocket
-from orderwire.aio.pubsub.outbound import Outbound
+from orderwire.aio.pubsub.outbound import LaneOutbound
 from orderwire.aio.pubsub.packet import LARGE_BYTES, OVERHEAD_BYTES, Packet
 from orderwire.kernel import NS_PER_MS, ProcessId
 from orderwire.ordering.prediction.base import Encoder
@@ -232,7 +232,7 @@ class SendPredictor:
             lane.notice_credit += size >> 3
 
     def _keep(self, lane: Any, header: bytes, pdu: bytes | memoryview, samples: int) -> None:
-        """Keep a PDU for retransmission, as `Outbound.pop` and `on_packet_sent` would."""
+        """Keep a PDU for retransmission, as `LaneOutbound.pop` and `on_packet_sent` would."""
         out = lane.outbound
         number = out.next_to_send
         packet = Packet.__new__(Packet)
@@ -253,19 +253,19 @@ class SendPredictor:
             out.sent_extra_samples += samples - 1
 
     def _measure_interval(self, out: Any) -> None:
-        """Delay the first heartbeat of steady traffic, as `Outbound.on_packet_sent` does."""
+        """Delay the first heartbeat of steady traffic, as `LaneOutbound.on_packet_sent` does."""
         if self._ends_interval(out):
             out._interval_ns = self._smoothed_interval_ns(out)
             out.steady_pause_ns = _steady_pause_ns(out, out._interval_ns)
             out._last_data_at = self._now
 
-    def _ends_interval(self, out: Outbound) -> bool:
+    def _ends_interval(self, out: LaneOutbound) -> bool:
         return out._steady_max_ns > 0 and self._now - out._last_data_at > NS_PER_MS
 
-    def _smoothed_interval_ns(self, out: Outbound) -> int:
+    def _smoothed_interval_ns(self, out: LaneOutbound) -> int:
         latest = min(self._now - out._last_data_at, out._steady_max_ns)
         return max(latest, (3 * out._interval_ns + latest) >> 2)
 
 
-def _steady_pause_ns(out: Outbound, interval_ns: int) -> int:
+def _steady_pause_ns(out: LaneOutbound, interval_ns: int) -> int:
     return 3 * interval_ns if 3 * interval_ns <= out._steady_max_ns else 0

@@ -32,7 +32,7 @@ cdef class LinkState:
     cdef public RoundTripState trip
     cdef public object peer, session, peer_session, local, clock_offset_ns
 
-cdef class LaneState:
+cdef class LaneBase:
     cdef public int64_t notice_credit, repairing_until, lead_max
     cdef public bint awaited, paused, report_now
     cdef public bytes encoded_way

@@ -6,7 +6,7 @@ members of C structures, which need no lookup.
 
 
 class FlowState:
-    """The base of `Flow`."""
+    """The base of `LaneFlow`."""
 
     __slots__ = (
         "_overloaded_until",
@@ -22,7 +22,7 @@ class FlowState:
 
 
 class OutboundState:
-    """The base of `Outbound`."""
+    """The base of `LaneOutbound`."""
 
     __slots__ = (
         "_interval_ns",
@@ -55,7 +55,7 @@ class OutboundState:
 
 
 class InboundState:
-    """The base of `Inbound`."""
+    """The base of `LaneInbound`."""
 
     __slots__ = (
         "assemblies",
@@ -93,7 +93,7 @@ class LinkState:
     )
 
 
-class LaneState:
+class LaneBase:
     """The base of `Lane`."""
 
     __slots__ = (
@@ -113,6 +113,6 @@ class LaneState:
 
 
 class HostState:
-    """The base of `Host`."""
+    """The base of `ChannelHost`."""
 
     __slots__ = ("applying", "now")

@@ -9,14 +9,14 @@ from itertools import count
 from typing import NamedTuple
 
 from orderwire.bridges.dds.channels import history_depth
-from orderwire.bridges.dds.source import Source
+from orderwire.bridges.dds.source import DdsSource
 
 BYTES_MAX = 32 << 20
 _SAMPLE_BYTES = 1_024
 """Charged per sample, so that the limit also bounds the memory of many small ones."""
 
 
-class Value(NamedTuple):
+class LatchedValue(NamedTuple):
     """A sample with its place in the order of arrival."""
 
     number: int
@@ -25,28 +25,28 @@ class Value(NamedTuple):
     headers: dict[str, bytes]
 
 
-class LastValues:
+class PendingValues:
     """The history of each latched writer whose definition may still arrive."""
 
     def __init__(self) -> None:
-        self._values: dict[Source, dict[bytes, deque[Value]]] = {}
+        self._values: dict[DdsSource, dict[bytes, deque[LatchedValue]]] = {}
         """By writer and key, oldest first."""
-        self._bytes: dict[Source, int] = defaultdict(int)
+        self._bytes: dict[DdsSource, int] = defaultdict(int)
         self._total_bytes = 0
         self._numbers = count()
 
-    def open(self, source: Source) -> None:
+    def open(self, source: DdsSource) -> None:
         """Begin a writer's history."""
         self._values[source] = defaultdict(deque)
 
     def add(
-        self, source: Source, data: bytes, key: bytes, headers: dict[str, bytes]
-    ) -> list[Source]:
+        self, source: DdsSource, data: bytes, key: bytes, headers: dict[str, bytes]
+    ) -> list[DdsSource]:
         """Add a sample to an open history. Return the writers whose histories were too large."""
         if source not in self._values:
             return []
         values = self._values[source][key]
-        values.append(Value(next(self._numbers), data, key, headers))
+        values.append(LatchedValue(next(self._numbers), data, key, headers))
         added = len(data) + _SAMPLE_BYTES
         if len(values) > history_depth(source.endpoint):
             added -= len(values.popleft().data) + _SAMPLE_BYTES
@@ -58,7 +58,7 @@ class LastValues:
             self.take(ended[-1])
         return ended
 
-    def take(self, source: Source) -> list[Value]:
+    def take(self, source: DdsSource) -> list[LatchedValue]:
         """End a writer's history, and return it."""
         self._total_bytes -= self._bytes.pop(source, 0)
         return sorted(each for own in self._values.pop(source, {}).values() for each in own)

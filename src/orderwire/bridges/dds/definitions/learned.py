@@ -12,7 +12,7 @@ from typing import Literal
 
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
-from orderwire.bridges.state_files import Checked, StateFile
+from orderwire.bridges.state_files import CheckedFile, StateFile
 from orderwire.recorder.failures import Failure
 from orderwire.schemas import Schema
 
@@ -21,7 +21,7 @@ DEFINITIONS_MAX = 1_024
 """Beyond this, the oldest one that the log has is forgotten, or else the oldest of all."""
 
 
-class Saved(Checked, frozen=True):
+class SavedTypes(CheckedFile, frozen=True):
     """The content of the file."""
 
     version: Literal[1]
@@ -31,7 +31,7 @@ class Saved(Checked, frozen=True):
     """The keys of the definitions that the log lacks."""
 
 
-class Learned:
+class LearnedTypes:
     """The definitions by their type hashes or tickets. It lasts as long as the process."""
 
     def __init__(self, report: Report) -> None:
@@ -41,7 +41,7 @@ class Learned:
         """Those that the log lacks, each with its task. It is `None` until `store` starts one. A
         refused definition keeps its finished task, so it is not tried again."""
         self._file = StateFile(
-            Saved,
+            SavedTypes,
             report.warn,
             unread="ignoring the definitions of earlier runs",
             unwritten="a restart will lack the definitions that nodes have sent",
@@ -97,5 +97,7 @@ class Learned:
             self._file.is_outdated = True
             self._file.save(self._content)
 
-    def _content(self) -> Saved:
-        return Saved(version=1, definitions=dict(self._definitions), unlogged=[*self._unlogged])
+    def _content(self) -> SavedTypes:
+        return SavedTypes(
+            version=1, definitions=dict(self._definitions), unlogged=[*self._unlogged]
+        )

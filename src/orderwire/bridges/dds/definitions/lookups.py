@@ -8,11 +8,11 @@ hash outlasts its writer, because its samples are stored and another node may de
 import math
 import time
 
-from orderwire.bridges.dds.cyclone import Node
+from orderwire.bridges.dds.cyclone import DdsNode
 from orderwire.bridges.dds.definitions.files import FileSearch
 from orderwire.bridges.dds.definitions.service import TypeService
 from orderwire.bridges.dds.naming import Naming, TypeId, type_id
-from orderwire.bridges.dds.source import Source
+from orderwire.bridges.dds.source import DdsSource
 from orderwire.bridges.report import Report
 from orderwire.kernel.caches import remember
 from orderwire.schemas import Schema
@@ -29,21 +29,21 @@ IDLE_STEP_S = 1.0
 """The same while none is."""
 
 
-class Lookups:
+class TypeLookups:
     """Searches for the writers' missing type definitions."""
 
-    def __init__(self, node: Node, naming: Naming, report: Report) -> None:
+    def __init__(self, node: DdsNode, naming: Naming, report: Report) -> None:
         self.service = TypeService(node, report)
         self.due_s = 0.0
         """When `poll` next has work."""
         self._files = FileSearch(naming)
         self._naming = naming
-        self._unknown: dict[Source, TypeId] = {}
+        self._unknown: dict[DdsSource, TypeId] = {}
         """The writers without a definition, and the type that each needs."""
-        self.expected: set[Source] = set()
+        self.expected: set[DdsSource] = set()
         """The writers whose definitions may arrive soon. The bridge has warned of the others."""
 
-    def add(self, source: Source) -> None:
+    def add(self, source: DdsSource) -> None:
         """Search for the definition of a new writer."""
         wanted = self._unknown[source] = type_id(source.endpoint.profile)
         self.expected.add(source)
@@ -52,7 +52,7 @@ class Lookups:
             missing = self._naming.missing
             remember(missing, wanted, missing.get(wanted), MISSING_MAX)
 
-    def remove(self, source: Source) -> None:
+    def remove(self, source: DdsSource) -> None:
         """Forget a writer, or leave it without a definition."""
         self._unknown.pop(source, None)
         self.expected.discard(source)
@@ -63,7 +63,7 @@ class Lookups:
             self._naming.learn(described, schema)
             self.due_s = 0.0
 
-    def poll(self, *, is_stopping: bool) -> tuple[dict[str, Schema], list[Source]]:
+    def poll(self, *, is_stopping: bool) -> tuple[dict[str, Schema], list[DdsSource]]:
         """Return the new definitions by hash or ticket, and the writers that have got one."""
         now_s = time.monotonic()
         found = self._search(now_s)
@@ -103,7 +103,7 @@ class Lookups:
         self.service.request({each for each in wanted - found if each.type_hash}, now_s)
         return found
 
-    def _may_arrive(self, source: Source, now_s: float) -> bool:
+    def _may_arrive(self, source: DdsSource, now_s: float) -> bool:
         wanted = self._unknown[source]
         age_s = now_s - source.found_at
         if wanted in self.service.requested or self._files.covered_s < source.found_at:

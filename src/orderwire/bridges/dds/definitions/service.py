@@ -12,7 +12,7 @@ rmw_cyclonedds puts a client id and a number before it. Nodes on other middlewar
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 
-from orderwire.bridges.dds.cyclone import Endpoint, Node, Profile
+from orderwire.bridges.dds.cyclone import DdsEndpoint, DdsNode, Profile
 from orderwire.bridges.dds.naming import TypeId, type_id
 from orderwire.bridges.dds.readers import READER_SAMPLES_MAX
 from orderwire.bridges.report import Report
@@ -36,7 +36,7 @@ _ENCAPSULATION_BYTES = 4
 class _Client:
     """The endpoints for one node's service."""
 
-    def __init__(self, node: Node, requests: Endpoint, responses: Endpoint) -> None:
+    def __init__(self, node: DdsNode, requests: DdsEndpoint, responses: DdsEndpoint) -> None:
         """Create a reader and a writer that match the service's own endpoints. Raises OSError."""
         self._node = node
         self._header_bytes = _HEADER_BYTES[_vendor(requests)]
@@ -89,21 +89,21 @@ class TypeService:
     It has endpoints only while a type is wanted.
     """
 
-    def __init__(self, node: Node, report: Report) -> None:
+    def __init__(self, node: DdsNode, report: Report) -> None:
         self._node = node
         self._report = report
         self._users: dict[int, tuple[TypeId, str]] = {}
         """The type and participant of each endpoint with a type hash, by its handle."""
-        self._request_readers: dict[int, Endpoint] = {}
+        self._request_readers: dict[int, DdsEndpoint] = {}
         """The services' own endpoints by handle, as in the next field."""
-        self._response_writers: dict[int, Endpoint] = {}
+        self._response_writers: dict[int, DdsEndpoint] = {}
         self._clients: dict[int, _Client] = {}
         """By the handle of the service's reader."""
         self.requested: set[TypeId] = set()
         """The wanted types that some node could describe, at the last `request`."""
 
-    def update(self, handle: int, endpoint: Endpoint | None, writes: bool) -> None:
-        """Apply a result of `Node.discovered`."""
+    def update(self, handle: int, endpoint: DdsEndpoint | None, writes: bool) -> None:
+        """Apply a result of `DdsNode.discovered`."""
         if endpoint is None:
             self._users.pop(handle, None)
             self._request_readers.pop(handle, None)
@@ -137,13 +137,13 @@ class TypeService:
 
     def take(self, wanted: Collection[TypeId]) -> dict[TypeId, Schema]:
         """Return the wanted definitions that have arrived."""
-        from orderwire.schemas.ros2_description import Description
+        from orderwire.schemas.ros2_description import TypeDescription
 
         found: dict[TypeId, Schema] = {}
         for client in self._clients.values():
             for response in client.responses():
                 try:
-                    if description := Description.from_response(response):
+                    if description := TypeDescription.from_response(response):
                         described = TypeId(description.name, description.type_hash)
                         if described in wanted and described not in found:
                             found[described] = description.schema()
@@ -153,7 +153,7 @@ class TypeService:
 
     def _services(
         self, wanted: Collection[TypeId]
-    ) -> Iterator[tuple[Endpoint, Endpoint, set[TypeId]]]:
+    ) -> Iterator[tuple[DdsEndpoint, DdsEndpoint, set[TypeId]]]:
         """Yield each service's reader and writer, with the wanted types that its process uses."""
         used: dict[str, set[TypeId]] = defaultdict(set)
         for each, participant in self._users.values():
@@ -172,7 +172,7 @@ class TypeService:
                 yield reader, writer, types
 
 
-def _vendor(endpoint: Endpoint) -> str:
+def _vendor(endpoint: DdsEndpoint) -> str:
     return endpoint.guid[:_VENDOR_DIGITS]
 
 

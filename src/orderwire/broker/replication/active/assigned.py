@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from orderwire.broker.log import Appended, PartitionLog, ProducerBatch, Refused
+from orderwire.broker.log import LogAppended, PartitionLog, ProducerBatch, Refused
 from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import BatchHeader
@@ -68,7 +68,7 @@ class AssignedProducers:
 
     def check(
         self, producer_id: int, epoch: int, first: int, last: int
-    ) -> Appended | Refused | None:
+    ) -> LogAppended | Refused | None:
         """Check a batch's sequence numbers, as `ProducerTable.check` does."""
         table = self._overlay if producer_id in self._overlay else self._log.producers
         return table.check(producer_id, epoch, first, last)

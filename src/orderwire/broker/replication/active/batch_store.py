@@ -34,7 +34,7 @@ FILE_BYTES = 8 << 20
 """A file of this size that has live batches is no longer appended to."""
 
 
-class Place(msgspec.Struct, frozen=True, gc=False, order=True):
+class BatchPlace(msgspec.Struct, frozen=True, gc=False, order=True):
     """A batch's location. Locations of live batches sort in arrival order."""
 
     file: int
@@ -120,13 +120,13 @@ class BatchStore:
     def __len__(self) -> int:
         return sum(len(file.kept) for file in self._files.values()) if self._kept_bytes else 0
 
-    def __iter__(self) -> Iterator[tuple[Place, BatchHeader]]:
+    def __iter__(self) -> Iterator[tuple[BatchPlace, BatchHeader]]:
         """Yield the live batches in arrival order."""
         for number in sorted(self._files):
             for position, header in self._files[number].kept.items():
-                yield Place(number, position), header
+                yield BatchPlace(number, position), header
 
-    def append(self, batch: Buffer) -> tuple[Place, BatchHeader]:
+    def append(self, batch: Buffer) -> tuple[BatchPlace, BatchHeader]:
         """Store one whole, validated batch. On StorageError, nothing is stored."""
         header = read_header(batch)
         assert header.size_bytes == len(batch), "one batch at a time"
@@ -135,19 +135,19 @@ class BatchStore:
 
     def append_all(
         self, records: memoryview, batches: list[tuple[int, BatchHeader]]
-    ) -> list[Place]:
+    ) -> list[BatchPlace]:
         """Store the listed batches of `records` in one write, all or none, like `append`."""
         current = self._current()
         number = current.number
         position = current.file.size
         parts: list[Buffer] = []
-        places: list[Place] = []
+        places: list[BatchPlace] = []
         for at, header in batches:
             size = header.size_bytes
             parts.append(_framing(_BATCH, records[at : at + CRC_FROM]))
             parts.append(records[at : at + size])
             position += _FRAME.size
-            places.append(Place(number, position))
+            places.append(BatchPlace(number, position))
             position += size
         self._write(current, b"".join(parts))
         for place, (_, header) in zip(places, batches, strict=True):
@@ -155,11 +155,11 @@ class BatchStore:
             self._kept_bytes += header.size_bytes
         return places
 
-    def read(self, place: Place) -> bytes:
+    def read(self, place: BatchPlace) -> bytes:
         """Read a live batch. Raises BesideDamaged."""
         return self.read_all([place])
 
-    def read_all(self, places: list[Place]) -> bytes:
+    def read_all(self, places: list[BatchPlace]) -> bytes:
         """Read and concatenate live batches, one read per adjacent run. Raises BesideDamaged."""
         if len(places) == 1:  # Avoids a copy.
             number, position = places[0].file, places[0].position
@@ -201,14 +201,14 @@ class BatchStore:
                 f"{header.base_offset} is corrupt: restore it from a backup"
             )
 
-    def drop(self, place: Place) -> None:
+    def drop(self, place: BatchPlace) -> None:
         """Remove a batch permanently. The tombstone is durable after the next sync."""
         file = self._files[place.file]
         head = _POSITION.pack(place.position)
         self._write(file, _framing(_DROPPED, head) + head)
         self.forget(place)
 
-    def forget(self, place: Place) -> None:
+    def forget(self, place: BatchPlace) -> None:
         """Remove a batch without a tombstone. The caller must expect it back after a restart."""
         file = self._files[place.file]
         self._kept_bytes -= file.kept.pop(place.position).size_bytes

@@ -2,7 +2,7 @@
 is in memory only; a successor rebuilds it from the ISR. [S004:R1, R6, R7, G16]"""
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Admitted, Appended, Refused
+from orderwire.broker.log import Admitted, LogAppended, Refused
 from orderwire.broker.log.admission import admit
 from orderwire.broker.replication.active.assigned import (
     Assigned,
@@ -11,7 +11,7 @@ from orderwire.broker.replication.active.assigned import (
     SessionKey,
     sequenced,
 )
-from orderwire.broker.replication.active.member import Member
+from orderwire.broker.replication.active.member import ActiveMember
 from orderwire.broker.replication.active.messages import (
     Copied,
     OrphanKnown,
@@ -24,7 +24,7 @@ from orderwire.broker.replication.active.spans import Span
 from orderwire.broker.replication.effects import Answer
 from orderwire.broker.replication.gaps import retriable
 from orderwire.broker.replication.leadership import Leadership
-from orderwire.broker.replication.links import Links
+from orderwire.broker.replication.links import ReplicaLinks
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import (
     Coordination,
@@ -57,15 +57,15 @@ class _Session:
         """The number of its requests that are in doubt until a round resolves them."""
 
 
-class Leader:
+class ActiveLeader:
     """The leader's produce path for one epoch."""
 
     def __init__(
         self,
         epoch: int,
-        member: Member,
+        member: ActiveMember,
         office: Leadership,
-        links: Links,
+        links: ReplicaLinks,
         settings: ReplicationSettings,
         out: Outbox,
     ) -> None:
@@ -130,7 +130,7 @@ class Leader:
 
     def _accept(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
-    ) -> Appended | Refused | None:
+    ) -> LogAppended | Refused | None:
         refused = self._refusal(len(records), acks)
         if refused is not None:
             return refused
@@ -145,7 +145,7 @@ class Leader:
             internal=False,
             now_ms=now // NS_PER_MS,
         )
-        if isinstance(admitted, Appended):
+        if isinstance(admitted, LogAppended):
             return self._on_retry(token, acks, admitted)
         first = read_header(data) if len(data) >= BATCH_HEADER.size else None
         idempotent = first is not None and first.producer_id >= 0 and first.base_sequence >= 0
@@ -203,7 +203,7 @@ class Leader:
             )
         return None
 
-    def _on_retry(self, token: int, acks: int, first: Appended) -> Appended | Refused | None:
+    def _on_retry(self, token: int, acks: int, first: LogAppended) -> LogAppended | Refused | None:
         """Handle a retry of an assigned batch: it gets the outcome of the first request."""
         entry = self.assigned.at(first.base_offset)
         if entry is None and acks == _ALL and first.last_offset >= self.files.committed:
@@ -286,7 +286,7 @@ class Leader:
         entry.stored = True
         self.assigned.closed(entry)
         if not entry.doubt:
-            self._respond(entry, (1,), Appended(entry.base, entry.end - 1))
+            self._respond(entry, (1,), LogAppended(entry.base, entry.end - 1))
 
     def refused(self, source: BrokerId, base: int, stream: int) -> None:
         """Handle the owner's refusal, and start a new stream for later batches. [S004:G16]"""
@@ -332,7 +332,7 @@ class Leader:
                 # `doubt` remains, because the holder may still fail before others copy it.
                 entry.stored = True
                 self.assigned.closed(entry)
-                self._respond(entry, (1,), Appended(entry.base, entry.end - 1))
+                self._respond(entry, (1,), LogAppended(entry.base, entry.end - 1))
         refused = Refused(
             ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
             "the only replica that holds the batch is unreachable",
@@ -369,7 +369,7 @@ class Leader:
 
     def _acknowledge_committed(self, entry: Assigned) -> None:
         """Acknowledge a committed request. acks=all is never acknowledged earlier. [S004:I1]"""
-        self._respond(entry, (1, _ALL), Appended(entry.base, entry.end - 1))
+        self._respond(entry, (1, _ALL), LogAppended(entry.base, entry.end - 1))
 
     def give_up(self) -> None:
         """Resign because this log lacks committed records. The replica becomes blank, so that it is
@@ -387,9 +387,11 @@ class Leader:
         for entry in list(self.assigned):
             self._respond(entry, (_ALL,), refused)
 
-    def _respond(self, entry: Assigned, acks: tuple[int, ...], result: Appended | Refused) -> None:
+    def _respond(
+        self, entry: Assigned, acks: tuple[int, ...], result: LogAppended | Refused
+    ) -> None:
         for token in self.assigned.due(entry, acks):
-            entry.answered = entry.answered or isinstance(result, Appended)
+            entry.answered = entry.answered or isinstance(result, LogAppended)
             self.out.add(Answer(token, result))
 
     def round_end(self) -> int:
@@ -484,10 +486,10 @@ class Leader:
             verdict = self.producers.check(
                 producer_id, producer_epoch, batch.first_sequence, batch.last_sequence
             )
-            if isinstance(verdict, Appended) and verdict.base_offset >= committed:
+            if isinstance(verdict, LogAppended) and verdict.base_offset >= committed:
                 return None
             # The producer table also remembers acknowledged batches that were later sealed.
-            if isinstance(verdict, Appended) and self._is_at(header, verdict.base_offset):
+            if isinstance(verdict, LogAppended) and self._is_at(header, verdict.base_offset):
                 return -1 - verdict.base_offset
         end = base + 1 + header.last_offset_delta + 1
         entry = Assigned(base, end, source, None, header.size_bytes, now)

@@ -25,9 +25,9 @@ from orderwire.broker.replication.active.messages import (
 )
 from orderwire.broker.replication.active.seal import Seal
 from orderwire.broker.replication.active.spans import Span
-from orderwire.broker.replication.effects import Advance, Orphaned, Sync
+from orderwire.broker.replication.effects import Advance, Fsync, Orphaned
 from orderwire.broker.replication.leadership import Leadership
-from orderwire.broker.replication.links import Links
+from orderwire.broker.replication.links import ReplicaLinks
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
@@ -61,14 +61,14 @@ class _Copying:
         self.done_sent = False
 
 
-class Member:
+class ActiveMember:
     """A replica's side of storing batches and of rounds."""
 
     def __init__(
         self,
         files: ReplicaFiles,
         office: Leadership,
-        links: Links,
+        links: ReplicaLinks,
         settings: ReplicationSettings,
         out: Outbox,
     ) -> None:
@@ -365,7 +365,7 @@ class Member:
         if self.files.log.end_offset < plan.end:
             return
         if not self.durable(plan.end):
-            self.out.add(Sync())
+            self.out.add(Fsync())
             return
         copying.done_sent = True
         self.files.state.clear_blank()

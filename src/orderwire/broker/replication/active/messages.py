@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from orderwire.broker.replication.links import Hello
+from orderwire.broker.replication.links import ReplicaHello
 from orderwire.broker.replication.view import BrokerId
 
 Held = tuple[int, int, int]
@@ -145,7 +145,7 @@ class RoundWanted(_Message, frozen=True, tag="wanted"):
     """Member → leader: a consumer's fetch is waiting for a round. [S004:R9]"""
 
 
-class Fenced(_Message, frozen=True, tag="fenced"):
+class ActiveFenced(_Message, frozen=True, tag="fenced"):
     """Replica → stale sender: a later epoch, this one, has begun. [S004:R2]"""
 
 
@@ -220,7 +220,7 @@ class OrphanLater(_Message, frozen=True, tag="later"):
 
 
 Message: TypeAlias = (
-    Hello
+    ReplicaHello
     | RelayAppend
     | RelayStored
     | RelayRefused
@@ -235,7 +235,7 @@ Message: TypeAlias = (
     | Done
     | Commit
     | RoundWanted
-    | Fenced
+    | ActiveFenced
     | RejoinFetch
     | CommittedLog
     | InSync

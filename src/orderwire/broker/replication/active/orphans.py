@@ -6,8 +6,8 @@ committed. A crash therefore loses nothing, and `republish` detects a repeated a
 
 from orderwire.broker.log import Storage, StorageError
 from orderwire.broker.replication.active.batch_store import (
+    BatchPlace,
     BatchStore,
-    Place,
     StoreRecovery,
     StoreSync,
 )
@@ -56,15 +56,15 @@ class Orphans:
         self.found += 1
         return True
 
-    def waiting(self) -> list[tuple[Place, BatchHeader]]:
+    def waiting(self) -> list[tuple[BatchPlace, BatchHeader]]:
         """Return each orphan's location and its header, with the old offset and epoch."""
         return list(self._store)
 
-    def read(self, place: Place) -> bytes:
+    def read(self, place: BatchPlace) -> bytes:
         """Read an orphan. Raises LogDamaged."""
         return self._store.read(place)
 
-    def take_off(self, place: Place, header: BatchHeader) -> None:
+    def take_off(self, place: BatchPlace, header: BatchHeader) -> None:
         """Remove an orphan that is committed or that the policy drops. Durable after `sync`."""
         self._store.drop(place)
         self._known.discard(_identity(header))

@@ -12,8 +12,8 @@ from crc32c import crc32c
 from orderwire.broker.log import Refused, Storage, StorageError
 from orderwire.broker.replication.active.batch_store import (
     FILE_BYTES,
+    BatchPlace,
     BatchStore,
-    Place,
     StoreRecovery,
     StoreSync,
 )
@@ -40,7 +40,7 @@ class PendingJournal:
         self._store = BatchStore(storage, _NAME, file_bytes)
         self._bytes_max = bytes_max
         self._bases: list[int] = []
-        self._entries: dict[int, tuple[Place, BatchHeader]] = {}
+        self._entries: dict[int, tuple[BatchPlace, BatchHeader]] = {}
         for place, header in list(self._store):
             if header.base_offset < log_end:
                 self._store.forget(place)
@@ -151,7 +151,7 @@ class PendingJournal:
     def read_run(self, start: int, end: int, bytes_max: int) -> bytes:
         """Read consecutive batches in [start, end), up to `bytes_max` but at least one; empty if
         none starts at `start`. Raises LogDamaged."""
-        places: list[Place] = []
+        places: list[BatchPlace] = []
         size = 0
         for number in range(bisect_left(self._bases, start), len(self._bases)):
             place, header = self._entries[self._bases[number]]
@@ -193,7 +193,7 @@ class PendingJournal:
         """Block until everything is durable. Raises StorageError."""
         self._store.sync()
 
-    def _index(self, place: Place, header: BatchHeader) -> None:
+    def _index(self, place: BatchPlace, header: BatchHeader) -> None:
         if not self._bases or header.base_offset > self._bases[-1]:
             self._bases.append(header.base_offset)
         else:

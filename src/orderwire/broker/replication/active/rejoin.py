@@ -4,15 +4,15 @@ orphan the rest, and ask to join. [S004:R8, G13]"""
 from orderwire.broker.log import LogDamaged
 from orderwire.broker.log.empty import clip_filler, is_compacted, is_filler, is_placeholder
 from orderwire.broker.replication.active.files import ReplicaFiles
-from orderwire.broker.replication.active.member import Member
+from orderwire.broker.replication.active.member import ActiveMember
 from orderwire.broker.replication.active.messages import (
     CaughtUp,
     CommittedLog,
     RejoinFetch,
 )
-from orderwire.broker.replication.effects import Advance, Orphaned, Sync
+from orderwire.broker.replication.effects import Advance, Fsync, Orphaned
 from orderwire.broker.replication.leadership import Leadership
-from orderwire.broker.replication.links import Links
+from orderwire.broker.replication.links import ReplicaLinks
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
@@ -20,14 +20,14 @@ from orderwire.broker.wire.batch import CONTROL, BatchHeader, read_header, walk
 from orderwire.kernel import Instant
 
 
-class Rejoining:
+class IsrRejoining:
     """A replica's side of rejoining the ISR."""
 
     def __init__(
         self,
-        member: Member,
+        member: ActiveMember,
         office: Leadership,
-        links: Links,
+        links: ReplicaLinks,
         settings: ReplicationSettings,
         out: Outbox,
     ) -> None:
@@ -107,7 +107,7 @@ class Rejoining:
         self._advance(min(self._at, message.committed), now)
         self.files.follow_start(message.log_start, now)
         if self._at < message.settled:
-            self.out.add(Sync())
+            self.out.add(Fsync())
             self._request(source, now)
             return
         self._orphan_from(self._at, now)
@@ -120,7 +120,7 @@ class Rejoining:
         if self._end is None or self.leadership.in_sync:
             return
         if not self.member.durable(self._end):
-            self.out.add(Sync())
+            self.out.add(Fsync())
             return
         leader = self.leadership.leader
         if leader is not None and self.links.up(leader):

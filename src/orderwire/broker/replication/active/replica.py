@@ -9,9 +9,10 @@ from typing import Any, cast
 
 from orderwire.broker.log import LogConfig, PartitionLog, Refused, Storage, StorageError
 from orderwire.broker.replication.active.files import FilesSync, ReplicaFiles
-from orderwire.broker.replication.active.leader import Leader
-from orderwire.broker.replication.active.member import Member
+from orderwire.broker.replication.active.leader import ActiveLeader
+from orderwire.broker.replication.active.member import ActiveMember
 from orderwire.broker.replication.active.messages import (
+    ActiveFenced,
     CaughtUp,
     Closed,
     Collect,
@@ -20,7 +21,6 @@ from orderwire.broker.replication.active.messages import (
     Copied,
     CopyFailed,
     Done,
-    Fenced,
     InSync,
     Message,
     OrphanKnown,
@@ -37,12 +37,12 @@ from orderwire.broker.replication.active.messages import (
     SyncCopy,
     SyncPull,
 )
-from orderwire.broker.replication.active.rejoin import Rejoining
+from orderwire.broker.replication.active.rejoin import IsrRejoining
 from orderwire.broker.replication.active.republish import Republisher
 from orderwire.broker.replication.active.rounds import Rounds
 from orderwire.broker.replication.effects import Answer, Deposed, Effects, Elected, Lock, Orphaned
 from orderwire.broker.replication.leadership import Leadership
-from orderwire.broker.replication.links import Hello, Links
+from orderwire.broker.replication.links import ReplicaHello, ReplicaLinks
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.replica import SyncWork
 from orderwire.broker.replication.settings import Coordination, ReplicationSettings
@@ -64,13 +64,13 @@ _FENCED_MESSAGES = (
     CommittedLog,
     Copied,
 )
-"""Messages whose sender gets `Fenced` back if their epoch is stale. Others are just dropped."""
+"""Messages whose sender gets `ActiveFenced` back if their epoch is stale. Others are dropped."""
 _WITHIN_A_ROUND = frozenset((RelayAppend, Copied, SyncClose, Closed, Done))
 """The most frequent messages. Unless they end a round, they make no further step possible."""
 
 
 class ActiveActiveReplica:
-    """The active-active implementation of `Replica`."""
+    """The active-active implementation of `BrokerReplica`."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class ActiveActiveReplica:
         self.settings = settings
         self.log = PartitionLog.open(storage, log_config, now // NS_PER_MS, cuts_damage=False)
         self.files = self.open_files(storage)
-        self.links = Links()
+        self.links = ReplicaLinks()
         self.leadership = Leadership(
             me,
             settings.round_timeout_ns,
@@ -96,9 +96,9 @@ class ActiveActiveReplica:
         )
         self.out = Outbox(me)
         self.member = self.make_member()
-        self.rejoining = Rejoining(self.member, self.leadership, self.links, settings, self.out)
+        self.rejoining = IsrRejoining(self.member, self.leadership, self.links, settings, self.out)
         self.republisher = Republisher(self.member, self.leadership, self.links, settings, self.out)
-        self.leader: Leader | None = None
+        self.leader: ActiveLeader | None = None
         """The leader's state. It and `rounds` are set exactly while this replica leads."""
         self.rounds: Rounds | None = None
         self._now = now
@@ -109,15 +109,17 @@ class ActiveActiveReplica:
         """Open the journal, the orphans and the checkpoint."""
         return ReplicaFiles(storage, self.log, self.settings)
 
-    def make_member(self) -> Member:
+    def make_member(self) -> ActiveMember:
         """Create the part that every replica runs."""
-        return Member(self.files, self.leadership, self.links, self.settings, self.out)
+        return ActiveMember(self.files, self.leadership, self.links, self.settings, self.out)
 
-    def make_original(self, epoch: int) -> Leader:
+    def make_original(self, epoch: int) -> ActiveLeader:
         """Create the leader's state for an epoch."""
-        return Leader(epoch, self.member, self.leadership, self.links, self.settings, self.out)
+        return ActiveLeader(
+            epoch, self.member, self.leadership, self.links, self.settings, self.out
+        )
 
-    def make_rounds(self, original: Leader, now: Instant) -> Rounds:
+    def make_rounds(self, original: ActiveLeader, now: Instant) -> Rounds:
         """Create the leader's round coordinator, which starts the recovery round."""
         return Rounds(original, now)
 
@@ -229,7 +231,7 @@ class ActiveActiveReplica:
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
         """Start the handshake. The peer's replica may not be open yet."""
         self.links.connected(broker)
-        self.out.tell(broker, Hello(self.files.known_epoch, answer=True))
+        self.out.tell(broker, ReplicaHello(self.files.known_epoch, answer=True))
         return self._run_to_idle(now)
 
     def disconnected(self, broker: BrokerId, now: Instant) -> Effects:
@@ -360,9 +362,9 @@ class ActiveActiveReplica:
             self._begin_epoch(epoch)
         if source != self.me and self.links.heard(source) and self.rounds is not None:
             self.rounds.heard(source, now)
-        if isinstance(message, Hello):
+        if isinstance(message, ReplicaHello):
             if message.answer:
-                self.out.tell(source, Hello(self.files.known_epoch, answer=False))
+                self.out.tell(source, ReplicaHello(self.files.known_epoch, answer=False))
             return
         if isinstance(message, RejoinFetch):  # A returning replica has an old epoch.
             if self.rounds is not None:
@@ -370,7 +372,7 @@ class ActiveActiveReplica:
             return
         if self.is_over(epoch):
             if isinstance(message, _FENCED_MESSAGES):
-                self.out.tell(source, Fenced(self.files.known_epoch))
+                self.out.tell(source, ActiveFenced(self.files.known_epoch))
             return
         if not self._handle_as_member(source, message, now):
             self._handle_as_leader(source, message, now)
@@ -404,7 +406,7 @@ class ActiveActiveReplica:
                 self.republisher.known(message)
             case OrphanLater():
                 self.republisher.later(message, now)
-            case Fenced():
+            case ActiveFenced():
                 pass  # Its epoch was adopted above.
             case _:
                 return False

@@ -7,9 +7,9 @@ replica that holds the same orphan, also after a crash, that it has been republi
 
 import msgspec
 
-from orderwire.broker.replication.active.batch_store import Place
+from orderwire.broker.replication.active.batch_store import BatchPlace
 from orderwire.broker.replication.active.files import Identity
-from orderwire.broker.replication.active.member import Member
+from orderwire.broker.replication.active.member import ActiveMember
 from orderwire.broker.replication.active.messages import (
     OrphanKnown,
     OrphanLater,
@@ -20,7 +20,7 @@ from orderwire.broker.replication.active.messages import (
 )
 from orderwire.broker.replication.effects import Republished
 from orderwire.broker.replication.leadership import Leadership
-from orderwire.broker.replication.links import Links
+from orderwire.broker.replication.links import ReplicaLinks
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import OrphanPolicy, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
@@ -40,9 +40,9 @@ class Republisher:
 
     def __init__(
         self,
-        member: Member,
+        member: ActiveMember,
         office: Leadership,
-        links: Links,
+        links: ReplicaLinks,
         settings: ReplicationSettings,
         out: Outbox,
     ) -> None:
@@ -53,7 +53,7 @@ class Republisher:
         self.settings = settings
         self.out = out
         self._number = 0
-        self._offered: tuple[BrokerId, list[tuple[Place, BatchHeader]]] | None = None
+        self._offered: tuple[BrokerId, list[tuple[BatchPlace, BatchHeader]]] | None = None
         """The outstanding offer: the leader that received it, and its orphans."""
         self._offered_at: Instant = Instant(0)
         self._retry_above = -1
@@ -97,8 +97,8 @@ class Republisher:
         if leader is None or (self.files.committed <= self._retry_above and now < self._retry_at):
             return
         self._scan()
-        done: list[tuple[Place, BatchHeader, int, bool]] = []
-        offered: list[tuple[Place, BatchHeader]] = []
+        done: list[tuple[BatchPlace, BatchHeader, int, bool]] = []
+        offered: list[tuple[BatchPlace, BatchHeader]] = []
         budget = self.settings.sync_max_bytes
         for at, header in orphans.waiting():
             known = self._find_committed(header)
@@ -142,7 +142,7 @@ class Republisher:
         return leader if leader == self.leadership.me or self.links.up(leader) else None
 
     def _offer(
-        self, leader: BrokerId, offered: list[tuple[Place, BatchHeader]], now: Instant
+        self, leader: BrokerId, offered: list[tuple[BatchPlace, BatchHeader]], now: Instant
     ) -> None:
         self._number += 1
         self._offered_at = now
@@ -233,7 +233,7 @@ class Republisher:
         base = self._keys.get(_key(header), -1) if header.base_sequence >= 0 else -1
         return None if base < 0 else (base, False)
 
-    def _finish(self, done: list[tuple[Place, BatchHeader, int, bool]]) -> None:
+    def _finish(self, done: list[tuple[BatchPlace, BatchHeader, int, bool]]) -> None:
         """Remove and report committed orphans, given as (location, header, offset, duplicate). No
         sync is needed: if a power failure revives one, the log still shows it as committed."""
         for at, header, _, _ in done:

@@ -13,7 +13,7 @@ _REPEATS = 4
 """A request for promises is first repeated after the round timeout divided by this."""
 
 
-class Plan(msgspec.Struct, frozen=True):
+class RoundPlan(msgspec.Struct, frozen=True):
     """The holes to seal, and the ranges that each member must fetch."""
 
     seals: list[Held]
@@ -150,7 +150,7 @@ class Round:
         ]
         return min(later)[1] if later else epoch
 
-    def plan(self, epoch: int, sealed: list[Span]) -> Plan:
+    def plan(self, epoch: int, sealed: list[Span]) -> RoundPlan:
         """Choose a source for every range that a member lacks. `sealed` lists the holes."""
         seals = [(first, end, self.epoch_after(end, epoch)) for first, end in sealed]
         have = {member: union(run[:2] for run in held) for member, held in self.closed.items()}
@@ -169,10 +169,10 @@ class Round:
                 lacking = without(lacking, union(found))
             assert not lacking, f"{member} lacks {lacking}, which nobody has"
             pulls[member] = sorted(wanted, key=lambda pull: pull[1])
-        return Plan(seals, pulls)
+        return RoundPlan(seals, pulls)
 
 
-class Joining:
+class JoiningReplica:
     """A replica outside the ISR that has caught up with a recent high watermark. [S004:R8]"""
 
     def __init__(self, end: int, until: Instant) -> None:

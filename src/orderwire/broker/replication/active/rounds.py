@@ -2,7 +2,7 @@
 [S004:R3, R4, R5, R6, R7, R8, R9, G1, G2, G3, G6, G19]"""
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.replication.active.leader import Leader
+from orderwire.broker.replication.active.leader import ActiveLeader
 from orderwire.broker.replication.active.messages import (
     CaughtUp,
     Closed,
@@ -19,7 +19,7 @@ from orderwire.broker.replication.active.messages import (
     SyncCopy,
     SyncPull,
 )
-from orderwire.broker.replication.active.round import Joining, Round
+from orderwire.broker.replication.active.round import JoiningReplica, Round
 from orderwire.broker.replication.active.spans import Span, common, union
 from orderwire.broker.replication.effects import (
     Advance,
@@ -47,7 +47,7 @@ _RECOVERY_FACTOR = 10
 class Rounds:
     """The rounds of one epoch. At most one is open, and the first is the recovery round."""
 
-    def __init__(self, original: Leader, now: Instant) -> None:
+    def __init__(self, original: ActiveLeader, now: Instant) -> None:
         self.leader = original
         self.files = original.files
         self.member = original.member
@@ -69,7 +69,7 @@ class Rounds:
         """The earliest start of the next round."""
         self._ended_at: Instant = now
         self._retry_at: Instant | None = None
-        self._joining: dict[BrokerId, Joining] = {}
+        self._joining: dict[BrokerId, JoiningReplica] = {}
         self._offers: dict[BrokerId, list[Held]] = {}
         self._deferred_rejoins: dict[BrokerId, RejoinFetch] = {}
         """Rejoin requests that are deferred until the open round ends."""
@@ -612,7 +612,9 @@ class Rounds:
         if not self.leader.active or not self.links.up(source):
             return
         # Pause rounds for a while. Otherwise it might never reach a moving high watermark.
-        self._joining[source] = Joining(message.end, Instant(now + self.settings.round_timeout_ns))
+        self._joining[source] = JoiningReplica(
+            message.end, Instant(now + self.settings.round_timeout_ns)
+        )
 
     def _admit_joining(self, now: Instant) -> None:
         """Between rounds, admit caught-up replicas, or send them what they lack. [S004:R8]"""

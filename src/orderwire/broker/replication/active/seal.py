@@ -6,7 +6,7 @@ from struct import Struct
 import msgspec
 
 from orderwire.broker.wire.batch import CONTROL, BatchHeader, read_header
-from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 from orderwire.kafka.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
 
@@ -32,7 +32,7 @@ def make_seal(seal: Seal, at_ms: int) -> bytearray:
     assert seal.first <= seal.last, f"a seal of {seal.first} … {seal.last}"
     value = _VALUE.pack(seal.epoch, seal.round) + seal.reason.encode()
     return build_batch(
-        [Record(value, key=_KEY, timestamp=at_ms)],
+        [KafkaRecord(value, key=_KEY, timestamp=at_ms)],
         base_offset=seal.first,
         leader_epoch=seal.epoch,
         attributes=CONTROL,

@@ -1,7 +1,7 @@
 """Accept produce requests into the local lane, or forward them to a peer's. [6.2]"""
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Admitted, Appended, Refused
+from orderwire.broker.log import Admitted, LogAppended, Refused
 from orderwire.broker.log.admission import admit
 from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.replication.effects import Answer, Effects, Tell
@@ -13,8 +13,8 @@ from orderwire.broker.replication.lanes.messages import (
     LaneForwarded,
 )
 from orderwire.broker.replication.lanes.ports import LaneReplica
-from orderwire.broker.replication.lanes.producers import Request
-from orderwire.broker.replication.lanes.waiting import Waiting
+from orderwire.broker.replication.lanes.producers import LaneRequest
+from orderwire.broker.replication.lanes.waiting import WaitingRequest
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
@@ -35,16 +35,16 @@ class LaneIntake:
         if memoryview(records).readonly:  # Validation may correct a header.
             records = bytearray(records)
         admitted = self._admitted(records, acks, now // NS_PER_MS)
-        if isinstance(admitted, Refused | Appended):
+        if isinstance(admitted, Refused | LogAppended):
             return [Answer(token, admitted)]
-        request = Request(None, token, acks, admitted, b"")
+        request = LaneRequest(None, token, acks, admitted, b"")
         if not admitted.sequenced:
             return self._append(request, records, now)
         producer_id, epoch, batch = admitted.sequenced[0]
         found = self._replica.log.producers.check(
             producer_id, epoch, batch.first_sequence, batch.last_sequence
         )
-        if isinstance(found, Appended) and found.last_offset < self._replica.high_watermark:
+        if isinstance(found, LogAppended) and found.last_offset < self._replica.high_watermark:
             return [Answer(token, found)]
         if isinstance(found, Refused) and found.error is ErrorCode.INVALID_PRODUCER_EPOCH:
             return [Answer(token, found)]
@@ -55,7 +55,7 @@ class LaneIntake:
 
     def _admitted(
         self, records: Buffer, acks: int, now_ms: int | None = None
-    ) -> Admitted | Appended | Refused:
+    ) -> Admitted | LogAppended | Refused:
         """Omit `now_ms` for forwarded records: the forwarding broker has validated them."""
         if not self._replica.is_open:
             return Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this replica is not in sync")
@@ -83,7 +83,7 @@ class LaneIntake:
         )
 
     def _route(
-        self, producer_id: int, sequence: int, request: Request, records: Buffer, now: Instant
+        self, producer_id: int, sequence: int, request: LaneRequest, records: Buffer, now: Instant
     ) -> Effects:
         """Send an idempotent producer's request to its lane, asking the leader if in doubt."""
         producers = self._replica.producers
@@ -107,7 +107,7 @@ class LaneIntake:
             return self._append(request, records, now)
         return self._forward_to(BrokerId(owner), request, records)
 
-    def _request_binding(self, producer_id: int, request: Request, records: Buffer) -> Effects:
+    def _request_binding(self, producer_id: int, request: LaneRequest, records: Buffer) -> Effects:
         leader = self._replica.leadership.leader
         if leader is None or leader not in self._replica.links:
             refused = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "the leader is unavailable")
@@ -116,7 +116,7 @@ class LaneIntake:
         self._replica.producers.asked[producer_id] = [request]
         return [Tell(leader, LaneBind(self._replica.known_epoch, producer_id))]
 
-    def _forward_to(self, owner: BrokerId, request: Request, records: Buffer) -> Effects:
+    def _forward_to(self, owner: BrokerId, request: LaneRequest, records: Buffer) -> Effects:
         if owner not in self._replica.links:
             refused = Refused(
                 ErrorCode.NOT_LEADER_OR_FOLLOWER,
@@ -126,14 +126,14 @@ class LaneIntake:
         number = self._replica.producers.forward(request.token, owner)
         return [Tell(owner, LaneForward(number, request.acks, bytes(records)))]
 
-    def _append(self, request: Request, records: Buffer, now: Instant) -> Effects:
+    def _append(self, request: LaneRequest, records: Buffer, now: Instant) -> Effects:
         """Append a request's batches to the local lane, in one write."""
         admitted = request.admitted
         position = self._replica.store.lane.append(records)
         if self._replica.settings.flush is Flush.MESSAGE:
             self._replica.store.lane.sync()
         self._replica.waiting.add(
-            Waiting(
+            WaitingRequest(
                 position,
                 position + len(records),
                 request.asker,
@@ -186,9 +186,9 @@ class LaneIntake:
     def forward(self, source: BrokerId, message: LaneForward, now: Instant) -> Effects:
         """Append a request that a peer has forwarded to the local lane."""
         admitted = self._admitted(message.records, message.acks)
-        if isinstance(admitted, Refused | Appended):
+        if isinstance(admitted, Refused | LogAppended):
             return [Tell(source, LaneForwarded(message.number, admitted))]
-        request = Request(source, message.number, message.acks, admitted, b"")
+        request = LaneRequest(source, message.number, message.acks, admitted, b"")
         if admitted.sequenced:
             self._replica.producers.bind(admitted.sequenced[0][0], self._replica.me)
         return self._append(request, message.records, now)

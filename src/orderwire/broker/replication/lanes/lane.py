@@ -40,7 +40,7 @@ class _Segment:
         return self.base + self.file.size
 
 
-class Lane:
+class LaneFiles:
     """The lane's segment files. All calls come from one thread."""
 
     def __init__(self, storage: Storage, ordered: int, segment_bytes: int = SEGMENT_BYTES) -> None:

@@ -18,8 +18,8 @@ from orderwire.broker.replication.effects import (
     Elected,
     MemberJoined,
     MemberRemoved,
-    Note,
     Recovered,
+    ReportEvent,
     RoundOpened,
     SetSync,
     Tell,
@@ -34,7 +34,7 @@ from orderwire.broker.replication.lanes.messages import (
     LaneSlice,
     LaneState,
 )
-from orderwire.broker.replication.lanes.order import Placed, SequenceJudge
+from orderwire.broker.replication.lanes.order import PlacedSlice, SequenceJudge
 from orderwire.broker.replication.lanes.ports import LaneReplica
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
@@ -105,7 +105,7 @@ class LaneLeader:
 
     def begin(self, now: Instant) -> Effects:
         """Start recovery by requesting each member's last cut. [S004:R7]"""
-        effects: Effects = [Note(Elected(self.epoch))]
+        effects: Effects = [ReportEvent(Elected(self.epoch))]
         for member in self._replica.isr:
             if member != self._me and member in self._replica.links:
                 effects.append(Tell(member, LaneCollect(self.epoch)))
@@ -178,7 +178,7 @@ class LaneLeader:
             self._joining.discard(member)
             self._learners.discard(member)
             if member not in before:
-                effects.append(Note(MemberJoined(self.epoch, member)))
+                effects.append(ReportEvent(MemberJoined(self.epoch, member)))
                 if member in self._replica.links:
                     # As a learner, it may have missed the last commit.
                     effects.append(Tell(member, self._commit()))
@@ -335,11 +335,11 @@ class LaneLeader:
             last = self._store.last
             effects += replica.committed(last.stamp, last.end_offset)
             effects += self._broadcast(self._commit())
-            effects.append(Note(Committed(self.epoch, self.round, last.end_offset)))
+            effects.append(ReportEvent(Committed(self.epoch, self.round, last.end_offset)))
             effects.append(SetSync(last.end_offset, last.end_offset, self.epoch, self.round))
         if self._complete and not self.recovered:
             self.recovered = True
-            effects.append(Note(Recovered(self.epoch, self._store.log.end_offset)))
+            effects.append(ReportEvent(Recovered(self.epoch, self._store.log.end_offset)))
         return effects
 
     def _commit(self) -> LaneCommit:
@@ -410,7 +410,7 @@ class LaneLeader:
             if end <= start:
                 continue
             fresh = store.lane.fresh if broker == self._me else store.copy(broker).fresh
-            placed = written[broker] = Placed(self.epoch, offset)
+            placed = written[broker] = PlacedSlice(self.epoch, offset)
             placed.decide(store.parts(broker, start, end), broker, fresh, judge)
             store.write(placed, now // NS_PER_MS)
             ends[broker] = end
@@ -445,7 +445,7 @@ class LaneLeader:
         )
         self._cut = cut
         store.close_cut(cut)
-        effects: Effects = [Note(RoundOpened(self.epoch, self.round, 0, start, end))]
+        effects: Effects = [ReportEvent(RoundOpened(self.epoch, self.round, 0, start, end))]
         return [*effects, *self._broadcast(cut)]
 
     @property
@@ -502,7 +502,7 @@ class LaneLeader:
         effects = self._change(set(self._replica.isr) - late, now)
         if not effects:
             return []
-        notes = [Note(MemberRemoved(self.epoch, each, reason)) for each in sorted(late)]
+        notes = [ReportEvent(MemberRemoved(self.epoch, each, reason)) for each in sorted(late)]
         return [*notes, *effects]
 
     def next_deadline(self) -> Instant | None:

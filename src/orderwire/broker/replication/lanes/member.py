@@ -1,7 +1,7 @@
 """Every replica's part in the protocol with lanes: apply cuts, send Done, and copy logs."""
 
 from orderwire.broker.log import Refused
-from orderwire.broker.replication.effects import Effects, Note, Sync, Tell, Truncated
+from orderwire.broker.replication.effects import Effects, Fsync, ReportEvent, Tell, Truncated
 from orderwire.broker.replication.lanes.messages import (
     CutRecord,
     LaneCollect,
@@ -16,7 +16,7 @@ from orderwire.broker.replication.lanes.messages import (
     LaneSlice,
     LaneState,
 )
-from orderwire.broker.replication.lanes.order import Placed
+from orderwire.broker.replication.lanes.order import PlacedSlice
 from orderwire.broker.replication.lanes.ports import LaneReplica
 from orderwire.broker.replication.lanes.sender import PUSH_BYTES
 from orderwire.broker.replication.view import BrokerId
@@ -220,12 +220,12 @@ class LaneMember:
         if not last.whole or last.epoch != self._replica.known_epoch:
             return []
         if not store.is_durable:
-            return [Sync()]
+            return [Fsync()]
         return self._send_done(last.epoch, last.round, now)
 
     def put_on_disk(self, now: Instant) -> Effects:
         """Send Done for a new cut, after an fsync if needed. [S004:R5]"""
-        return self.synced(now) if self._store.is_durable else [Sync()]
+        return self.synced(now) if self._store.is_durable else [Fsync()]
 
     def synced(self, now: Instant) -> Effects:
         """Send Done for the newest durable cut, and request an fsync for any later one."""
@@ -235,7 +235,7 @@ class LaneMember:
         if epoch == self._replica.known_epoch and store.last.whole:
             effects += self._send_done(epoch, round_number, now)
         if not store.is_durable:
-            effects.append(Sync())
+            effects.append(Fsync())
         return effects
 
     def _send_done(self, epoch: int, round_number: int, now: Instant) -> Effects:
@@ -361,7 +361,7 @@ class LaneMember:
             return []  # Only a recorded loss may truncate committed records; retry then.
         record = store.back_to(target, now // NS_PER_MS)
         self._replica.waiting.reverted(record.end_of(self._replica.me))
-        note = Note(Truncated(before, store.log.end_offset))
+        note = ReportEvent(Truncated(before, store.log.end_offset))
         return [note, *self.fetch(source, now)]
 
     def log_part(self, source: BrokerId, message: LaneLog, now: Instant) -> Effects:
@@ -418,7 +418,7 @@ class LaneMember:
             ends = [each.offset for each in cut.slices[1:]] + [cut.end_offset]
             for piece, end in zip(cut.slices, ends, strict=False):
                 if piece.broker == replica.me and piece.start == before:
-                    placed = Placed(cut.epoch, piece.offset)
+                    placed = PlacedSlice(cut.epoch, piece.offset)
                     placed.place(store.parts(piece.broker, piece.start, piece.end), piece)
                     # The offsets are unknown if a power failure erased part of the lane. `passed`
                     # then makes the clients retry.

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 
 Ends: TypeAlias = tuple[tuple[int, int], ...]
 """A cut as (broker, position up to which its lane is ordered) pairs, ascending by broker."""
@@ -200,7 +200,7 @@ class LaneForwarded(msgspec.Struct, frozen=True, tag=True):
     """The response to the `LaneForward` with this number."""
 
     number: int
-    result: Appended | Refused
+    result: LogAppended | Refused
 
 
 class LaneFenced(msgspec.Struct, frozen=True, tag=True):

@@ -7,7 +7,7 @@ member therefore writes the same bytes, whatever its own producer state or clock
 from collections.abc import Callable, Iterable
 from struct import Struct
 
-from orderwire.broker.log import Appended, ProducerBatch
+from orderwire.broker.log import LogAppended, ProducerBatch
 from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.replication.gaps import retriable
 from orderwire.broker.replication.lanes.messages import LARGE_BYTES, Batches, LaneSlice
@@ -51,9 +51,9 @@ class SequenceJudge:
         first, last = batch.first_sequence, batch.last_sequence
         if producer_id in self._overlay:
             found = self._overlay.check(producer_id, epoch, first, last)
-            if found is not None and not isinstance(found, Appended):
+            if found is not None and not isinstance(found, LogAppended):
                 earlier = self._table.check(producer_id, epoch, first, last)
-                found = earlier if isinstance(earlier, Appended) else found
+                found = earlier if isinstance(earlier, LogAppended) else found
         elif producer_id in self._table:
             found = self._table.check(producer_id, epoch, first, last)
         elif old or (first > 0 and self._bound.get(producer_id, broker) != broker):
@@ -63,12 +63,12 @@ class SequenceJudge:
         if found is None:
             self._overlay.note(producer_id, epoch, batch, 0)
             return None
-        if isinstance(found, Appended):
+        if isinstance(found, LogAppended):
             return ErrorCode.NONE, found.base_offset
         return retriable(found).error, -1
 
 
-class Placed:
+class PlacedSlice:
     """A lane slice with offsets and epoch set, ready to be appended to the log."""
 
     def __init__(self, epoch: int, offset: int) -> None:

@@ -10,7 +10,7 @@ from orderwire.broker.replication.lanes.messages import (
     LaneSlice,
     Stamp,
 )
-from orderwire.broker.replication.lanes.order import Placed
+from orderwire.broker.replication.lanes.order import PlacedSlice
 from orderwire.broker.replication.lanes.producers import LaneProducers
 from orderwire.broker.replication.lanes.store import LaneStore
 from orderwire.broker.replication.lanes.waiting import WaitingRequests
@@ -115,7 +115,7 @@ class LaneReplica(Protocol):
     def count_traffic(self, slices: tuple[LaneSlice, ...], now: Instant) -> None:
         """Account for a written cut in the window and the route of the local lane."""
 
-    def ordered(self, slices: tuple[LaneSlice, ...], placed: dict[int, Placed]) -> Effects:
+    def ordered(self, slices: tuple[LaneSlice, ...], placed: dict[int, PlacedSlice]) -> Effects:
         """Answer the requests that a written cut covers."""
 
     def committed(self, stamp: Stamp, high_watermark: int) -> Effects:

@@ -13,7 +13,7 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel.caches import remember
 
 
-class Request(msgspec.Struct, gc=False):
+class LaneRequest(msgspec.Struct, gc=False):
     """A produce request that is not in any lane yet."""
 
     asker: BrokerId | None
@@ -32,7 +32,7 @@ class LaneProducers:
         self._producers_max = producers_max
         self.bound: dict[int, int] = {}
         """Producer id → lane owner. Beyond `producers_max`, the oldest binding is evicted."""
-        self.asked: dict[int, list[Request]] = {}
+        self.asked: dict[int, list[LaneRequest]] = {}
         """Producer id → the requests that wait for the leader's `LaneBound`, in order."""
         self.forwarded: dict[int, tuple[int, BrokerId]] = {}
         """`LaneForward.number` → the request's token and the broker that it was sent to."""

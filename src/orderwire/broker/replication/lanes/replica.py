@@ -23,7 +23,7 @@ from orderwire.broker.replication.effects import (
     Deposed,
     Effects,
     Elect,
-    Note,
+    ReportEvent,
     Tell,
 )
 from orderwire.broker.replication.lanes.intake import LaneIntake
@@ -49,7 +49,7 @@ from orderwire.broker.replication.lanes.messages import (
     LaneState,
     Stamp,
 )
-from orderwire.broker.replication.lanes.order import Placed
+from orderwire.broker.replication.lanes.order import PlacedSlice
 from orderwire.broker.replication.lanes.producers import LaneProducers
 from orderwire.broker.replication.lanes.sender import PUSH_BYTES as PUSH_BYTES
 from orderwire.broker.replication.lanes.sender import LaneSender
@@ -67,7 +67,7 @@ from orderwire.kernel.time import earliest
 
 
 class ActiveActiveLanes:
-    """The implementation of `Replica` with lanes."""
+    """The implementation of `BrokerReplica` with lanes."""
 
     def __init__(
         self,
@@ -250,7 +250,7 @@ class ActiveActiveLanes:
         assert self.leader is not None
         epoch = self.leader.epoch
         self.leader = None
-        return [Note(Deposed(epoch, reason)), *self.intake.refuse_asked()]
+        return [ReportEvent(Deposed(epoch, reason)), *self.intake.refuse_asked()]
 
     def _close_lane(self) -> Effects:
         """Close the lane on leaving the ISR. Its batches stay, and are ordered after a rejoin."""
@@ -393,7 +393,7 @@ class ActiveActiveLanes:
         """Account for a written cut in the window and the route of the local lane."""
         self.sender.ordered(slices, now)
 
-    def ordered(self, slices: tuple[LaneSlice, ...], placed: dict[int, Placed]) -> Effects:
+    def ordered(self, slices: tuple[LaneSlice, ...], placed: dict[int, PlacedSlice]) -> Effects:
         """Handle a written cut: answer local requests, and bind each producer to its lane."""
         effects: Effects = []
         for piece in slices:

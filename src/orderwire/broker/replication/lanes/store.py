@@ -2,14 +2,21 @@
 
 from collections.abc import Iterable
 
-from orderwire.broker.log import Appended, LogDamaged, PartitionLog, Storage, StorageError, SyncJob
+from orderwire.broker.log import (
+    LogAppended,
+    LogDamaged,
+    PartitionLog,
+    Storage,
+    StorageError,
+    SyncJob,
+)
 from orderwire.broker.log.storage import LogFile
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.lanes.copy import LaneCopy
 from orderwire.broker.replication.lanes.cuts import CutHistory
-from orderwire.broker.replication.lanes.lane import STAY_BITS, Lane
+from orderwire.broker.replication.lanes.lane import STAY_BITS, LaneFiles
 from orderwire.broker.replication.lanes.messages import Batches, CutRecord, LaneCut, Stamp
-from orderwire.broker.replication.lanes.order import Placed
+from orderwire.broker.replication.lanes.order import PlacedSlice
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kafka.parts import Buffer
 from orderwire.kernel.errors import RemoteProtocolError
@@ -80,7 +87,7 @@ class LaneStore:
                     f" to {self.state.high_watermark}"
                 )
             log.truncate(self.last.end_offset, now_ms)
-        self.lane = Lane(storage, self.last.end_of(me))
+        self.lane = LaneFiles(storage, self.last.end_of(me))
         self.copies: dict[int, LaneCopy] = {}
         self._synced: Stamp = self.last.stamp
         """The last cut that is on disk."""
@@ -123,19 +130,19 @@ class LaneStore:
             for piece in cut.slices
         )
 
-    def apply(self, cut: LaneCut, now_ms: int) -> dict[int, Placed] | None:
+    def apply(self, cut: LaneCut, now_ms: int) -> dict[int, PlacedSlice] | None:
         """Append a cut that follows the last one; return None if bytes are missing. Raises
         RemoteProtocolError if a slice does not consist of whole batches."""
         assert cut.previous == self.last.stamp
         assert cut.start_offset == self.log.end_offset
         if not self.has(cut):
             return None
-        placed: dict[int, Placed] = {}
+        placed: dict[int, PlacedSlice] = {}
         offset = cut.start_offset
         for piece in cut.slices:
             if piece.offset != offset:
                 return None
-            found = placed[piece.broker] = Placed(cut.epoch, offset)
+            found = placed[piece.broker] = PlacedSlice(cut.epoch, offset)
             found.place(self.parts(piece.broker, piece.start, piece.end), piece)
             offset = found.next_offset
         if offset != cut.end_offset:
@@ -145,7 +152,7 @@ class LaneStore:
         self.close_cut(cut)
         return placed
 
-    def write(self, placed: Placed, now_ms: int) -> None:
+    def write(self, placed: PlacedSlice, now_ms: int) -> None:
         """Append a slice to the log."""
         for run in placed.runs:
             self.copy_in(run, now_ms)
@@ -153,7 +160,7 @@ class LaneStore:
     def copy_in(self, records: Buffer, now_ms: int) -> None:
         """Append batches that have their offsets. Raises RemoteProtocolError, StorageError."""
         done = self.log.append_placed(records, now_ms)
-        if not isinstance(done, Appended):
+        if not isinstance(done, LogAppended):
             raise RemoteProtocolError(f"cannot append replicated records: {done.message}")
 
     def close_cut(self, cut: LaneCut) -> None:

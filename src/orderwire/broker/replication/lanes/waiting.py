@@ -4,14 +4,14 @@ from collections import deque
 
 import msgspec
 
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication.effects import Answer, Effects, Tell
 from orderwire.broker.replication.lanes.messages import LaneForwarded, LaneSlice
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kafka.error_codes import ErrorCode
 
 
-class Waiting(msgspec.Struct, gc=False):
+class WaitingRequest(msgspec.Struct, gc=False):
     """One request in the lane."""
 
     position: int
@@ -34,15 +34,15 @@ class WaitingRequests:
     """The waiting requests, in lane order."""
 
     def __init__(self) -> None:
-        self._requests: deque[Waiting] = deque()
+        self._requests: deque[WaitingRequest] = deque()
         self._unordered = 0
         """How many requests at the tail are not ordered yet. All before them are."""
-        self._by_token: dict[int, Waiting] = {}
+        self._by_token: dict[int, WaitingRequest] = {}
 
     def __len__(self) -> int:
         return len(self._requests)
 
-    def add(self, request: Waiting) -> None:
+    def add(self, request: WaitingRequest) -> None:
         """Add a request that was just appended to the lane."""
         self._requests.append(request)
         self._unordered += 1
@@ -75,7 +75,7 @@ class WaitingRequests:
         """Apply a cut's offsets, and answer the requests that need no commit or were rejected."""
         effects: Effects = []
         left_out = {position: (code, offset) for position, code, offset in piece.left_out}
-        kept: deque[Waiting] = deque()
+        kept: deque[WaitingRequest] = deque()
         while self._unordered:
             request = self._requests[-self._unordered]
             if request.end > piece.end:
@@ -159,14 +159,16 @@ class WaitingRequests:
         self._unordered = 0
         return effects
 
-    def _respond_with_offset(self, request: Waiting, effects: Effects) -> None:
+    def _respond_with_offset(self, request: WaitingRequest, effects: Effects) -> None:
         if request.token == -1:
             return
         last = request.offset + request.count - 1
-        result = Appended(request.offset, last, duplicate=request.duplicate)
+        result = LogAppended(request.offset, last, duplicate=request.duplicate)
         request.token = self._respond(request, result, effects)
 
-    def _respond(self, request: Waiting, result: Appended | Refused, effects: Effects) -> int:
+    def _respond(
+        self, request: WaitingRequest, result: LogAppended | Refused, effects: Effects
+    ) -> int:
         """Send the response if one is owed; return −1, the token of an answered request."""
         if request.token != -1:
             if request.asker is None:

@@ -3,11 +3,18 @@
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import PartitionLog, Refused
 from orderwire.broker.replication.durable_state import DurableState, batch_boundary
-from orderwire.broker.replication.effects import Advance, Effects, Note, Sync, Tell, Truncated
+from orderwire.broker.replication.effects import (
+    Advance,
+    Effects,
+    Fsync,
+    ReportEvent,
+    Tell,
+    Truncated,
+)
 from orderwire.broker.replication.standby.messages import (
     Follow,
     Lead,
-    Position,
+    LogPosition,
     Records,
     Stored,
     ToFollower,
@@ -33,7 +40,7 @@ class LocalLog:
         """The offset after the last committed record; on a batch boundary."""
         self.doubtful = flush is Flush.NONE and not log.recovery.clean
         """Whether the log may have lost acknowledged records: it is not synced and was not closed
-        cleanly. A doubtful replica delays its candidacy, and runs `Recovery` if it is elected."""
+        cleanly. A doubtful replica delays its candidacy, and runs `TermRecovery` if elected."""
         self._checkpoint_at = now
 
     @property
@@ -59,7 +66,7 @@ class LocalLog:
         return [Advance(high_watermark)]
 
 
-class Following:
+class FollowerSession:
     """A follower's session with its leader: report the position, truncate, then append."""
 
     def __init__(self, own: LocalLog) -> None:
@@ -82,7 +89,7 @@ class Following:
             self.leader, self._follows = source, False
             self.attempt = message.attempt
             local = self._local
-            position = Position(
+            position = LogPosition(
                 message.epoch,
                 message.attempt,
                 local.log.start_offset,
@@ -110,13 +117,13 @@ class Following:
         elif message.offset < before:
             log.truncate(message.offset, now // NS_PER_MS)
         if log.end_offset < before or emptied:
-            effects.append(Note(Truncated(before, log.end_offset)))
+            effects.append(ReportEvent(Truncated(before, log.end_offset)))
         self._follows = True
         local.high_watermark = min(local.high_watermark, log.end_offset)  # Any loss is on record.
         effects += local.advance(max(log.start_offset, local.high_watermark), now)
         effects.append(Tell(source, self._stored()))
         if local.waits_for_disk and log.synced_offset < log.end_offset:
-            effects.append(Sync())
+            effects.append(Fsync())
         return effects
 
     def _append(self, source: BrokerId, message: Records, now: Instant) -> Effects:
@@ -138,7 +145,7 @@ class Following:
         if local.flush is Flush.MESSAGE:
             log.sync()
         elif local.waits_for_disk:
-            return [*effects, Sync()]
+            return [*effects, Fsync()]
         return [*effects, Tell(source, self._stored())]
 
     def synced(self) -> Effects:

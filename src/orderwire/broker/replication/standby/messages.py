@@ -18,13 +18,13 @@ class Here(_Message, frozen=True, tag="here"):
 
 
 class Lead(_Message, frozen=True, tag="lead"):
-    """Leader → follower: announce the epoch and request a `Position`."""
+    """Leader → follower: announce the epoch and request a `LogPosition`."""
 
     attempt: int
     """Unique per `Lead` in an epoch. Later messages repeat it, so stale ones can be dropped."""
 
 
-class Position(_Message, frozen=True, tag="position"):
+class LogPosition(_Message, frozen=True, tag="position"):
     """Follower → leader: the bounds and epochs of the follower's log."""
 
     attempt: int
@@ -81,9 +81,9 @@ class Contend(_Message, frozen=True, tag="contend"):
     """Resigning leader → member with a newer log: stand for election without delay. [S004:4.8]"""
 
 
-class Fenced(_Message, frozen=True, tag="fenced"):
+class StandbyFenced(_Message, frozen=True, tag="fenced"):
     """Replica → stale leader: a later epoch, this one, has begun. [S004:R2]"""
 
 
-Message: TypeAlias = Here | Lead | Position | Follow | Records | Stored | Contend | Fenced
+Message: TypeAlias = Here | Lead | LogPosition | Follow | Records | Stored | Contend | StandbyFenced
 ToFollower: TypeAlias = Lead | Follow | Records

@@ -9,7 +9,7 @@ from orderwire.broker.flush import Flush
 from orderwire.broker.replication.effects import Effects, Tell
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.standby.following import LocalLog
-from orderwire.broker.replication.standby.messages import Contend, Position
+from orderwire.broker.replication.standby.messages import Contend, LogPosition
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import Instant
 
@@ -17,14 +17,14 @@ _TIMEOUT_FACTOR = 4
 """With `flush=none`, a member is removed after this many round timeouts without a response."""
 
 
-class Recovery:
+class TermRecovery:
     """The recovery phase at the start of one term."""
 
     def __init__(
         self, epoch: int, own: LocalLog, office: Leadership, timeout_ns: int, now: Instant
     ) -> None:
         self.epoch = epoch
-        self.positions: dict[BrokerId, Position] = {}
+        self.positions: dict[BrokerId, LogPosition] = {}
         """The responses so far, including those of replicas outside the ISR."""
         self._local = own
         self._leadership = office
@@ -50,7 +50,7 @@ class Recovery:
         members = [each for each in leadership.isr if each != leadership.me]
         found = {each: self.positions[each] for each in members if each in self.positions}
         history, end = local.log.epochs.entries, local.log.end_offset
-        mine = Position(self.epoch, 0, local.log.start_offset, end, 0, list(history)).latest
+        mine = LogPosition(self.epoch, 0, local.log.start_offset, end, 0, list(history)).latest
         best = max(found, key=lambda each: found[each].latest, default=None)
         if best is not None and found[best].latest > mine:
             return True, [Tell(best, Contend(self.epoch)), *leadership.resign()]

@@ -24,32 +24,32 @@ from orderwire.broker.replication.effects import (
     Effects,
     Elect,
     Elected,
+    Fsync,
     MemberJoined,
     MemberRemoved,
-    Note,
     Recovered,
-    Sync,
+    ReportEvent,
     Tell,
 )
 from orderwire.broker.replication.gaps import retriable
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.replica import MARKER_CONNECTION, SyncWork
 from orderwire.broker.replication.settings import ReplicationSettings
-from orderwire.broker.replication.standby.following import Following, LocalLog
+from orderwire.broker.replication.standby.following import FollowerSession, LocalLog
 from orderwire.broker.replication.standby.messages import (
     Contend,
-    Fenced,
     Follow,
     Here,
     Lead,
-    Position,
+    LogPosition,
     Records,
+    StandbyFenced,
     Stored,
     ToFollower,
 )
-from orderwire.broker.replication.standby.recovery import Recovery
+from orderwire.broker.replication.standby.recovery import TermRecovery
 from orderwire.broker.replication.standby.term import Term
-from orderwire.broker.replication.standby.waiting import Waiting
+from orderwire.broker.replication.standby.waiting import PendingProduces
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
@@ -59,7 +59,7 @@ from orderwire.kernel.time import earliest
 
 
 class ActiveStandby:
-    """The active-standby implementation of `Replica`."""
+    """The active-standby implementation of `BrokerReplica`."""
 
     def __init__(
         self,
@@ -86,10 +86,10 @@ class ActiveStandby:
             self._min_insync_replicas,
         )
         self._local = LocalLog(self.log, self._state, settings.flush, now)
-        self._waiting = Waiting()
+        self._waiting = PendingProduces()
         # Leader state. `_term` is set exactly while this replica leads.
         self._term: Term | None = None
-        self._recovery: Recovery | None = None
+        self._recovery: TermRecovery | None = None
         """Set while a new leader checks for missing committed records. It refuses writes then."""
         self._unannounced: tuple[BrokerId, ...] = ()
         """The followers to query on their first connection. If this replica opens as the leader,
@@ -100,7 +100,7 @@ class ActiveStandby:
         """After resigning for a newer log, a doubtful replica delays its candidacy until then."""
         self._requested_isr: tuple[BrokerId, ...] = ()
         """The ISR last requested. ZooKeeper may have applied it before a view shows it."""
-        self._following = Following(self._local)
+        self._following = FollowerSession(self._local)
         self._campaign_at: Instant | None = None
 
     @property
@@ -184,11 +184,11 @@ class ActiveStandby:
                 if follower.broker in self._connected:
                     effects += self._term.ask(follower, now)
             effects += [
-                Note(MemberRemoved(self._term.epoch, member, "too late"))
+                ReportEvent(MemberRemoved(self._term.epoch, member, "too late"))
                 for member in sorted({*before} - {*view.isr})
             ]
             effects += [
-                Note(MemberJoined(self._term.epoch, member))
+                ReportEvent(MemberJoined(self._term.epoch, member))
                 for member in sorted({*view.isr} - {*before})
             ]
             effects += self._recover(now) + self._advance_commit(now) + self._update_isr(now)
@@ -236,17 +236,17 @@ class ActiveStandby:
         term = self._term = Term(
             epoch, self.log, self.settings, others, now, self._ended, self._leadership.postponed
         )
-        if self._leadership.unclean or Recovery.is_needed(self._local, view):
+        if self._leadership.unclean or TermRecovery.is_needed(self._local, view):
             timeout = self.settings.round_timeout_ns
-            self._recovery = Recovery(epoch, self._local, self._leadership, timeout, now)
-        effects: Effects = [Note(Elected(epoch))]
+            self._recovery = TermRecovery(epoch, self._local, self._leadership, timeout, now)
+        effects: Effects = [ReportEvent(Elected(epoch))]
         if self._recovery is None:
             effects += self._recovered(view)
         for follower in term.followers.values():
             if follower.broker in self._connected:
                 effects += term.ask(follower, now)
         if self._local.waits_for_disk and self.log.synced_offset < self.log.end_offset:
-            effects.append(Sync())
+            effects.append(Fsync())
         return effects + self._recover(now) + self._advance_commit(now)
 
     def _recovered(self, view: PartitionView) -> Effects:
@@ -256,7 +256,7 @@ class ActiveStandby:
         if view.losses:
             self.log.producers.may_lack()
         assert self._term is not None
-        return [Note(Recovered(self._term.epoch, self.log.end_offset))]
+        return [ReportEvent(Recovered(self._term.epoch, self.log.end_offset))]
 
     def _recover(self, now: Instant) -> Effects:
         """Advance recovery with the positions received so far. [S004:4.8]"""
@@ -285,7 +285,7 @@ class ActiveStandby:
             ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
             f"this broker is no longer the leader: {reason}",
         )
-        return [*answers, Note(Deposed(term.epoch, reason))]
+        return [*answers, ReportEvent(Deposed(term.epoch, reason))]
 
     def connected(self, broker: BrokerId, now: Instant) -> Effects:
         """Announce this replica. A leader responds by querying its log position."""
@@ -368,7 +368,7 @@ class ActiveStandby:
             if self.settings.flush is Flush.MESSAGE:
                 self.log.sync()
             elif self._local.waits_for_disk:
-                effects.append(Sync())
+                effects.append(Fsync())
             effects += term.appended(
                 bytes(owned), result.base_offset, end, self._local.high_watermark, now
             )
@@ -430,7 +430,7 @@ class ActiveStandby:
     def receive(self, source: BrokerId, message: Any, now: Instant) -> Effects:
         """Handle a message from another replica. Raises RemoteProtocolError, StorageError."""
         match message:
-            case Stored() | Position():
+            case Stored() | LogPosition():
                 return self._on_follower_message(source, message, now)
             case Records() | Lead() | Follow():
                 return self._on_leader_message(source, message, now)
@@ -446,7 +446,7 @@ class ActiveStandby:
             case Contend(epoch):
                 self._is_successor = epoch >= self._state.known_epoch
                 return []
-            case Fenced(epoch):
+            case StandbyFenced(epoch):
                 return self._depose(epoch)
         raise RemoteProtocolError(f"broker {source} sent {type(message).__name__}")
 
@@ -460,7 +460,7 @@ class ActiveStandby:
     # Leader.
 
     def _on_follower_message(
-        self, source: BrokerId, message: Position | Stored, now: Instant
+        self, source: BrokerId, message: LogPosition | Stored, now: Instant
     ) -> Effects:
         term = self._term
         if term is None or message.epoch != term.epoch:
@@ -468,10 +468,10 @@ class ActiveStandby:
         follower = term.followers.get(source)
         if follower is None or message.attempt != follower.attempt:
             return []  # From a removed replica or an earlier attempt.
-        if isinstance(message, Position) and self._recovery is not None:
+        if isinstance(message, LogPosition) and self._recovery is not None:
             self._recovery.positions[source] = message
             return self._recover(now) + self._advance_commit(now) + self._update_isr(now)
-        if isinstance(message, Position):
+        if isinstance(message, LogPosition):
             if self.view is not None and term.lacks_committed(message, self.view.losses):
                 return self._on_follower_ahead(term, source)
             return term.place(follower, message, self._local.high_watermark) + self._update_isr(now)
@@ -491,7 +491,7 @@ class ActiveStandby:
             self._state.become_blank()
             return self._leadership.resign() + self._end_term(reason)
         advice = "stop all brokers and run `orderwire cluster recover --dry-run`"
-        return [Note(MemberRemoved(term.epoch, follower, f"{reason}; {advice}"))]
+        return [ReportEvent(MemberRemoved(term.epoch, follower, f"{reason}; {advice}"))]
 
     def _advance_commit(self, now: Instant) -> Effects:
         """Commit, unless the ISR is too small, and send the responses that are due. [S004:R6]"""
@@ -533,7 +533,7 @@ class ActiveStandby:
     def _on_leader_message(self, source: BrokerId, message: ToFollower, now: Instant) -> Effects:
         known = self._state.known_epoch
         if message.epoch < known:  # [S004:R2]
-            return [Tell(source, Fenced(known))]
+            return [Tell(source, StandbyFenced(known))]
         effects: Effects = []
         if message.epoch > known:
             effects += self._depose(message.epoch)

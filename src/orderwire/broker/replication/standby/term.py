@@ -17,7 +17,7 @@ from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.standby.messages import (
     Follow,
     Lead,
-    Position,
+    LogPosition,
     Records,
     Stored,
 )
@@ -192,7 +192,7 @@ class Term:
             follower.since = now
         follower.begin(0)
 
-    def lacks_committed(self, position: Position, losses: Iterable[Loss]) -> bool:
+    def lacks_committed(self, position: LogPosition, losses: Iterable[Loss]) -> bool:
         """Whether a follower has committed records that our log lacks, with no loss on record."""
         theirs = EpochHistory(position.history)
         last = theirs.at(position.high_watermark - 1)
@@ -201,7 +201,7 @@ class Term:
             return False
         return end > self._log.end_offset or self._log.epochs.at(end - 1) != theirs.at(end - 1)
 
-    def place(self, follower: Follower, message: Position, high_watermark: int) -> Effects:
+    def place(self, follower: Follower, message: LogPosition, high_watermark: int) -> Effects:
         """Send a follower the offset at which to truncate its log and resume."""
         start, end = self._log.start_offset, self._log.end_offset
         offset = common_end(

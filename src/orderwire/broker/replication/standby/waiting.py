@@ -2,16 +2,16 @@
 
 from heapq import heappop, heappush
 
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication.effects import Answer, Effects
 from orderwire.kafka.error_codes import ErrorCode
 
 
-class Waiting:
+class PendingProduces:
     """Pending produce requests, ordered by the offset that they wait for."""
 
     def __init__(self) -> None:
-        self._results: dict[int, Appended] = {}
+        self._results: dict[int, LogAppended] = {}
         """Each pending token's response. Heap entries without one were forgotten."""
         self._for_all: list[tuple[int, int]] = []
         """Heap of (last offset, token) for acks=all, which waits for the high watermark."""
@@ -21,7 +21,7 @@ class Waiting:
     def __len__(self) -> int:
         return len(self._results)
 
-    def add(self, token: int, acks: int, result: Appended) -> None:
+    def add(self, token: int, acks: int, result: LogAppended) -> None:
         """Hold a response until its last offset is committed or, for acks=1, synced."""
         self._results[token] = result
         heappush(self._for_disk if acks == 1 else self._for_all, (result.last_offset, token))

@@ -6,7 +6,7 @@ import msgspec
 
 from orderwire.broker.metadata.dynamic_config import ALL_BROKERS, BROKER_KEYS
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS, ConfigKey, ConfigSource, ConfigType
-from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.retention_clock import SINCE_RESTORE_KEY
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.state import BrokerState
@@ -16,7 +16,7 @@ _Synonym = tuple[str, str, ConfigSource]
 _TOPIC_KEY_OF = {key.synonym: name for name, key in TOPIC_KEYS.items()}
 
 
-class Entry(msgspec.Struct, frozen=True):
+class ConfigEntry(msgspec.Struct, frozen=True):
     """One setting of one resource."""
 
     name: str
@@ -27,17 +27,17 @@ class Entry(msgspec.Struct, frozen=True):
     read_only: bool = False
 
 
-def topic_entries(broker: BrokerState, topic: Topic) -> Iterator[Entry]:
+def topic_entries(broker: BrokerState, topic: KafkaTopic) -> Iterator[ConfigEntry]:
     """List a topic's settings."""
     for name, key in TOPIC_KEYS.items():
         synonyms = [
             (name if source is ConfigSource.TOPIC else key.synonym or name, value, source)
             for value, source in broker.topics.config_values(topic, name)
         ]
-        yield Entry(name, synonyms, key.kind, key.documentation)
+        yield ConfigEntry(name, synonyms, key.kind, key.documentation)
 
 
-def default_entries(broker: BrokerState) -> Iterator[Entry]:
+def default_entries(broker: BrokerState) -> Iterator[ConfigEntry]:
     """List the cluster-wide defaults that have been set."""
     configs = broker.dynamic.document.brokers.get(ALL_BROKERS, {})
     for name, key in BROKER_KEYS.items():
@@ -45,14 +45,16 @@ def default_entries(broker: BrokerState) -> Iterator[Entry]:
             yield _entry(key, [(configs[name], ConfigSource.DYNAMIC_DEFAULT_BROKER)])
 
 
-def broker_entries(broker: BrokerState) -> Iterator[Entry]:
+def broker_entries(broker: BrokerState) -> Iterator[ConfigEntry]:
     """List this broker's settings."""
     yield from static_entries(broker.settings, standalone=broker.replicas is None)
     uptime = broker.retention_clock.uptime
     if uptime is not None and uptime.since_restore_ms is not None:
         value = SINCE_RESTORE_KEY, str(uptime.since_restore_ms), ConfigSource.STATIC_BROKER
         documentation = "Time since the data was restored. Retention treats no record as older."
-        yield Entry(SINCE_RESTORE_KEY, [value], ConfigType.LONG, documentation, read_only=True)
+        yield ConfigEntry(
+            SINCE_RESTORE_KEY, [value], ConfigType.LONG, documentation, read_only=True
+        )
     for name, key in BROKER_KEYS.items():
         if name in _TOPIC_KEY_OF:
             yield _entry(key, broker.topics.config_values(None, _TOPIC_KEY_OF[name]))
@@ -67,11 +69,13 @@ def broker_entries(broker: BrokerState) -> Iterator[Entry]:
             yield msgspec.structs.replace(entry, read_only=True)
 
 
-def _entry(key: ConfigKey, values: list[tuple[str, ConfigSource]]) -> Entry:
-    return Entry(key.name, [(key.name, *each) for each in values], key.kind, key.documentation)
+def _entry(key: ConfigKey, values: list[tuple[str, ConfigSource]]) -> ConfigEntry:
+    return ConfigEntry(
+        key.name, [(key.name, *each) for each in values], key.kind, key.documentation
+    )
 
 
-def static_entries(settings: BrokerSettings, *, standalone: bool) -> Iterator[Entry]:
+def static_entries(settings: BrokerSettings, *, standalone: bool) -> Iterator[ConfigEntry]:
     """List the settings that change only with a restart."""
     rows: dict[str, tuple[bool | int | str, str]] = {
         "broker.id": (settings.node_id, "The broker's id (--node-id)."),
@@ -103,10 +107,10 @@ def static_entries(settings: BrokerSettings, *, standalone: bool) -> Iterator[En
     kinds = {bool: ConfigType.BOOLEAN, int: ConfigType.INT, str: ConfigType.STRING}
     for name, (value, documentation) in rows.items():
         synonyms = [(name, str(value).lower(), ConfigSource.STATIC_BROKER)]
-        yield Entry(name, synonyms, kinds[type(value)], documentation, read_only=True)
+        yield ConfigEntry(name, synonyms, kinds[type(value)], documentation, read_only=True)
 
 
-def logger_entries(broker: BrokerState) -> Iterator[Entry]:
+def logger_entries(broker: BrokerState) -> Iterator[ConfigEntry]:
     """List the effective level of each logger."""
     for name, level in ({} if broker.loggers is None else broker.loggers.levels()).items():
-        yield Entry(name, [(name, level, ConfigSource.DYNAMIC_BROKER_LOGGER)])
+        yield ConfigEntry(name, [(name, level, ConfigSource.DYNAMIC_BROKER_LOGGER)])

@@ -3,13 +3,13 @@
 from collections.abc import Iterable, Iterator, Sequence
 
 from orderwire.broker.metadata.topic_config import ConfigSource, ConfigType
-from orderwire.broker.replies import Client, Endpoint
-from orderwire.broker.requests.admin.entries import Entry
+from orderwire.broker.replies import Client, ClientEndpoint
+from orderwire.broker.requests.admin.entries import ConfigEntry
 
 _WILDCARDS = ("", "0.0.0.0", "::")
 
 
-def listener_entries(endpoints: Sequence[Endpoint], client: Client) -> Iterator[Entry]:
+def listener_entries(endpoints: Sequence[ClientEndpoint], client: Client) -> Iterator[ConfigEntry]:
     """List the settings. A wildcard is advertised as the address that the client has reached."""
     bound, advertised, protocols = [], [], []
     for each in endpoints:
@@ -27,6 +27,6 @@ def _url(name: str, host: str, port: int) -> str:
     return f"{name}://[{host}]:{port}" if ":" in host else f"{name}://{host}:{port}"
 
 
-def _entry(name: str, items: Iterable[str], documentation: str) -> Entry:
+def _entry(name: str, items: Iterable[str], documentation: str) -> ConfigEntry:
     synonyms = [(name, ",".join(items), ConfigSource.STATIC_BROKER)]
-    return Entry(name, synonyms, ConfigType.LIST, documentation, read_only=True)
+    return ConfigEntry(name, synonyms, ConfigType.LIST, documentation, read_only=True)

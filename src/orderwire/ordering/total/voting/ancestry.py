@@ -6,7 +6,7 @@ from typing import Self
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.ordering.total.voting.messages import ANCESTORS_MAX, Founding, Heartbeat
+from orderwire.ordering.total.voting.messages import ANCESTORS_MAX, Founding, VoterHeartbeat
 
 
 class Ancestry(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class Ancestry(msgspec.Struct, frozen=True):
         """Return the state after learning that a lineage is superseded."""
         return replace(self, fenced=_newest([lineage, *self.fenced]))
 
-    def yields_to(self, other: Heartbeat) -> bool:
+    def yields_to(self, other: VoterHeartbeat) -> bool:
         """Whether another voter's founding supersedes this one's.
 
         Foundings that do not know each other are ranked by number, and then by their random ids.
@@ -53,14 +53,14 @@ class Ancestry(msgspec.Struct, frozen=True):
         outranks = (theirs.number, theirs.lineage) > (mine.number, mine.lineage)
         return mine.lineage in theirs.ancestors or (outranks and self.conflicts_with(other))
 
-    def conflicts_with(self, other: Heartbeat) -> bool:
+    def conflicts_with(self, other: VoterHeartbeat) -> bool:
         """Whether another voter is in another valid lineage, which has had a majority."""
         lineage, version = other.slot
         is_other = self.founding is not None and self.founding.lineage != lineage
         return is_other and other.is_bound and version > 0 and not self.is_superseded(lineage)
 
 
-def next_founding(lineage: int, founders: Collection[Heartbeat]) -> Founding:
+def next_founding(lineage: int, founders: Collection[VoterHeartbeat]) -> Founding:
     """Return a founding that supersedes all that these voters know."""
     known = [each.founding for each in founders if each.founding]
     known.sort(key=lambda each: each.number, reverse=True)

@@ -137,7 +137,7 @@ class Decided(_Message, frozen=True, tag=5):
     decision: Decision
 
 
-class Heartbeat(_Message, frozen=True, tag=6):
+class VoterHeartbeat(_Message, frozen=True, tag=6):
     """A voter's state."""
 
     run: _Number
@@ -148,7 +148,7 @@ class Heartbeat(_Message, frozen=True, tag=6):
     """That of the newest decision that the sender knows; `NO_SLOT` if it knows none."""
     view_number: _Number
     is_bound: bool
-    """See `Register.is_bound`."""
+    """See `PaxosRegister.is_bound`."""
     founding: Founding | None
     fenced: _Lineages
     is_told_to_found: bool
@@ -173,7 +173,7 @@ class Heartbeat(_Message, frozen=True, tag=6):
 
 
 PaxosMessage: TypeAlias = Prepare | Promise | Accept | Accepted | Decided
-Message: TypeAlias = PaxosMessage | Heartbeat
+Message: TypeAlias = PaxosMessage | VoterHeartbeat
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)

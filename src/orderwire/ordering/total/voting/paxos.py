@@ -32,7 +32,7 @@ from orderwire.ordering.total.voting.messages import (
 
 
 class Votes(msgspec.Struct, frozen=True):
-    """What an acceptor must have synced before any message of it leaves. See `Register`."""
+    """What an acceptor must have synced before any message of it leaves. See `PaxosRegister`."""
 
     me: Node
     decision: Decision | None = None
@@ -42,7 +42,7 @@ class Votes(msgspec.Struct, frozen=True):
     accepted: Decision | None = None
 
 
-class Register:
+class PaxosRegister:
     """One node's proposer, acceptor and learner.
 
     A method returns the message to send, if any. A `Promise` or an `Accepted` goes to the sender of

@@ -12,19 +12,19 @@ from orderwire.ordering.total.voting.messages import (
     Admission,
     Decision,
     Founding,
-    Heartbeat,
     Node,
     VotedView,
+    VoterHeartbeat,
 )
 
 
 @dataclass(frozen=True, kw_only=True)
-class Coordinator:
+class ProposalContext:
     """What a coordinator knows when it proposes."""
 
     me: Node
     decision: Decision
-    alive: Mapping[Node, Heartbeat]
+    alive: Mapping[Node, VoterHeartbeat]
     """The nodes that it does not suspect, including itself."""
     awaited: Collection[Node]
     """The members that stay for now, even if they are silent or do not reach its relay."""
@@ -146,7 +146,7 @@ class Coordinator:
         is_reached = self._reaches(state) or admission.node in self.awaited
         return state.request == admission.request and is_reached
 
-    def _reaches(self, state: Heartbeat) -> bool:
+    def _reaches(self, state: VoterHeartbeat) -> bool:
         """Whether a node has a path to this coordinator's relay."""
         return state.sender == self.me or self.alive[self.me].run in state.reaches
 

@@ -36,16 +36,16 @@ from orderwire.ordering.total.voting.messages import (
     Accepted,
     Decided,
     Decision,
-    Heartbeat,
     Message,
     Node,
     PaxosMessage,
     Promise,
     VotedView,
+    VoterHeartbeat,
 )
-from orderwire.ordering.total.voting.paxos import Register, Votes
+from orderwire.ordering.total.voting.paxos import PaxosRegister, Votes
 from orderwire.ordering.total.voting.probation import Probation
-from orderwire.ordering.total.voting.proposals import Coordinator
+from orderwire.ordering.total.voting.proposals import ProposalContext
 
 TICK_NS = ms(100)
 HEARTBEAT_TICKS = 2
@@ -89,11 +89,11 @@ class Memory(msgspec.Struct, frozen=True):
         return Memory(None, replace(ancestry, is_told_to_found=True))
 
 
-class Join(msgspec.Struct, frozen=True):
+class RequestJoin(msgspec.Struct, frozen=True):
     """Command: ask to become a new member."""
 
 
-class Leave(msgspec.Struct, frozen=True):
+class RequestLeave(msgspec.Struct, frozen=True):
     """Command: this node's member has stopped. A voter keeps its vote."""
 
 
@@ -140,20 +140,27 @@ class Removed(msgspec.Struct, frozen=True):
     why: str
 
 
-class Fenced(msgspec.Struct, frozen=True):
+class VoterFenced(msgspec.Struct, frozen=True):
     """Indication: a founding in which this voter had no part has superseded its own."""
 
     why: str
 
 
 Command: TypeAlias = (
-    Join | Leave | HasInstalled | Unresponsive | Disconnected | Reached | Outrank | Fence
+    RequestJoin
+    | RequestLeave
+    | HasInstalled
+    | Unresponsive
+    | Disconnected
+    | Reached
+    | Outrank
+    | Fence
 )
 
 
 @dataclass
 class _Peer:
-    state: Heartbeat
+    state: VoterHeartbeat
     """Its last heartbeat."""
     suspected_at: int
     """The tick from which it counts as failed."""
@@ -166,7 +173,8 @@ class _Peer:
 class VotingService:
     """The protocol core of one voter.
 
-    Its `Broadcast` goes to the other voters, and it indicates `VotedView`, `Removed` and `Fenced`.
+    Its `Broadcast` goes to the other voters, and it indicates `VotedView`, `Removed` and
+    `VoterFenced`.
 
     The ids of peers are addresses of the transport, and unrelated to the member ids of a view.
 
@@ -177,7 +185,8 @@ class VotingService:
       process uses its directory, a concurrent founding wins, or the lineage has lost its majority
       for good.
 
-    As a member, it has four. In any of them, `Join` makes it joining, and `Leave` makes it idle.
+    As a member, it has four. In any of them, `RequestJoin` makes it joining, and `RequestLeave`
+    makes it idle.
 
     - *Idle*: neither `_request` nor `member` is set.
     - *Joining*: only `_request` is set, until a view admits that request.
@@ -194,13 +203,13 @@ class VotingService:
         self._rng = rng
         self._is_durable = memory is not None
         memory = memory or Memory()
-        self.register = Register(memory.votes) if memory.votes else self._new_register()
+        self.register = PaxosRegister(memory.votes) if memory.votes else self._new_register()
         self.ancestry = memory.ancestry
         self._run = self._random_id()
-        """See `Heartbeat` for this, and for `_request` and `_installed`."""
+        """See `VoterHeartbeat` for this, and for `_request` and `_installed`."""
         self.view = VotedView()
         self.member: Member | None = None
-        """Set from the first view that admits this node until the next `Join` or `Leave`."""
+        """Set from the first view that admits this node until it next asks to join or leave."""
         self._request = 0
         self._installed = -1
         self._unresponsive: dict[Member, int] = {}
@@ -210,7 +219,7 @@ class VotingService:
         self._peers: dict[ProcessId, _Peer] = {}
         self._met: set[str] = set()
         """The names of the voters from which this process has ever had a heartbeat."""
-        self._sent: Heartbeat | None = None
+        self._sent: VoterHeartbeat | None = None
         """The last heartbeat that was broadcast; None if the next is due even without a change."""
         self._session = -(-settings.session_ns // TICK_NS)
         """The session timeout in ticks."""
@@ -226,8 +235,8 @@ class VotingService:
     def _random_id(self) -> int:
         return self._rng.randrange(1, 1 << INCARNATION_BITS)
 
-    def _new_register(self) -> Register:
-        return Register(Votes(Node(self.settings.name, self._random_id(), self._is_durable)))
+    def _new_register(self) -> PaxosRegister:
+        return PaxosRegister(Votes(Node(self.settings.name, self._random_id(), self._is_durable)))
 
     def memory(self) -> Memory:
         """Return the state from which this voter can resume."""
@@ -239,8 +248,8 @@ class VotingService:
         """Handle a command."""
         effects: Effects = []
         match command:
-            case Join() | Leave():
-                self._request = self._random_id() if isinstance(command, Join) else 0
+            case RequestJoin() | RequestLeave():
+                self._request = self._random_id() if isinstance(command, RequestJoin) else 0
                 self.member = None
                 self._installed = -1
                 self._unresponsive.clear()
@@ -269,7 +278,7 @@ class VotingService:
         """Handle a message whose sender's name is authentic. Raises RemoteProtocolError."""
         if pdu.sender.name not in self.settings.voters:
             raise RemoteProtocolError(f"{pdu.sender.name!r} is not a voter, but sent a vote")
-        if isinstance(pdu, Heartbeat):
+        if isinstance(pdu, VoterHeartbeat):
             return self._receive_heartbeat(source, pdu)
         if isinstance(pdu, Decided) and self.ancestry.is_superseded(pdu.decision.lineage):
             return []
@@ -302,7 +311,7 @@ class VotingService:
         """When `wake` is next due."""
         return self._tick_at
 
-    def _receive_heartbeat(self, source: ProcessId, state: Heartbeat) -> Effects:
+    def _receive_heartbeat(self, source: ProcessId, state: VoterHeartbeat) -> Effects:
         effects: Effects = []
         self._met.add(state.sender.name)
         awaited_until = 0
@@ -318,7 +327,7 @@ class VotingService:
             effects.append(Send(source, Decided(self.register.me, decision)))
         return self._step(effects)
 
-    def _check_founding(self, effects: Effects, state: Heartbeat) -> None:
+    def _check_founding(self, effects: Effects, state: VoterHeartbeat) -> None:
         """Give up this incarnation if another voter's state shows that it must not vote."""
         name = state.sender.name
         lineage, version = self.register.slot
@@ -396,10 +405,10 @@ class VotingService:
     def _fence(self, effects: Effects, why: str) -> None:
         self.ancestry = self.ancestry.without(self.register.slot[0])
         if self.register.is_bound:
-            effects.append(Indicate(Fenced(why)))
+            effects.append(Indicate(VoterFenced(why)))
             self._renounce(effects, why)
         else:  # it has never voted, and the new founding may list it already
-            self.register = Register(Votes(self.register.me))
+            self.register = PaxosRegister(Votes(self.register.me))
 
     def _check_majority(self, effects: Effects) -> None:
         is_served = self.is_served()
@@ -433,12 +442,12 @@ class VotingService:
 
     # ------------------------------------------------------------------ failure detection
 
-    def voters_heard(self) -> dict[Node, Heartbeat]:
+    def voters_heard(self) -> dict[Node, VoterHeartbeat]:
         """Return the other voters that this node does not suspect."""
         peers = self._peers.values()
         return {each.state.sender: each.state for each in peers if each.suspected_at > self._tick}
 
-    def _partners(self) -> dict[Node, Heartbeat]:
+    def _partners(self) -> dict[Node, VoterHeartbeat]:
         """Return the other acceptors that exchange heartbeats with this one in both directions."""
         decision = self.register.decision
         me = self.register.me
@@ -463,7 +472,7 @@ class VotingService:
     def _is_majority(self, voters: int) -> bool:
         return 2 * voters > len(self.settings.voters)
 
-    def heartbeat(self) -> Heartbeat:
+    def heartbeat(self) -> VoterHeartbeat:
         """Return this node's state."""
         register = self.register
         partners = self._partners()
@@ -479,7 +488,7 @@ class VotingService:
         acceptors = register.decision.acceptors if register.decision else ()
         members = {each.node for each in self.view.admissions}
         ranked = (self.view.host, *sorted(acceptors, key=lambda each: each not in members))
-        return Heartbeat(
+        return VoterHeartbeat(
             sender=register.me,
             run=self._run,
             relay=self.settings.relay,
@@ -565,7 +574,7 @@ class VotingService:
             patience = self._session if node.name in self._met else RESUME_TICKS
             if self._ticks_with_majority <= patience:  # links recover one after another
                 awaited.add(node)
-        proposal = Coordinator(
+        proposal = ProposalContext(
             me=me,
             decision=decision,
             alive={me: own} | self.voters_heard(),
@@ -581,7 +590,7 @@ def _publish(effects: Effects, message: PaxosMessage | None) -> None:
         effects.append(Broadcast(message))
 
 
-def _lacks(state: Heartbeat, decision: Decision) -> bool:
+def _lacks(state: VoterHeartbeat, decision: Decision) -> bool:
     """Whether a node could learn something from this decision."""
     lineage, version = state.slot
     return version < decision.version if lineage == decision.lineage else not state.is_bound

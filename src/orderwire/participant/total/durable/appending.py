@@ -22,7 +22,7 @@ from orderwire.participant.total.durable.log_access import (
 from orderwire.persistence.records import PARTITION, Cause, RecordHeader, SpreadHeader
 from orderwire.persistence.routing import Route, Router
 from orderwire.persistence.samples import NO_RANK, Kept
-from orderwire.recorder.spool.scan import Search, last_logged
+from orderwire.recorder.spool.scan import TopicSearch, last_logged
 from orderwire.recorder.stream import STEP_RECORDS_MAX, Stream
 from orderwire.recorder.timeline import Timeline
 from orderwire.recorder.upload.appender import Appender
@@ -55,7 +55,7 @@ class Remainder:
         """The samples after `held.logged` that the log has."""
         self.indexes: dict[int, int] = {}
         self.highest: dict[int, int] = {}
-        """By partition, the `Spread.index` and the sequence number of the last record found."""
+        """By partition, the `StreamSpread.index` and sequence number of the last record found."""
 
     @property
     def logged(self) -> int:
@@ -172,7 +172,7 @@ class Takeover:
         if self._can_read:
             start = {PARTITION: self._searched.get((self._kafka_topic, PARTITION), 0)}
             streams = frozenset(self.remainders)
-            search = Search(
+            search = TopicSearch(
                 self._kafka_topic,
                 streams,
                 offsets=start,

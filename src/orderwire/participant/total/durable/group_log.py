@@ -13,9 +13,9 @@ from orderwire.participant.qos import SelectiveTotal
 from orderwire.participant.total.durable.held import HeldStreams
 from orderwire.participant.total.durable.log_access import LogAccess
 from orderwire.participant.total.durable.own import OwnStreams
-from orderwire.participant.total.durable.reports import Report, ReportChannel, StreamInfo
+from orderwire.participant.total.durable.reports import DurableReport, ReportChannel, StreamInfo
 from orderwire.participant.total.durable.takeovers import Takeovers
-from orderwire.participant.total.payload import Entry
+from orderwire.participant.total.payload import WriteEntry
 from orderwire.participant.total.seats import Seat
 from orderwire.persistence.records import Cause
 
@@ -40,7 +40,7 @@ class GroupLog:
         self,
         order: SelectiveTotal,
         access: LogAccess,
-        write: Callable[[Report], bool],
+        write: Callable[[DurableReport], bool],
         connection: Callable[[Seat], int],
         uses: Callable[[str], bool],
     ) -> None:
@@ -84,7 +84,7 @@ class GroupLog:
         self._wake()
         return self.own.end(why)
 
-    def receive(self, report: Report, stamp: int, seat: Seat, identity: Identity) -> None:
+    def receive(self, report: DurableReport, stamp: int, seat: Seat, identity: Identity) -> None:
         """Take the streams and the progress in an identified member's report."""
         is_own = seat.member.process == self._me
         if is_own and report.serial:
@@ -110,7 +110,7 @@ class GroupLog:
         return True
 
     def deliver(
-        self, writer: Seat, last: Cause, entry: Entry, number: int, causes: tuple[Cause, ...]
+        self, writer: Seat, last: Cause, entry: WriteEntry, number: int, causes: tuple[Cause, ...]
     ) -> None:
         """Hold a delivered message, and append it if it is this member's."""
         held = self.held.streams.get(last.stream)

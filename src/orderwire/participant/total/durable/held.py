@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from orderwire.kernel import Instant
 from orderwire.ordering.total.pdu import Member
-from orderwire.participant.total.durable.reports import Progress, StreamInfo
-from orderwire.participant.total.payload import Entry
+from orderwire.participant.total.durable.reports import LoggedUpTo, StreamInfo
+from orderwire.participant.total.payload import WriteEntry
 from orderwire.participant.total.seats import Seat
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import Envelope
@@ -48,7 +48,7 @@ class HeldStream:
     logged: int = 0
     """The sequence number up to which the log is known to have its samples."""
     offsets: dict[int, int] = field(default_factory=dict)
-    """See `Progress`."""
+    """See `LoggedUpTo`."""
     progress_at: float = 0.0
     """The monotonic time, in seconds, at which `logged` grew or `messages` ceased to be empty."""
     is_orphan: bool = False
@@ -85,7 +85,12 @@ class HeldStreams:
         self.streams.setdefault(info.id, HeldStream(info, writer, is_own, connection))
 
     def add(
-        self, stream: HeldStream, first: int, entry: Entry, number: int, causes: tuple[Cause, ...]
+        self,
+        stream: HeldStream,
+        first: int,
+        entry: WriteEntry,
+        number: int,
+        causes: tuple[Cause, ...],
     ) -> None:
         """Hold a delivered message whose first sample has this sequence number."""
         envelopes = entry.envelopes
@@ -112,7 +117,7 @@ class HeldStreams:
                 *(self.size >> 20, stream.info.topic),
             )
 
-    def advance(self, progress: Progress) -> None:
+    def advance(self, progress: LoggedUpTo) -> None:
         """Release the samples that the log has."""
         if (stream := self.streams.get(progress.stream)) is None:
             return

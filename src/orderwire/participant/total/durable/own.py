@@ -12,8 +12,13 @@ from dataclasses import dataclass
 from functools import partial
 
 from orderwire.participant.total.durable.held import HeldStream, HeldStreams
-from orderwire.participant.total.durable.reports import Progress, Report, ReportChannel, StreamInfo
-from orderwire.participant.total.payload import Entry
+from orderwire.participant.total.durable.reports import (
+    DurableReport,
+    LoggedUpTo,
+    ReportChannel,
+    StreamInfo,
+)
+from orderwire.participant.total.payload import WriteEntry
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import NO_RANK, Kept
 from orderwire.recorder.failures import Superseded
@@ -78,26 +83,26 @@ class OwnStreams:
             self._appender = appender
             appender.guard(stream, partial(self._may_append, stream))
 
-    def introduction(self, stream_id: int) -> Report | None:
+    def introduction(self, stream_id: int) -> DurableReport | None:
         """Return the report that must precede a sample, if it is its stream's first."""
         if stream_id in self._reported or stream_id not in self.current:
             return None
         self._reported[stream_id] = 0
-        return Report(streams=(self._info(self.current[stream_id]),))
+        return DurableReport(streams=(self._info(self.current[stream_id]),))
 
-    def introductions(self) -> Report:
+    def introductions(self) -> DurableReport:
         """Return the report for a new member."""
         streams = [self.current[each] for each in self._reported]
-        return Report(tuple(map(self._info, streams)), tuple(map(self._progress, streams)))
+        return DurableReport(tuple(map(self._info, streams)), tuple(map(self._progress, streams)))
 
     def _info(self, stream: Stream) -> StreamInfo:
         return StreamInfo.of(stream, is_spooled=stream.buffer is not self._appender.buffer)
 
-    def _progress(self, stream: Stream) -> Progress:
-        return Progress(stream.id, *self._appender.logged(stream), bool(stream.failure))
+    def _progress(self, stream: Stream) -> LoggedUpTo:
+        return LoggedUpTo(stream.id, *self._appender.logged(stream), bool(stream.failure))
 
     def deliver(
-        self, stream: Stream, first: int, entry: Entry, number: int, causes: tuple[Cause, ...]
+        self, stream: Stream, first: int, entry: WriteEntry, number: int, causes: tuple[Cause, ...]
     ) -> None:
         """Queue a delivered message for the log."""
         self.confirmed_ns = entry.stamp
@@ -117,7 +122,7 @@ class OwnStreams:
             self._refused_since = now
         self._refused_at = now
         if self._channel.is_idle:
-            self._channel.send(Report())
+            self._channel.send(DurableReport())
         return now > self._refused_since + UNCONFIRMED_S
 
     def step(self, *, is_last: bool = False) -> None:
@@ -143,7 +148,7 @@ class OwnStreams:
             if stream.failure:
                 self._forget(stream)
         if updates:
-            self._channel.send(Report(progress=tuple(updates)))
+            self._channel.send(DurableReport(progress=tuple(updates)))
             self._report_at = time.monotonic() + REPORT_S
             self._freed_bytes = 0
 
@@ -187,7 +192,7 @@ class OwnStreams:
         appender = self._appender
         logged, offsets = appender.logged(stream)
         if held is not None:
-            self._held.advance(Progress(stream.id, logged, offsets))
+            self._held.advance(LoggedUpTo(stream.id, logged, offsets))
             if held.messages and not held.refusal:
                 return False
             logged = held.logged

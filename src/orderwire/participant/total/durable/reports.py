@@ -10,7 +10,7 @@ from typing import Annotated, Self
 import msgspec
 
 from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError, parsed
-from orderwire.participant.total.payload import Entry, encode_handover
+from orderwire.participant.total.payload import WriteEntry, encode_handover
 from orderwire.persistence.durability import Persistent
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import Cause
@@ -46,7 +46,7 @@ class StreamInfo(msgspec.Struct, frozen=True, array_like=True):
         return self.durability.kafka_topic or kafka_name(self.topic)
 
 
-class Progress(msgspec.Struct, frozen=True, array_like=True):
+class LoggedUpTo(msgspec.Struct, frozen=True, array_like=True):
     """The log has a stream's samples up to `logged`."""
 
     stream: _Count
@@ -57,11 +57,11 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     """Whether the writer cannot append the rest."""
 
 
-class Report(msgspec.Struct, frozen=True, omit_defaults=True):
+class DurableReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """A member's message about the log, with any combination of these announcements."""
 
     streams: tuple[StreamInfo, ...] = ()
-    progress: tuple[Progress, ...] = ()
+    progress: tuple[LoggedUpTo, ...] = ()
     claims: tuple[int, ...] | None = None
     """All streams that the sender offers to take over."""
     past: tuple[Cause, ...] | None = None
@@ -74,21 +74,21 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     """Set by `ReportChannel`."""
 
 
-_decoder = msgspec.msgpack.Decoder(Report)
+_decoder = msgspec.msgpack.Decoder(DurableReport)
 
 
-def encode_report(report: Report, stamp: int = 0) -> bytes:
+def encode_report(report: DurableReport, stamp: int = 0) -> bytes:
     """Encode a report as a message."""
     envelope = Envelope(msgspec.msgpack.encode(report), meta=_VERSION_1)
     return encode_handover(envelope, Instant(stamp))
 
 
-def decode_report(entry: Entry) -> Report | None:
+def decode_report(entry: WriteEntry) -> DurableReport | None:
     """Return the report in a handover message, if any. Raises RemoteProtocolError."""
     if not entry.envelopes or entry.envelopes[0].meta != _VERSION_1:
         return None
     try:
-        report: Report = parsed(_decoder.decode, entry.envelopes[0].data, "log report")
+        report: DurableReport = parsed(_decoder.decode, entry.envelopes[0].data, "log report")
     except LocalProtocolError as error:
         raise RemoteProtocolError(f"invalid log report: {error}") from None
     return report
@@ -97,11 +97,11 @@ def decode_report(entry: Entry) -> Report | None:
 class ReportChannel:
     """Sends reports to all members. Their return shows that the group works."""
 
-    def __init__(self, write: Callable[[Report], bool]) -> None:
+    def __init__(self, write: Callable[[DurableReport], bool]) -> None:
         """Send through `write`, which returns False while this participant is not a member."""
         self._write = write
         self._sent = 0
-        """The `Report.serial` of the last report sent."""
+        """The `DurableReport.serial` of the last report sent."""
         self._returned = 0
         """That of the last one delivered here."""
         self._waiting_since: float | None = None
@@ -117,7 +117,7 @@ class ReportChannel:
         """For how long this participant has been excluded, or has waited for a report's return."""
         return 0.0 if self._waiting_since is None else time.monotonic() - self._waiting_since
 
-    def send(self, report: Report) -> bool:
+    def send(self, report: DurableReport) -> bool:
         """Send a report to all members; return whether that was possible."""
         if not self._write(msgspec.structs.replace(report, serial=self._sent + 1)):
             return False
@@ -126,7 +126,7 @@ class ReportChannel:
         self._sent += 1
         return True
 
-    def returned(self, report: Report) -> None:
+    def returned(self, report: DurableReport) -> None:
         """Handle the delivery of one of this member's reports."""
         if report.serial > self._returned:
             self._returned = report.serial

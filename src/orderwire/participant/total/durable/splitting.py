@@ -16,7 +16,7 @@ from orderwire.participant.envelopes import pack_envelopes
 from orderwire.participant.total.bursts import BURST_BYTES
 from orderwire.participant.total.fragments import fragments
 from orderwire.participant.total.group import TotalGroup
-from orderwire.participant.total.payload import Entry
+from orderwire.participant.total.payload import WriteEntry
 from orderwire.persistence.samples import Envelope
 
 BODIES = b"\x0b*body"
@@ -32,7 +32,7 @@ def header_samples(last: Envelope) -> bytes:
     return pack_envelopes([Envelope(b"", meta=last.meta), _HEADER], BURST_BYTES)[0][0]
 
 
-def is_header(entry: Entry) -> bool:
+def is_header(entry: WriteEntry) -> bool:
     """Return whether a message lacks its body."""
     return len(entry.envelopes) == 2 and entry.envelopes[1].meta == _HEADER.meta
 

@@ -15,7 +15,7 @@ from orderwire.kernel import LocalProtocolError, ProcessId
 from orderwire.participant.total.durable.appending import GAP_ATTEMPTS, Remainder, Takeover
 from orderwire.participant.total.durable.held import HeldStream, HeldStreams
 from orderwire.participant.total.durable.log_access import LogAccess
-from orderwire.participant.total.durable.reports import Progress, Report, ReportChannel
+from orderwire.participant.total.durable.reports import DurableReport, LoggedUpTo, ReportChannel
 from orderwire.participant.total.seats import Seat
 from orderwire.recorder.spool.scan import STREAMS_MAX
 from orderwire.recorder.upload.brokers import is_denied, kafka
@@ -92,7 +92,7 @@ class Takeovers:
         claims = tuple(each.info.id for each in wanted)
         is_probe_due = claims and self._channel.is_idle and now > self._claimed_at + RETRY_S
         is_due = may_claim and (claims != self.claimed or is_probe_due)
-        if is_due and self._channel.send(Report(claims=claims)):
+        if is_due and self._channel.send(DurableReport(claims=claims)):
             self.claimed = claims
             self._claimed_at = now
         for task, streams in self._running.values():
@@ -156,14 +156,14 @@ class Takeovers:
         if is_done:
             self._log.brokers.recovered()
         news = [
-            Progress(each.held.info.id, each.logged)
+            LoggedUpTo(each.held.info.id, each.logged)
             for each in remainders
             if each.logged > each.held.logged
         ]
         for progress in news:
             self._held.advance(progress)
         if news:
-            self._channel.send(Report(progress=tuple(news)))
+            self._channel.send(DurableReport(progress=tuple(news)))
         for each in remainders:
             if refusal or each.refusal:
                 self._refused(each, refusal or each.refusal)

@@ -21,15 +21,15 @@ from orderwire.participant.total.durable.log_tail import find_last_samples
 from orderwire.participant.total.hub.messages import (
     Change,
     Diverged,
+    HubRefusal,
     Logged,
-    Refusal,
-    Refused,
+    LogRefused,
     Resigned,
 )
-from orderwire.participant.total.hub.records import Recording, Unlogged, checked
+from orderwire.participant.total.hub.records import RecordEpoch, Unlogged, checked
 from orderwire.participant.total.hub.register import Register
-from orderwire.participant.total.hub.state import State
-from orderwire.participant.total.hub.transactions import LogRecord, Transactions
+from orderwire.participant.total.hub.state import HubState
+from orderwire.participant.total.hub.transactions import HubTransactions, LogRecord
 from orderwire.persistence.names import GROUPS_PREFIX, topic_name
 from orderwire.recorder.upload.appender import PARTITIONS_S
 from orderwire.recorder.upload.brokers import RETRY_S, is_denied, kafka
@@ -59,7 +59,7 @@ _RECORD_REFUSALS = {
 class Appointment(NamedTuple):
     """One term of an appender."""
 
-    state: State
+    state: HubState
     term: int
     view: int
     """The voters' view in which it began."""
@@ -172,7 +172,9 @@ class _Appender:
         while True:
             self._begin_work()
             self._batch = []
-            transactions = Transactions(brokers, self._name, sends_singly=self._singly_through > 0)
+            transactions = HubTransactions(
+                brokers, self._name, sends_singly=self._singly_through > 0
+            )
             try:
                 register = await transactions.claim()
                 if problem := await self._objection(register):
@@ -214,14 +216,14 @@ class _Appender:
             return why
         return ""
 
-    async def _append_from(self, register: Register, transactions: Transactions) -> None:
+    async def _append_from(self, register: Register, transactions: HubTransactions) -> None:
         """Append until the producer must be replaced. Raises KafkaException."""
         node = self._appending.node
         assert node.founding is not None
         register = register.claimed(node.founding, self._appointed, self._state.era)
         await transactions.commit((), register)
         node.outrank(register.founding)
-        recording = Recording(register, self._appending.log_id.encode())
+        recording = RecordEpoch(register, self._appending.log_id.encode())
         if register.ticket > self._state.logged or not self._state.waiting:
             self._order(Logged(self._term, register.ticket, {}))
         while not 0 < self._singly_through <= register.ticket:
@@ -258,7 +260,7 @@ class _Appender:
                     batch.append(checked(message, client, self._is_used))
                 except RemoteProtocolError as error:
                     if not batch:
-                        self._order(Refused(self._term, Refusal(stream, str(error), True)))
+                        self._order(LogRefused(self._term, HubRefusal(stream, str(error), True)))
                     break
                 size += sum([len(each.payload) for each in message.parts])
                 samples += len(batch[-1].entry.envelopes)
@@ -282,7 +284,7 @@ class _Appender:
         )
 
     async def _prepare(
-        self, batch: list[Unlogged], recording: Recording, transactions: Transactions
+        self, batch: list[Unlogged], recording: RecordEpoch, transactions: HubTransactions
     ) -> None:
         """Learn the partitions of the batch's Kafka topics, and the ends of the new ones."""
         infos = {each.info.kafka_topic: each.info for each in batch}
@@ -333,14 +335,14 @@ class _Appender:
                 why += " (a compacted topic requires key=)"
             elif is_denied(error):
                 why += " (a voter appends for its group, so its login needs Write too)"
-            await self._refuse(Refusal(batch[0].info.id, why, is_denied(error)))
+            await self._refuse(HubRefusal(batch[0].info.id, why, is_denied(error)))
         elif name != "_FENCED":
             self._brokers.report(error)
 
-    async def _refuse(self, refusal: Refusal) -> None:
+    async def _refuse(self, refusal: HubRefusal) -> None:
         """Wait for the hubs to drop a stream: a successor must not take its samples as logged."""
         self._deadline.reschedule(None)
-        self._order(Refused(self._term, refusal))
+        self._order(LogRefused(self._term, refusal))
         while any(refusal.stream in each.streams for each in self._state.clients.values()):
             await self._next_change()
 
@@ -355,7 +357,9 @@ class _Appender:
         state = self._state
         if state.resignations + 1 >= len(state.loggers):
             for stream in dict.fromkeys(each.parts[-1].stream for each in state.waiting):
-                self._order(Refused(self._term, Refusal(stream, why, is_denied, is_certain=False)))
+                self._order(
+                    LogRefused(self._term, HubRefusal(stream, why, is_denied, is_certain=False))
+                )
             await asyncio.sleep(DENIED_S)
         return why
 

@@ -14,14 +14,14 @@ from orderwire.ordering.total.voting.service import GIVE_UP_SESSIONS
 from orderwire.participant.total.hub.links import LOCAL, GroupLinks
 from orderwire.participant.total.hub.messages import (
     SESSION_BITS,
-    Ack,
     Attach,
     Busy,
     Close,
-    Gone,
+    HubAck,
     Items,
-    Part,
+    MessagePart,
     Response,
+    SessionGone,
     Start,
     Submit,
 )
@@ -50,7 +50,7 @@ class Attachment:
     - *Attached*. Here and while attaching, it fails over after `Busy`, a gap in the items, a lost
       connection, or half a session timeout without a response. It then attaches to the next
       voter, or is detached if it has tried them all.
-    - *Closed*. The owner closes it in `on_gone`, which follows `Gone`, or `GIVE_UP_SESSIONS`
+    - *Closed*. The owner closes it in `on_gone`, which follows `SessionGone`, or `GIVE_UP_SESSIONS`
       timeouts without a hub once the session has begun.
 
     Args:
@@ -67,7 +67,7 @@ class Attachment:
         session_ns: int,
         on_attached: Callable[[], None],
         on_items: Callable[[list[bytes]], None],
-        on_gone: Callable[[Gone], None],
+        on_gone: Callable[[SessionGone], None],
     ) -> None:
         self.session = secrets.randbelow((1 << SESSION_BITS) - 1) + 1
         self.start: Start | None = None
@@ -98,7 +98,7 @@ class Attachment:
         self._silent_ticks = 0
         """The time since the last `Items`."""
         self._unsent_ticks = 0
-        """The time since the last `Ack`."""
+        """The time since the last `HubAck`."""
         self._detached_ticks = 0
         self._backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
         self._loop = asyncio.get_running_loop()
@@ -106,7 +106,7 @@ class Attachment:
         self._retry: asyncio.Handle = self._loop.call_soon(self._try_next)
         links.client = self
 
-    def submit(self, after: int, parts: list[Part]) -> None:
+    def submit(self, after: int, parts: list[MessagePart]) -> None:
         """Send parts to the hub. It must be attached."""
         assert self._peer is not None
         self._links.send(self._peer, Submit(self.session, self._turn, after, parts))
@@ -115,7 +115,7 @@ class Attachment:
         """Report the processed items."""
         if self.is_attached and self._peer is not None:
             self._unsent_ticks = 0
-            ack = Ack(self.session, self._turn, self.processed, wants_response)
+            ack = HubAck(self.session, self._turn, self.processed, wants_response)
             self._links.send(self._peer, ack)
 
     def close(self) -> None:
@@ -133,7 +133,7 @@ class Attachment:
         """See `ClientSide`."""
         if (response.session, response.turn) != (self.session, self._turn) or self._peer is None:
             return
-        if isinstance(response, Gone):
+        if isinstance(response, SessionGone):
             self._on_gone(response)
         elif isinstance(response, Busy):
             self._fail_over(response.why)
@@ -209,4 +209,4 @@ class Attachment:
             if self._detached_ticks == GIVE_UP_SESSIONS * self._session_ticks:
                 waited_s = self._detached_ticks * TICK_S
                 why = f"it has not reached a majority of the voters for {waited_s:g} s"
-                self._on_gone(Gone(self.session, self._turn, why))
+                self._on_gone(SessionGone(self.session, self._turn, why))

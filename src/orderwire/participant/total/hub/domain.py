@@ -23,10 +23,10 @@ from orderwire.participant.total.group_domain import GroupDomain
 from orderwire.participant.total.groups import Group
 from orderwire.participant.total.hub.appender import Appending
 from orderwire.participant.total.hub.hub import Hub
-from orderwire.participant.total.hub.messages import Refusal
-from orderwire.participant.total.hub.session import Ordered, Session
+from orderwire.participant.total.hub.messages import HubRefusal
+from orderwire.participant.total.hub.session import HubSession, Ordered
 from orderwire.participant.total.joining import TotalPlace
-from orderwire.participant.total.payload import Entry, digest, encode_starts, is_greeting
+from orderwire.participant.total.payload import WriteEntry, digest, encode_starts, is_greeting
 from orderwire.participant.total.receiving import with_causes
 from orderwire.participant.total.sending import BATCH_BYTES
 from orderwire.persistence.records import Cause
@@ -71,7 +71,7 @@ class VoterDomain(GroupDomain):
         self._links = place.links.of(self._digest, order.voters)
         self._hub: Hub | None = None
         """None unless this participant is a voter that has begun to join."""
-        self._joining: Session | None = None
+        self._joining: HubSession | None = None
         """The session that waits for its `Welcome`, if any."""
         self._streams: dict[int, Stream] = {}
         self._appender: Appender
@@ -85,12 +85,12 @@ class VoterDomain(GroupDomain):
     def _is_needed(self) -> bool:
         return self._place.name in self.order.voters or super()._is_needed()
 
-    async def _enter(self) -> Session:
+    async def _enter(self) -> HubSession:
         if self._hub is None and self._place.name in self.order.voters:
             await self._start_hub()
         if self._trace is not None:
             self._trace.load()
-        session = self._joining = Session(self._links, self.order.session_ns, self.clock)
+        session = self._joining = HubSession(self._links, self.order.session_ns, self.clock)
         session.on_refusal = self._refused
         wait_s = self.order.enter_ms / 1_000
         try:
@@ -119,16 +119,16 @@ class VoterDomain(GroupDomain):
     def _fenced(self, why: str) -> None:
         assert self._hub is not None
         self._hub.serving.dismiss(why)
-        if isinstance(session := self._group, Session):
+        if isinstance(session := self._group, HubSession):
             session.end(why, is_final=True)
         elif self._was_member:
             self._end_term(f"{self._place.name!r} has stopped: {why}", recovers=False)
 
     def _recovers(self, group: Group) -> bool:
-        assert isinstance(group, Session)
+        assert isinstance(group, HubSession)
         return not group.is_final
 
-    def _lacking(self, session: Session) -> str:
+    def _lacking(self, session: HubSession) -> str:
         """Describe why a session is not served."""
         group = self.order.group
         if self._hub is not None and (why := self._hub.obstacle()):
@@ -145,7 +145,7 @@ class VoterDomain(GroupDomain):
     def unready(self) -> str:
         """See `TopicDomain`."""
         session = self._group or self._joining
-        if not isinstance(session, Session):
+        if not isinstance(session, HubSession):
             return super().unready()
         is_voting = self._hub is None or not self._hub.obstacle()
         if not (is_voting and session is self._group and session.attachment.is_attached):
@@ -191,7 +191,7 @@ class VoterDomain(GroupDomain):
 
     @property
     def own_streams(self) -> dict[int, Stream]:
-        """See `Membership`."""
+        """See `ViewMembership`."""
         return self._streams
 
     def add_stream(self, stream: Stream, appender: Appender) -> None:
@@ -210,7 +210,7 @@ class VoterDomain(GroupDomain):
         is_member = self._group is not None and self._group.excluded is None and bool(self._view)
         return is_member and len(self._own_members) == 1
 
-    def _refused(self, refusal: Refusal) -> None:
+    def _refused(self, refusal: HubRefusal) -> None:
         if (stream := self._streams.pop(refusal.stream, None)) is not None:
             kind = AppendDeniedError if refusal.is_denied else PersistenceError
             self._fail(stream, Failure(refusal.why, kind), is_certain=refusal.is_certain)
@@ -244,7 +244,7 @@ class VoterDomain(GroupDomain):
     def _write_message(
         self, group: Group, payload: bytes, to: Iterable[int] | int | None, samples: Samples | None
     ) -> int:
-        assert isinstance(group, Session)
+        assert isinstance(group, HubSession)
         parts = fragments(payload)
         return group.write_parts(parts, to, is_greeting=is_greeting(payload), samples=samples)
 
@@ -268,12 +268,12 @@ class VoterDomain(GroupDomain):
         return self._write_whole(group, mask, outlet.name, messages, first)
 
     def _has_sent_samples(self, group: Group) -> bool:
-        assert isinstance(group, Session)
+        assert isinstance(group, HubSession)
         return group.done >= self._last_number
 
     # Receiving.
 
-    def _take_entry(self, message: TotalMessage, entry: Entry, *, own: bool) -> None:
+    def _take_entry(self, message: TotalMessage, entry: WriteEntry, *, own: bool) -> None:
         self._take_samples(message, entry, own=own)
 
     def _count_after(self, message: TotalMessage) -> int:
@@ -285,7 +285,7 @@ class VoterDomain(GroupDomain):
         message: TotalMessage,
         last: Cause,
         readers: Sequence[Reader],
-        entry: Entry,
+        entry: WriteEntry,
         schema: Schema | None,
     ) -> None:
         assert isinstance(message, Ordered)

@@ -1,7 +1,7 @@
 """A voter's hub: its membership of the view, and its copy of the sessions.
 
-In each new view, every hub sends a `Status` with whether it has the state. When the last one is
-delivered, a hub that has the state sends a `Snapshot` to those that lack it.
+In each new view, every hub sends a `HubStatus` with whether it has the state. When the last one is
+delivered, a hub that has the state sends a `HubSnapshot` to those that lack it.
 
 A hub has these states:
 
@@ -38,15 +38,15 @@ from orderwire.participant.total.hub.links import GroupLinks
 from orderwire.participant.total.hub.messages import (
     SESSION_BITS,
     Change,
+    HubSnapshot,
+    HubStatus,
     Operation,
-    Snapshot,
-    Status,
     decode_operation,
     encode,
 )
 from orderwire.participant.total.hub.serving import Serving
-from orderwire.participant.total.hub.sessions import VIEWS_PER_ERA, Sessions
-from orderwire.participant.total.hub.state import State
+from orderwire.participant.total.hub.sessions import VIEWS_PER_ERA, HubSessions
+from orderwire.participant.total.hub.state import HubState
 from orderwire.participant.total.joining import TotalPlace, member_settings
 
 _LOG = logging.getLogger(__name__)
@@ -80,10 +80,10 @@ class Hub:
         self._node = node
         self._appending = appending
         self._group: TotalGroup | None = None
-        self._sessions: Sessions | None = None
+        self._sessions: HubSessions | None = None
         self._view: dict[ProcessId, Member] = {}
         self._view_number = 0
-        self._statuses: dict[Member, Status] = {}
+        self._statuses: dict[Member, HubStatus] = {}
         """Those that have been delivered in this view."""
         self._early: list[Callable[[], None]] | None = None
         """The operations that follow the awaited snapshot; None unless one is awaited."""
@@ -159,7 +159,7 @@ class Hub:
         self._view_number = view.number
         self._statuses = {}
         self._early = None
-        status = Status(
+        status = HubStatus(
             view=view.number,
             name=self._place.name,
             has_state=self._sessions is not None,
@@ -173,14 +173,14 @@ class Hub:
     def _on_operation(self, group: TotalGroup, message: TotalMessage, operation: Operation) -> None:
         hub = self._view[message.source]
         me = self._view[group.me]
-        if isinstance(operation, Status):
+        if isinstance(operation, HubStatus):
             if operation.view == self._view_number:
                 self._statuses[hub] = operation
                 if len(self._statuses) == len(self._view):
                     self._share_state(me)
-        elif isinstance(operation, Snapshot):
+        elif isinstance(operation, HubSnapshot):
             if operation.view == self._view_number and self._early is not None:
-                self._begin(msgspec.msgpack.decode(operation.state, type=State), me)
+                self._begin(msgspec.msgpack.decode(operation.state, type=HubState), me)
         elif self._sessions is not None:
             self._apply(hub, operation, message.stamp, me)
         elif self._early is not None:
@@ -193,24 +193,24 @@ class Hub:
         if self._sessions is not None:
             self._sessions.install(self._statuses)
             if lacking and me == min(set(hubs).difference(lacking)):
-                snapshot = Snapshot(self._view_number, encode(self._sessions.state))
+                snapshot = HubSnapshot(self._view_number, encode(self._sessions.state))
                 self.submit(snapshot, [each.process for each in lacking])
             self._changed(me, None, me)
         elif lacking == hubs:
             first = self._statuses[hubs[0]]
-            state = State(
+            state = HubState(
                 era=first.era,
                 view=self._view_number * VIEWS_PER_ERA,
                 least=first.least,
                 quarantine_ns=first.quarantine_ns,
             )
-            Sessions(state).install(self._statuses)
+            HubSessions(state).install(self._statuses)
             self._begin(state, me)
         else:
             self._early = []
 
-    def _begin(self, state: State, me: Member) -> None:
-        self._sessions = Sessions(state)
+    def _begin(self, state: HubState, me: Member) -> None:
+        self._sessions = HubSessions(state)
         self.serving.begin(self._sessions, me)
         early = self._early or []
         self._early = None

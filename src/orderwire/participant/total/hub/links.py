@@ -16,10 +16,10 @@ from orderwire.kernel import ProcessId, RemoteProtocolError
 from orderwire.participant.total.hub.messages import (
     Attach,
     Busy,
-    Gone,
     Items,
     Request,
     Response,
+    SessionGone,
     decode_frame,
     encode,
 )
@@ -99,7 +99,7 @@ class GroupLinks:
         """Check a peer's frame and pass it on. Raises RemoteProtocolError."""
         name = self._names[peer]
         identity = self.identity_of(peer)
-        if isinstance(frame, Items | Busy | Gone):
+        if isinstance(frame, Items | Busy | SessionGone):
             is_allowed = name in self._voters and not identity.restricted
         else:
             is_allowed = not why_no_member(identity)
@@ -108,7 +108,7 @@ class GroupLinks:
         self._dispatch(peer, frame)
 
     def _dispatch(self, peer: ProcessId, frame: Request | Response) -> None:
-        if isinstance(frame, Items | Busy | Gone):
+        if isinstance(frame, Items | Busy | SessionGone):
             if self.client is not None:
                 self.client.response(frame)
         elif self.hub is not None:

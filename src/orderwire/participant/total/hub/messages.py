@@ -26,7 +26,7 @@ class _Compact(msgspec.Struct, array_like=True, gc=False):
     pass
 
 
-class Part(_Compact):
+class MessagePart(_Compact):
     """A client's message, or a fragment of one."""
 
     number: _Count
@@ -78,8 +78,8 @@ class Departure(_Compact, tag=3):
     process: int
 
 
-class Delivery(_Compact, tag=4):
-    """A part at its position in the order. An own one also serves as `Done`."""
+class HubDelivery(_Compact, tag=4):
+    """A part at its position in the order. An own one also serves as `PartsOrdered`."""
 
     source: int
     number: int
@@ -89,25 +89,25 @@ class Delivery(_Compact, tag=4):
     """The bit mask of the members that get it; see `encode_mask`."""
     stamp: int
     position: int
-    """`State.position` after its message."""
+    """`HubState.position` after its message."""
     causes: bytes | None
     """Those of a logged message, encoded. None if only the log has them."""
 
 
-class Done(_Compact, tag=5):
+class PartsOrdered(_Compact, tag=5):
     """The client's parts up to this one have their position in the order."""
 
     number: int
 
 
-class Taken(_Compact, tag=6):
+class PartsTaken(_Compact, tag=6):
     """The hubs have the client's parts up to this one, but some wait for the log."""
 
     number: int
 
 
-class Refusal(_Compact, tag=7):
-    """A stream's samples that are not `Done` will never be logged or delivered."""
+class HubRefusal(_Compact, tag=7):
+    """A stream's samples that are not `PartsOrdered` will never be logged or delivered."""
 
     stream: int
     why: str
@@ -123,7 +123,9 @@ class Pause(_Compact, tag=8):
     names: list[str]
 
 
-Item: TypeAlias = Welcome | Newcomer | Departure | Delivery | Done | Taken | Refusal | Pause
+Item: TypeAlias = (
+    Welcome | Newcomer | Departure | HubDelivery | PartsOrdered | PartsTaken | HubRefusal | Pause
+)
 
 
 # ---------------------------------------------------------------------- frames
@@ -147,10 +149,10 @@ class Submit(_Frame, tag=2):
     """The parts that follow number `after`."""
 
     after: _Number
-    parts: list[Part]
+    parts: list[MessagePart]
 
 
-class Ack(_Frame, tag=3):
+class HubAck(_Frame, tag=3):
     """The client has processed this many items."""
 
     processed: _Count
@@ -177,7 +179,7 @@ class Busy(_Frame, tag=6):
     why: str
 
 
-class Gone(_Frame, tag=7):
+class SessionGone(_Frame, tag=7):
     """The session has ended."""
 
     why: str
@@ -185,8 +187,8 @@ class Gone(_Frame, tag=7):
     """Whether what the client has received may differ from the log."""
 
 
-Request: TypeAlias = Attach | Submit | Ack | Close
-Response: TypeAlias = Items | Busy | Gone
+Request: TypeAlias = Attach | Submit | HubAck | Close
+Response: TypeAlias = Items | Busy | SessionGone
 
 
 # ---------------------------------------------------------------------- operations
@@ -206,7 +208,7 @@ class Processed(_Compact, tag=3):
     counts: dict[int, int]
 
 
-class Ended(_Compact, tag=4):
+class SessionEnded(_Compact, tag=4):
     """Ends a session, unless it has been attached again since this turn."""
 
     session: int
@@ -223,11 +225,11 @@ class Logged(_Compact, tag=5):
     """By ticket, the encoded causes of the messages in the last transaction."""
 
 
-class Refused(_Compact, tag=6):
+class LogRefused(_Compact, tag=6):
     """The log has refused the first waiting message of a stream."""
 
     term: int
-    refusal: Refusal
+    refusal: HubRefusal
 
 
 class Resigned(_Compact, tag=7):
@@ -244,7 +246,7 @@ class Diverged(_Compact, tag=8):
     why: str
 
 
-class Status(_Compact, tag=9):
+class HubStatus(_Compact, tag=9):
     """Each hub's first operation in a view."""
 
     view: int
@@ -257,15 +259,17 @@ class Status(_Compact, tag=9):
     quarantine_ns: int
 
 
-class Snapshot(_Compact, tag=10):
-    """The state as of the last `Status` of a view, for the hubs that had none."""
+class HubSnapshot(_Compact, tag=10):
+    """The state as of the last `HubStatus` of a view, for the hubs that had none."""
 
     view: int
     state: bytes
 
 
-Change: TypeAlias = Attached | Submit | Processed | Ended | Logged | Refused | Resigned | Diverged
-Operation: TypeAlias = Change | Status | Snapshot
+Change: TypeAlias = (
+    Attached | Submit | Processed | SessionEnded | Logged | LogRefused | Resigned | Diverged
+)
+Operation: TypeAlias = Change | HubStatus | HubSnapshot
 
 encode = msgspec.msgpack.Encoder().encode
 _items = msgspec.msgpack.Decoder(Item)

@@ -12,9 +12,9 @@ from orderwire.participant.persistent.meta import decode_meta, encode_causes
 from orderwire.participant.total.durable.reports import StreamInfo
 from orderwire.participant.total.fragments import joined
 from orderwire.participant.total.hub.register import Register
-from orderwire.participant.total.hub.state import Client, Waiting
+from orderwire.participant.total.hub.state import HubClient, WaitingMessage
 from orderwire.participant.total.hub.transactions import LogRecord
-from orderwire.participant.total.payload import Entry, decode
+from orderwire.participant.total.payload import WriteEntry, decode
 from orderwire.persistence.records import (
     GROUP_HEADER,
     HEADER,
@@ -36,16 +36,16 @@ class Unlogged(NamedTuple):
     """A checked message."""
 
     ticket: int
-    client: Client
+    client: HubClient
     info: StreamInfo
     number: int
-    """The `Part.number` of its last part."""
-    entry: Entry
+    """The `MessagePart.number` of its last part."""
+    entry: WriteEntry
     first: int
     """The sequence number of its first sample."""
 
 
-def checked(message: Waiting, client: Client, is_used: Callable[[str], bool]) -> Unlogged:
+def checked(message: WaitingMessage, client: HubClient, is_used: Callable[[str], bool]) -> Unlogged:
     """Decode a message that this voter's login may append for its writer.
 
     `is_used` tells whether a member without restrictions uses a Kafka topic. Raises
@@ -54,7 +54,7 @@ def checked(message: Waiting, client: Client, is_used: Callable[[str], bool]) ->
     last = message.parts[-1]
     info = client.streams[last.stream]
     entry = decode(joined([each.payload for each in message.parts]))
-    if not (isinstance(entry, Entry) and entry.topic == info.topic and entry.envelopes):
+    if not (isinstance(entry, WriteEntry) and entry.topic == info.topic and entry.envelopes):
         raise RemoteProtocolError("the message has no samples of its stream's topic")
     meta = decode_meta(entry.envelopes[0].meta)
     if meta is None or meta[0] != info.id or not 0 < meta[1] < 1 << 62:
@@ -69,7 +69,7 @@ def checked(message: Waiting, client: Client, is_used: Callable[[str], bool]) ->
     return Unlogged(message.ticket, client, info, last.number, entry, meta[1])
 
 
-class Recording:
+class RecordEpoch:
     """The order and the partitions of the records that follow a register."""
 
     def __init__(self, register: Register, log_id: bytes) -> None:

@@ -30,7 +30,7 @@ class Register(msgspec.Struct, frozen=True, kw_only=True):
     appointed: tuple[int, int] = (0, 0)
     """The voters' view and the term of the appender."""
     era: int = 0
-    """The `State.era` to which `ticket` belongs."""
+    """The `HubState.era` to which `ticket` belongs."""
     ticket: int = 0
     """That of the era's last logged message."""
     past: tuple[Cause, ...] = ()

@@ -16,21 +16,21 @@ from orderwire.participant.total.hub.links import LOCAL, GroupLinks
 from orderwire.participant.total.hub.messages import (
     ACK_BYTES,
     ITEM_BYTES,
-    Ack,
     Attach,
     Attached,
     Busy,
     Change,
-    Ended,
-    Gone,
+    HubAck,
     Items,
     Processed,
     Request,
+    SessionEnded,
+    SessionGone,
     Start,
     Submit,
 )
-from orderwire.participant.total.hub.sessions import Sessions
-from orderwire.participant.total.hub.state import Client
+from orderwire.participant.total.hub.sessions import HubSessions
+from orderwire.participant.total.hub.state import HubClient
 
 UNRESPONSIVE_SESSIONS = 3
 """A client that sends nothing for this many session timeouts is excluded."""
@@ -54,7 +54,7 @@ class _Link:
     - *Ordered*, once `Attached` is submitted to the group.
     - *Confirmed*, once the group has delivered that. Only then is the client sent items.
 
-    It is removed by the client's `Close`, the end of the connection, or a `Busy` or `Gone`.
+    It is removed by the client's `Close`, the end of the connection, or a `Busy` or `SessionGone`.
     """
 
     peer: ProcessId
@@ -92,7 +92,7 @@ class Serving:
         self._links = links
         self._order = order
         self._obstacle = obstacle
-        self._sessions: Sessions | None = None
+        self._sessions: HubSessions | None = None
         """None while the hub has no state."""
         self._me = Member(ProcessId(0))
         self._attached: dict[int, _Link] = {}
@@ -120,7 +120,7 @@ class Serving:
             if link.is_confirmed and (client := clients.get(session)) is not None
         )
 
-    def begin(self, sessions: Sessions, me: Member) -> None:
+    def begin(self, sessions: HubSessions, me: Member) -> None:
         """Serve from this state. Clients that have just asked are in the first view."""
         self._sessions = sessions
         self._me = me
@@ -140,7 +140,7 @@ class Serving:
         """Tell the clients that their sessions have ended with this voter's founding."""
         self._send_items()
         for session, link in self._attached.items():
-            self._links.send(link.peer, Gone(session, link.request.turn, why))
+            self._links.send(link.peer, SessionGone(session, link.request.turn, why))
         self._attached.clear()
 
     def close(self) -> None:
@@ -169,11 +169,11 @@ class Serving:
         self._ticks_left[session] = UNRESPONSIVE_SESSIONS * self._session_ticks
         if isinstance(request, Submit):
             self._order(request)
-        elif isinstance(request, Ack):
+        elif isinstance(request, HubAck):
             self._acknowledged(link, request)
         else:
             del self._attached[session]
-            self._order(Ended(session, request.turn, is_clean=True))
+            self._order(SessionEnded(session, request.turn, is_clean=True))
 
     def reset(self, peer: ProcessId) -> None:
         """See `HubSide`."""
@@ -198,7 +198,7 @@ class Serving:
         links = self._links
         self._order(Attached(link.request, links.name_of(link.peer), links.identity_of(link.peer)))
 
-    def _acknowledged(self, link: _Link, ack: Ack) -> None:
+    def _acknowledged(self, link: _Link, ack: HubAck) -> None:
         if self._sessions is None or not link.is_confirmed:
             return
         while link.sizes and link.sent - len(link.sizes) < ack.processed:
@@ -239,7 +239,7 @@ class Serving:
                 self._serve(sessions, session, must_respond=False)
             sessions.changed.clear()
 
-    def _serve(self, sessions: Sessions, session: int, *, must_respond: bool) -> None:
+    def _serve(self, sessions: HubSessions, session: int, *, must_respond: bool) -> None:
         link = self._attached[session]
         if not link.is_confirmed:
             return
@@ -249,7 +249,7 @@ class Serving:
         client = state.clients.get(session)
         if client is None or client.has_ended or start not in (None, (state.era, client.joined)):
             del self._attached[session]
-            self._links.send(link.peer, Gone(session, turn, *_why_gone(sessions, start)))
+            self._links.send(link.peer, SessionGone(session, turn, *_why_gone(sessions, start)))
         elif (client.host, client.turn) != (self._me, turn) or link.sent < client.first:
             del self._attached[session]
             self._links.send(link.peer, Busy(session, turn, "another voter serves this session"))
@@ -285,10 +285,10 @@ class Serving:
                 continue
             self._ticks_left[session] = left
             if not left:
-                self._order(Ended(session, client.turn, is_clean=False))
+                self._order(SessionEnded(session, client.turn, is_clean=False))
 
 
-def _next_items(link: _Link, client: Client) -> list[bytes]:
+def _next_items(link: _Link, client: HubClient) -> list[bytes]:
     """Take the items of one frame."""
     items = []
     limit = min(WINDOW_BYTES, link.size + ACK_BYTES)
@@ -300,7 +300,7 @@ def _next_items(link: _Link, client: Client) -> list[bytes]:
     return items
 
 
-def _why_gone(sessions: Sessions, start: Start | None) -> tuple[str, bool]:
+def _why_gone(sessions: HubSessions, start: Start | None) -> tuple[str, bool]:
     state = sessions.state
     if start is not None and start[0] == state.diverged[0]:
         return state.diverged[1], True

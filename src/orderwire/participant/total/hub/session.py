@@ -26,16 +26,16 @@ from orderwire.participant.total.hub.links import GroupLinks
 from orderwire.participant.total.hub.messages import (
     ACK_BYTES,
     ITEM_BYTES,
-    Delivery,
     Departure,
-    Done,
-    Gone,
+    HubDelivery,
+    HubRefusal,
     Item,
+    MessagePart,
     Newcomer,
-    Part,
+    PartsOrdered,
+    PartsTaken,
     Pause,
-    Refusal,
-    Taken,
+    SessionGone,
     Welcome,
     decode_item,
     decode_mask,
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from orderwire.participant.total.tracing import GroupTracing
 
 WINDOW_BYTES = 4 * ACK_BYTES
-"""Limit of the parts that are sent, but neither `Taken` nor `Done`."""
+"""Limit of the parts that are sent, but neither `PartsTaken` nor `PartsOrdered`."""
 UNDONE_BYTES_MAX = 4 << 20
 """No further message is sent while the hubs keep this much for the log."""
 _LIMITS = PackLimits()
@@ -59,21 +59,23 @@ class Ordered(TotalMessage, frozen=True, gc=False):
 
     position: int = 0
     causes: bytes | None = None
-    """See `Delivery`."""
+    """See `HubDelivery`."""
 
 
-class Session:
+class HubSession:
     """Submits messages and receives those for this member, without a gap or a repeat.
 
     States and transitions:
 
     - *Joining*, until the `Welcome` arrives and sets `me`.
     - *Member*: it sends while it is attached to a hub, and no `Pause` names a destination.
-    - *Excluded*, after `Gone`, `end` or a malformed item. `events` ends after the earlier items.
+    - *Excluded*, after `SessionGone`, `end` or a malformed item. `events` ends after the earlier
+      items.
     - *Closed*, after `close` in any state. Unread items are discarded.
 
     A part moves from `_unsent` to `_in_flight` when it is submitted, and back when the session
-    attaches again. `Taken` removes it from both, and `Done` also removes it from `_undone`.
+    attaches again. `PartsTaken` removes it from both, and `PartsOrdered` also removes it from
+    `_undone`.
     """
 
     def __init__(self, links: GroupLinks, session_ns: int, clock: GroupClock) -> None:
@@ -82,11 +84,11 @@ class Session:
         self.excluded: str | None = None
         """Why this member was excluded; None unless it was."""
         self.is_final = False
-        """See `Gone`."""
+        """See `SessionGone`."""
         self.next_number = 0
         self.done = _NO_NUMBER
         """The number of the last own message that has its position in the order."""
-        self.on_refusal: Callable[[Refusal], None] = lambda refusal: None
+        self.on_refusal: Callable[[HubRefusal], None] = lambda refusal: None
         self._tracing: GroupTracing | None = None
         self._clock = clock
         self._loop = asyncio.get_running_loop()
@@ -102,10 +104,10 @@ class Session:
         self._arrived = asyncio.Event()
         self._progress = asyncio.Event()
         """Set when parts have been sent or confirmed, or the session has stopped."""
-        self._unsent: deque[Part] = deque()
-        self._in_flight: deque[Part] = deque()
-        self._undone: deque[tuple[Part, Samples | None]] = deque()
-        """The parts that are not `Done`. A persistent message's last part has its samples."""
+        self._unsent: deque[MessagePart] = deque()
+        self._in_flight: deque[MessagePart] = deque()
+        self._undone: deque[tuple[MessagePart, Samples | None]] = deque()
+        """The parts without a position. A persistent message's last part has its samples."""
         self._unsent_bytes = self._in_flight_bytes = self._undone_bytes = 0
         self._taken = _NO_NUMBER
         """The number of the last part that the hubs have confirmed."""
@@ -173,7 +175,9 @@ class Session:
         mask = None if destinations is None else encode_mask(destinations)
         now = self._clock.now()
         for payload in parts:
-            part = Part(self.next_number, numbers, payload, mask, self.view.number, now, True)
+            part = MessagePart(
+                self.next_number, numbers, payload, mask, self.view.number, now, True
+            )
             self.next_number += numbers
             self._unsent.append(part)
             self._unsent_bytes += _size(part)
@@ -187,7 +191,7 @@ class Session:
         self._flush_soon()
         return part.number
 
-    def _describe(self, part: Part, samples: Samples) -> None:
+    def _describe(self, part: MessagePart, samples: Samples) -> None:
         stream = samples.stream
         part.stream = stream.id
         if stream.id not in self._described:
@@ -218,7 +222,7 @@ class Session:
         end = self.next_number if self._hold_from is None else self._hold_from
         while unsent and self._may_send():
             after = self._in_flight[-1].number if self._in_flight else self._taken
-            parts: list[Part] = []
+            parts: list[MessagePart] = []
             limit = min(WINDOW_BYTES, self._in_flight_bytes + ACK_BYTES)
             while unsent and unsent[0].number < end and self._in_flight_bytes < limit:
                 parts.append(part := unsent.popleft())
@@ -268,7 +272,7 @@ class Session:
                 is_refused = samples is not None and bool(samples.stream.failure)
                 self._trace_sent(self._tracing, part, is_refused=is_refused)
 
-    def _trace_sent(self, tracing: "GroupTracing", part: Part, *, is_refused: bool) -> None:
+    def _trace_sent(self, tracing: "GroupTracing", part: MessagePart, *, is_refused: bool) -> None:
         """Record a message at its position, because it belongs to the view of that moment."""
         mask = 0 if is_refused else self._mask
         if part.destinations is not None:
@@ -333,7 +337,7 @@ class Session:
                 yield event
 
     def _apply(self, item: Item) -> Iterable[TotalMessage | Installed]:
-        if isinstance(item, Delivery):
+        if isinstance(item, HubDelivery):
             return (self._deliver(item),)
         if isinstance(item, Welcome):
             greetings = [
@@ -346,9 +350,9 @@ class Session:
             return (self._install(item.view, [item], ()),)
         if isinstance(item, Departure):
             return (self._install(item.view, [], (ProcessId(item.process),)),)
-        if isinstance(item, Done):
+        if isinstance(item, PartsOrdered):
             self._complete(item.number)
-        elif isinstance(item, Taken):
+        elif isinstance(item, PartsTaken):
             self._free(item.number)
         elif isinstance(item, Pause):
             self._paused_by = item.names
@@ -357,7 +361,7 @@ class Session:
             self.on_refusal(item)
         return ()
 
-    def _deliver(self, item: Delivery) -> Ordered:
+    def _deliver(self, item: HubDelivery) -> Ordered:
         source = ProcessId(item.source)
         if source == self.me:
             self._complete(item.number)
@@ -404,7 +408,7 @@ class Session:
 
     # ------------------------------------------------------------------ leaving
 
-    def _gone(self, gone: Gone) -> None:
+    def _gone(self, gone: SessionGone) -> None:
         self.end(gone.why, is_final=gone.is_final)
 
     def end(self, why: str, *, is_final: bool) -> None:
@@ -439,5 +443,5 @@ class Session:
             await self._tracing.close()
 
 
-def _size(part: Part) -> int:
+def _size(part: MessagePart) -> int:
     return len(part.payload) + ITEM_BYTES

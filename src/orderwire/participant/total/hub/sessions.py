@@ -1,4 +1,4 @@
-"""Applies the ordered operations to the `State`. It is deterministic, so all hubs agree.
+"""Applies the ordered operations to the `HubState`. It is deterministic, so all hubs agree.
 
 A message gets its position among the clients' items when the hubs deliver it. A persistent one
 gets it only when the appender reports that it is logged, and its client's later messages wait
@@ -19,29 +19,29 @@ from orderwire.participant.total.hub.messages import (
     ITEM_BYTES,
     Attached,
     Change,
-    Delivery,
     Departure,
     Diverged,
-    Done,
-    Ended,
+    HubDelivery,
+    HubRefusal,
+    HubStatus,
     Item,
     Logged,
+    LogRefused,
+    MessagePart,
     Newcomer,
-    Part,
+    PartsOrdered,
+    PartsTaken,
     Pause,
     Processed,
-    Refusal,
-    Refused,
     Resigned,
-    Status,
+    SessionEnded,
     Submit,
-    Taken,
     Welcome,
     decode_mask,
     encode,
     encode_mask,
 )
-from orderwire.participant.total.hub.state import Client, State, Waiting
+from orderwire.participant.total.hub.state import HubClient, HubState, WaitingMessage
 from orderwire.participant.total.payload import Greeting, decode, encode_greeting
 
 BEHIND_BYTES = 16 << 20
@@ -55,16 +55,16 @@ NO_LOG = (
 )
 
 
-class Sessions:
+class HubSessions:
     """One hub's copy of the state."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: HubState) -> None:
         self.state = state
         self.changed: set[int] = set()
         """The sessions that have new items, another host, or have ended. The hub clears it."""
         self._by_process = {each.member.process: each for each in state.clients.values()}
         self._done: dict[int, int] = {}
-        """By session, a `Done` that may still be extended."""
+        """By session, a `PartsOrdered` that may still be extended."""
         self._overfull: set[int] = set()
         """The sessions that have exceeded `BEHIND_BYTES_MAX`. They end after the operation."""
         self._now = 0
@@ -83,7 +83,7 @@ class Sessions:
             for session, count in change.counts.items():
                 if (client := clients.get(session)) is not None:
                     self._trim(client, count)
-        elif isinstance(change, Ended):
+        elif isinstance(change, SessionEnded):
             if (client := clients.get(change.session)) is not None and client.turn <= change.turn:
                 client.is_clean = change.is_clean
                 self._end(client)
@@ -91,7 +91,7 @@ class Sessions:
             self._on_appender_report(change)
         self._finish()
 
-    def install(self, statuses: Mapping[Member, Status]) -> None:
+    def install(self, statuses: Mapping[Member, HubStatus]) -> None:
         """Continue with the hubs of a new view."""
         state = self.state
         state.hubs = tuple(sorted(statuses))
@@ -102,7 +102,7 @@ class Sessions:
         if state.appender is None:
             for client in list(state.clients.values()):
                 for stream in list(client.streams) if client.waiting else ():
-                    self._refuse(Refusal(stream, NO_LOG, is_denied=False, is_certain=False))
+                    self._refuse(HubRefusal(stream, NO_LOG, is_denied=False, is_certain=False))
         self._open()
         self._finish()
 
@@ -124,7 +124,7 @@ class Sessions:
         self.changed.add(request.session)
         client = state.clients.get(request.session)
         if client is None and request.start is None and (process := self._free_id()) is not None:
-            client = Client(
+            client = HubClient(
                 member=Member(process, request.session),
                 name=attached.name,
                 identity=attached.identity,
@@ -156,7 +156,7 @@ class Sessions:
             state.is_open = True
             self._welcome(clients)
 
-    def _welcome(self, newcomers: Collection[Client]) -> None:
+    def _welcome(self, newcomers: Collection[HubClient]) -> None:
         state = self.state
         state.view += 1
         members = []
@@ -170,7 +170,7 @@ class Sessions:
         for client in newcomers:
             self._add([client], Welcome((state.era, state.view), client.member, members))
 
-    def _end(self, client: Client) -> None:
+    def _end(self, client: HubClient) -> None:
         session = client.member.incarnation
         state = self.state
         client.has_ended = True
@@ -189,7 +189,7 @@ class Sessions:
 
     # ------------------------------------------------------------------ messages
 
-    def _submit(self, client: Client, submit: Submit) -> None:
+    def _submit(self, client: HubClient, submit: Submit) -> None:
         if submit.after > client.last_number or not client.joined:
             return
         for part in submit.parts:
@@ -204,24 +204,24 @@ class Sessions:
                 self._take(client, parts)
         if client.untaken_bytes >= ACK_BYTES:
             client.untaken_bytes = 0
-            self._add([client], Taken(client.last_number))
+            self._add([client], PartsTaken(client.last_number))
 
-    def _take(self, client: Client, parts: list[Part]) -> None:
+    def _take(self, client: HubClient, parts: list[MessagePart]) -> None:
         state = self.state
         last = parts[-1]
         if last.info is not None and last.info.id == last.stream:
             client.streams[last.stream] = last.info
             state.uses_log = True
         if last.stream in client.streams and state.appender is None:
-            self._refuse(Refusal(last.stream, NO_LOG, is_denied=False))
+            self._refuse(HubRefusal(last.stream, NO_LOG, is_denied=False))
         if client.waiting or last.stream in client.streams:
             state.ticket += 1
             client.waiting += 1
-            state.waiting.append(Waiting(state.ticket, client.member.incarnation, parts))
+            state.waiting.append(WaitingMessage(state.ticket, client.member.incarnation, parts))
         else:
             self._release(client, parts, None)
 
-    def _release(self, source: Client, parts: list[Part], causes: bytes | None) -> None:
+    def _release(self, source: HubClient, parts: list[MessagePart], causes: bytes | None) -> None:
         """Give a message its position in the order."""
         last = parts[-1]
         session = source.member.incarnation
@@ -237,13 +237,13 @@ class Sessions:
         process = source.member.process
         ordering = encode_mask(mask), last.stamp, self.state.position, causes
         for part in parts if destinations else ():
-            delivery = Delivery(process, part.number, part.numbers, part.payload, *ordering)
+            delivery = HubDelivery(process, part.number, part.numbers, part.payload, *ordering)
             self._add(destinations, delivery)
         behind = {each.member.incarnation for each in destinations if each.size > BEHIND_BYTES}
         if not behind <= source.paused_by:
             self._pause(source, source.paused_by | behind)
 
-    def _destinations(self, source: Client, part: Part) -> list[Client]:
+    def _destinations(self, source: HubClient, part: MessagePart) -> list[HubClient]:
         if part.stream and part.stream not in source.streams:
             return []
         if part.destinations is None:
@@ -255,7 +255,7 @@ class Sessions:
             return [it for it in clients if it.size <= BEHIND_BYTES or not _only_replays(it)]
         return clients
 
-    def _remember_greeting(self, client: Client, parts: list[Part]) -> None:
+    def _remember_greeting(self, client: HubClient, parts: list[MessagePart]) -> None:
         """Keep a client's readers for later members, which it therefore need not greet."""
         try:
             greeting = decode(joined([each.payload for each in parts]))
@@ -271,7 +271,7 @@ class Sessions:
 
     # ------------------------------------------------------------------ items
 
-    def _add(self, clients: Collection[Client], item: Item) -> None:
+    def _add(self, clients: Collection[HubClient], item: Item) -> None:
         data = encode(item)
         for client in clients:
             if client.has_ended:
@@ -285,10 +285,10 @@ class Sessions:
             if client.size > BEHIND_BYTES_MAX:
                 self._overfull.add(session)
 
-    def _report_done(self, client: Client) -> None:
-        self._add([client], Done(self._done.pop(client.member.incarnation)))
+    def _report_done(self, client: HubClient) -> None:
+        self._add([client], PartsOrdered(self._done.pop(client.member.incarnation)))
 
-    def _trim(self, client: Client, count: int) -> None:
+    def _trim(self, client: HubClient, count: int) -> None:
         freed = client.items[: max(0, count - client.first)]
         was_behind = client.size > BEHIND_BYTES // 2
         del client.items[: len(freed)]
@@ -300,7 +300,7 @@ class Sessions:
                 if session in each.paused_by:
                     self._pause(each, each.paused_by - {session})
 
-    def _pause(self, client: Client, by: set[int]) -> None:
+    def _pause(self, client: HubClient, by: set[int]) -> None:
         client.paused_by = by
         self._add([client], Pause(sorted(self.state.clients[each].name for each in by)))
 
@@ -310,14 +310,14 @@ class Sessions:
         self.state.appender = appender
         self.state.term += 1
 
-    def _on_appender_report(self, report: Logged | Refused | Resigned | Diverged) -> None:
+    def _on_appender_report(self, report: Logged | LogRefused | Resigned | Diverged) -> None:
         state = self.state
         if isinstance(report, Logged):
             state.logged = max(state.logged, report.ticket)
             state.resignations = 0
             state.problem = ""
             self._release_waiting(report.causes)
-        elif isinstance(report, Refused):
+        elif isinstance(report, LogRefused):
             self._refuse(report.refusal)
         elif isinstance(report, Resigned):
             assert state.appender is not None
@@ -337,7 +337,7 @@ class Sessions:
         else:
             assert_never(report)
 
-    def _refuse(self, refusal: Refusal) -> None:
+    def _refuse(self, refusal: HubRefusal) -> None:
         for client in self.state.clients.values():
             if client.streams.pop(refusal.stream, None) is not None:
                 self._add([client], refusal)
@@ -361,7 +361,7 @@ class Sessions:
                 self._end(client)
 
 
-def _only_replays(client: Client) -> bool:
+def _only_replays(client: HubClient) -> bool:
     """Return whether all of a client's readers fetch from the log what they miss."""
     readers = () if client.greeting is None else client.greeting.opened
     return all(each.durability == PERSISTENT for each in readers)

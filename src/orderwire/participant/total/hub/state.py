@@ -5,19 +5,19 @@ import msgspec
 from orderwire.aio.net.identity import Identity
 from orderwire.ordering.total.pdu import Member
 from orderwire.participant.total.durable.reports import StreamInfo
-from orderwire.participant.total.hub.messages import Part
+from orderwire.participant.total.hub.messages import MessagePart
 from orderwire.participant.total.payload import Greeting
 
 
-class Client(msgspec.Struct, kw_only=True):
+class HubClient(msgspec.Struct, kw_only=True):
     """One session.
 
     States and transitions:
 
     - *Waiting* for the first view, if `Attached` creates it before the group `is_open`.
     - *Member*, once it has its `Welcome`. A later `Attached` with a higher turn changes its host.
-    - *Ended*, by `Ended` or by exceeding `BEHIND_BYTES_MAX`. It is removed once `waiting` is 0, and
-      if it was a member, the others then get its `Departure`.
+    - *Ended*, by `SessionEnded` or by exceeding `BEHIND_BYTES_MAX`. It is removed once `waiting` is
+      0, and if it was a member, the others then get its `Departure`.
     """
 
     member: Member
@@ -39,12 +39,12 @@ class Client(msgspec.Struct, kw_only=True):
 
     last_number: int = -1
     """The number of its last part that the hubs have; -1 before the first."""
-    parts: list[Part] = []
+    parts: list[MessagePart] = []
     """Those of its unfinished message."""
     untaken_bytes: int = 0
-    """The size of its parts since the last `Taken`."""
+    """The size of its parts since the last `PartsTaken`."""
     waiting: int = 0
-    """How many of its messages are in `State.waiting`."""
+    """How many of its messages are in `HubState.waiting`."""
     streams: dict[int, StreamInfo] = {}
     """By id, its streams that the log has not refused."""
 
@@ -58,15 +58,15 @@ class Client(msgspec.Struct, kw_only=True):
     """The sessions that it writes to, and that are too far behind."""
 
 
-class Waiting(msgspec.Struct, array_like=True):
+class WaitingMessage(msgspec.Struct, array_like=True):
     """A message that waits for the log, or behind one of the same client that does."""
 
     ticket: int
     session: int
-    parts: list[Part]
+    parts: list[MessagePart]
 
 
-class State(msgspec.Struct, kw_only=True):
+class HubState(msgspec.Struct, kw_only=True):
     """The sessions, and what waits for the log."""
 
     era: int
@@ -82,14 +82,14 @@ class State(msgspec.Struct, kw_only=True):
     hubs: tuple[Member, ...] = ()
     voters: tuple[str, ...] = ()
     """The names of the hubs."""
-    clients: dict[int, Client] = {}
+    clients: dict[int, HubClient] = {}
     """By session id."""
     quarantine: dict[int, int] = {}
     """Member id → the time until which its last client may still be using it in a trace."""
     position: int = 0
     """The number of messages that have their position in the order."""
 
-    waiting: list[Waiting] = []
+    waiting: list[WaitingMessage] = []
     ticket: int = 0
     """That of the last message that had to wait."""
     logged: int = 0

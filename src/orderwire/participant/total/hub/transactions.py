@@ -35,7 +35,7 @@ class LogRecord(NamedTuple):
     timestamp_ms: int
 
 
-class Transactions:
+class HubTransactions:
     """One epoch of the group's producer. Its methods raise KafkaException; close it then.
 
     Args:

@@ -15,12 +15,12 @@ from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
 from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account.evidence import Backfill, BridgedBackfill, Evidence
-from orderwire.pipeline.account.topics import Ingested
+from orderwire.pipeline.account.topics import IngestedSamples
 
 
 def with_backfills(
-    gaps: Sequence[Gap], ingested: Sequence[Ingested], evidence: Evidence
-) -> tuple[list[Gap], list[Ingested]]:
+    gaps: Sequence[Gap], ingested: Sequence[IngestedSamples], evidence: Evidence
+) -> tuple[list[Gap], list[IngestedSamples]]:
     """Return the gaps that remain, and the ingested samples including those that were supplied."""
     robots = {each.source: _Robot(evidence) for each in evidence.backfills}
     for backfill in evidence.backfills:
@@ -49,11 +49,11 @@ class _Robot:
         """For each backfill, the rows that have not yet been subtracted from a gap's count."""
         self.topics: set[str] = set()
         """The topics that the source's bridge has recorded, as far as the account names them."""
-        self.supplied: list[Ingested] = []
-        self._live: list[Ingested] = []
+        self.supplied: list[IngestedSamples] = []
+        self._live: list[IngestedSamples] = []
         self._topic_tables = set(evidence.topic_tables)
 
-    def add(self, live: Ingested) -> None:
+    def add(self, live: IngestedSamples) -> None:
         if "*" not in live.topic:
             self.topics.add(live.topic)
         if live.rows and live.times_ms:
@@ -95,7 +95,9 @@ class _Robot:
             rows = min(self.unused[bag], (gap.count or 0) - claimed)
             self.unused[bag] -= rows
             claimed += rows
-        self.supplied.append(Ingested(gap.source, gap.topic, claimed, times_ms=(), has_status=True))
+        self.supplied.append(
+            IngestedSamples(gap.source, gap.topic, claimed, times_ms=(), has_status=True)
+        )
         return claimed
 
     def _uncovered(self, gap: Gap, bags: Sequence[Backfill]) -> Iterator[Gap]:

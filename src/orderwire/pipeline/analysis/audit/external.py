@@ -19,15 +19,15 @@ import pyarrow.parquet as pq
 from pyspark import StorageLevel
 from pyspark.sql import SparkSession
 
-from orderwire.pipeline.analysis.audit.spread import Engine, SparkSpread
+from orderwire.pipeline.analysis.audit.spread import AuditEngine, SparkSpread
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.tabular.locations import open_input
 from orderwire.verify.external.audit import ExternalReport, audit_events, named_violations
 from orderwire.verify.external.evidence import audit_with_evidence
-from orderwire.verify.external.log import Log, LogFormat
-from orderwire.verify.external.reader import LogFile, Part, pieces_of, read_part
+from orderwire.verify.external.log import EventLog, LogFormat
+from orderwire.verify.external.reader import EventFile, FilePart, pieces_of, read_part
 from orderwire.verify.split.log import audit_split_log, sorted_violations
-from orderwire.verify.split.log_rows import Piece, position_rows
+from orderwire.verify.split.log_rows import FilePiece, position_rows
 from orderwire.verify.split.tasks import VIOLATIONS_TABLE, UnsplittableError
 
 PIECE_ROWS = 250_000
@@ -45,9 +45,9 @@ _log = logging.getLogger(__name__)
 
 def audit_on_spark(
     spark: SparkSession,
-    files: Sequence[LogFile],
+    files: Sequence[EventFile],
     layout: LogFormat,
-    check: Callable[[Log], tuple[_Result, pa.Table]],
+    check: Callable[[EventLog], tuple[_Result, pa.Table]],
     violations_file: Path | None = None,
 ) -> _Result:
     """Run `check` on the executors and return its result.
@@ -85,7 +85,7 @@ def audit_on_spark(
 
 def _audit_split(
     spark: SparkSession,
-    files: Sequence[LogFile],
+    files: Sequence[EventFile],
     layout: LogFormat,
     violations_file: Path | None,
     orders: Sequence[str] = ("causal",),
@@ -96,8 +96,8 @@ def _audit_split(
         return None
     with ThreadPoolExecutor(_OPEN_FILES) as pool:
         spans = pool.map(partial(pieces_of, rows=PIECE_ROWS, text_bytes=PIECE_BYTES), files)
-        pieces = [Piece(at, files[at], it) for at, own in enumerate(spans) for it in own]
-    with Engine(spark) as engine:
+        pieces = [FilePiece(at, files[at], it) for at, own in enumerate(spans) for it in own]
+    with AuditEngine(spark) as engine:
         size = partial(engine.task_size, most=2 * PIECE_ROWS)
         try:
             numbered = engine.read([()] * len(pieces), dict)
@@ -115,7 +115,7 @@ def _audit_split(
     return found.report
 
 
-def _size(file: LogFile) -> int:
+def _size(file: EventFile) -> int:
     with open_input(file.location) as opened:
         return int(opened.size())
 
@@ -145,13 +145,15 @@ def _unpack(block: bytes) -> pa.Table:
     return pa.ipc.open_stream(block).read_all()
 
 
-def _read(layout: LogFormat, item: tuple[int, LogFile]) -> Iterator[tuple[int, int, Part, bytes]]:
+def _read(
+    layout: LogFormat, item: tuple[int, EventFile]
+) -> Iterator[tuple[int, int, FilePart, bytes]]:
     part = read_part(item[1], layout.columns)
     for number, piece in enumerate(_pieces(part.rows)):
         yield item[0], number, replace(part, rows=None), _pack(piece)
 
 
-def _parts(pieces: Iterable[tuple[int, int, Part, bytes]]) -> Iterator[Part]:
+def _parts(pieces: Iterable[tuple[int, int, FilePart, bytes]]) -> Iterator[FilePart]:
     for _, group in groupby(sorted(pieces, key=itemgetter(0, 1)), itemgetter(0)):
         _, _, parts, blocks = zip(*group, strict=True)
         yield replace(parts[0], rows=pa.concat_tables(map(_unpack, blocks)))
@@ -159,11 +161,11 @@ def _parts(pieces: Iterable[tuple[int, int, Part, bytes]]) -> Iterator[Part]:
 
 def _check(
     layout: LogFormat,
-    check: Callable[[Log], tuple[Any, pa.Table]],
+    check: Callable[[EventLog], tuple[Any, pa.Table]],
     with_violations: bool,
-    pieces: Iterable[tuple[int, int, Part, bytes]],
+    pieces: Iterable[tuple[int, int, FilePart, bytes]],
 ) -> Iterator[tuple[int, Any]]:
-    log = Log(_parts(pieces), layout)
+    log = EventLog(_parts(pieces), layout)
     result, violations = check(log)
     blocks = _pieces(violations) if with_violations else []
     yield -1, (result, len(blocks))

@@ -18,8 +18,13 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_S
-from orderwire.pipeline.analysis.audit.live import LiveAudit, Progress, save_run
-from orderwire.pipeline.analysis.audit.trace_cursor import FORMAT_VERSION, Batch, Cursor, read_batch
+from orderwire.pipeline.analysis.audit.live import AuditProgress, LiveAudit, save_run
+from orderwire.pipeline.analysis.audit.trace_cursor import (
+    FORMAT_VERSION,
+    TraceBatch,
+    TraceCursor,
+    read_batch,
+)
 from orderwire.pipeline.analysis.named_source import NamedTopic, named_source
 from orderwire.pipeline.errors import DataLossError, OptionError, PipelineError, UnknownTopicError
 from orderwire.pipeline.log.client import TopicClient
@@ -28,7 +33,7 @@ from orderwire.pipeline.storage.lake_files import exclusive
 from orderwire.trace.events import NO_ORDER
 from orderwire.verify.batch.audit import AuditOptions
 from orderwire.verify.kernels.violations import merge
-from orderwire.verify.report import Report, RunReport, combine, example_rows, worst
+from orderwire.verify.report import AuditReport, RunReport, combine, example_rows, worst
 from orderwire.verify.streaming.audit import LiveRun
 from orderwire.verify.verdict import Verdict
 
@@ -56,7 +61,7 @@ class RunUpdate(msgspec.Struct, frozen=True, kw_only=True):
 class FollowedAudit(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `follow_audit`, including all earlier calls with the same checkpoint."""
 
-    report: Report
+    report: AuditReport
     """Never VALID if there are bad records, unread records or unchecked events."""
     violations: pa.Table
     """One row per violation, also of checks that a run does not guarantee."""
@@ -129,7 +134,7 @@ class _Follower:
         self._audit = LiveAudit(folder, AuditOptions(expect=expect))
         self._discovery, self._on_update = discovery, on_update
         self._progress = self._audit.progress()
-        self._cursor = Cursor(topic=topic, expect=expect)
+        self._cursor = TraceCursor(topic=topic, expect=expect)
         if self._progress.batch >= 0:
             self._cursor = _continued(self._progress.cursor, self._cursor, folder)
         self._idle_in_s = {
@@ -162,7 +167,7 @@ class _Follower:
             if not batch.unread and not stop.wait(POLL_SECONDS):
                 self._idle_in_s = {run: s - POLL_SECONDS for run, s in self._idle_in_s.items()}
 
-    def _take(self, batch: Batch) -> None:
+    def _take(self, batch: TraceBatch) -> None:
         if batch.errors:
             _LOG.warning("skipped %d record(s); the first: %s", len(batch.errors), batch.errors[0])
         active = set(pc.unique(batch.events.column("run_id")).to_pylist())
@@ -188,7 +193,9 @@ class _Follower:
                     *(run_id, _why_unchecked(live)),
                 )
         self._cursor = batch.cursor
-        self._progress = Progress(batch=number, runs=runs, cursor=msgspec.to_builtins(batch.cursor))
+        self._progress = AuditProgress(
+            batch=number, runs=runs, cursor=msgspec.to_builtins(batch.cursor)
+        )
         self._audit.commit(self._progress, found)
 
     def _counts(self, live: LiveRun) -> bool:
@@ -239,7 +246,7 @@ def _why_unchecked(live: LiveRun) -> str:
     return "some events arrived after their time had been checked"
 
 
-def _continued(stored: dict[str, Any] | None, new: Cursor, folder: Path) -> Cursor:
+def _continued(stored: dict[str, Any] | None, new: TraceCursor, folder: Path) -> TraceCursor:
     """Return a checkpoint's cursor. Raises OptionError if it belongs to another audit."""
     if stored is None:
         raise OptionError(f"checkpoint {folder} belongs to a Spark query; choose another folder")
@@ -255,6 +262,6 @@ def _continued(stored: dict[str, Any] | None, new: Cursor, folder: Path) -> Curs
                 f"{getattr(new, name)!r}; choose another folder"
             )
     try:
-        return msgspec.convert(stored, Cursor, str_keys=True)
+        return msgspec.convert(stored, TraceCursor, str_keys=True)
     except msgspec.ValidationError as error:
         raise OptionError(f"checkpoint {folder} is corrupt ({error}); remove it") from None

@@ -24,8 +24,8 @@ from pyspark.sql import functions as F
 from orderwire.pipeline.analysis.audit.rounds import (
     PAIRS_DDL,
     VIOLATIONS_DDL,
-    Plan,
-    Round,
+    AuditPlan,
+    AuditRound,
     SparkAudit,
     audit_in_rounds,
     round_of,
@@ -33,12 +33,12 @@ from orderwire.pipeline.analysis.audit.rounds import (
 )
 from orderwire.pipeline.analysis.audit.shuffle import ShuffledRounds, plan_frame
 from orderwire.pipeline.analysis.audit.splitting import LargeRuns, shares_of
-from orderwire.pipeline.analysis.audit.spread import Engine
+from orderwire.pipeline.analysis.audit.spread import AuditEngine
 from orderwire.pipeline.analysis.audit.tasks import (
     EXAMPLES_PART,
     VIOLATIONS_PART,
     Files,
-    Found,
+    SliceResult,
     Task,
     audit_from_files,
     audit_opened,
@@ -172,7 +172,7 @@ def audit_files(
         return
     plans = _plan(spark, trace, groups, options)
     rounds = _FileRounds(spark, trace, events)
-    with closing(rounds), Engine(spark) as engine:
+    with closing(rounds), AuditEngine(spark) as engine:
         engine.task_rows.add(max(sum(it.events for it in part) for part in _surveys(spark, groups)))
         splitter = LargeRuns(spark, engine, options, trace)
         yield audit_in_rounds(spark, plans, options, rounds, splitter)
@@ -192,7 +192,7 @@ def audit_frame(events: DataFrame, options: AuditOptions | None = None) -> Itera
     splitter = None
     with closing(ShuffledRounds(events)) as rounds, ExitStack() as held:
         if compat.has_jvm(spark):  # Spark Connect has no RDDs
-            splitter = LargeRuns(spark, held.enter_context(Engine(spark)), options, events)
+            splitter = LargeRuns(spark, held.enter_context(AuditEngine(spark)), options, events)
         yield audit_in_rounds(spark, plan_frame(events, options), options, rounds, splitter)
 
 
@@ -205,11 +205,11 @@ class _FileRounds:
         self._events = events
         self._cached: list[DataFrame] = []
 
-    def __call__(self, tasks: Sequence[Task]) -> Round:
+    def __call__(self, tasks: Sequence[Task]) -> AuditRound:
         """Audit these slices."""
         context = self._spark.sparkContext
         keep_bytes = VIOLATIONS_KEPT_BYTES // len(tasks)
-        found: list[Found] = (
+        found: list[SliceResult] = (
             context.parallelize(tasks, self._partitions(tasks))
             .mapPartitions(partial(audit_from_files, files=self._trace, keep_bytes=keep_bytes))
             .collect()
@@ -278,7 +278,7 @@ def _audit_in_one_task(
 
 def _plan(
     spark: SparkSession, trace: Files, groups: Sequence[RowGroup], options: AuditOptions
-) -> dict[str, Plan]:
+) -> dict[str, AuditPlan]:
     """Survey the trace in parallel, and divide its runs into slices."""
     parts = _surveys(spark, groups)
     found: list[tuple[list[Survey], bytes, bytes]] = (
@@ -310,7 +310,7 @@ def _plan(
         )
         total = has_total_order(settings, surveyed.views, options.expect)
         extent = surveyed.extent()
-        plans[run_id] = Plan(extent, settings, assumed, odd, slices, domain, lives, total)
+        plans[run_id] = AuditPlan(extent, settings, assumed, odd, slices, domain, lives, total)
     return plans
 
 

@@ -35,7 +35,7 @@ from orderwire.tabular.locations import Location, locate, open_input, put, remov
 from orderwire.trace.reader import read_record
 from orderwire.verify.batch.audit import AuditOptions
 from orderwire.verify.kernels.violations import merge
-from orderwire.verify.report import Report, combine
+from orderwire.verify.report import AuditReport, combine
 from orderwire.verify.streaming.audit import LiveRun
 
 _POLL_SECONDS = 0.2
@@ -73,7 +73,7 @@ class RunProgress(msgspec.Struct, frozen=True, kw_only=True):
     """Events kept until the next batch."""
 
 
-class Progress(msgspec.Struct, frozen=True, kw_only=True):
+class AuditProgress(msgspec.Struct, frozen=True, kw_only=True):
     """The audit's progress after the last batch."""
 
     batch: int = -1
@@ -111,7 +111,7 @@ class LiveAudit:
         """How long the audit waits for an unresponsive member."""
         return self._options.silence_ns
 
-    def left_behind(self, progress: Progress) -> bool:
+    def left_behind(self, progress: AuditProgress) -> bool:
         """Return whether only unresponsive members keep the expected runs from finishing."""
         runs = progress.runs.values()
         all_there = len(runs) >= self._runs_expected
@@ -121,12 +121,14 @@ class LiveAudit:
             and any(about.left_behind for about in runs)
         )
 
-    def progress(self) -> Progress:
+    def progress(self) -> AuditProgress:
         """Read the audit's stored progress."""
         try:
-            return msgspec.json.decode((self.folder / "progress.json").read_bytes(), type=Progress)
+            return msgspec.json.decode(
+                (self.folder / "progress.json").read_bytes(), type=AuditProgress
+            )
         except FileNotFoundError:
-            return Progress()
+            return AuditProgress()
         except UNREADABLE as error:
             raise _corrupt(self.folder / "progress.json", error) from None
 
@@ -153,9 +155,9 @@ class LiveAudit:
         steps = messages.select("key", "value").repartition(run).mapInArrow(work, _STEP_DDL)
         done = steps.toArrow()
         found = [unpack(payload) for payload in done.column("violations").to_pylist()]
-        self.commit(Progress(batch=batch, runs=before.runs | _progress_of(done)), found)
+        self.commit(AuditProgress(batch=batch, runs=before.runs | _progress_of(done)), found)
 
-    def commit(self, after: Progress, found: list[pa.Table]) -> None:
+    def commit(self, after: AuditProgress, found: list[pa.Table]) -> None:
         """Store a batch's violations, and make its states the current ones atomically."""
         self._write_violations(after.batch, found)
         put(self.folder / "progress.json", msgspec.json.encode(after), sync=True)
@@ -165,7 +167,7 @@ class LiveAudit:
         """Return the stored audit of a run, or a new one."""
         return _load(self.folder, run_id, about.state if about else None, self._options)
 
-    def report(self) -> Report:
+    def report(self) -> AuditReport:
         """Return the report on the events so far. A run that has not ended is never VALID."""
         return combine([self.load(*run).report() for run in sorted(self.progress().runs.items())])
 
@@ -189,7 +191,7 @@ class LiveAudit:
             if earlier.exists():
                 found.append(pq.read_table(open_input(earlier), partitioning=None))
             self._write_violations(before.batch, found)
-        after = Progress(batch=before.batch, runs=runs)
+        after = AuditProgress(batch=before.batch, runs=runs)
         put(self.folder / "progress.json", msgspec.json.encode(after), sync=False)
 
     def violations(self) -> pa.Table:
@@ -212,7 +214,7 @@ class LiveAudit:
         files: Iterable[Location] = (self.folder / "violations").glob("*.parquet")
         return sorted(files, key=lambda path: int(path.stem))
 
-    def _forget(self, progress: Progress) -> None:
+    def _forget(self, progress: AuditProgress) -> None:
         """Remove the states that no run refers to any more."""
         used = {Path(about.state).parts[1] for about in progress.runs.values()}
         for folder in (self.folder / "states").glob("*"):  # none before the first event
@@ -220,17 +222,17 @@ class LiveAudit:
                 with suppress(OSError):
                     remove_folder(folder)
 
-    def _all_ended(self, progress: Progress) -> bool:
+    def _all_ended(self, progress: AuditProgress) -> bool:
         finished = [about.finished for about in progress.runs.values()]
         return len(finished) >= self._runs_expected and all(finished)
 
 
-class Patience:
+class AuditTimeout:
     """The timeout for runs in which only unresponsive members remain."""
 
     def __init__(self, audit: LiveAudit) -> None:
         self._audit = audit
-        self._seen: Progress | None = None
+        self._seen: AuditProgress | None = None
         self._since_s = 0.0
 
     def over(self, now_s: float) -> bool:
@@ -250,7 +252,7 @@ class RunningAudit:
         self.audit = audit
         self.query = query
 
-    def finish(self, seconds: float) -> Report:
+    def finish(self, seconds: float) -> AuditReport:
         """Wait until all expected runs or the query have ended; then stop the query and report.
 
         If a member lagged by `AuditOptions.silence_ns` when the others ended, wait that long again
@@ -258,7 +260,7 @@ class RunningAudit:
         query's error if it fails.
         """
         deadline = time.monotonic() + seconds
-        patience = Patience(self.audit)
+        patience = AuditTimeout(self.audit)
         try:
             while not self.audit.ended:
                 time.sleep(_POLL_SECONDS)

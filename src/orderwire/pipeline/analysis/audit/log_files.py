@@ -13,7 +13,7 @@ from orderwire.pipeline.storage.tables import TABLES
 from orderwire.tabular.locations import Location, files_under, locate, open_input
 from orderwire.trace.errors import TraceError
 from orderwire.trace.schema import SINCE, arrow_schema
-from orderwire.verify.external.reader import TEXT_SUFFIXES, LogFile
+from orderwire.verify.external.reader import TEXT_SUFFIXES, EventFile
 
 _DELTA_LOG = "_delta_log"
 _COMPRESSION = re.compile(r"(\.\d+)?(\.(gz|bz2|zst))?$")
@@ -21,25 +21,25 @@ _COMPRESSION = re.compile(r"(\.\d+)?(\.(gz|bz2|zst))?$")
 _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 
 
-class LogFiles(NamedTuple):
+class SourceFiles(NamedTuple):
     """The files found in a source."""
 
-    files: list[LogFile]
+    files: list[EventFile]
     """Empty if Orderwire wrote the source."""
     skipped: list[str]
     """Files of a folder whose names are not those of logs."""
 
 
-def find_log_files(source: Location) -> LogFiles:
+def find_log_files(source: Location) -> SourceFiles:
     """List a file, a Delta table, or a folder of these. Raises TraceError and LakeError."""
     if not source.is_dir():
         if isinstance(source, Path) and not source.is_file():
             raise TraceError(f"{source} is not a regular file; save the input to a file first")
-        return LogFiles([] if _is_native(source) else [_file(source, {})], [])
+        return SourceFiles([] if _is_native(source) else [_file(source, {})], [])
     if (source / _DELTA_LOG).is_dir():
-        return LogFiles(_table_files(source), [])
+        return SourceFiles(_table_files(source), [])
     if (source / "events" / _DELTA_LOG).is_dir() and _is_native_table(source / "events"):
-        return LogFiles([], [])
+        return SourceFiles([], [])
     prefix = len(str(source / "x")) - 1
     paths = {file: str(file)[prefix:].split("/") for file in files_under(source)}
     tables = {
@@ -60,15 +60,15 @@ def find_log_files(source: Location) -> LogFiles:
     }
     binary = [file for file, suffix in chosen.items() if suffix in (".parquet", ".arrow")]
     if any(map(_is_native, binary[:1] + [f for f in binary if not f.name.startswith("part-")])):
-        return LogFiles([], [])
+        return SourceFiles([], [])
     files = [_file(file, _partition(paths[file][:-1])) for file in chosen]
     files += [file for each in sorted(tables) for file in _table_files(source / "/".join(each))]
     others = (file for file in suffixes if file not in chosen and not file.name.startswith("_"))
-    return LogFiles(files, [*map(str, others)])
+    return SourceFiles(files, [*map(str, others)])
 
 
-def _file(location: Location, partition: dict[str, str]) -> LogFile:
-    return LogFile(location.absolute(), str(location), partition)
+def _file(location: Location, partition: dict[str, str]) -> EventFile:
+    return EventFile(location.absolute(), str(location), partition)
 
 
 def _is_hidden(path: list[str]) -> bool:
@@ -98,14 +98,14 @@ def _is_native_table(table: Location) -> bool:
     return {*own.schema.names} - {*SINCE} <= {*lake.schema("").names}
 
 
-def _table_files(table: Location) -> list[LogFile]:
+def _table_files(table: Location) -> list[EventFile]:
     """Return the files of the newest version."""
     if _is_native_table(table):
         return []
     lake = _Table(table)
     root = str(lake.root)
     files = [
-        LogFile(
+        EventFile(
             locate(file),
             file.replace(root, str(table), 1),
             {column: "" if value is None else str(value) for column, value in values.items()},

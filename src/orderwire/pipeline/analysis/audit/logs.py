@@ -18,8 +18,8 @@ from orderwire.pipeline.log.offsets import OffsetRange, limit_size, refuse_unans
 from orderwire.trace.errors import TraceError
 from orderwire.trace.log_progress import REASON
 from orderwire.verify.logs.checks import LogChecks, Output, Row
-from orderwire.verify.logs.report import Finding, LogReport, Tally, log_report
-from orderwire.verify.logs.survey import Survey, TracedEvent, landmarks
+from orderwire.verify.logs.report import FindingTally, LogFinding, LogReport, log_report
+from orderwire.verify.logs.survey import TracedEvent, TraceSurvey, landmarks
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -57,7 +57,7 @@ def audit_log(
     engine = _Local(source) if spark is None else _Spark(spark, source)
     # The trace is read first, so that the log has everything that it shows as acknowledged.
     marks = engine.events(["start", "end", "receive"])
-    survey = Survey(engine.collect(engine.map(marks, landmarks)))
+    survey = TraceSurvey(engine.collect(engine.map(marks, landmarks)))
     if not survey.streams:
         raise TraceError(
             "the trace has no writes to a Persistent() topic; create the writers' participants"
@@ -108,11 +108,11 @@ def _check(check: Callable[[Any, Iterable[Row]], Output], rows: Iterable[Row]) -
     )
 
 
-def _summed(output: Iterable[Row | Finding]) -> Iterator[Row]:
+def _summed(output: Iterable[Row | LogFinding]) -> Iterator[Row]:
     """Pass on the rows, and then the sum of the findings under the empty key."""
-    tally = Tally()
+    tally = FindingTally()
     for item in output:
-        if isinstance(item, Finding):
+        if isinstance(item, LogFinding):
             tally.add(item)
         else:
             yield item

@@ -25,7 +25,7 @@ from orderwire.trace.replication_schema import (
     history_schema,
     read_history_record,
 )
-from orderwire.verify.replicated.audit import Counted, HistoryReport, conclude, judge_rows
+from orderwire.verify.replicated.audit import CountedFindings, HistoryReport, conclude, judge_rows
 from orderwire.verify.replicated.history import history_files, read_history_file
 from orderwire.verify.report import EXAMPLES_MAX
 
@@ -74,7 +74,7 @@ def report_of(findings: DataFrame) -> HistoryReport:
     ).collect()
     return conclude(
         sorted(
-            (Counted(*row) for row in rows),
+            (CountedFindings(*row) for row in rows),
             key=lambda each: (each.run_id, each.topic, each.partition),
         )
     )

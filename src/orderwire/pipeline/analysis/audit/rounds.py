@@ -18,7 +18,7 @@ from orderwire.pipeline.analysis.audit.tasks import (
     EXAMPLES_PART,
     EXTRA_COUNTS_PART,
     VIOLATIONS_PART,
-    Found,
+    SliceResult,
     Task,
     counts_table,
     examples_of,
@@ -27,24 +27,24 @@ from orderwire.pipeline.analysis.audit.tasks import (
 from orderwire.trace.events import RunSettings
 from orderwire.trace.violation_schema import VIOLATIONS
 from orderwire.verify.batch.audit import AuditOptions, contradictions
-from orderwire.verify.batch.discovery_audit import Domain, conclude_discovery
+from orderwire.verify.batch.discovery_audit import DiscoveryInput, conclude_discovery
 from orderwire.verify.batch.total_audit import GROUP_PARTS
 from orderwire.verify.kernels.discovery_ids import judge_ids
 from orderwire.verify.kernels.discovery_share import join_shares
 from orderwire.verify.kernels.lives import NO_LIVES, Lives
-from orderwire.verify.kernels.slices import Extent, Slice
+from orderwire.verify.kernels.slices import RunExtent, Slice
 from orderwire.verify.kernels.violations import merge
 from orderwire.verify.report import (
     EXAMPLES_MAX,
     TOTAL_ORDER_CHECKS,
-    Report,
+    AuditReport,
+    Found,
     RunReport,
     combine,
     conclude,
     example_rows,
 )
-from orderwire.verify.report import Found as Counted
-from orderwire.verify.settle import Settled, join_parts, settle
+from orderwire.verify.settle import SettledRun, join_parts, settle
 from orderwire.verify.split.run import SplitFindings
 from orderwire.verify.truncation import RELEVANT, allow_for_truncation, truncated_processes
 
@@ -64,7 +64,7 @@ class SparkAudit:
 
     def __init__(
         self,
-        report: Report,
+        report: AuditReport,
         violations: Callable[[], DataFrame],
         pairs: Callable[[], DataFrame],
     ) -> None:
@@ -91,16 +91,16 @@ class SparkAudit:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class AuditPlan:
     """How to audit one run."""
 
-    extent: Extent
+    extent: RunExtent
     settings: RunSettings | None
     assumed: RunSettings
     odd: pa.Table
     """START events that contradict the settings."""
     slices: list[Slice]
-    domain: Domain | None = None
+    domain: DiscoveryInput | None = None
     """The run's discovery domain, if it has one."""
     lives: Lives = NO_LIVES
     """The incarnations of the run's processes."""
@@ -154,7 +154,7 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class AuditRound:
     """The findings of one round of tasks."""
 
     parts: dict[str, list[dict[str, pa.Table]]]
@@ -166,8 +166,8 @@ class Round:
 
 
 def round_of(
-    found: Iterable[Found], others: Callable[[Collection[str]], DataFrame | None]
-) -> Round:
+    found: Iterable[SliceResult], others: Callable[[Collection[str]], DataFrame | None]
+) -> AuditRound:
     """Group the tasks' findings by run, in time order."""
     parts: dict[str, list[dict[str, pa.Table]]] = {}
     kept: dict[str, list[pa.Table]] = {}
@@ -177,13 +177,13 @@ def round_of(
         if violations is not None:
             kept.setdefault(slice_.run_id, []).append(violations)
         parts.setdefault(slice_.run_id, []).append(tables)
-    return Round(parts, kept, others)
+    return AuditRound(parts, kept, others)
 
 
-class Rounds(Protocol):
+class TaskExecutor(Protocol):
     """An executor of audit tasks."""
 
-    def __call__(self, tasks: Sequence[Task]) -> Round:
+    def __call__(self, tasks: Sequence[Task]) -> AuditRound:
         """Run these tasks, which cover time slices or shares of the participants."""
         ...
 
@@ -193,7 +193,7 @@ class Rounds(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Split:
+class SplitResult:
     """The findings of a run's split audit."""
 
     found: SplitFindings
@@ -206,35 +206,35 @@ class Split:
         return [counts, *({EXAMPLES_PART: rows} for rows in self.found.examples)]
 
 
-class Splitter(Protocol):
+class RunSplitter(Protocol):
     """Divides large runs among tasks by shuffles."""
 
-    def is_large(self, plan: Plan) -> bool:
+    def is_large(self, plan: AuditPlan) -> bool:
         """Return whether a run is worth splitting."""
         ...
 
-    def time_slices_suit(self, plan: Plan) -> bool:
+    def time_slices_suit(self, plan: AuditPlan) -> bool:
         """Return whether a large run can do without shuffles."""
         ...
 
-    def audit(self, plan: Plan) -> Split | None:
+    def audit(self, plan: AuditPlan) -> SplitResult | None:
         """Audit a run. Return None if it must be audited in one piece."""
         ...
 
 
 def audit_in_rounds(
     spark: SparkSession,
-    plans: Mapping[str, Plan],
+    plans: Mapping[str, AuditPlan],
     options: AuditOptions,
-    run: Rounds,
-    splitter: Splitter | None = None,
+    run: TaskExecutor,
+    splitter: RunSplitter | None = None,
 ) -> SparkAudit:
     """Audit each run in slices of time, or else split by shuffles, or else in one piece."""
     ordered = {name: plan for name, plan in plans.items() if not plan.alone}
     large = [name for name, plan in ordered.items() if splitter and splitter.is_large(plan)]
     unsuited = [name for name in large if splitter and not splitter.time_slices_suit(plans[name])]
-    rounds: list[tuple[Round, list[str]]] = []
-    settled: dict[str, Settled] = {}
+    rounds: list[tuple[AuditRound, list[str]]] = []
+    settled: dict[str, SettledRun] = {}
     parts: dict[str, list[dict[str, pa.Table]]] = {}
     if sliced := [name for name in ordered if name not in unsuited]:
         first = run(
@@ -244,7 +244,7 @@ def audit_in_rounds(
             if all(found) and (result := _settle(plans[name], found)).slices_suffice:
                 parts[name], settled[name] = found, result
         rounds.append((first, list(settled)))
-    splits: dict[str, Split] = {}
+    splits: dict[str, SplitResult] = {}
     for name in large:
         if splitter and name not in settled and (split := splitter.audit(plans[name])):
             splits[name], parts[name], settled[name] = split, split.parts(), split.found.settled
@@ -339,14 +339,14 @@ def violations_frame(spark: SparkSession, table: pa.Table) -> DataFrame:
     return spark.createDataFrame(table.cast(nullable))
 
 
-def _settle(plan: Plan, parts: Sequence[dict[str, pa.Table]]) -> Settled:
+def _settle(plan: AuditPlan, parts: Sequence[dict[str, pa.Table]]) -> SettledRun:
     whole = len(plan.slices) == 1 and plan.slices[0].whole
     return settle(plan.extent.run_id, plan.assumed, join_parts(parts), whole=whole)
 
 
 def _report(
-    plan: Plan,
-    settled: Settled | None,
+    plan: AuditPlan,
+    settled: SettledRun | None,
     parts: Sequence[Mapping[str, pa.Table]],
     shares: Sequence[Mapping[str, pa.Table]],
     own: pa.Table,
@@ -377,7 +377,7 @@ def _report(
     return conclude_discovery(plan.domain, join_shares(shares), found, options.expect, base)
 
 
-def _counted(tables: Iterable[pa.Table]) -> dict[str, Counted]:
+def _counted(tables: Iterable[pa.Table]) -> dict[str, Found]:
     """Add up examples with their counts."""
     counts: dict[str, int] = {}
     rows: dict[str, list[pa.Table]] = {}
@@ -387,6 +387,6 @@ def _counted(tables: Iterable[pa.Table]) -> dict[str, Counted]:
             counts[check] = counts.get(check, 0) + some.column("count")[0].as_py()
             rows.setdefault(check, []).append(some.drop_columns("count"))
     return {
-        check: Counted(count, example_rows(merge(rows[check]).slice(0, EXAMPLES_MAX)))
+        check: Found(count, example_rows(merge(rows[check]).slice(0, EXAMPLES_MAX)))
         for check, count in counts.items()
     }

@@ -12,14 +12,14 @@ from orderwire.kernel import GROUP_SIZE_MAX
 from orderwire.pipeline.analysis.audit.rounds import (
     PAIRS_DDL,
     VIOLATIONS_DDL,
-    Plan,
-    Round,
+    AuditPlan,
+    AuditRound,
     round_of,
 )
 from orderwire.pipeline.analysis.audit.tasks import (
     FOUND_DDL,
     VIOLATIONS_PART,
-    Found,
+    SliceResult,
     Task,
     audit_from_rows,
     pairs_from_rows,
@@ -30,7 +30,7 @@ from orderwire.tabular.arrays import I64, integers
 from orderwire.trace.events import EventKind, RunSettings
 from orderwire.trace.schema import arrow_schema
 from orderwire.verify.batch.audit import AuditOptions
-from orderwire.verify.batch.discovery_audit import Domain, is_alone
+from orderwire.verify.batch.discovery_audit import DiscoveryInput, is_alone
 from orderwire.verify.batch.source import STARTS, settings_of
 from orderwire.verify.batch.total_audit import GROUP_PARTS, has_total_order
 from orderwire.verify.kernels.columns import NEEDED, TIME_MAX, TIME_MIN
@@ -38,7 +38,7 @@ from orderwire.verify.kernels.discovery_columns import DISCOVERY_NEEDED
 from orderwire.verify.kernels.discovery_cuts import TOLD_KINDS, cuts_of
 from orderwire.verify.kernels.discovery_share import ALL_NEEDED, share_kinds
 from orderwire.verify.kernels.lives import lined_up, lives_of
-from orderwire.verify.kernels.slices import LENGTH_WINDOWS_MIN, Extent, Slice, events_target
+from orderwire.verify.kernels.slices import LENGTH_WINDOWS_MIN, RunExtent, Slice, events_target
 from orderwire.verify.kernels.survey import JUSTIFIED, OF_DISCOVERY, window_of
 from orderwire.verify.kernels.total_columns import GROUP_NEEDED
 
@@ -53,7 +53,7 @@ class ShuffledRounds:
         self._events = events
         self._cached: list[DataFrame] = []
 
-    def __call__(self, tasks: Sequence[Task]) -> Round:
+    def __call__(self, tasks: Sequence[Task]) -> AuditRound:
         """Audit these slices."""
         found = self._gathered(tasks).mapInArrow(
             partial(audit_from_rows, tasks=dict(enumerate(tasks))), FOUND_DDL
@@ -69,7 +69,7 @@ class ShuffledRounds:
             mine = found.where((F.col("part") == VIOLATIONS_PART) & F.col("run_id").isin(*runs))
             return mine.select("payload").mapInArrow(rows_of, VIOLATIONS_DDL)
 
-        return round_of((Found(*key, parts) for key, parts in slices.items()), violations)
+        return round_of((SliceResult(*key, parts) for key, parts in slices.items()), violations)
 
     def pairs(self, tasks: Sequence[Task]) -> DataFrame:
         """Return when participants first listed each other, for these discovery tasks."""
@@ -94,7 +94,7 @@ class ShuffledRounds:
         return compat.repartition_by_id(copied, count, F.col("slice").cast("int"))
 
 
-def plan_frame(events: DataFrame, options: AuditOptions) -> dict[str, Plan]:
+def plan_frame(events: DataFrame, options: AuditOptions) -> dict[str, AuditPlan]:
     """Plan all runs from one scan of the events for statistics and one for the runs' settings."""
     age = F.col("time_ns") - F.col("stamp_ns")
     kind = F.col("kind")
@@ -126,7 +126,7 @@ def plan_frame(events: DataFrame, options: AuditOptions) -> dict[str, Plan]:
     for row in extents:
         window = window_of(*(TIME_MIN if row[name] is None else row[name] for name in _WINDOW))
         run_id = row["run_id"]
-        extent = Extent(run_id, row["events"], row["first"], row["last"], window)
+        extent = RunExtent(run_id, row["events"], row["first"], row["last"], window)
         settings, odd = settings_of(starts, run_id)
         assumed = settings or RunSettings(algorithm="", members=max(0, row["process"] or 0) + 1)
         slices = _regular(extent, settings, options)
@@ -134,7 +134,7 @@ def plan_frame(events: DataFrame, options: AuditOptions) -> dict[str, Plan]:
         domain = None
         if row["discovery"] or is_alone(settings):
             mine = lined_up(truth.filter(pa.compute.equal(truth.column("run_id"), run_id)), lives)
-            domain = Domain(
+            domain = DiscoveryInput(
                 run_id=run_id,
                 settings=settings,
                 assumed=assumed,
@@ -149,7 +149,7 @@ def plan_frame(events: DataFrame, options: AuditOptions) -> dict[str, Plan]:
                 cuts=cuts_of(mine, partial(_times_of, events, run_id)),
             )
         total = has_total_order(settings, row["views"], options.expect)
-        plans[run_id] = Plan(extent, settings, assumed, odd, slices, domain, lives, total)
+        plans[run_id] = AuditPlan(extent, settings, assumed, odd, slices, domain, lives, total)
     return plans
 
 
@@ -162,7 +162,7 @@ def _times_of(events: DataFrame, run_id: str, process: int) -> I64:
 _WINDOW = ("age", "ahead")
 
 
-def _regular(extent: Extent, settings: RunSettings | None, options: AuditOptions) -> list[Slice]:
+def _regular(extent: RunExtent, settings: RunSettings | None, options: AuditOptions) -> list[Slice]:
     """Cut the run into slices of equal length, so that SQL can compute an event's slices."""
     whole = Slice(run_id=extent.run_id)
     if settings is None or settings.clock != "shared":

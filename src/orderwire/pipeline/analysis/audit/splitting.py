@@ -18,8 +18,13 @@ import numpy as np
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
-from orderwire.pipeline.analysis.audit.rounds import VIOLATIONS_DDL, Plan, Split
-from orderwire.pipeline.analysis.audit.spread import BLOCK_ROWS, Engine, SparkSpread, compressed
+from orderwire.pipeline.analysis.audit.rounds import VIOLATIONS_DDL, AuditPlan, SplitResult
+from orderwire.pipeline.analysis.audit.spread import (
+    BLOCK_ROWS,
+    AuditEngine,
+    SparkSpread,
+    compressed,
+)
 from orderwire.pipeline.analysis.audit.tasks import Files, opened, rows_of
 from orderwire.trace.schema import arrow_schema
 from orderwire.verify.batch.audit import AuditOptions
@@ -40,23 +45,23 @@ _log = logging.getLogger(__name__)
 
 
 class LargeRuns:
-    """Implements `rounds.Splitter`."""
+    """Implements `rounds.RunSplitter`."""
 
     def __init__(
         self,
         spark: SparkSession,
-        engine: Engine,
+        engine: AuditEngine,
         options: AuditOptions,
         trace: Files | DataFrame,
     ) -> None:
         self._spark, self._engine, self._options, self._trace = spark, engine, options, trace
         self._target = options.slice_events or EVENTS_TARGET
 
-    def is_large(self, plan: Plan) -> bool:
+    def is_large(self, plan: AuditPlan) -> bool:
         """Return whether a run is worth splitting."""
         return plan.extent.events >= max(EVENTS_MIN, SLICES_MIN * self._target)
 
-    def time_slices_suit(self, plan: Plan) -> bool:
+    def time_slices_suit(self, plan: AuditPlan) -> bool:
         """Return whether the slices of a large run can read their few rows straight from files."""
         if plan.total or len(plan.slices) == 1 or not isinstance(self._trace, Files):
             return False
@@ -71,7 +76,7 @@ class LargeRuns:
         self._engine.task_rows.add(most)
         return True
 
-    def audit(self, plan: Plan) -> Split | None:
+    def audit(self, plan: AuditPlan) -> SplitResult | None:
         """Audit a run. Return None if it must be audited in one piece."""
         run_id, events = plan.extent.run_id, plan.extent.events
         target = self._options.slice_events or self._engine.task_size(events, TASK_EVENTS_MAX)
@@ -88,7 +93,7 @@ class LargeRuns:
         except UnsplittableError as error:
             _log.warning("run %r is audited in one task, because %s", run_id, error)
             return None
-        return Split(found, partial(self._violations, found.violations))
+        return SplitResult(found, partial(self._violations, found.violations))
 
     def _events(self, run_id: str, target: int) -> SparkSpread:
         trace = self._trace

@@ -29,7 +29,7 @@ class _Largest(AccumulatorParam[int]):
         return max(value1, value2)
 
 
-class Engine(ExitStack):
+class AuditEngine(ExitStack):
     """Owns the tables that tasks keep on the executors' disks, until it is closed."""
 
     def __init__(self, spark: SparkSession) -> None:
@@ -63,7 +63,7 @@ class SparkSpread:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: AuditEngine,
         rdd: RDD[Any],
         load: Callable[[Iterable[Any]], Iterable[Tables]] | None = None,
     ) -> None:

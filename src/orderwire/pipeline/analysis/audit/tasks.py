@@ -23,12 +23,12 @@ from orderwire.verify.kernels.columns import NEEDED
 from orderwire.verify.kernels.discovery_columns import DISCOVERY_NEEDED
 from orderwire.verify.kernels.discovery_cuts import TOLD_KINDS
 from orderwire.verify.kernels.discovery_facts import Facts
-from orderwire.verify.kernels.discovery_share import Share, audit_share, pairs_of_share
+from orderwire.verify.kernels.discovery_share import ProcessShare, audit_share, pairs_of_share
 from orderwire.verify.kernels.lives import NO_LIVES, Lives, lined_up
 from orderwire.verify.kernels.slices import Slice, audit_slice
 from orderwire.verify.kernels.survey import SURVEYED, Survey, survey
 from orderwire.verify.report import EXAMPLES as EXAMPLES
-from orderwire.verify.report import Report
+from orderwire.verify.report import AuditReport
 from orderwire.verify.report import examples_of as examples_of
 
 FOUND_DDL = "run_id string, low bigint, part string, payload binary"
@@ -51,7 +51,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     """If set, run the checks that need the whole run instead."""
     group: str | None = None
     """If set, run this part of the total-order audit instead. It needs the whole run."""
-    share: Share | None = None
+    share: ProcessShare | None = None
     """If set, check these participants' discovery against `facts` instead."""
     facts: Facts | None = None
     lives: Lives = NO_LIVES
@@ -71,7 +71,7 @@ class Files:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SliceResult:
     """A worker's findings for one slice: the kernels' packed tables, by name."""
 
     run_id: str
@@ -81,7 +81,7 @@ class Found:
 
 def audit_whole(
     parts: Iterable[object], files: Files, options: AuditOptions
-) -> Iterator[tuple[Report, bytes]]:
+) -> Iterator[tuple[AuditReport, bytes]]:
     """Audit a small trace in one piece, and yield its report and its packed violations."""
     for _ in parts:
         report, violations = audit(opened(files), options)
@@ -90,7 +90,7 @@ def audit_whole(
 
 def audit_opened(
     open_trace: Callable[[], TraceSource], options: AuditOptions
-) -> tuple[Report, bytes]:
+) -> tuple[AuditReport, bytes]:
     """Like `audit_whole`, for a trace that is not in Parquet files."""
     report, violations = audit(open_trace(), options)
     return report, pack(violations)
@@ -111,7 +111,7 @@ def survey_groups(
         yield list(found.values()), pack(source.starts()), pack(truth)
 
 
-def audit_from_files(tasks: Iterable[Task], files: Files, keep_bytes: int) -> Iterator[Found]:
+def audit_from_files(tasks: Iterable[Task], files: Files, keep_bytes: int) -> Iterator[SliceResult]:
     """Audit these slices, reading each one's time range from Parquet files.
 
     Violations that exceed `keep_bytes` are omitted; a caller that needs them audits the slice
@@ -124,7 +124,7 @@ def audit_from_files(tasks: Iterable[Task], files: Files, keep_bytes: int) -> It
             del parts[VIOLATIONS_PART]
         if task.splittable and len(parts["missing"]) + len(parts["stray"]) > keep_bytes:
             parts = {}
-        yield Found(task.piece.run_id, task.piece.low, parts)
+        yield SliceResult(task.piece.run_id, task.piece.low, parts)
 
 
 def violations_from_files(tasks: Iterable[Task], files: Files) -> Iterator[tuple[bytes]]:

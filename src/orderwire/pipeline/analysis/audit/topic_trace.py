@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pyarrow as pa
 
 from orderwire.pipeline.errors import PipelineError, UnknownTopicError
-from orderwire.pipeline.log.client import Message, ReadLimits
+from orderwire.pipeline.log.client import KafkaMessage, ReadLimits
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange, TopicPartition
 from orderwire.trace.errors import TraceError
@@ -42,7 +42,7 @@ def _records(client: KafkaClient, topic: str) -> Iterator[pa.Table]:
                 yield events_of(message, partition)
 
 
-def events_of(message: Message, partition: TopicPartition) -> pa.Table:
+def events_of(message: KafkaMessage, partition: TopicPartition) -> pa.Table:
     """Decode a record; a tombstone has no events. Raises a TraceError that names the record."""
     if (value := message.value()) is None:
         return arrow_schema().empty_table()

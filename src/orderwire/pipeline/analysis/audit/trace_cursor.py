@@ -13,7 +13,7 @@ from orderwire.pipeline.analysis.audit.topic_trace import events_of
 from orderwire.pipeline.errors import DataLossError, TopicChangedError, UnknownTopicError
 from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log.anchors import Anchor
-from orderwire.pipeline.log.client import Message, ReadLimits, TopicClient
+from orderwire.pipeline.log.client import KafkaMessage, ReadLimits, TopicClient
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, TopicPartition, refuse_unanswered
 from orderwire.trace.errors import TraceError, TraceRecordError
 from orderwire.trace.schema import arrow_schema
@@ -26,7 +26,7 @@ _CHUNK = ReadLimits(chunk_messages=1_000, chunk_bytes=1 << 20, stuck_ms=30_000)
 _START_AGAIN = "use a new checkpoint folder to audit what the topic holds now"
 
 
-class Cursor(msgspec.Struct, frozen=True, kw_only=True):
+class TraceCursor(msgspec.Struct, frozen=True, kw_only=True):
     """A position in a topic, and the counts up to it."""
 
     version: int = FORMAT_VERSION
@@ -42,18 +42,18 @@ class Cursor(msgspec.Struct, frozen=True, kw_only=True):
     """Offsets that were already deleted when the audit first read the topic."""
 
 
-class Batch(NamedTuple):
+class TraceBatch(NamedTuple):
     """The events between two cursors."""
 
     events: pa.Table
-    cursor: Cursor
+    cursor: TraceCursor
     unread: int
     """Offsets after the cursor."""
     errors: list[str]
     """Why records were skipped."""
 
 
-def read_batch(client: TopicClient, cursor: Cursor, *, skip_bad: bool) -> Batch:
+def read_batch(client: TopicClient, cursor: TraceCursor, *, skip_bad: bool) -> TraceBatch:
     """Read the next records. Raises PipelineError, or TraceError for a record that is no trace.
 
     Partitions are merged by timestamp. Otherwise a backlog would put some members far ahead of
@@ -70,7 +70,7 @@ def read_batch(client: TopicClient, cursor: Cursor, *, skip_bad: bool) -> Batch:
     offsets = {name.partition: 0 for name in names} | cursor.offsets
     cursor = _checked(client, replace(cursor, offsets=dict(offsets)), bounds)
 
-    def records(name: TopicPartition) -> Iterator[tuple[TopicPartition, Message]]:
+    def records(name: TopicPartition) -> Iterator[tuple[TopicPartition, KafkaMessage]]:
         while (start := offsets[name.partition]) < (end := bounds[name].high):
             chunks = client.read(OffsetRange(*name, start, end), _CHUNK)
             with closing(chunks):  # type: ignore[type-var]
@@ -105,15 +105,15 @@ def read_batch(client: TopicClient, cursor: Cursor, *, skip_bad: bool) -> Batch:
         bad_records=cursor.bad_records + len(errors),
     )
     unread = sum(marks.high - offsets[name.partition] for name, marks in bounds.items())
-    return Batch(pa.concat_tables(tables).combine_chunks(), cursor, unread, errors)
+    return TraceBatch(pa.concat_tables(tables).combine_chunks(), cursor, unread, errors)
 
 
-def _anchor(message: Message) -> Anchor:
+def _anchor(message: KafkaMessage) -> Anchor:
     digest = anchors.digest(message.timestamp()[1], message.key(), message.value())
     return Anchor(message.offset(), epoch=None, sha256=digest)
 
 
-def _checked(client: TopicClient, cursor: Cursor, bounds: Bounds) -> Cursor:
+def _checked(client: TopicClient, cursor: TraceCursor, bounds: Bounds) -> TraceCursor:
     """Return the cursor with its topic's id. Raises DataLossError if it cannot be continued."""
     topic_id = client.topic_ids([cursor.topic]).get(cursor.topic, cursor.topic_id)
     if cursor.topic_id not in (None, topic_id):

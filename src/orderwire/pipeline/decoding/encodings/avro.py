@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from orderwire.pipeline.decoding.conversion import plain
 from orderwire.pipeline.decoding.encodings import avro_bulk, columns, cursors
-from orderwire.pipeline.decoding.encodings.columns import Column, Nesting, Reader, Rows
+from orderwire.pipeline.decoding.encodings.columns import Column, Nesting, PayloadReader, ValueRows
 from orderwire.pipeline.decoding.kinds import VALUE, Kind
 from orderwire.schemas import SchemaError
 
@@ -49,7 +49,7 @@ EMPTY_VALUES_MAX = 100_000
 """Values without bytes, such as the items of an array of nulls, beyond one per payload byte."""
 
 
-def reader(definition: bytes, *, framed: bool = False) -> Reader:
+def reader(definition: bytes, *, framed: bool = False) -> PayloadReader:
     """Return the reader for an Avro definition.
 
     The definition is a JSON array of schemas, each after those that it refers to; the last one is
@@ -92,7 +92,7 @@ def reader(definition: bytes, *, framed: bool = False) -> Reader:
     except RecursionError:
         raise SchemaError("the Avro schema is nested too deeply") from None
 
-    def read(payloads: pa.Array, rows: Rows) -> pa.Array:
+    def read(payloads: pa.Array, rows: ValueRows) -> pa.Array:
         if framed and isinstance(bare, dict) and bare["type"] == "bytes":
             return column.build([{VALUE: each} for each in payloads.to_pylist()], rows)
         if in_bulk and (records := avro_bulk.read_all(in_bulk, payloads, rows)) is not None:
@@ -106,7 +106,7 @@ def reader(definition: bytes, *, framed: bool = False) -> Reader:
     names = tuple((_long(at), each["name"]) for at, each in union if each["type"] in _NAMED)
     name = bare["name"] if isinstance(bare, dict) and bare["type"] in _NAMED else ""
     kind = replace(column.kind, branch="")  # a table is never a union
-    return Reader(kind, read, name=name, branch_names=names, defaults=defaults)
+    return PayloadReader(kind, read, name=name, branch_names=names, defaults=defaults)
 
 
 def _long(number: int) -> bytes:
@@ -417,7 +417,7 @@ class _Types:
                 default = None
                 with suppress(*_INVALID, ArithmeticError, RecursionError, pa.ArrowException):
                     column = columns.deepest(partial(self.column, field["type"], ()))
-                    rows = Rows(np.zeros(1, int), np.zeros(1, bool))
+                    rows = ValueRows(np.zeros(1, int), np.zeros(1, bool))
                     built = column.build([self._as_read(field["type"], field[_DEFAULT])], rows)
                     default = plain(built[0].as_py(), column.kind)
                 yield inner, default

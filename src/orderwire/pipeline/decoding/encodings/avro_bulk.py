@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 import pyarrow as pa
 
-from orderwire.pipeline.decoding.encodings.columns import Build, Rows
+from orderwire.pipeline.decoding.encodings.columns import Build, ValueRows
 from orderwire.pipeline.decoding.encodings.cursors import (
     Cursors,
     DeclinedError,
@@ -25,11 +25,11 @@ needs more steps, such as a few payloads with long arrays, is declined."""
 PAYLOADS_MIN = 128
 
 
-def read_all(read: Read, payloads: pa.Array, rows: Rows) -> "pa.Array | None":
+def read_all(read: Read, payloads: pa.Array, rows: ValueRows) -> "pa.Array | None":
     """Return a value per payload, or None without changing `rows`."""
     if payloads.null_count or payloads.type != pa.binary() or len(payloads) < PAYLOADS_MIN:
         return None
-    cursors = Cursors(payloads, Rows(rows.of_value, rows.lossy.copy()), BYTES_PER_STEP)
+    cursors = Cursors(payloads, ValueRows(rows.of_value, rows.lossy.copy()), BYTES_PER_STEP)
     try:
         values = read(cursors, np.arange(len(payloads)))
         require(cursors.unread() == 0)
@@ -76,7 +76,7 @@ def logical(underlying: Read, build: Build) -> Read:
 
     def read(cursors: Cursors, active: np.ndarray) -> pa.Array:
         values = underlying(cursors, active).to_numpy(zero_copy_only=False)
-        return build(values, Rows(cursors.rows.of_value[active], cursors.rows.lossy))
+        return build(values, ValueRows(cursors.rows.of_value[active], cursors.rows.lossy))
 
     return read
 

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 from rosbags.interfaces import Nodetype
 
-from orderwire.pipeline.decoding.encodings.columns import Column, Rows
+from orderwire.pipeline.decoding.encodings.columns import Column, ValueRows
 from orderwire.pipeline.decoding.encodings.cursors import (
     Cursors,
     DeclinedError,
@@ -36,7 +36,7 @@ _LITTLE_ENDIAN = 1
 """The first two of the four bytes of a payload's header."""
 
 
-class BulkReader:
+class CdrBulkReader:
     """Reads many CDR payloads of one schema at once.
 
     It gives the same arrays as a column that is built from decoded messages.
@@ -47,7 +47,7 @@ class BulkReader:
         self._column = column
         self._fit = fit
 
-    def read(self, payloads: pa.Array, rows: Rows) -> "pa.Array | None":
+    def read(self, payloads: pa.Array, rows: ValueRows) -> "pa.Array | None":
         """Return a struct per payload, or None."""
         if payloads.null_count or payloads.type != pa.binary() or len(payloads) < PAYLOADS_MIN:
             return None
@@ -69,7 +69,7 @@ class BulkReader:
     def _read_message(self) -> Read | None:
         schema = self._schema
         types = cdr.layout(schema.name, schema.schema_encoding, schema.definition)
-        stored = self._column.build([], Rows(np.arange(0), np.zeros(0, bool))).type
+        stored = self._column.build([], ValueRows(np.arange(0), np.zeros(0, bool))).type
         try:
             return _reader(types, (Nodetype.NAME, ROOT), stored)
         except DeclinedError:

@@ -38,7 +38,7 @@ _INTEGERS = {
 _NAMES = _INTEGERS | {"bool": "boolean", "float32": "float", "float64": "double", "bytes": "binary"}
 
 
-class Rows(NamedTuple):
+class ValueRows(NamedTuple):
     """The records that a list of values belongs to."""
 
     of_value: np.ndarray
@@ -50,7 +50,7 @@ class Rows(NamedTuple):
         self.lossy[self.of_value[values]] = True
 
 
-Build = Callable[[list[Any], Rows], pa.Array]
+Build = Callable[[list[Any], ValueRows], pa.Array]
 
 
 class Column(NamedTuple):
@@ -61,11 +61,11 @@ class Column(NamedTuple):
     takes_none: bool = False
 
 
-class Reader(NamedTuple):
+class PayloadReader(NamedTuple):
     """Decodes the payloads of one schema."""
 
     kind: Kind
-    read: Callable[[pa.Array, Rows], pa.Array] | None = None
+    read: Callable[[pa.Array, ValueRows], pa.Array] | None = None
     """Returns a struct array, or raises if any payload is invalid. None for JSON."""
     note: str = ""
     """Added to the reason of a dead letter."""
@@ -80,7 +80,7 @@ class Reader(NamedTuple):
     definitions: tuple[Schema, ...] = ()
     """For a ROS 2 type: the reader's definition, then others for the payloads that it rejects."""
     is_ros: bool = False
-    """See `Writer.is_ros`."""
+    """See `SchemaType.is_ros`."""
     schema: Schema | None = None
     fit: Fit = Fit.ESTIMATED
     """From what a `Grouper` has made the reader."""
@@ -134,7 +134,7 @@ def each(kind: Kind, convert: Callable[[Any], Any]) -> Column:
     A value that raises ValueError or ArithmeticError becomes null.
     """
 
-    def build(values: list[Any], rows: Rows) -> pa.Array:
+    def build(values: list[Any], rows: ValueRows) -> pa.Array:
         converted = []
         for at, value in enumerate(values):
             try:
@@ -160,12 +160,14 @@ def mapped(function: Callable[[Any], Any], column: Column) -> Column:
 def where(present: Callable[[list[Any]], Iterable[object]], column: Column) -> Column:
     """Make the values null for which `present` yields a false value."""
 
-    def build(values: list[Any], rows: Rows) -> pa.Array:
+    def build(values: list[Any], rows: ValueRows) -> pa.Array:
         flags = list(present(values))
         if all(flags):
             return column.build(values, rows)
         mask = np.array(flags, bool)
-        built = column.build(list(compress(values, flags)), Rows(rows.of_value[mask], rows.lossy))
+        built = column.build(
+            list(compress(values, flags)), ValueRows(rows.of_value[mask], rows.lossy)
+        )
         return built.take(pa.array(mask.cumsum() - 1, mask=~mask))
 
     return Column(column.kind, build, takes_none=True)
@@ -179,7 +181,7 @@ def optional(column: Column) -> Column:
 def struct(fields: Mapping[str, Column]) -> Column:
     """Return a struct of columns that each take the whole value."""
 
-    def build(values: list[Any], rows: Rows) -> pa.Array:
+    def build(values: list[Any], rows: ValueRows) -> pa.Array:
         children = [column.build(values, rows) for column in fields.values()]
         return pa.StructArray.from_arrays(children, list(fields))
 
@@ -194,7 +196,7 @@ def record(fields: Mapping[str, Column]) -> Column:
 def array(element: Column) -> Column:
     """Return a column of sequences."""
 
-    def build(values: list[Any], rows: Rows) -> pa.Array:
+    def build(values: list[Any], rows: ValueRows) -> pa.Array:
         offsets, inside = _offsets(values, rows)
         items = element.build(list(chain.from_iterable(values)), inside)
         return pa.ListArray.from_arrays(offsets, items)
@@ -205,7 +207,7 @@ def array(element: Column) -> Column:
 def mapping(key: Column, item: Column) -> Column:
     """Return a column of mappings, whose keys become strings."""
 
-    def build(values: list[Any], rows: Rows) -> pa.Array:
+    def build(values: list[Any], rows: ValueRows) -> pa.Array:
         offsets, inside = _offsets(values, rows)
         keys = key.build(list(chain.from_iterable(values)), inside).cast(pa.string())
         items = item.build([value[name] for value in values for name in value], inside)
@@ -214,16 +216,16 @@ def mapping(key: Column, item: Column) -> Column:
     return Column(Kind("map", item.kind), build)
 
 
-def _offsets(values: list[Any], rows: Rows) -> tuple[pa.Array, Rows]:
+def _offsets(values: list[Any], rows: ValueRows) -> tuple[pa.Array, ValueRows]:
     lengths = np.fromiter(map(len, values), np.int64, len(values))
     offsets = pa.array(np.concatenate([[0], lengths.cumsum()]), pa.int32())
-    return offsets, Rows(rows.of_value.repeat(lengths), rows.lossy)
+    return offsets, ValueRows(rows.of_value.repeat(lengths), rows.lossy)
 
 
 def since_epoch(name: str, unit: str) -> Column:
     """Return a date or timestamp column for integers in a unit of `EPOCH_MICROSECONDS`."""
 
-    def build(values: list[Any], rows: Rows) -> pa.Array:
+    def build(values: list[Any], rows: ValueRows) -> pa.Array:
         counts = np.array(values, np.int64)
         if unit != "ns":
             unit_us = int(EPOCH_MICROSECONDS[unit])
@@ -233,7 +235,7 @@ def since_epoch(name: str, unit: str) -> Column:
     return Column(Kind(name, unit=unit), build)
 
 
-def moments(name: str, counts: np.ndarray, unit_us: int, nanos: Any, rows: Rows) -> pa.Array:
+def moments(name: str, counts: np.ndarray, unit_us: int, nanos: Any, rows: ValueRows) -> pa.Array:
     """Convert times since 1970. Those outside the years 1 to 9999 become null."""
     low, high = (bound // unit_us for bound in _MICROSECONDS)
     outside = (counts < low) | (counts > high) | (nanos < 0) | (nanos >= 10**9)
@@ -248,7 +250,7 @@ def unscaled(precision: int, scale: int) -> Column:
     if precision > kinds.DECIMAL_DIGITS:
         return each(Kind("string"), lambda value: format(decimal_of(value, scale), "f"))
 
-    def build(values: list[Any], rows: Rows) -> pa.Array:
+    def build(values: list[Any], rows: ValueRows) -> pa.Array:
         numbers = [int.from_bytes(value, signed=True) for value in values]
         try:
             whole = pa.array(numbers, pa.int64()).cast(pa.decimal128(38, 0))

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 import numpy as np
 import pyarrow as pa
 
-from orderwire.pipeline.decoding.encodings.columns import Rows
+from orderwire.pipeline.decoding.encodings.columns import ValueRows
 
 _LONG_BITS = 64
 
@@ -21,7 +21,7 @@ class DeclinedError(Exception):
 class Cursors:
     """The position in each payload. `active` arguments list the payloads to read, ascending."""
 
-    def __init__(self, payloads: pa.Array, rows: Rows, bytes_per_step: int) -> None:
+    def __init__(self, payloads: pa.Array, rows: ValueRows, bytes_per_step: int) -> None:
         """Input that needs more than one step per `bytes_per_step` is declined."""
         _, offsets, self._buffer = payloads.buffers()
         bounds = np.frombuffer(offsets, np.int32, len(payloads) + 1, 4 * payloads.offset)

@@ -14,8 +14,8 @@ from orderwire.kernel import RemoteProtocolError
 from orderwire.kernel.wire import VARINT_BYTES_MAX, read_varint
 from orderwire.persistence.records import TYPE_TICKET
 from orderwire.persistence.schemas import reference_of
-from orderwire.pipeline.decoding.encodings.columns import Reader
-from orderwire.pipeline.decoding.encodings.payloads import TEXT, TYPES_ADVICE, Group
+from orderwire.pipeline.decoding.encodings.columns import PayloadReader
+from orderwire.pipeline.decoding.encodings.payloads import TEXT, TYPES_ADVICE, SchemaGroup
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.kinds import EMPTY
 from orderwire.pipeline.errors import SchemaLookupError
@@ -34,7 +34,7 @@ Framing = Literal["", "confluent", "unframed", "text"]
 """Empty for JSON, if there is neither a registry nor a schema file."""
 
 
-class Reference(NamedTuple):
+class SchemaReference(NamedTuple):
     """How a record names its schema."""
 
     place: Literal["key", "value", "log"]
@@ -53,7 +53,7 @@ class Reference(NamedTuple):
             return str(UUID(bytes=self.id))
         return "" if self.id is None else str(self.id)
 
-    def fallback(self, number: int) -> "Reference":
+    def fallback(self, number: int) -> "SchemaReference":
         """Name a further definition, from 1, for the payloads that the earlier ones reject."""
         return self._replace(topic=f"fallback {number}")
 
@@ -62,9 +62,9 @@ class Reference(NamedTuple):
 class Grouper:
     """Divides batches by schema, and collects the references that the driver must look up."""
 
-    schemas: Mapping[Reference, Schema | str]
+    schemas: Mapping[SchemaReference, Schema | str]
     """The known schemas, or the reason why there is none."""
-    missing: set[Reference] = field(default_factory=set)
+    missing: set[SchemaReference] = field(default_factory=set)
     topic: str = ""
     """The topic of the next records."""
 
@@ -76,7 +76,7 @@ class Grouper:
         named: Mapping[bytes, np.ndarray],
         in_headers: Mapping[int, bytes],
         type_hashes: "pa.Array | None" = None,
-    ) -> list[Group]:
+    ) -> list[SchemaGroup]:
         """Group records by their schemas.
 
         Some have a `SCHEMA_HEADER`, and some their framing in a header.
@@ -91,7 +91,7 @@ class Grouper:
                 groups.append(self._from_log(header, own, type_hash))
             left[rows] = False
         if framing == "unframed":
-            groups.append(self._group(Reference(place, None), np.flatnonzero(left)))
+            groups.append(self._group(SchemaReference(place, None), np.flatnonzero(left)))
         elif framing == "confluent":
             groups += self._framed(values, place, np.flatnonzero(left), in_headers)
         if sum(each.place != "log" for each in self.missing) > SCHEMAS_MAX:
@@ -103,35 +103,37 @@ class Grouper:
         rest = np.ones(len(values), bool)
         for group in groups:
             rest[group.rows] = False
-        plain = TEXT if framing == "text" else Reader(EMPTY, note=_NO_FRAMING if framing else "")
+        plain = (
+            TEXT if framing == "text" else PayloadReader(EMPTY, note=_NO_FRAMING if framing else "")
+        )
         valid = values.is_valid().to_numpy(zero_copy_only=False)
         # Apart, because a tombstone would keep its neighbours from the bulk parser.
         others = (np.flatnonzero(rest & valid), np.flatnonzero(~valid))
-        return [*groups, *(Group(plain, rows) for rows in others if len(rows))]
+        return [*groups, *(SchemaGroup(plain, rows) for rows in others if len(rows))]
 
-    def _from_log(self, header: bytes, rows: np.ndarray, type_hash: str) -> Group:
+    def _from_log(self, header: bytes, rows: np.ndarray, type_hash: str) -> SchemaGroup:
         if (name := reference_of(header)) is None:  # release 0.2.0 put a JSON Schema there
             inline = Schema(
                 name="", encoding="json", schema_encoding="jsonschema", definition=header
             )
-            return Group(reader_of(inline), rows)
-        reference = Reference("log", name, type_hash=type_hash)
+            return SchemaGroup(reader_of(inline), rows)
+        reference = SchemaReference("log", name, type_hash=type_hash)
         if type_hash and not type_hash.startswith(TYPE_TICKET):
             return self._group(reference, rows, fit=Fit.VERIFIED)
         group = self._group(reference, rows)
         if isinstance(schema := self.schemas.get(reference), str):  # JSON needs no definition
-            return Group(Reader(EMPTY, note=f"; {schema}", schema_id=name), rows)
+            return SchemaGroup(PayloadReader(EMPTY, note=f"; {schema}", schema_id=name), rows)
         if not isinstance(schema, Schema) or schema.encoding != "cdr":
             return group
         if isinstance(group.reader, str):
             ticket = f" (ticket {type_hash})" if type_hash else ""
-            return Group(f"{group.reader}{ticket}; {TYPES_ADVICE}", rows)
+            return SchemaGroup(f"{group.reader}{ticket}; {TYPES_ADVICE}", rows)
         definitions = [schema]
         while isinstance(other := self.schemas.get(reference.fallback(len(definitions))), Schema):
             definitions.append(other)
         reader = reader_of(schema, fit=Fit.EXACT) if len(definitions) > 1 else group.reader
         reader = reader._replace(schema_id=name, schema=schema, definitions=tuple(definitions))
-        return Group(reader, rows)
+        return SchemaGroup(reader, rows)
 
     def _framed(
         self,
@@ -139,7 +141,7 @@ class Grouper:
         place: Literal["key", "value"],
         rows: np.ndarray,
         in_headers: Mapping[int, bytes],
-    ) -> list[Group]:
+    ) -> list[SchemaGroup]:
         if not len(rows):
             return []
         first = values[int(rows[0])].as_py()
@@ -159,14 +161,14 @@ class Grouper:
 
     def _frame(
         self, place: Literal["key", "value"], value: bytes
-    ) -> tuple[Reference | None, tuple[int, ...], int]:
+    ) -> tuple[SchemaReference | None, tuple[int, ...], int]:
         """Return the reference, the message indexes and the length of a value's framing."""
         if not value or value[0] not in _ID_BYTES or len(value) < (end := 1 + _ID_BYTES[value[0]]):
             return None, (), 0
         if value[0]:
-            reference = Reference(place, value[1:end])
+            reference = SchemaReference(place, value[1:end])
         else:
-            reference = Reference(place, int.from_bytes(value[1:end]), self.topic)
+            reference = SchemaReference(place, int.from_bytes(value[1:end]), self.topic)
         schema = self.schemas.get(reference)
         if not isinstance(schema, Schema) or schema.encoding != "protobuf":
             return reference, (0,), end
@@ -176,23 +178,25 @@ class Grouper:
 
     def _group(
         self,
-        reference: Reference,
+        reference: SchemaReference,
         rows: np.ndarray,
         skip: int = 0,
         indexes: tuple[int, ...] = (0,),
         fit: Fit = Fit.ESTIMATED,
-    ) -> Group:
+    ) -> SchemaGroup:
         schema = self.schemas.get(reference, "")
         if schema == "" and len(rows):
             self.missing.add(reference)
         if isinstance(schema, str):
-            return Group(schema, rows, skip)
+            return SchemaGroup(schema, rows, skip)
         framed = isinstance(reference.id, int | bytes)
         try:
             reader = reader_of(schema, indexes, framed=framed, fit=fit)
         except SchemaError as error:
-            return Group(str(error), rows)
-        return Group(reader._replace(schema_id=reference.text, schema=schema, fit=fit), rows, skip)
+            return SchemaGroup(str(error), rows)
+        return SchemaGroup(
+            reader._replace(schema_id=reference.text, schema=schema, fit=fit), rows, skip
+        )
 
 
 def _by_hash(rows: np.ndarray, type_hashes: "pa.Array | None") -> Iterator[tuple[str, np.ndarray]]:
@@ -205,7 +209,7 @@ def _by_hash(rows: np.ndarray, type_hashes: "pa.Array | None") -> Iterator[tuple
         yield type_hash, rows[indexes == index]
 
 
-def type_columns(values: pa.Array, groups: Sequence[Group]) -> list[pa.Array]:
+def type_columns(values: pa.Array, groups: Sequence[SchemaGroup]) -> list[pa.Array]:
     """Return `TYPE_COLUMNS` for these payloads."""
     labels: list[tuple[str, str]] = [("", "")]
     chosen = np.zeros(len(values), np.int32)
@@ -221,7 +225,7 @@ def type_columns(values: pa.Array, groups: Sequence[Group]) -> list[pa.Array]:
     ]
 
 
-def _labels(values: pa.Array, group: Group) -> Iterator[tuple[np.ndarray, tuple[str, str]]]:
+def _labels(values: pa.Array, group: SchemaGroup) -> Iterator[tuple[np.ndarray, tuple[str, str]]]:
     """Yield rows with their type's name and schema id. Later ones take precedence."""
     reader, rows, skip = group
     if isinstance(reader, str):
@@ -239,7 +243,7 @@ def _labels(values: pa.Array, group: Group) -> Iterator[tuple[np.ndarray, tuple[
         starts = parts(skip, skip + _INDEX_BYTES_MAX)
         for start, name in reader.branch_names:
             yield where(pc.starts_with(starts, start)), (name, reader.schema_id)
-    elif reader == Reader(EMPTY) and pc.starts_with(values, "\0\0").true_count:
+    elif reader == PayloadReader(EMPTY) and pc.starts_with(values, "\0\0").true_count:
         frames = parts(start=0, stop=6)  # JSON needs no registry
         for frame in frames.unique().drop_null().to_pylist():
             if frame[:2] == b"\0\0" and frame[5:] in (b"{", b"["):

@@ -15,9 +15,9 @@ import pyarrow.compute as pc
 
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.conversion import plain
-from orderwire.pipeline.decoding.encodings.columns import Reader
+from orderwire.pipeline.decoding.encodings.columns import PayloadReader
 from orderwire.pipeline.decoding.encodings.framing import type_columns
-from orderwire.pipeline.decoding.encodings.payloads import Group, PayloadDecoder
+from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder, SchemaGroup
 from orderwire.pipeline.decoding.json_text import to_sorted_json
 from orderwire.pipeline.decoding.kinds import Kind
 
@@ -60,7 +60,7 @@ def _stored(rows: pa.Table) -> list[pa.Array]:
 
 
 def key_columns(
-    keys: pa.Array, groups: Sequence[Group], defaults: Mapping[str, str]
+    keys: pa.Array, groups: Sequence[SchemaGroup], defaults: Mapping[str, str]
 ) -> list[pa.Array]:
     """Return `KEY_COLUMNS`. The given defaults take precedence over those of the schemas."""
     texts: list[Any] = [None] * len(keys)
@@ -86,7 +86,7 @@ def key_columns(
     return [pa.array(texts, pa.string()), identity]
 
 
-def defaults_of(reader: Reader) -> dict[str, str]:
+def defaults_of(reader: PayloadReader) -> dict[str, str]:
     """Return the default of each `TYPE.FIELD` as JSON."""
     return {reader.name + path: to_sorted_json(v).decode() for path, v in reader.defaults().items()}
 

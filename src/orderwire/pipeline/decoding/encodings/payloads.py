@@ -12,13 +12,13 @@ import pyarrow.compute as pc
 from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import advice, evolution, kinds, unexpected, versions
 from orderwire.pipeline.decoding.conversion import ColumnPath, InexactError, converted, plain
-from orderwire.pipeline.decoding.decoder import PIECES, Decoder, by_row, stored_column
-from orderwire.pipeline.decoding.encodings.columns import Reader, Rows
+from orderwire.pipeline.decoding.decoder import PIECES, RecordDecoder, by_row, stored_column
+from orderwire.pipeline.decoding.encodings.columns import PayloadReader, ValueRows
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.inference import screening
 from orderwire.pipeline.decoding.inference.places import Places
 from orderwire.pipeline.decoding.kinds import Kind, Notation
-from orderwire.pipeline.decoding.notes import Note, NoteKind
+from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.text_values import normalized
 from orderwire.pipeline.decoding.values import UndecodableError, to_json
 from orderwire.pipeline.errors import OptionError
@@ -27,14 +27,14 @@ from orderwire.schemas.fields import Fit
 
 _REASON_MAX = 200
 TYPES_ADVICE = "supply the publisher's .msg or .idl files with --types"
-TEXT = Reader(kinds.EMPTY, note=" (read as text)")
+TEXT = PayloadReader(kinds.EMPTY, note=" (read as text)")
 """Reads each payload as plain text."""
 
 
-class Group(NamedTuple):
+class SchemaGroup(NamedTuple):
     """The records of a batch that share a schema."""
 
-    reader: Reader | str
+    reader: PayloadReader | str
     """Or the reason why they cannot be decoded."""
     rows: np.ndarray
     """Their indexes, ascending."""
@@ -42,8 +42,8 @@ class Group(NamedTuple):
     """The length of the framing before each payload."""
 
 
-class PayloadDecoder(Decoder):
-    """A `Decoder` that also reads binary encodings, and evolves `kind` with writers' schemas."""
+class PayloadDecoder(RecordDecoder):
+    """Also reads binary encodings, and evolves `kind` with writers' schemas."""
 
     def __init__(self, kind: Kind, *, declared_only: bool = False) -> None:
         super().__init__(kind, declared_only=declared_only)
@@ -67,11 +67,11 @@ class PayloadDecoder(Decoder):
             raise
 
     def decode_groups(
-        self, values: pa.Array, groups: Sequence[Group], places: Places | None = None
+        self, values: pa.Array, groups: Sequence[SchemaGroup], places: Places | None = None
     ) -> tuple[pa.Table, dict[int, str]]:
         """Like `decode`, for values that the groups divide among them."""
         for reader, _, _ in groups:
-            if isinstance(reader, Reader):
+            if isinstance(reader, PayloadReader):
                 self.declare(reader.kind, text=reader.read is None, is_ros=reader.is_ros)
         earlier_notes = self.notes
         self._places = places or self._next_places(len(values))
@@ -106,7 +106,7 @@ class PayloadDecoder(Decoder):
         return pa.table([*fields, raw], self._schema)
 
     def _group(
-        self, values: pa.Array, group: Group, reasons: dict[int, str]
+        self, values: pa.Array, group: SchemaGroup, reasons: dict[int, str]
     ) -> Iterator[tuple[pa.Table, np.ndarray]]:
         reader, rows, skip = group
         if isinstance(reader, str):
@@ -128,9 +128,9 @@ class PayloadDecoder(Decoder):
                     {row: reasons[row] + reader.note for row in reasons.keys() & rows.tolist()}
                 )
             return
-        found = Rows(np.arange(len(rows)), np.zeros(len(rows), bool))
+        found = ValueRows(np.arange(len(rows)), np.zeros(len(rows), bool))
         own = reader.kind
-        written = evolution.Writer(own, text=False, is_ros=reader.is_ros).keyed_for(self.kind)
+        written = evolution.SchemaType(own, text=False, is_ros=reader.is_ros).keyed_for(self.kind)
         try:
             records = reader.read(payloads, found)
             if (aligned := evolution.aligned(written, self.kind)) != written:
@@ -145,7 +145,9 @@ class PayloadDecoder(Decoder):
                 for schema, chosen in _by_definition(payloads, rows, definitions, reasons).items():
                     other = reader_of(schema)
                     self.declare(other.kind, text=False, is_ros=True)
-                    yield from self._group(values, Group(other, np.array(chosen), skip), reasons)
+                    yield from self._group(
+                        values, SchemaGroup(other, np.array(chosen), skip), reasons
+                    )
                 return
             if len(rows) == 1:
                 if isinstance(error, MemoryError):  # a corrupt length causes one too
@@ -153,7 +155,7 @@ class PayloadDecoder(Decoder):
                 reasons[int(rows[0])] = _reason(error)
                 return
             for part in np.array_split(rows, min(PIECES, len(rows))):
-                yield from self._group(values, Group(reader, part, skip), reasons)
+                yield from self._group(values, SchemaGroup(reader, part, skip), reasons)
             return
         if not self._declared_only and kinds.exceeds(written, self.kind):
             found.lossy[:] = True
@@ -170,7 +172,7 @@ class PayloadDecoder(Decoder):
         else:
             if self._has_strays:
                 for column, count in screening.counted(fields, self.kind):
-                    self.notes[Note(NoteKind.STRAY, column)] += count
+                    self.notes[Remark(NoteKind.STRAY, column)] += count
             yield pa.table([*fields, pc.if_else(found.lossy, whole, None)], self._schema), rows
 
     def _loosen(self, column: ColumnPath, name: str) -> bool:
@@ -204,12 +206,12 @@ class PayloadDecoder(Decoder):
         return table, rows[kept]
 
 
-def _is_only_text(groups: Sequence[Group]) -> bool:
+def _is_only_text(groups: Sequence[SchemaGroup]) -> bool:
     """Return whether the groups have a single reader, and its payloads are JSON.
 
-    If so, `Decoder.decode` has already given all rows the final type.
+    If so, `RecordDecoder.decode` has already given all rows the final type.
     """
-    readers = [group.reader for group in groups if isinstance(group.reader, Reader)]
+    readers = [group.reader for group in groups if isinstance(group.reader, PayloadReader)]
     return len(readers) == 1 and readers[0].read is None
 
 

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from google.protobuf import descriptor_pb2, json_format
 
 from orderwire.pipeline.decoding.encodings import columns
-from orderwire.pipeline.decoding.encodings.columns import Column, Nesting, Reader, Rows
+from orderwire.pipeline.decoding.encodings.columns import Column, Nesting, PayloadReader, ValueRows
 from orderwire.pipeline.decoding.kinds import ANY_DECIMAL, VALUE, Kind
 from orderwire.pipeline.decoding.values import rounded
 from orderwire.schemas import SchemaError
@@ -32,14 +32,14 @@ def message_name(definition: bytes, indexes: Sequence[int]) -> str:
     return ".".join(filter(None, names))
 
 
-def reader(name: str, definition: bytes) -> Reader:
+def reader(name: str, definition: bytes) -> PayloadReader:
     """Take the full name of a message and a descriptor set."""
     kind = message_class(name, definition)
     column = columns.deepest(partial(_message, kind.DESCRIPTOR, ()))
     if not column.kind.fields:
         column = columns.struct({VALUE: column})
 
-    def read(payloads: pa.Array, rows: Rows) -> pa.Array:
+    def read(payloads: pa.Array, rows: ValueRows) -> pa.Array:
         messages = list(map(kind.FromString, payloads.to_pylist()))
         built = column.build(messages, rows)
         # Fields that the schema lacks show in the size.
@@ -54,7 +54,7 @@ def reader(name: str, definition: bytes) -> Reader:
     def defaults() -> dict[str, Any]:
         return dict(_defaults(kind.DESCRIPTOR, column.kind, ""))
 
-    return Reader(column.kind, read, name=kind.DESCRIPTOR.full_name, defaults=defaults)
+    return PayloadReader(column.kind, read, name=kind.DESCRIPTOR.full_name, defaults=defaults)
 
 
 def _defaults(descriptor: Any, struct: Kind, path: str) -> Iterator[tuple[str, Any]]:
@@ -121,7 +121,7 @@ def _value(field: Any, above: tuple[str, ...], nesting: Nesting) -> Column:
     known = pa.array([each.number for each in field.enum_type.values], pa.int32())
     names = pa.array([each.name for each in field.enum_type.values])
 
-    def build(values: list[Any], _: Rows) -> pa.Array:
+    def build(values: list[Any], _: ValueRows) -> pa.Array:
         numbers = pa.array(values, pa.int32())
         named = names.take(pc.index_in(numbers, known))
         return pc.coalesce(named, numbers.cast(pa.string())) if named.null_count else named
@@ -129,14 +129,14 @@ def _value(field: Any, above: tuple[str, ...], nesting: Nesting) -> Column:
     return Column(Kind("string"), build)
 
 
-def _timestamps(messages: list[Any], rows: Rows) -> pa.Array:
+def _timestamps(messages: list[Any], rows: ValueRows) -> pa.Array:
     seconds, nanos = (
         np.fromiter(map(attrgetter(name), messages), np.int64) for name in ("seconds", "nanos")
     )
     return columns.moments("timestamp", seconds, 1_000_000, nanos, rows)
 
 
-def _decimals(messages: list[Any], rows: Rows) -> pa.Array:
+def _decimals(messages: list[Any], rows: ValueRows) -> pa.Array:
     exact = [columns.decimal_of(each.value, each.scale) for each in messages]
     stored = list(map(rounded, exact))
     rows.lose(np.array([a != b for a, b in zip(exact, stored, strict=True)], bool))

@@ -11,7 +11,7 @@ import pyarrow as pa
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.encodings import columns
-from orderwire.pipeline.decoding.encodings.columns import Column, Nesting, Reader, Rows
+from orderwire.pipeline.decoding.encodings.columns import Column, Nesting, PayloadReader, ValueRows
 from orderwire.pipeline.decoding.kinds import VALUE
 from orderwire.schemas import FieldType, Schema, SchemaError
 from orderwire.schemas.fields import Fit
@@ -30,7 +30,7 @@ RAW = Schema("", "raw")
 @lru_cache(1_024)
 def reader_of(
     schema: Schema, indexes: Sequence[int] = (0,), *, framed: bool = False, fit: Fit = Fit.ESTIMATED
-) -> Reader:
+) -> PayloadReader:
     """Return the reader for a writer's schema. Raises SchemaError.
 
     Args:
@@ -40,7 +40,7 @@ def reader_of(
         fit: Which spare bytes a CDR payload may have.
     """
     if schema == RAW:
-        return Reader(kinds.EMPTY, _keep_raw)
+        return PayloadReader(kinds.EMPTY, _keep_raw)
     if schema.encoding == "avro":
         from orderwire.pipeline.decoding.encodings import avro
 
@@ -56,20 +56,20 @@ def reader_of(
                 f"invalid Protobuf schema {schema.name}".strip() + f": {error}"
             ) from None
     if schema.encoding in ("json", "npy"):
-        return Reader(kinds.of_json(schema), name=schema.name or _title(schema.definition))
+        return PayloadReader(kinds.of_json(schema), name=schema.name or _title(schema.definition))
     return _ros_reader(schema, fit)
 
 
-def _ros_reader(schema: Schema, fit: Fit) -> Reader:
+def _ros_reader(schema: Schema, fit: Fit) -> PayloadReader:
     read_one = schema.reader()  # first, because it explains a missing library
-    from orderwire.pipeline.decoding.encodings.cdr_bulk import BulkReader
+    from orderwire.pipeline.decoding.encodings.cdr_bulk import CdrBulkReader
 
     column = columns.deepest(partial(_column, schema.field_type(), ()))
     if not column.kind.fields:
         column = columns.struct({VALUE: column})
-    in_bulk = BulkReader(schema, column, fit)
+    in_bulk = CdrBulkReader(schema, column, fit)
 
-    def read(payloads: pa.Array, rows: Rows) -> pa.Array:
+    def read(payloads: pa.Array, rows: ValueRows) -> pa.Array:
         if schema.encoding == "cdr" and (records := in_bulk.read(payloads, rows)) is not None:
             return records
         messages = []
@@ -80,7 +80,7 @@ def _ros_reader(schema: Schema, fit: Fit) -> Reader:
                 rows.lose(at)
         return column.build(messages, rows)
 
-    return Reader(column.kind, read, name=schema.name, is_ros=True)
+    return PayloadReader(column.kind, read, name=schema.name, is_ros=True)
 
 
 def _title(definition: bytes) -> str:
@@ -94,7 +94,7 @@ def _title(definition: bytes) -> str:
     return ""
 
 
-def _keep_raw(payloads: pa.Array, rows: Rows) -> pa.Array:
+def _keep_raw(payloads: pa.Array, rows: ValueRows) -> pa.Array:
     rows.lose(slice(None))
     return pa.nulls(len(payloads), pa.struct([]))
 

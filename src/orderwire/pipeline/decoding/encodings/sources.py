@@ -20,7 +20,7 @@ from orderwire.persistence.records import (
     TYPE_VERIFIED,
 )
 from orderwire.persistence.schemas import Awaited, LogSchemas, awaited_by
-from orderwire.pipeline.decoding.encodings.framing import Framing, Reference
+from orderwire.pipeline.decoding.encodings.framing import Framing, SchemaReference
 from orderwire.pipeline.decoding.encodings.keys import defaults_of
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.encodings.ros2_types import SUFFIXES, SuppliedTypes, paths_of
@@ -78,7 +78,7 @@ class SchemaSources:
         decode_keys: bool = False,
         types: TypeFiles = (),
     ) -> None:
-        self.known: dict[Reference, Schema | str] = {}
+        self.known: dict[SchemaReference, Schema | str] = {}
         """The schema of each reference that was looked up, or the reason why there is none."""
         self._log = LogSchemas(client)
         self._late = _LateDefinitions(self._log)
@@ -102,7 +102,7 @@ class SchemaSources:
         self._keys_unframed = unframed
         self.key_defaults: dict[str, str] = {}
         """See `KeyDecoding.defaults`."""
-        self._guessed: set[Reference] = set()
+        self._guessed: set[SchemaReference] = set()
         """The references that were given the schema file without an id."""
         if unframed and (
             registry or set(self._files["value"]) != {None} or set(self._files["key"]) - {None}
@@ -183,7 +183,7 @@ class SchemaSources:
         """Take the schemas of records that do not come from the log, such as those of a bag."""
         for schema in schemas:
             self._log.known[schema.id] = schema
-            self.known[Reference("log", schema.id)] = schema
+            self.known[SchemaReference("log", schema.id)] = schema
 
     def forget_failures(self) -> None:
         """Look unknown ids up again; a registry may have them by now."""
@@ -208,7 +208,7 @@ class SchemaSources:
             self._late.load(awaited)
         return self._log.late.keys() & awaited
 
-    def look_up(self, references: Iterable[Reference]) -> None:
+    def look_up(self, references: Iterable[SchemaReference]) -> None:
         """Look up these references, and add the results to `known`.
 
         Raises SchemaLookupError if a source does not respond, and TopicAccessError.
@@ -216,7 +216,7 @@ class SchemaSources:
         with _SHARED:
             self._look_up(references)
 
-    def _look_up(self, references: Iterable[Reference]) -> None:
+    def _look_up(self, references: Iterable[SchemaReference]) -> None:
         ordered = sorted(references, key=lambda each: (len(each.text), each.text))
         ids = [each.id for each in ordered if isinstance(each.id, str)]
         if unknown := list(filter(self._log.needs_request, ids)):
@@ -237,11 +237,11 @@ class SchemaSources:
                 with suppress(SchemaError):  # the keys are then not decoded
                     self.key_defaults = defaults_of(reader_of(schema)) | self.key_defaults
 
-    def _awaited(self, reference: Reference) -> Awaited | None:
+    def _awaited(self, reference: SchemaReference) -> Awaited | None:
         logged = self._log.known.get(reference.id) if isinstance(reference.id, str) else None
         return awaited_by(logged, reference.type_hash.encode())
 
-    def _find(self, reference: Reference) -> Schema:
+    def _find(self, reference: SchemaReference) -> Schema:
         place, key, topic, type_hash = reference
         if isinstance(key, str):
             found = self._log.known.get(key)

@@ -24,7 +24,7 @@ EXPANDED_BYTES = 1 << 20
 """`batch_bytes` of a format with several rows per record. Each row may come from a few bytes."""
 
 
-class Refused(NamedTuple):
+class RefusedRecords(NamedTuple):
     """Records that have no row."""
 
     records: pa.RecordBatch
@@ -37,7 +37,7 @@ class Refused(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rows:
+class DecodedRows:
     """A decoded batch, without the metadata columns. Each record has rows, or is refused."""
 
     fields: pa.Table
@@ -52,7 +52,7 @@ class Rows:
     """The values of `kinds.KEY_JSON` and `kinds.KEY_IDENTITY`, if keys are decoded."""
     has_schema: bool
     """Whether a writer's schema or the format gave types."""
-    refused: Refused | None = None
+    refused: RefusedRecords | None = None
     sourced: Sourced | None = None
     notes: Notes = field(default_factory=Counter)
     """Counts for the driver."""
@@ -71,7 +71,7 @@ class Rows:
             records=self.records.take(kept),
             types=[each.take(kept) for each in self.types],
             keys=[each.take(kept) for each in self.keys],
-            refused=Refused.among(self.records, reasons),
+            refused=RefusedRecords.among(self.records, reasons),
         )
 
 
@@ -151,5 +151,5 @@ class PayloadFormat(ABC):
         raise NotImplementedError
 
     @abstractmethod
-    def decode(self, records: pa.RecordBatch) -> Rows | None:
+    def decode(self, records: pa.RecordBatch) -> DecodedRows | None:
         """Decode at least one record. Return None if a schema or the contexts are missing."""

@@ -8,8 +8,8 @@ from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_
 from orderwire.persistence.schemas import AWAITED_PATTERN
 from orderwire.pipeline.decoding.encodings.framing import Framing, Grouper, type_columns
 from orderwire.pipeline.decoding.encodings.keys import key_columns
-from orderwire.pipeline.decoding.encodings.payloads import Group
-from orderwire.pipeline.decoding.formats.base import PayloadFormat, Rows
+from orderwire.pipeline.decoding.encodings.payloads import SchemaGroup
+from orderwire.pipeline.decoding.formats.base import DecodedRows, PayloadFormat
 from orderwire.pipeline.decoding.inference.places import Places
 from orderwire.pipeline.decoding.name_columns import header_arrays, topic_keys
 from orderwire.pipeline.decoding.records import header_values
@@ -25,7 +25,7 @@ class BySchema(PayloadFormat):
     The package `encodings` has the readers for each kind of schema.
     """
 
-    def decode(self, records: pa.RecordBatch) -> Rows | None:
+    def decode(self, records: pa.RecordBatch) -> DecodedRows | None:
         """See `PayloadFormat.decode`."""
         groups = value_groups(self.grouper, records, self.value_framing)
         keys = self._key_groups(records) if self.key_framing else []
@@ -33,7 +33,7 @@ class BySchema(PayloadFormat):
             return None
         fields, reasons = self._fields(records, groups)
         readers = (group.reader for group in groups)
-        rows = Rows(
+        rows = DecodedRows(
             fields=fields,
             records=records,
             types=type_columns(records["value"], groups),
@@ -42,12 +42,12 @@ class BySchema(PayloadFormat):
         )
         return rows.refusing(reasons)
 
-    def _key_groups(self, records: pa.RecordBatch) -> list[Group]:
+    def _key_groups(self, records: pa.RecordBatch) -> list[SchemaGroup]:
         in_headers = dict(header_values(records, "__key_schema_id"))
         return self.grouper.groups(records["key"], "key", self.key_framing, {}, in_headers)
 
     def _fields(
-        self, records: pa.RecordBatch, groups: list[Group]
+        self, records: pa.RecordBatch, groups: list[SchemaGroup]
     ) -> tuple[pa.Table, dict[int, str]]:
         """Return the fields of the decodable records, and the others' reasons by index."""
         unreadable = header_values(records, UNREADABLE_HEADERS)
@@ -63,7 +63,7 @@ class BySchema(PayloadFormat):
         return fields, reasons | refused
 
 
-def value_groups(grouper: Grouper, records: pa.RecordBatch, framing: Framing) -> list[Group]:
+def value_groups(grouper: Grouper, records: pa.RecordBatch, framing: Framing) -> list[SchemaGroup]:
     """Divide records by the schemas of their values."""
     rows, names = header_arrays(records, SCHEMA_HEADER)
     named = {

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.pipeline.decoding.csv_header import CSV_HEADER
 from orderwire.pipeline.decoding.csv_lines import REORDERED
-from orderwire.pipeline.decoding.formats.base import EXPANDED_BYTES, Refused, Rows
+from orderwire.pipeline.decoding.formats.base import EXPANDED_BYTES, DecodedRows, RefusedRecords
 from orderwire.pipeline.decoding.formats.by_schema import BySchema
 from orderwire.pipeline.decoding.kinds import Kind, Notation
-from orderwire.pipeline.decoding.notes import Note, NoteKind
+from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.records import header_values, with_values
 from orderwire.pipeline.decoding.text_values import csv_payloads, with_first_line
@@ -36,7 +36,7 @@ class Csv(BySchema):
         )
         return replace(declared, notation=notation)
 
-    def decode(self, records: pa.RecordBatch) -> Rows | None:
+    def decode(self, records: pa.RecordBatch) -> DecodedRows | None:
         """See `PayloadFormat.decode`. An upsert has one row per key, so it must have one line."""
         notation = self.decoder.kind.notation
         assert notation is not None
@@ -46,7 +46,7 @@ class Csv(BySchema):
         rows = super().decode(records)
         if rows is not None and rows.refused is not None:
             rows.notes.update(
-                Note(NoteKind.LONE_HEADER, each) for each in _lone_headers(rows.refused)
+                Remark(NoteKind.LONE_HEADER, each) for each in _lone_headers(rows.refused)
             )
         return rows
 
@@ -81,7 +81,7 @@ def _with_first_lines(records: pa.RecordBatch, notation: Notation) -> pa.RecordB
     return with_values(records, pa.array(values, pa.binary()))
 
 
-def _lone_headers(refused: Refused) -> Iterator[str]:
+def _lone_headers(refused: RefusedRecords) -> Iterator[str]:
     """Yield the headers in another order, except those that their files' other lines carry."""
     first_lines = dict(header_values(refused.records, CSV_HEADER))
     for row, reason in enumerate(refused.reasons):

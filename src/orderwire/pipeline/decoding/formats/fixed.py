@@ -7,7 +7,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.decoding.formats.base import EXPANDED_BYTES, PayloadFormat, Refused, Rows
+from orderwire.pipeline.decoding.formats.base import (
+    EXPANDED_BYTES,
+    DecodedRows,
+    PayloadFormat,
+    RefusedRecords,
+)
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.records import RECORD, with_values
 from orderwire.pipeline.decoding.source_columns import Sourced
@@ -40,7 +45,7 @@ class FixedColumns(PayloadFormat):
         The first columns are those of `RECORD`.
         """
 
-    def decode(self, records: pa.RecordBatch) -> Rows | None:
+    def decode(self, records: pa.RecordBatch) -> DecodedRows | None:
         """See `PayloadFormat.decode`."""
         names = [*RECORD.names, *records.schema.names[len(RECORD) :]]
         if (expanded := self.expand(records.rename_columns(names))) is None:
@@ -51,13 +56,13 @@ class FixedColumns(PayloadFormat):
         # A record's value is repeated for each row, and only has to show a tombstone.
         emptied = with_values(records, pc.binary_slice(records["value"], 0, 0))
         nulls = pa.nulls(len(expanded.records), pa.string())
-        return Rows(
+        return DecodedRows(
             fields=self.decoder.conform(expanded.values, self.columns, raw),
             records=emptied,
             record_of_row=expanded.records,
             types=[nulls, nulls],
             keys=[nulls, nulls] if self.key_framing else [],
             has_schema=True,
-            refused=Refused.among(records, expanded.reasons),
+            refused=RefusedRecords.among(records, expanded.reasons),
             sourced=expanded.sourced,
         )

@@ -5,11 +5,11 @@ from functools import cached_property
 from typing import Any
 
 from orderwire.pipeline.decoding import column_limit, kinds
-from orderwire.pipeline.decoding.column_limit import Share
+from orderwire.pipeline.decoding.column_limit import FieldShare
 from orderwire.pipeline.decoding.kinds import DEPTH_MAX, NAME_LENGTH_MAX, Kind
 
 
-class Layout:
+class RecordLayout:
     """One struct of a record's type."""
 
     def __init__(self, struct: Kind, *, is_nested: bool) -> None:
@@ -36,7 +36,7 @@ class Layout:
             self._record = record
         return self._folded[name.lower()] > 1
 
-    def admits(self, name: str, share: Share) -> bool:
+    def admits(self, name: str, share: FieldShare) -> bool:
         """Return whether a topic may add a field to this struct, provided that it has room."""
         if len(name) > NAME_LENGTH_MAX or (self._is_large and share.is_nearly_used):
             return False
@@ -68,7 +68,7 @@ def count_new_fields(values: list[Any], known: Kind, depth: int = 0) -> int:
         elif isinstance(value, list) and {*map(type, value)} - {type(None)} in ({dict}, {list}):
             items += value
     count = count_new_fields(items, known.element or kinds.UNKNOWN, depth + 1) if items else 0
-    spellings = Layout(known, is_nested=depth > 0).spellings if fields else {}
+    spellings = RecordLayout(known, is_nested=depth > 0).spellings if fields else {}
     for given, own in fields.items():
         name = given if given in known.fields else spellings.get(given.lower(), given)
         if (stray := kinds.stray_key(name, "object")) in known.fields:

@@ -20,8 +20,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.column_limit import TABLE_FIELDS_MAX, Share
-from orderwire.pipeline.decoding.inference.layouts import Layout
+from orderwire.pipeline.decoding.column_limit import TABLE_FIELDS_MAX, FieldShare
+from orderwire.pipeline.decoding.inference.layouts import RecordLayout
 from orderwire.pipeline.decoding.inference.places import Place, is_earlier, overrules
 from orderwire.pipeline.decoding.kinds import (
     DEPTH_MAX,
@@ -151,15 +151,15 @@ class Inference:
     """Fields get no new columns."""
     place: Place = (0, 0, 0)
     """The current record's."""
-    share: Share = dataclasses.field(default_factory=Share)
+    share: FieldShare = dataclasses.field(default_factory=FieldShare)
     """That of the current record's topic."""
     is_oversized: bool = False
     """The current record has too many new fields, so only its top-level scalars are added."""
     zone: str = ""
     """The time zone that a pattern gives to the current record's topic."""
-    _layouts: dict[tuple[int, int], Layout] = dataclasses.field(default_factory=dict)
+    _layouts: dict[tuple[int, int], RecordLayout] = dataclasses.field(default_factory=dict)
 
-    def field_of(self, name: str, record: dict[str, Any], layout: Layout) -> str | None:
+    def field_of(self, name: str, record: dict[str, Any], layout: RecordLayout) -> str | None:
         """Return the field of this name; in another case if that has a given type that suits."""
         if NOT_TEXT.search(name):
             return None
@@ -261,15 +261,15 @@ class Inference:
                 known = kinds.widen(known, inferred, TABLE_FIELDS_MAX, [""])
         return known
 
-    def _layout(self, struct: Kind, depth: int) -> Layout:
-        """Return the cached `Layout` of a struct.
+    def _layout(self, struct: Kind, depth: int) -> RecordLayout:
+        """Return the cached `RecordLayout` of a struct.
 
         The elements of an array share one. It keeps its struct alive, so no id is reused.
         """
         if (key := (id(struct), depth)) not in self._layouts:
             if len(self._layouts) >= _LAYOUTS_MAX:
                 self._layouts.clear()
-            self._layouts[key] = Layout(struct, is_nested=depth > 1)
+            self._layouts[key] = RecordLayout(struct, is_nested=depth > 1)
         return self._layouts[key]
 
     def _fields(

@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Collection, Mapping
 
-from orderwire.pipeline.ingestion.auto.lookahead import Waiting
+from orderwire.pipeline.ingestion.auto.lookahead import WaitingRecords
 from orderwire.pipeline.log.kafka_client import KafkaClient
 
 _LOG = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class LogRetention:
         policies = (self._settings[topic].get("cleanup.policy") for topic in topics)
         return any(policy is None or "compact" in policy for policy in policies)
 
-    def is_near(self, waiting: Mapping[str, Waiting], waited_s: float) -> bool:
+    def is_near(self, waiting: Mapping[str, WaitingRecords], waited_s: float) -> bool:
         """Return whether the records of a topic have used their share of its retention."""
         for topic, records in waiting.items():
             settings = self._settings[topic]
@@ -66,7 +66,7 @@ def _limit(settings: Mapping[str, str], key: str) -> float:
     return value if deletes and value >= 0 else math.inf
 
 
-def _lifetime_s(settings: Mapping[str, str], records: Waiting) -> float:
+def _lifetime_s(settings: Mapping[str, str], records: WaitingRecords) -> float:
     """Return the seconds for which the log keeps these waiting records.
 
     Where timestamps count, a backlog or a slow clock shortens the retention.

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import groupby
 
 from orderwire.pipeline.errors import PipelineError
-from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.selection import TopicSelection
 from orderwire.pipeline.log.client import ReadLimits, fewer_collections
 from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.log.kafka_client import KafkaClient, Polled
@@ -21,7 +21,7 @@ NAMES_MAX = 100_000
 
 
 @dataclass
-class Waiting:
+class WaitingRecords:
     """The uncommitted records of one Kafka topic."""
 
     oldest_ms: float = math.inf
@@ -32,7 +32,7 @@ class Waiting:
 
 
 @dataclass
-class Found:
+class SurveyedContent:
     """What the records since the previous survey include."""
 
     has_alarm: bool = False
@@ -49,9 +49,9 @@ class Lookahead:
     """
 
     def __init__(
-        self, client: KafkaClient, selection: Selection, alarm_topics: Sequence[str]
+        self, client: KafkaClient, selection: TopicSelection, alarm_topics: Sequence[str]
     ) -> None:
-        self.waiting: dict[str, Waiting] = {}
+        self.waiting: dict[str, WaitingRecords] = {}
         self._client = client
         self._selection = selection
         self._alarm_topics = Exclusion(alarm_topics)
@@ -69,28 +69,28 @@ class Lookahead:
         self._positions = ends
         return ranges
 
-    def skip(self, ranges: Sequence[OffsetRange]) -> Found:
+    def skip(self, ranges: Sequence[OffsetRange]) -> SurveyedContent:
         """Count these records without reading them. Any of them may be an alarm."""
         for each in ranges:
-            self.waiting.setdefault(each.topic, Waiting()).records += each.end - each.start
-        return Found(has_alarm=True, is_complete=True)
+            self.waiting.setdefault(each.topic, WaitingRecords()).records += each.end - each.start
+        return SurveyedContent(has_alarm=True, is_complete=True)
 
-    def read(self, ranges: Sequence[OffsetRange], bytes_max: int) -> Found:
+    def read(self, ranges: Sequence[OffsetRange], bytes_max: int) -> SurveyedContent:
         """Read these records, or about `bytes_max` of them."""
         if not ranges:
-            return Found(is_complete=True)
+            return SurveyedContent(is_complete=True)
         try:
             with fewer_collections(ReadLimits()):
                 return self._read(ranges, bytes_max)
         except PipelineError:  # the batch reads the same records, and handles the failure
-            return Found()
+            return SurveyedContent()
 
     def clear(self) -> None:
         """Forget the waiting records, after their commit."""
         self.waiting = {}
 
-    def _read(self, ranges: Sequence[OffsetRange], bytes_max: int) -> Found:
-        found = Found()
+    def _read(self, ranges: Sequence[OffsetRange], bytes_max: int) -> SurveyedContent:
+        found = SurveyedContent()
         read_bytes = 0
         with closing(self._client.read_many(ranges)) as chunks:
             for chunk in chunks:
@@ -109,13 +109,13 @@ class Lookahead:
         """Add records to `waiting`, and return their size."""
         _, first_ms = records[0].timestamp()
         size_bytes = sum(map(len, records))
-        waiting = self.waiting.setdefault(topic, Waiting())
+        waiting = self.waiting.setdefault(topic, WaitingRecords())
         waiting.oldest_ms = min(waiting.oldest_ms, first_ms)
         waiting.records += len(records)
         waiting.size_bytes += size_bytes
         return size_bytes
 
-    def _classify(self, name: str, found: Found) -> None:
+    def _classify(self, name: str, found: SurveyedContent) -> None:
         is_alarm = self._is_alarm.get(name)
         if is_alarm is None:
             levels = name.split("/")

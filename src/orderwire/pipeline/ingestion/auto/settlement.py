@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from orderwire.persistence.status.runs import Source
-from orderwire.pipeline.account.evidence import Settled
+from orderwire.persistence.status.runs import StatusSource
+from orderwire.pipeline.account.evidence import SettledSurvey
 from orderwire.pipeline.account.readings import Surveyed
 
 
@@ -26,7 +26,7 @@ class Settlement:
         """The other streams, by Kafka topic. They stay listed if their run is forgotten."""
 
     def annotate(
-        self, logs: Mapping[str, Surveyed], sources: Iterable[Source], *, is_waiting: bool
+        self, logs: Mapping[str, Surveyed], sources: Iterable[StatusSource], *, is_waiting: bool
     ) -> dict[str, Surveyed]:
         """Return a survey with its `settled`, given the status that was read before it."""
         if not is_waiting:
@@ -43,6 +43,6 @@ class Settlement:
         annotated = dict(logs)
         for name, ends in self._ends.items():
             if ends != logs[name].ends:
-                settled = Settled(ends, frozenset(self._active[name]))
+                settled = SettledSurvey(ends, frozenset(self._active[name]))
                 annotated[name] = replace(logs[name], settled=settled)
         return annotated

@@ -19,10 +19,10 @@ from time import monotonic
 
 from orderwire.pipeline.ingestion.auto.incidents import Incidents
 from orderwire.pipeline.ingestion.auto.log_retention import LogRetention
-from orderwire.pipeline.ingestion.auto.lookahead import Found, Lookahead
+from orderwire.pipeline.ingestion.auto.lookahead import Lookahead, SurveyedContent
 from orderwire.pipeline.ingestion.brokers import NativeBrokers
 from orderwire.pipeline.ingestion.planner import Planner
-from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.selection import TopicSelection
 from orderwire.pipeline.ingestion.status_watch import StatusWatch
 
 _LOG = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ class AutoTrigger:
 
     def __init__(
         self,
-        selection: Selection,
+        selection: TopicSelection,
         planner: Planner,
         status: StatusWatch,
         alarm_topics: Sequence[str],
@@ -127,14 +127,14 @@ class AutoTrigger:
         self._is_behind = False
         self._lookahead.clear()
 
-    def _look_ahead(self) -> Found:
+    def _look_ahead(self) -> SurveyedContent:
         elapsed_s = max(POLL_S, monotonic() - self._surveyed_at)
         self._surveyed_at = monotonic()
         ranges = self._lookahead.advance(*self._planner.backlog())
         records = sum(each.end - each.start for each in ranges)
         enough = self._scale * ENOUGH_RECORDS
         if records > enough:
-            found = Found()
+            found = SurveyedContent()
         elif records / elapsed_s >= enough / BUSY_S:
             found = self._lookahead.skip(ranges)
         else:

@@ -27,14 +27,14 @@ from orderwire.pipeline.decoding.encodings.ros2_types import paths_of
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.decoding.kinds import FILE_COLUMNS, NAME_COLUMNS
 from orderwire.pipeline.errors import OptionError, PipelineError
-from orderwire.pipeline.ingestion.bags.ledger import Ledger
+from orderwire.pipeline.ingestion.bags.ledger import BagLedger
 from orderwire.pipeline.ingestion.bags.presence import Undone
-from orderwire.pipeline.ingestion.bags.robots import Robot
+from orderwire.pipeline.ingestion.bags.robots import BagRobot
 from orderwire.pipeline.ingestion.bags.tasks import (
-    Divided,
-    Piece,
-    Share,
-    Staged,
+    BagPiece,
+    BagShare,
+    DividedShare,
+    StagedPieces,
     divide_all,
     survey,
 )
@@ -115,7 +115,7 @@ def ingest_files(
     staging = lake.root / "_staging" / "bags" / uuid.uuid4().hex
     with lake.lock("bags", "ingest of files"), described(spark, "ingest of files"):
         remove_folder(staging.parent)
-        ledger = Ledger(lake)
+        ledger = BagLedger(lake)
         run = _Run(spark, lake, ledger, staging, folders, known, robot, sources, retry_dead_letters)
         try:
             for number, shares in enumerate(run.rounds(paths)):
@@ -205,7 +205,7 @@ def table_of(topic: str) -> str:
 class _Found(NamedTuple):
     """A channel's messages in one block."""
 
-    piece: Piece
+    piece: BagPiece
     schema: Schema
     messages: int
     size: int
@@ -215,7 +215,7 @@ class _Found(NamedTuple):
 class _Run:
     spark: SparkSession
     lake: Lake
-    ledger: Ledger
+    ledger: BagLedger
     staging: Location
     folders: dict[Location, _Folder]
     types: Ros2Types
@@ -236,12 +236,12 @@ class _Run:
     undecodable: set[tuple[str, Schema | None]] = field(default_factory=set)
     """The topics and schemas whose messages are stored undecoded."""
     contents: dict[Location, dict[tuple[int, str], Expected]] = field(default_factory=dict)
-    """With a robot, `Divided.contents` of each file."""
+    """With a robot, `DividedShare.contents` of each file."""
 
     def __post_init__(self) -> None:
-        self._live = None if self.robot is None else Robot(self.lake, self.robot, self.staging)
+        self._live = None if self.robot is None else BagRobot(self.lake, self.robot, self.staging)
 
-    def rounds(self, paths: Sequence[Location]) -> Iterator[list[Share]]:
+    def rounds(self, paths: Sequence[Location]) -> Iterator[list[BagShare]]:
         context = self.spark.sparkContext
         cores = context.defaultParallelism
         surveys = context.parallelize(paths, min(len(paths), TASKS_PER_CORE * cores))
@@ -250,7 +250,7 @@ class _Run:
         self.layouts = dict(zip(paths, layouts, strict=True))
         total = sum(block.size for layout in layouts for block in layout.blocks)
         task_bytes = min(max(total // (2 * cores), TASK_BYTES_MIN), TASK_BYTES_MAX)
-        shares: list[Share] = []
+        shares: list[BagShare] = []
         for path, layout in self.layouts.items():
             compressed = self.folders[path.parent].manifest.compressed
             if layout.cut_at is not None:
@@ -259,11 +259,11 @@ class _Run:
             for blocks in groups_of(layout.blocks, sizes, task_bytes) if layout.identity else ():
                 folder = self.staging / str(len(shares))
                 defined = layout.counts is not None
-                shares.append(Share(path, layout.identity, blocks, defined, folder, compressed))
+                shares.append(BagShare(path, layout.identity, blocks, defined, folder, compressed))
         sizes = [sum(block.size for block in share.blocks) for share in shares]
         yield from map(list, groups_of(shares, sizes, ROUND_BYTES_PER_CORE * cores))
 
-    def divide(self, shares: list[Share]) -> list[tuple[Share, Divided]]:
+    def divide(self, shares: list[BagShare]) -> list[tuple[BagShare, DividedShare]]:
         """Stage the messages of the blocks that are not finished."""
         context = self.spark.sparkContext
         finished = context.broadcast(self.ledger.finished())
@@ -283,8 +283,8 @@ class _Run:
                 self.contents.setdefault(share.path, {}).update(report.contents)
         return divided
 
-    def find_undone(self, reports: list[tuple[Share, Divided]]) -> dict[str, Undone]:
-        """Return `Presence.undone` for each table, and report the rows that stay out."""
+    def find_undone(self, reports: list[tuple[BagShare, DividedShare]]) -> dict[str, Undone]:
+        """Return `BlockPresence.undone` for each table, and report the rows that stay out."""
         tables: dict[str, dict[str, Expected]] = defaultdict(dict)
         owners: dict[str, Location] = {}
         for share, report in reports:
@@ -313,7 +313,7 @@ class _Run:
                     )
         return undone
 
-    def land(self, shares: list[Share]) -> None:
+    def land(self, shares: list[BagShare]) -> None:
         reports = self.divide(shares)
         self.check_robots()
         if any((undone := self.find_undone(reports)).values()):
@@ -442,7 +442,9 @@ class _Run:
             problems += manifest.reconcile(topics[location], whole)
         return [*problems, *self.refused.values()]
 
-    def by_table(self, reports: list[tuple[Share, Divided]]) -> dict[str, dict[str, list[_Found]]]:
+    def by_table(
+        self, reports: list[tuple[BagShare, DividedShare]]
+    ) -> dict[str, dict[str, list[_Found]]]:
         """Return table → block digest → messages. Of a copied block, only the first counts."""
         for share, report in reports:
             self.skipped[share.path] += report.damage
@@ -453,7 +455,7 @@ class _Run:
             for number, blocks in report.channels.items():
                 channel = self.layouts[share.path].definitions.channel(number)
                 staged = share.folder / f"{number}.arrow"
-                piece = Piece(
+                piece = BagPiece(
                     staged,
                     blocks=(),
                     path=str(share.path),
@@ -472,7 +474,7 @@ class _Run:
                         tables[table_of(channel.topic)][digest].append(found)
         return tables
 
-    def schema_for(self, piece: Piece, schema: Schema | None) -> Schema:
+    def schema_for(self, piece: BagPiece, schema: Schema | None) -> Schema:
         """Return the schema of a piece's messages, or `RAW` if they cannot be decoded."""
         if (piece.topic, schema) in self.undecodable:
             return RAW
@@ -487,7 +489,7 @@ class _Run:
             return RAW
         return usable
 
-    def completed(self, piece: Piece, schema: Schema) -> Schema:
+    def completed(self, piece: BagPiece, schema: Schema) -> Schema:
         """Return the bag's own schema if it is usable, or else a fitting one of the known types.
 
         Bags from before ROS 2 Iron have no definitions in SQLite.
@@ -503,16 +505,16 @@ class _Run:
         return schema
 
 
-def _payloads(piece: Piece) -> Iterator[bytes]:
-    for batch in Staged((piece,)).records():
+def _payloads(piece: BagPiece) -> Iterator[bytes]:
+    for batch in StagedPieces((piece,)).records():
         for value in batch["value"]:
             yield value.as_py()
 
 
-def _parts(found: list[_Found], cores: int) -> list[Staged]:
+def _parts(found: list[_Found], cores: int) -> list[StagedPieces]:
     """Group messages into tasks, each of which writes one file."""
-    blocks: dict[Piece, list[int]] = defaultdict(list)
-    sizes: Counter[Piece] = Counter()
+    blocks: dict[BagPiece, list[int]] = defaultdict(list)
+    sizes: Counter[BagPiece] = Counter()
     for each in found:
         piece = each.piece._replace(blocks=())
         blocks[piece] += each.piece.blocks
@@ -521,5 +523,5 @@ def _parts(found: list[_Found], cores: int) -> list[Staged]:
     parts = []
     for group in groups_of(sizes, sizes.values(), task_bytes):
         pieces = tuple(piece._replace(blocks=tuple(blocks[piece])) for piece in group)
-        parts.append(Staged(pieces, sum(sizes[piece] for piece in group)))
+        parts.append(StagedPieces(pieces, sum(sizes[piece] for piece in group)))
     return parts

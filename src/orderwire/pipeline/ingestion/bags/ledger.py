@@ -22,7 +22,7 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.tabular.locations import Location, files_under, put
 
 
-class Plan(msgspec.Struct):
+class BagPlan(msgspec.Struct):
     """The content of `LAKE/_bags/APPLICATION.json`."""
 
     version: Literal[1]
@@ -34,7 +34,7 @@ class Plan(msgspec.Struct):
     """Where unfinished files ended, by identity. If one grows, a block must end there again."""
 
 
-class Ledger:
+class BagLedger:
     """The stored plans. Its creator holds the lock of the lake's bags."""
 
     def __init__(self, lake: Lake) -> None:
@@ -67,8 +67,8 @@ class Ledger:
                 else:
                     self._open[table][application] = blocks
 
-    def _unknown_plans(self) -> Iterator[tuple[str, Plan]]:
-        decode = msgspec.json.Decoder(Plan).decode
+    def _unknown_plans(self) -> Iterator[tuple[str, BagPlan]]:
+        decode = msgspec.json.Decoder(BagPlan).decode
         for file in files_under(self._lake.root / FOLDER):
             if file.suffix == ".json" and file.stem not in self._known:
                 yield file.stem, parsed(decode, file.read_bytes(), f"cannot read {file}", LakeError)
@@ -82,12 +82,12 @@ class Ledger:
 
     def check_rows(
         self, table: str, blocks: Mapping[str, Expected], staging: Location, *, retry: bool = False
-    ) -> Steps[presence.Presence]:
+    ) -> Steps[presence.BlockPresence]:
         """Compare planned blocks with a table's rows, and hold only those that it has not lost."""
         self._lake.declare(table)
         blocks = {key: each for key, each in blocks.items() if key not in self._checked[table]}
         if not blocks or self._lake.version(table) is None:
-            return presence.Presence(undone={}, unrecorded=set(), deleted=0, erased=0)
+            return presence.BlockPresence(undone={}, unrecorded=set(), deleted=0, erased=0)
         plans = self._committed[table]
         found = yield from presence.check(self._lake, table, blocks, plans, staging, retry=retry)
         self._checked[table].update(blocks)
@@ -130,7 +130,7 @@ class Ledger:
             digests = sorted(set[str]().union(*new.values()))
             index = {digest: at for at, digest in enumerate(digests)}
             tables = {table: sorted(map(index.__getitem__, new[table])) for table in sorted(new)}
-            plan = Plan(version=1, blocks=digests, tables=tables, cuts=dict(cuts))
+            plan = BagPlan(version=1, blocks=digests, tables=tables, cuts=dict(cuts))
             content = msgspec.json.encode(plan)
             application = _named_after(content)
             while application in self._known:  # a restore has undone an equal plan

@@ -49,10 +49,10 @@ _PRINTS = pa.schema(
         ("hash", pa.int32()),
     ]
 )
-"""The fields of `Print`, and a part of the digest that assigns it to a `Bucket`."""
+"""The fields of `Print`, and a part of the digest that assigns it to a `MatchBucket`."""
 
 
-class DataFile(NamedTuple):
+class BagDataFile(NamedTuple):
     """A file with rows of a table."""
 
     path: str
@@ -79,7 +79,7 @@ class StagePrints:
     live_us: tuple[int, int] | None = None
     """Selects the rows of this interval that came from the log."""
 
-    def __call__(self, file: DataFile) -> Prints | None:
+    def __call__(self, file: BagDataFile) -> Prints | None:
         """Return None if the file has no such row."""
         writer = PartWriter(self.folder)
         bounds: list[int] = []
@@ -91,7 +91,7 @@ class StagePrints:
         ((name, rows),) = writer.close().items()
         return Prints(str(self.folder / name), rows, min(bounds), max(bounds))
 
-    def _read(self, file: DataFile) -> Iterator[pa.Table]:
+    def _read(self, file: BagDataFile) -> Iterator[pa.Table]:
         fields = [each for each in self.columns if each.name not in RESERVED - {"_raw"}]
         schema = pa.schema([*fields, TIME, METADATA.field("_offset"), *FILE_COLUMNS, *NAME_COLUMNS])
         wanted = (pc.field("_robot") == self.robot) & pc.field(TIME.name).is_valid()
@@ -109,7 +109,7 @@ class StagePrints:
             yield pa.table([times, digests, *positions, hashes], schema=_PRINTS)
 
 
-class Bucket(NamedTuple):
+class MatchBucket(NamedTuple):
     """The share of a table's prints that one task pairs. Equal messages are in the same one."""
 
     number: int
@@ -118,7 +118,7 @@ class Bucket(NamedTuple):
 
 
 def pair_prints(
-    folder: Location, messages: Sequence[Prints], live: Sequence[Prints], bucket: Bucket
+    folder: Location, messages: Sequence[Prints], live: Sequence[Prints], bucket: MatchBucket
 ) -> list[str]:
     """List the messages that have a live row, by the path of their bag. Return the new files."""
     found = recorded_live(_prints_in(messages, bucket), _prints_in(live, bucket))
@@ -128,7 +128,7 @@ def pair_prints(
     return _stage_list(folder, [pa.table([keys, offsets], schema=LISTED)])
 
 
-def _prints_in(staged: Sequence[Prints], bucket: Bucket) -> Iterator[Print]:
+def _prints_in(staged: Sequence[Prints], bucket: MatchBucket) -> Iterator[Print]:
     for each in staged:
         for batch in file_batches(each.path, _PRINTS):
             own = batch.filter(batch["hash"].to_numpy() % bucket.buckets == bucket.number)
@@ -173,7 +173,7 @@ class BlockSearch(NamedTuple):
     """A search of one file for the rows that an earlier ingest has made of some blocks."""
 
     table: str
-    file: DataFile
+    file: BagDataFile
     columns: pa.Schema
     """The columns with a row's partition, offset and log time."""
     blocks: pa.Table

@@ -15,8 +15,8 @@ import pyarrow as pa
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.ingestion.bags.matching import (
+    BagDataFile,
     BlockSearch,
-    DataFile,
     count_block_rows,
     list_block_rows,
 )
@@ -36,7 +36,7 @@ _LOG = logging.getLogger(__name__)
 Undone = dict[str, tuple[Present, ...]]
 
 
-class Presence(NamedTuple):
+class BlockPresence(NamedTuple):
     """The result of comparing blocks, named by their digests, with a table's rows."""
 
     undone: Undone
@@ -57,7 +57,7 @@ def check(
     staging: Location,
     *,
     retry: bool = False,
-) -> Steps[Presence]:
+) -> Steps[BlockPresence]:
     """Compare an existing table with planned blocks. `plans` are those that it has committed.
 
     With `retry`, first delete their dead letters, so that those messages count as lost.
@@ -92,7 +92,7 @@ def check(
         listed = yield Tasks(partial(list_block_rows, staging), searches)
         files = tuple(file for own in listed for file in own)
         remaining |= {key: (Present(files, key),) for key in partly if files}
-    return Presence(
+    return BlockPresence(
         remaining,
         {key for key in blocks.keys() - held if rows[key] or key in erased},
         sum(max(0, missing[key]) for key in held - undone - erased),
@@ -170,5 +170,5 @@ def _searches(lake: Lake, name: str, blocks: Mapping[str, Expected]) -> Iterator
         if low is not None and high is not None and not any(low <= p <= high for p in partitions):
             continue
         check_readable(table, [file])
-        stored = DataFile(file, table.partition(file), about["size_bytes"])
+        stored = BagDataFile(file, table.partition(file), about["size_bytes"])
         yield BlockSearch(name, stored, columns, wanted)

@@ -20,12 +20,12 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.bags import presence
 from orderwire.pipeline.ingestion.bags.matching import (
     TOLERANCE_MAX_US,
-    Bucket,
-    DataFile,
+    BagDataFile,
+    MatchBucket,
     StagePrints,
     pair_prints,
 )
-from orderwire.pipeline.ingestion.bags.tasks import Staged, full_name
+from orderwire.pipeline.ingestion.bags.tasks import StagedPieces, full_name
 from orderwire.pipeline.journal.bag_positions import Expected
 from orderwire.pipeline.sequences.spans import EARLIEST_MS
 from orderwire.pipeline.spark.steps import TASK_BYTES, Steps, Tasks
@@ -38,7 +38,7 @@ BUCKET_ROWS = 400_000
 """The prints that one task holds in memory to pair them."""
 
 
-class Robot:
+class BagRobot:
     """The `robot` of one ingest of files. Its methods raise PipelineError."""
 
     def __init__(self, lake: Lake, name: str, staging: Location) -> None:
@@ -61,8 +61,12 @@ class Robot:
                 )
 
     def without_live(
-        self, table: str, parts: Sequence[Staged], columns: pa.Schema, files: Sequence[Location]
-    ) -> Steps[list[Staged] | None]:
+        self,
+        table: str,
+        parts: Sequence[StagedPieces],
+        columns: pa.Schema,
+        files: Sequence[Location],
+    ) -> Steps[list[StagedPieces] | None]:
         """Return the parts without the messages that have a live row; None if none has one.
 
         `files` are the parts' decoded files.
@@ -70,7 +74,7 @@ class Robot:
         if not (files and self.has_live_rows and self._lake.rows(table)):
             return None
         size = sum(part.size_bytes for part in parts) // len(files)
-        decoded = [DataFile(str(file), partition=None, size_bytes=size) for file in files]
+        decoded = [BagDataFile(str(file), partition=None, size_bytes=size) for file in files]
         staged = yield Tasks(StagePrints(self._staging, columns, self._name), decoded)
         if not (messages := list(filter(None, staged))):
             return None
@@ -86,16 +90,16 @@ class Robot:
         rows = sum(each.rows for each in (*messages, *live))
         count = ceil(rows / BUCKET_ROWS)
         size = TASK_BYTES * min(rows, BUCKET_ROWS) // BUCKET_ROWS
-        buckets = [Bucket(number, count, size) for number in range(count)]
+        buckets = [MatchBucket(number, count, size) for number in range(count)]
         listed = yield Tasks(partial(pair_prints, self._staging, messages, live), buckets)
         known = tuple(file for own in listed for file in own)
         return [part.without(known) for part in parts] if known else None
 
-    def _files_during(self, name: str, span_us: tuple[int, int]) -> list[DataFile]:
+    def _files_during(self, name: str, span_us: tuple[int, int]) -> list[BagDataFile]:
         table = self._lake.existing(name)
         check_readable(table)
         return [
-            DataFile(path, table.partition(path), entry["size_bytes"])
+            BagDataFile(path, table.partition(path), entry["size_bytes"])
             for path, entry in table.files.items()
             if _may_have(span_us, entry)
         ]

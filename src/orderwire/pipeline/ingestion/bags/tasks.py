@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.bags.blocks import Details, Record
+from orderwire.bags.blocks import BagRecord, SampleDetails
 from orderwire.bags.files import BagFile
 from orderwire.bags.layout import BagError, Block, Definitions, Layout
 from orderwire.kernel.names import topic_name
@@ -58,7 +58,7 @@ def survey(cuts: Mapping[str, Collection[int]], path: Location) -> Layout:
             return Layout(damage=str(error))
 
 
-class Share(NamedTuple):
+class BagShare(NamedTuple):
     """The blocks of one file that one task reads."""
 
     path: Location
@@ -73,7 +73,7 @@ class Share(NamedTuple):
 
 
 @dataclass
-class Divided:
+class DividedShare:
     """A task's report on the messages that it has staged from one share."""
 
     definitions: Definitions = field(default_factory=Definitions)
@@ -90,7 +90,7 @@ class Divided:
     """The same for all blocks."""
 
 
-def divide_all(finished: Any, planned: Any, shares: Sequence[Share]) -> list[Divided]:
+def divide_all(finished: Any, planned: Any, shares: Sequence[BagShare]) -> list[DividedShare]:
     """Stage the messages of some shares of one file, except those that the tables hold.
 
     `finished` and `planned` are broadcasts of the ledger's sets.
@@ -99,12 +99,12 @@ def divide_all(finished: Any, planned: Any, shares: Sequence[Share]) -> list[Div
         return [_divide(file, share, finished.value, planned.value) for share in shares]
 
 
-def _divide(file: BagFile, share: Share, finished: set[str], planned: set[str]) -> Divided:
+def _divide(file: BagFile, share: BagShare, finished: set[str], planned: set[str]) -> DividedShare:
     if isinstance(share.folder, Path):
         if not share.folder.parent.is_dir():
             raise LakeError(f"an executor cannot see {share.folder.parent}. {NOT_SHARED}")
         share.folder.mkdir(exist_ok=True)
-    report = Divided()
+    report = DividedShare()
     definitions = Definitions()
     rows: dict[int, list[tuple[Any, ...]]] = defaultdict(list)
     for block in share.blocks:
@@ -159,7 +159,7 @@ def _partition(identity: str) -> int:
 
 
 def _expected(
-    identity: str, offset: int, digest: str, messages: list[tuple[Record, Details]]
+    identity: str, offset: int, digest: str, messages: list[tuple[BagRecord, SampleDetails]]
 ) -> dict[tuple[int, str], Expected]:
     times = defaultdict(list)
     for each, _ in messages:
@@ -173,10 +173,10 @@ def _expected(
 
 def _runs(
     identity: str,
-    messages: list[tuple[Record, Details]],
+    messages: list[tuple[BagRecord, SampleDetails]],
     definitions: Definitions,
     planned: set[str],
-) -> Iterator[tuple[int, str, list[tuple[Record, Details]]]]:
+) -> Iterator[tuple[int, str, list[tuple[BagRecord, SampleDetails]]]]:
     """Yield the first id, digest and messages of each part of a block of SQLite rows.
 
     If the file has grown, an earlier plan has a part of the block, which must end there again.
@@ -203,7 +203,7 @@ class Present(NamedTuple):
     key: str
 
 
-class Piece(NamedTuple):
+class BagPiece(NamedTuple):
     """The messages of one channel in some blocks of one share."""
 
     staged: Location
@@ -219,19 +219,19 @@ class Piece(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Staged:
+class StagedPieces:
     """The pieces that one task decodes."""
 
-    pieces: tuple[Piece, ...]
+    pieces: tuple[BagPiece, ...]
     size_bytes: int = 0
 
-    def without(self, files: tuple[str, ...]) -> "Staged":
+    def without(self, files: tuple[str, ...]) -> "StagedPieces":
         """Leave out further messages, which these files list by the path of their bag."""
         pieces = (
             piece._replace(present=(*piece.present, Present(files, piece.path)))
             for piece in self.pieces
         )
-        return Staged(tuple(pieces), self.size_bytes)
+        return StagedPieces(tuple(pieces), self.size_bytes)
 
     def records(self) -> Iterator[pa.RecordBatch]:
         """See `Stored.records`."""
@@ -245,7 +245,7 @@ class Staged:
                         yield _records(kept, piece)
 
 
-def _present_offsets(piece: Piece) -> pa.ChunkedArray:
+def _present_offsets(piece: BagPiece) -> pa.ChunkedArray:
     chunks = []
     for files, key in piece.present:
         wanted = pc.field("key") == key
@@ -260,7 +260,7 @@ def full_name(robot: str, topic: str) -> str:
     return f"{robot}/{topic_name(topic.removeprefix('/'))}"
 
 
-def _records(batch: pa.RecordBatch, piece: Piece) -> pa.RecordBatch:
+def _records(batch: pa.RecordBatch, piece: BagPiece) -> pa.RecordBatch:
     def repeated(name: str, value: object) -> pa.Array:
         return pa.repeat(pa.scalar(value, _ROWS.field(name).type), len(batch))
 

@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.rows import RowMaker
-from orderwire.pipeline.ingestion.fleet.tasks import Staged
+from orderwire.pipeline.ingestion.fleet.tasks import StagedRecords
 from orderwire.pipeline.ingestion.typed.task import Decoded, DecodeTask
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
 from orderwire.pipeline.spark.steps import Bundle, Call, call_each
@@ -28,7 +28,9 @@ def by_type(calls: Sequence[Call]) -> list[Bundle]:
     """Bundle the calls that decode in the same way, up to `BATCH_BYTES`."""
     candidates: dict[frozenset[Any], list[list[int]]] = defaultdict(list)
     for index, (task, part) in enumerate(calls):
-        if not (isinstance(task, DecodeTask) and isinstance(part, Staged) and _has_ros_type(task)):
+        if not (
+            isinstance(task, DecodeTask) and isinstance(part, StagedRecords) and _has_ros_type(task)
+        ):
             continue
         groups = candidates[frozenset(task.schemas)]
         for group in groups:
@@ -47,7 +49,7 @@ def _has_ros_type(task: DecodeTask) -> bool:
     return encodings == {"cdr"} and bool(task.kind.fields)
 
 
-def _decode_together(calls: Sequence[tuple[Any, Staged]]) -> list[Decoded]:
+def _decode_together(calls: Sequence[tuple[Any, StagedRecords]]) -> list[Decoded]:
     tasks: list[DecodeTask] = [task for task, _ in calls]
     inputs = [pa.Table.from_batches(part.records()) for _, part in calls]
     (records,) = pa.concat_tables(inputs).combine_chunks().to_batches()

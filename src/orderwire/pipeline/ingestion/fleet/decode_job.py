@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from orderwire.pipeline.ingestion.fleet.tasks import Staged
+from orderwire.pipeline.ingestion.fleet.tasks import StagedRecords
 from orderwire.pipeline.spark.steps import Call, call_each
 from orderwire.pipeline.storage.staged_files import download_small
 
@@ -13,11 +13,11 @@ _Run = Callable[[Sequence[Call]], list[Any]]
 
 def run_task(bundles: Sequence[tuple[_Run, Sequence[Call]]]) -> list[list[Any]]:
     """Return the results of each bundle. A table that may not be written gets its error instead."""
-    parts = [item for _, calls in bundles for _, item in calls if isinstance(item, Staged)]
+    parts = [item for _, calls in bundles for _, item in calls if isinstance(item, StagedRecords)]
     loaded = download_small([extent for part in parts for extent in part.extents])
 
     def with_content(item: Any) -> Any:
-        return replace(item, loaded=loaded) if isinstance(item, Staged) else item
+        return replace(item, loaded=loaded) if isinstance(item, StagedRecords) else item
 
     return [
         _outcomes(run, [(function, with_content(item)) for function, item in calls])

@@ -28,25 +28,31 @@ from orderwire.persistence.schemas import Awaited
 from orderwire.pipeline.decoding import assembly
 from orderwire.pipeline.errors import DataLossError, LakeError, OptionError
 from orderwire.pipeline.ingestion.bags.ingest import ROUND_BYTES_PER_CORE, TASK_BYTES_MAX
-from orderwire.pipeline.ingestion.fleet.members import Members
+from orderwire.pipeline.ingestion.fleet.members import FleetTables
 from orderwire.pipeline.ingestion.fleet.refill import Refill
 from orderwire.pipeline.ingestion.fleet.routes import Routes
 from orderwire.pipeline.ingestion.fleet.stable_types import StableLanding
-from orderwire.pipeline.ingestion.fleet.table import Change, FleetTable
-from orderwire.pipeline.ingestion.fleet.tasks import REFUSED, Divide, Divided, Group, Staged
+from orderwire.pipeline.ingestion.fleet.table import FleetChange, FleetTable
+from orderwire.pipeline.ingestion.fleet.tasks import (
+    REFUSED,
+    Divide,
+    DividedRecords,
+    StagedRecords,
+    TableKey,
+)
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination
 from orderwire.pipeline.ingestion.options import IngestOptions
-from orderwire.pipeline.ingestion.planner import Batch, Planner
+from orderwire.pipeline.ingestion.planner import IngestBatch, Planner
 from orderwire.pipeline.ingestion.resume import Resume
-from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.selection import TopicSelection
 from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
-from orderwire.pipeline.ingestion.typed.inputs import Input, letters_of
+from orderwire.pipeline.ingestion.typed.inputs import TaskInput, letters_of
 from orderwire.pipeline.ingestion.typed.landing import check_table_name
 from orderwire.pipeline.journal import fleet_migration
 from orderwire.pipeline.journal.fleet_layout import POSITION, STAGED, home_of
-from orderwire.pipeline.journal.records import FleetBatch, Records
+from orderwire.pipeline.journal.records import CommitRecords, FleetBatch
 from orderwire.pipeline.journal.state import named
 from orderwire.pipeline.log import offsets, shares
 from orderwire.pipeline.log.exclusion import RecordFilter
@@ -70,7 +76,7 @@ _NO_ROWS = pa.schema([("batch", pa.int64())])
 
 
 @dataclass
-class Fleet(Destination):
+class FleetDestination(Destination):
     """The destination of `ingest_fleet`: a typed table per topic or type."""
 
     spark: SparkSession
@@ -95,7 +101,7 @@ class Fleet(Destination):
         """See `Destination.title`."""
         return f"a table per {self.options.table_per}"
 
-    def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
+    def lock(self, selection: TopicSelection, held: ExitStack) -> tuple[Lake, str]:
         """See `Destination.lock`."""
         held.enter_context(self.lake.lock("fleet", "ingest of a fleet"))
         return self._home, POSITION
@@ -103,7 +109,7 @@ class Fleet(Destination):
     def open(self, planner: Planner) -> None:
         """Check that the tables are as they were left, and give them the last batch."""
         self.planner = planner
-        self._tables = Members(self.spark, self.lake, planner, self._make_table)
+        self._tables = FleetTables(self.spark, self.lake, planner, self._make_table)
         self._refill = Refill(self.spark, planner, self._tables)
         last = planner.journal.last
         creators = dict(last.fleet.creators) if last and last.fleet else {}
@@ -151,7 +157,7 @@ class Fleet(Destination):
             *(offsets.size(planned.ranges), len(planned.tables), min(planned.tables)),
         )
         folder = self._staging(_REFILL + uuid.uuid4().hex)
-        batch = Batch(planned.ranges, planner.states, planner.brokers.record_bytes())
+        batch = IngestBatch(planned.ranges, planner.states, planner.brokers.record_bytes())
         with described(self.spark, f"batch {max(planned.tables.values())} again"):
             staged = self._stage(batch, folder, self._refill.new_records(planned))
             planner.verify(batch)
@@ -191,7 +197,7 @@ class Fleet(Destination):
         names = self._tables.current
         return [(self.lake, name + suffix) for name in names for suffix in ("", SUFFIX)]
 
-    def land(self, batch: Batch, done: Collection[str] = ()) -> None:
+    def land(self, batch: IngestBatch, done: Collection[str] = ()) -> None:
         """Commit a batch. The tables that are `done` have its records already."""
         number = self.planner.journal.claim()
         with described(self.spark, f"batch {number}"):
@@ -203,13 +209,13 @@ class Fleet(Destination):
         if files := dead_letters.files_by_topic(self.lake, REFUSED, topics):
             batch = self.planner.plan({})
             number = self.planner.journal.claim()
-            parts = [Input(each, self.planner.shared) for each in letters_of(files)]
+            parts = [TaskInput(each, self.planner.shared) for each in letters_of(files)]
             with described(self.spark, f"batch {number}"):
                 staged = self._divide(batch, self._staging(number), parts)
             self._commit(batch, number, {**staged, REFUSED: staged.get(REFUSED, {})}, tuple(files))
 
     def _commit(
-        self, batch: Batch, number: int, staged: StagedSizes, retried: tuple[str, ...] = ()
+        self, batch: IngestBatch, number: int, staged: StagedSizes, retried: tuple[str, ...] = ()
     ) -> None:
         if REFUSED in staged and REFUSED not in self._tables:
             self._tables.add(REFUSED)
@@ -228,7 +234,7 @@ class Fleet(Destination):
     def _staging(self, name: int | str) -> Location:
         return self._home.root / STAGED / str(name)
 
-    def _stage(self, batch: Batch, folder: Location, kept: RecordFilter) -> StagedSizes:
+    def _stage(self, batch: IngestBatch, folder: Location, kept: RecordFilter) -> StagedSizes:
         if not batch.ranges:
             return {}
         cores = self.spark.sparkContext.defaultParallelism
@@ -237,13 +243,15 @@ class Fleet(Destination):
         parts = shares.divide(client, batch.ranges, batch.record_bytes, cores, task_rows_min)
         parts = self.planner.without_known(parts)
         shared = self.planner.shared
-        tables = self._divide(batch, folder, [Input(each, shared, kept=kept) for each in parts])
+        tables = self._divide(batch, folder, [TaskInput(each, shared, kept=kept) for each in parts])
         size = sum(sum(files.values()) for files in tables.values())
         fitting = 1 + batch.size * ROUND_BYTES_PER_CORE // (size + 1)
         self._rows_max = cores * min(BATCH_ROWS_PER_CORE, fitting)
         return tables
 
-    def _divide(self, batch: Batch, folder: Location, parts: Sequence[Input]) -> StagedSizes:
+    def _divide(
+        self, batch: IngestBatch, folder: Location, parts: Sequence[TaskInput]
+    ) -> StagedSizes:
         """Store the records durably. Those with new names are divided in a second pass."""
         make_folder(folder)
         task = Divide(folder, self.options.table_per == "type", self._routes.known)
@@ -259,9 +267,11 @@ class Fleet(Destination):
             sync_files([folder / name for name in sorted(names)])
         return tables
 
-    def _divide_unrouted(self, task: Divide, reports: Sequence[Divided]) -> list[Divided]:
+    def _divide_unrouted(
+        self, task: Divide, reports: Sequence[DividedRecords]
+    ) -> list[DividedRecords]:
         """Take the records without a table out of the reports, and find tables for them."""
-        wanted: dict[str, set[Group]] = defaultdict(set)
+        wanted: dict[str, set[TableKey]] = defaultdict(set)
         files: dict[str, int] = {}
         for report in reports:
             files |= report.files.pop(REFUSED, {})
@@ -309,7 +319,7 @@ class Fleet(Destination):
         for name in sorted(staged):
             parts = _parts(extents[name], part_bytes)
             own_retried = retried if name == REFUSED else ()
-            changes[name] = Change(parts, batches[name], own_retried, keeps_types)
+            changes[name] = FleetChange(parts, batches[name], own_retried, keeps_types)
         self._tables.commit(changes)
         remove_folder(folder)
 
@@ -350,7 +360,7 @@ class Fleet(Destination):
         if name.endswith(SUFFIX):
             return False
         try:
-            last = next(Records(self.lake, name).committed(), None)
+            last = next(CommitRecords(self.lake, name).committed(), None)
             is_migrated = self.lake.recorded(name, fleet_migration.APPLICATION) is not None
         except (LakeError, PermissionError):  # another program's table, which no ingest can open
             return False
@@ -366,7 +376,7 @@ class Fleet(Destination):
         self._tables.due = dict(finished)
         self._tables.open(names, pending)
 
-    def _migrate(self, ledger: fleet_migration.Ledger) -> None:
+    def _migrate(self, ledger: fleet_migration.FleetLedger) -> None:
         """Continue from the ledger of 0.4.0, and finish its last batch."""
         planner = self.planner
         lake = self.lake
@@ -401,7 +411,7 @@ class Fleet(Destination):
         self.land(planner.plan(left), done)
 
 
-def _parts(extents: Sequence[Extent], part_bytes: int) -> list[Staged]:
+def _parts(extents: Sequence[Extent], part_bytes: int) -> list[StagedRecords]:
     """Divide a table's extents into consecutive parts of similar size, up to about `part_bytes`."""
     total = sum(each.size_bytes for each in extents)
     count = ceil(total / part_bytes)
@@ -411,4 +421,4 @@ def _parts(extents: Sequence[Extent], part_bytes: int) -> list[Staged]:
         middle = before + extent.size_bytes // 2
         parts[middle * count // total].append(extent)
         before += extent.size_bytes
-    return [Staged(tuple(own)) for own in parts.values()]
+    return [StagedRecords(tuple(own)) for own in parts.values()]

@@ -9,8 +9,8 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.decoding.options import TypeFiles
 from orderwire.pipeline.ingestion.builtin import TopicSource
-from orderwire.pipeline.ingestion.fleet.destination import Fleet
-from orderwire.pipeline.ingestion.loop import Loop
+from orderwire.pipeline.ingestion.fleet.destination import FleetDestination
+from orderwire.pipeline.ingestion.loop import IngestLoop
 from orderwire.pipeline.ingestion.options import IngestOptions
 from orderwire.pipeline.ingestion.progress import Progress
 from orderwire.pipeline.ingestion.resume import Recovery
@@ -90,6 +90,6 @@ def ingest_fleet(
 def run_fleet(spark: SparkSession, lake: Lake, options: IngestOptions) -> FleetIngested:
     """Internal: `ingest_fleet`, with its options as one value."""
     options.check_typed(spark)
-    loop = Loop(spark, options)
-    loop.run((options.wanted(may_appear=True), Fleet(spark, lake, options)))
+    loop = IngestLoop(spark, options)
+    loop.run((options.wanted(may_appear=True), FleetDestination(spark, lake, options)))
     return FleetIngested(dict(+loop.totals.rows), tuple(loop.totals.skipped))

@@ -21,7 +21,7 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.fleet.table import (
-    Change,
+    FleetChange,
     FleetTable,
     commit_together,
     is_table_trouble,
@@ -43,7 +43,7 @@ class _Suspension(NamedTuple):
     """Whether only another version of the table can end it."""
 
 
-class Members(Collection[str]):
+class FleetTables(Collection[str]):
     """The names and states of a fleet's tables, during one attempt.
 
     Attributes:
@@ -97,7 +97,7 @@ class Members(Collection[str]):
             if name in pending and table.held == pending[name]:
                 self.due[name] = pending[name]
             self._compare(name, table)
-        self.commit({name: Change() for name, table in tables.items() if table.was_changed})
+        self.commit({name: FleetChange() for name, table in tables.items() if table.was_changed})
         for name in tables.keys() & self.opened.keys() & self._suspended.keys():
             del self._suspended[name]
 
@@ -147,7 +147,7 @@ class Members(Collection[str]):
                 with self._suspending(name):
                     table.journal.check_unchanged()
 
-    def commit(self, changes: Mapping[str, Change]) -> None:
+    def commit(self, changes: Mapping[str, FleetChange]) -> None:
         """Make one commit in each of these tables, or suspend it. Raises PipelineError."""
         if not changes:
             return

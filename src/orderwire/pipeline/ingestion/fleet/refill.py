@@ -16,10 +16,10 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.fleet import stored_records
-from orderwire.pipeline.ingestion.fleet.members import Members
-from orderwire.pipeline.ingestion.fleet.table import Lack
+from orderwire.pipeline.ingestion.fleet.members import FleetTables
+from orderwire.pipeline.ingestion.fleet.table import MissingBatches
 from orderwire.pipeline.ingestion.planner import Planner
-from orderwire.pipeline.journal.records import Record, Records
+from orderwire.pipeline.journal.records import CommitRecord, CommitRecords
 from orderwire.pipeline.log import offsets
 from orderwire.pipeline.log.exclusion import RecordFilter
 from orderwire.pipeline.log.offsets import OffsetRange, TopicPartition
@@ -37,7 +37,7 @@ class _Past(NamedTuple):
     """Whether reading these ranges restores all of its records."""
 
 
-class Round(NamedTuple):
+class RefillRound(NamedTuple):
     """Records to read again."""
 
     ranges: list[OffsetRange]
@@ -48,14 +48,14 @@ class Round(NamedTuple):
 class Refill:
     """The rounds for the tables that are behind. Its methods raise PipelineError."""
 
-    def __init__(self, spark: SparkSession, planner: Planner, members: Members) -> None:
+    def __init__(self, spark: SparkSession, planner: Planner, members: FleetTables) -> None:
         self._spark = spark
         self._planner = planner
         self._members = members
         self._batches: dict[str, list[_Past]] = {}
         """What each table lacked when the rounds were planned, oldest first."""
 
-    def next_round(self, rows_max: int) -> Round | None:
+    def next_round(self, rows_max: int) -> RefillRound | None:
         """Return a round of at least one batch; None if no table is behind.
 
         Commit the position before the round if the planner then demands it.
@@ -74,10 +74,10 @@ class Refill:
             if lacks[name].hole:  # a single commit, because the next one would not show the hole
                 del self._batches[name]
                 ranges = _span(each for batch in batches for each in batch.ranges)
-                return Round(ranges, {name: members.opened[name].held or 0})
+                return RefillRound(ranges, {name: members.opened[name].held or 0})
         return _shared_round(left, {name: lacks[name].after for name in left}, rows_max)
 
-    def new_records(self, planned: Round) -> RecordFilter:
+    def new_records(self, planned: RefillRound) -> RecordFilter:
         """Return a filter that leaves out the unwanted records, and those that the tables have."""
         tables = (self._members.opened[name] for name in planned.tables)
         first = min((each.start for each in planned.ranges), default=0)
@@ -86,14 +86,14 @@ class Refill:
         stored = stored_records.joined(found)
         return partial(stored_records.without_stored, stored, self._planner.record_filter)
 
-    def _left(self, lacks: Mapping[str, Lack]) -> dict[str, list[_Past]]:
+    def _left(self, lacks: Mapping[str, MissingBatches]) -> dict[str, list[_Past]]:
         left = {}
         for name in sorted(lacks.keys() & self._batches.keys() & self._members.opened.keys()):
             if own := [each for each in self._batches[name] if each.number > lacks[name].after]:
                 left[name] = own
         return left
 
-    def _plan(self, lacks: Mapping[str, Lack]) -> None:
+    def _plan(self, lacks: Mapping[str, MissingBatches]) -> None:
         """Find the batches. Without consent, suspend each table that cannot get all of them."""
         planner = self._planner
         recovery = planner.recovery
@@ -115,10 +115,10 @@ class Refill:
         if any(planner.brokers.compacted({each.topic for each in ranges}).values()):
             planner.must_commit = planner.ledger.has_lost_tables = True
 
-    def _find_batches(self, lacks: Mapping[str, Lack]) -> dict[str, list[_Past]]:
+    def _find_batches(self, lacks: Mapping[str, MissingBatches]) -> dict[str, list[_Past]]:
         found: dict[str, list[_Past]] = {name: [] for name in lacks}
         wanted = {name: lack.through for name, lack in lacks.items()}
-        read_ahead: dict[int, Record | None] = {}
+        read_ahead: dict[int, CommitRecord | None] = {}
         while wanted := {name: at for name, at in wanted.items() if at > lacks[name].after}:
             number = max(wanted.values())
             if number not in read_ahead:
@@ -131,7 +131,7 @@ class Refill:
                 wanted[name] = earlier.get(name, -1)
         return {name: batches[::-1] for name, batches in found.items()}
 
-    def _past(self, record: Record) -> _Past:
+    def _past(self, record: CommitRecord) -> _Past:
         planner = self._planner
         is_whole = record.fleet is not None and not record.fleet.retried
         ranges = []
@@ -153,12 +153,12 @@ class Refill:
         return _Past(record.batch, ranges, is_whole)
 
 
-def _read_back_from(records: Records, newest: int) -> dict[int, Record | None]:
+def _read_back_from(records: CommitRecords, newest: int) -> dict[int, CommitRecord | None]:
     numbers = range(max(0, newest - TABLES_AT_ONCE + 1), newest + 1)
     return dict(zip(numbers, concurrently(records.folder, records.read_file, numbers), strict=True))
 
 
-def _ranges_of(record: Record) -> Iterator[OffsetRange]:
+def _ranges_of(record: CommitRecord) -> Iterator[OffsetRange]:
     """Yield what a batch has read. A complete record also repeats the states of earlier ones."""
     for topic, state in record.topics.items():
         if record.read_version in state.read_versions.values():
@@ -168,7 +168,7 @@ def _ranges_of(record: Record) -> Iterator[OffsetRange]:
 
 def _shared_round(
     left: Mapping[str, Sequence[_Past]], held: Mapping[str, int], rows_max: int
-) -> Round:
+) -> RefillRound:
     """Take the oldest batches. The round ends where a further table can join the next one."""
     first = min(own[0].number for own in left.values())
     names = [name for name in left if held[name] < first]
@@ -183,7 +183,7 @@ def _shared_round(
             break
         ranges, last = wider, number
     within = {name: [each.number for each in left[name] if each.number <= last] for name in names}
-    return Round(ranges, {name: numbers[-1] for name, numbers in within.items() if numbers})
+    return RefillRound(ranges, {name: numbers[-1] for name, numbers in within.items() if numbers})
 
 
 def _span(in_order: Iterable[OffsetRange]) -> list[OffsetRange]:

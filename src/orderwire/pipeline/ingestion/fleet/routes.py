@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
-from orderwire.pipeline.decoding.encodings.framing import Reference
+from orderwire.pipeline.decoding.encodings.framing import SchemaReference
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.ingestion.bags.ingest import table_of
@@ -19,7 +19,7 @@ from orderwire.pipeline.ingestion.fleet.tasks import (
     GROUPS_MAX,
     REFUSED,
     TABLES_MAX,
-    Group,
+    TableKey,
     too_many_tables,
 )
 from orderwire.pipeline.journal.journal import CommitJournal
@@ -45,7 +45,7 @@ class Routes:
     open_table: Callable[[str], object]
     creators: dict[str, int]
     """See `FleetBatch.creators`."""
-    known: dict[Group, str] = field(default_factory=dict)
+    known: dict[TableKey, str] = field(default_factory=dict)
     """The name of each routed group's table."""
 
     def add_existing(self) -> None:
@@ -53,10 +53,10 @@ class Routes:
         for name in self.tables:
             topic = name.replace(".", "/")
             if name != REFUSED and table_of(topic) == name:
-                self.known[Group("", topic)] = name
+                self.known[TableKey("", topic)] = name
 
-    def add(self, wanted: Mapping[str, Collection[Group]]) -> frozenset[Group]:
-        """Route the groups of `Divided.unrouted`. Return the groups whose table name is in use."""
+    def add(self, wanted: Mapping[str, Collection[TableKey]]) -> frozenset[TableKey]:
+        """Route the groups of `DividedRecords.unrouted`. Return those whose name is in use."""
         names = self._names({group for own in wanted.values() for group in own})
         in_use = {REFUSED}
         for source, groups in sorted(wanted.items()):
@@ -72,16 +72,16 @@ class Routes:
         self.known |= {group: name for group, name in names.items() if name in usable}
         return frozenset(group for group, name in names.items() if name in in_use)
 
-    def _names(self, groups: Collection[Group]) -> dict[Group, str]:
-        wanted = {Reference("log", group.schema) for group in groups if group.schema}
+    def _names(self, groups: Collection[TableKey]) -> dict[TableKey, str]:
+        wanted = {SchemaReference("log", group.schema) for group in groups if group.schema}
         self.schemas.forget_failures()
         self.schemas.look_up(wanted - self.schemas.known.keys())
         return {group: self._name(group) for group in groups}
 
-    def _name(self, group: Group) -> str:
+    def _name(self, group: TableKey) -> str:
         if not group.schema:
             return table_of(group.topic)
-        schema = self.schemas.known[Reference("log", group.schema)]
+        schema = self.schemas.known[SchemaReference("log", group.schema)]
         return table_of((isinstance(schema, Schema) and schema.name) or f"schema-{group.schema}")
 
     def _open_for_source(self, source: str, new: Collection[str]) -> set[str]:

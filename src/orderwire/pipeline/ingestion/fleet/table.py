@@ -22,17 +22,17 @@ from orderwire.pipeline.ingestion.failures import outage_of
 from orderwire.pipeline.ingestion.fleet import bundles, decode_job
 from orderwire.pipeline.ingestion.fleet.stable_types import StableLanding
 from orderwire.pipeline.ingestion.planner import open_journal
-from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.progress import IngestTotals
 from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.ingestion.typed import dead_letters
-from orderwire.pipeline.ingestion.typed.inputs import Input, letters_of
+from orderwire.pipeline.ingestion.typed.inputs import TaskInput, letters_of
 from orderwire.pipeline.ingestion.typed.landing import StagedRows, add_to_totals, check_table_name
 from orderwire.pipeline.ingestion.typed.late_definitions import LateDefinitions
-from orderwire.pipeline.ingestion.typed.task import Stored
+from orderwire.pipeline.ingestion.typed.task import StoredPart
 from orderwire.pipeline.journal import fleet_files, fleet_migration
 from orderwire.pipeline.journal.fleet_layout import held_batch
-from orderwire.pipeline.journal.lineage import Hole, find_hole
-from orderwire.pipeline.journal.records import APPLICATION, Record, SharedRecords
+from orderwire.pipeline.journal.lineage import LineageHole, find_hole
+from orderwire.pipeline.journal.records import APPLICATION, CommitRecord, SharedRecords
 from orderwire.pipeline.sequences.scans import DataFile
 from orderwire.pipeline.spark.failures import FAILURES
 from orderwire.pipeline.spark.steps import Steps, run_together
@@ -40,10 +40,10 @@ from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.tabular.locations import Location
 
 
-class Change(NamedTuple):
+class FleetChange(NamedTuple):
     """The input of one commit to a fleet's table."""
 
-    parts: Sequence[Stored] = ()
+    parts: Sequence[StoredPart] = ()
     fleet_batch: int | None = None
     """The batch of the fleet that the parts belong to."""
     retried: tuple[str, ...] = ()
@@ -52,19 +52,19 @@ class Change(NamedTuple):
     """See `StableLanding.keeps_types`."""
 
 
-class Lack(NamedTuple):
+class MissingBatches(NamedTuple):
     """The batches of the fleet that a table may lack: those after one, up to another."""
 
     after: int
     through: int
-    hole: Hole | None
+    hole: LineageHole | None
     """Set if the table has later batches."""
 
 
 class Prepared(NamedTuple):
     """A commit whose files are written."""
 
-    record: Record
+    record: CommitRecord
     schema: pa.Schema
     staged: StagedRows
 
@@ -77,7 +77,7 @@ class FleetTable:
         landing: StableLanding,
         declared: Kind,
         recovery: Recovery,
-        totals: Totals,
+        totals: IngestTotals,
         *,
         trim_headers: bool,
     ) -> None:
@@ -112,12 +112,12 @@ class FleetTable:
         """The last batch of the fleet that the table holds."""
         return self._held
 
-    def lack(self, due: int | None) -> Lack | None:
+    def lack(self, due: int | None) -> MissingBatches | None:
         """Return the batches to read again first, given the last one that had records for it."""
         if hole := self._hole:
-            return Lack(hole.after, hole.through, hole)
+            return MissingBatches(hole.after, hole.through, hole)
         held = -1 if self.held is None else self.held
-        return Lack(held, due, hole=None) if due is not None and held < due else None
+        return MissingBatches(held, due, hole=None) if due is not None and held < due else None
 
     def files_ahead(self, first_offset: int) -> list[DataFile]:
         """Return the files that may have records of the batches that the table lacks."""
@@ -142,12 +142,14 @@ class FleetTable:
         """Whether a commit must record that the ingest continues after a deletion or a restore."""
         return bool(self.journal.removals) or self.journal.is_restored
 
-    def retry(self, topics: Collection[str], shared: frozenset[str]) -> Change:
+    def retry(self, topics: Collection[str], shared: frozenset[str]) -> FleetChange:
         """Return the dead letters of these Kafka topics, to decode again. They may change types."""
         files = dead_letters.files_by_topic(self.journal.lake, self.journal.table, topics)
-        return Change([Input(each, shared) for each in letters_of(files)], retried=tuple(files))
+        return FleetChange(
+            [TaskInput(each, shared) for each in letters_of(files)], retried=tuple(files)
+        )
 
-    def preparing(self, change: Change, number: int) -> Steps[Prepared]:
+    def preparing(self, change: FleetChange, number: int) -> Steps[Prepared]:
         """Decode the records, and give the table the columns that they need."""
         landing = self._landing
         journal = self.journal
@@ -228,7 +230,7 @@ def is_table_trouble(error: Exception) -> bool:
 
 
 def commit_together(
-    spark: SparkSession, shared: SharedRecords, changes: Mapping[FleetTable, Change]
+    spark: SparkSession, shared: SharedRecords, changes: Mapping[FleetTable, FleetChange]
 ) -> dict[FleetTable, Exception]:
     """Make one commit in each of these tables, and return the trouble of those where that fails.
 

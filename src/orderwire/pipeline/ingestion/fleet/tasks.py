@@ -18,7 +18,7 @@ from orderwire.pipeline.decoding.kinds import NAME_COLUMNS
 from orderwire.pipeline.decoding.name_columns import header_arrays
 from orderwire.pipeline.decoding.records import REFUSAL
 from orderwire.pipeline.errors import LakeError, OptionError
-from orderwire.pipeline.ingestion.typed.inputs import Input
+from orderwire.pipeline.ingestion.typed.inputs import TaskInput
 from orderwire.pipeline.log.arrays import by_row, distinct_rows
 from orderwire.pipeline.sequences.arrivals import Parcel
 from orderwire.pipeline.sequences.numbering import Collector
@@ -39,7 +39,7 @@ TOO_MANY_TABLES = "too_many_tables"
 TABLE_IN_USE = "table_in_use"
 
 
-class Group(NamedTuple):
+class TableKey(NamedTuple):
     """The key that decides a record's table: its schema's id, or else its unprefixed topic."""
 
     schema: str
@@ -47,7 +47,7 @@ class Group(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Staged:
+class StagedRecords:
     """Records of one table that are decoded together."""
 
     extents: tuple[Extent, ...]
@@ -64,11 +64,11 @@ class Staged:
         return _joined(read_extents(self.extents, self.loaded), BATCH_BYTES)
 
 
-class Divided(NamedTuple):
+class DividedRecords(NamedTuple):
     """A task's report on the records that it has staged."""
 
     files: StagedSizes
-    unrouted: dict[str, set[Group]]
+    unrouted: dict[str, set[TableKey]]
     """The groups that went to `REFUSED`, by enrolled source; "" for all other writers."""
     arrivals: list[Parcel]
 
@@ -79,23 +79,23 @@ class Divide:
 
     folder: Location
     by_schema: bool
-    routes: Mapping[Group, str]
-    in_use: frozenset[Group] = frozenset()
+    routes: Mapping[TableKey, str]
+    in_use: frozenset[TableKey] = frozenset()
     """The groups whose table belongs to another program."""
 
-    def __call__(self, part: Input | Staged) -> Divided:
+    def __call__(self, part: TaskInput | StagedRecords) -> DividedRecords:
         """Divide new records, dead letters, or the files that an earlier task had no table for."""
         if isinstance(self.folder, Path) and not self.folder.is_dir():
             raise LakeError(f"an executor cannot see {self.folder}. {NOT_SHARED}")
-        unrouted: dict[str, set[Group]] = defaultdict(set)
+        unrouted: dict[str, set[TableKey]] = defaultdict(set)
         arrivals = Collector()
         with closing(StagedWriter(self.folder)) as file:
             for records in _joined(_counted(part, arrivals), DIVIDED_BYTES):
                 self._write(records, file, unrouted)
-        return Divided(file.sizes(), unrouted, arrivals.parcels())
+        return DividedRecords(file.sizes(), unrouted, arrivals.parcels())
 
     def _write(
-        self, records: pa.RecordBatch, file: StagedWriter, unrouted: dict[str, set[Group]]
+        self, records: pa.RecordBatch, file: StagedWriter, unrouted: dict[str, set[TableKey]]
     ) -> None:
         origins, origin_of_row = self._origins(records)
         tables = []
@@ -121,7 +121,7 @@ class Divide:
                 chosen = chosen.append_column(REFUSAL, own_reasons)
             file.write(table, chosen)
 
-    def _origins(self, records: pa.RecordBatch) -> tuple[list[tuple[str, Group]], np.ndarray]:
+    def _origins(self, records: pa.RecordBatch) -> tuple[list[tuple[str, TableKey]], np.ndarray]:
         """Return the Kafka topics and groups of the records, and each one's index among them."""
         headers = _schema_headers(records) if self.by_schema else pa.nulls(len(records), "binary")
         columns = [records["topic"], *(records[each.name] for each in NAME_COLUMNS), headers]
@@ -130,17 +130,17 @@ class Divide:
         origins = []
         for topic, name, robot, header in zip(*values, strict=True):
             if header and (schema := reference_of(header)):
-                group = Group(schema, "")
+                group = TableKey(schema, "")
             else:
-                group = Group("", name[len(robot) + 1 :] if robot else name or topic)
+                group = TableKey("", name[len(robot) + 1 :] if robot else name or topic)
             origins.append((topic, group))
         return origins, origin_of_row
 
 
-def _counted(part: Input | Staged, arrivals: Collector) -> Iterator[pa.RecordBatch]:
+def _counted(part: TaskInput | StagedRecords, arrivals: Collector) -> Iterator[pa.RecordBatch]:
     """Count the records that are new, and yield those that are not excluded."""
     for records in part.records():
-        if isinstance(part, Staged):
+        if isinstance(part, StagedRecords):
             yield records.drop_columns(REFUSAL)
         elif part.is_new:
             arrivals.add(records)

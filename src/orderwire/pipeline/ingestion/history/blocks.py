@@ -16,8 +16,8 @@ import pyarrow as pa
 
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.history.dialects import Dialect, dialect_of
-from orderwire.pipeline.ingestion.history.entries import Context, Entry, Splitter
-from orderwire.pipeline.ingestion.history.findings import FileError, LineError, Tally
+from orderwire.pipeline.ingestion.history.entries import Entry, EntryContext, EntrySplitter
+from orderwire.pipeline.ingestion.history.findings import FileError, LineError, LineTally
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.text_files import read_lines
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
@@ -30,7 +30,7 @@ HEAD_CHARACTERS = 256 << 10
 IDENTIFYING_BYTES = 4_096
 _CODEC = "zstd"
 
-Sections = list[tuple[Context, list[Entry]]]
+Sections = list[tuple[EntryContext, list[Entry]]]
 
 
 class TextFile(NamedTuple):
@@ -40,7 +40,7 @@ class TextFile(NamedTuple):
     size_bytes: int
 
 
-class Block(NamedTuple):
+class HistoryBlock(NamedTuple):
     """A staged part of a file."""
 
     staged: Location
@@ -58,36 +58,36 @@ class Block(NamedTuple):
 
 
 @dataclass
-class Divided:
+class DividedFile:
     """A task's report on one file."""
 
     head: bytes = b""
     """Its first text, by which the ledger knows it."""
-    blocks: list[Block] = field(default_factory=list)
-    tally: Tally = field(default_factory=Tally)
+    blocks: list[HistoryBlock] = field(default_factory=list)
+    tally: LineTally = field(default_factory=LineTally)
     """The lines that are in no block."""
     damage: str = ""
     """Why the rest of the file is in no block."""
 
 
-def divide(folder: Location, options: ImportOptions, file: TextFile) -> Divided:
+def divide(folder: Location, options: ImportOptions, file: TextFile) -> DividedFile:
     """Stage a file's entries. Raises LakeError."""
     if isinstance(folder, Path) and not folder.is_dir():
         raise LakeError(f"an executor cannot see {folder}. {NOT_SHARED}")
-    report = Divided()
+    report = DividedFile()
     with closing(read_lines(file.path, options.charset)) as lines:
         try:
             head = _head(lines)
             dialect = dialect_of(head, options)
         except FileError as error:
-            return Divided(damage=f"{file.path} was not imported: {error}")
+            return DividedFile(damage=f"{file.path} was not imported: {error}")
         text = "\n".join(line.rstrip() for line in head)
         report.head = text.encode(errors="surrogateescape")[:IDENTIFYING_BYTES]
         for sections in _in_blocks(_entries(file, dialect, chain(head, lines), report)):
             content = msgspec.msgpack.encode(sections)
             staged = folder / uuid.uuid4().hex
             put(staged, pa.compress(content, _CODEC, asbytes=True), sync=False)
-            report.blocks.append(Block(staged, len(content), file.path, dialect))
+            report.blocks.append(HistoryBlock(staged, len(content), file.path, dialect))
     return report
 
 
@@ -103,10 +103,10 @@ def _head(lines: Iterator[str]) -> list[str]:
 
 
 def _entries(
-    file: TextFile, dialect: Dialect, lines: Iterator[str], report: Divided
-) -> Iterator[tuple[Context, Entry]]:
+    file: TextFile, dialect: Dialect, lines: Iterator[str], report: DividedFile
+) -> Iterator[tuple[EntryContext, Entry]]:
     """Yield the entries before any damage. Only JSON shows whether a last line is complete."""
-    splitter = Splitter(dialect, report.tally)
+    splitter = EntrySplitter(dialect, report.tally)
     try:
         for context, entry in splitter.entries(lines):
             line, span, text = entry
@@ -127,7 +127,7 @@ def _has_grown(file: TextFile) -> bool:
         return bool(opened.size() != file.size_bytes)
 
 
-def _in_blocks(entries: Iterator[tuple[Context, Entry]]) -> Iterator[Sections]:
+def _in_blocks(entries: Iterator[tuple[EntryContext, Entry]]) -> Iterator[Sections]:
     sections: Sections = []
     characters = 0
     for context, entry in entries:

@@ -5,9 +5,9 @@ from functools import lru_cache
 
 from orderwire.kernel.text import csv_field
 from orderwire.pipeline.decoding.formats.tags.values import bare_value, number_and_text
-from orderwire.pipeline.ingestion.history.entries import Context
+from orderwire.pipeline.ingestion.history.entries import EntryContext
 from orderwire.pipeline.ingestion.history.findings import LineError
-from orderwire.pipeline.ingestion.history.headers import Columns, time_columns
+from orderwire.pipeline.ingestion.history.headers import HeaderColumns, time_columns
 from orderwire.pipeline.ingestion.history.numbers import respelled
 from orderwire.pipeline.ingestion.history.quoting import cells_of
 from orderwire.pipeline.ingestion.history.reader import Row
@@ -28,15 +28,15 @@ class CsvReader(RowReader):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._context: Context | None = None
+        self._context: EntryContext | None = None
         """The context of the last line, from whose header `_columns` comes."""
-        self._columns = Columns((), [])
+        self._columns = HeaderColumns((), [])
         self._has_points = not self.options.decimal_comma and "," not in self.dialect.decimal_marks
         """Whether a comma is never a decimal mark in this file."""
         self._cached_value = lru_cache(CACHE_SIZE)(self._any_value)
 
-    def read(self, context: Context, text: str) -> list[Row]:
-        """See `Reader.read`."""
+    def read(self, context: EntryContext, text: str) -> list[Row]:
+        """See `EntryReader.read`."""
         if context is not self._context:
             self._columns = self._columns_of(context)
             self._context = context
@@ -88,7 +88,7 @@ class CsvReader(RowReader):
         is_plain = plain == (cell if self._has_points else cell.replace(",", "."))
         return number, None if text is None and is_plain else cell
 
-    def _columns_of(self, context: Context) -> Columns:
+    def _columns_of(self, context: EntryContext) -> HeaderColumns:
         names = context.header
         time = time_columns(names, self.options.time_field)
         time = time or time_columns(names, [self.dialect.time_name])

@@ -8,20 +8,20 @@ from pathlib import PurePath
 import pyarrow as pa
 
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
-from orderwire.pipeline.ingestion.history.blocks import Block
+from orderwire.pipeline.ingestion.history.blocks import HistoryBlock
 from orderwire.pipeline.ingestion.history.csv_reader import CsvReader
-from orderwire.pipeline.ingestion.history.entries import Context
-from orderwire.pipeline.ingestion.history.findings import LineError, Tally
+from orderwire.pipeline.ingestion.history.entries import EntryContext
+from orderwire.pipeline.ingestion.history.findings import LineError, LineTally
 from orderwire.pipeline.ingestion.history.json_reader import JsonReader
 from orderwire.pipeline.ingestion.history.live_edge import Edges, ahead_of
-from orderwire.pipeline.ingestion.history.matching import READINGS, Waiting, write_waiting
+from orderwire.pipeline.ingestion.history.matching import READINGS, WaitingFile, write_waiting
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.point_reader import PointReader
-from orderwire.pipeline.ingestion.history.reader import Reader, Row, UntimedError
+from orderwire.pipeline.ingestion.history.reader import EntryReader, Row, UntimedError
 from orderwire.tabular.locations import Location
 
 FILE_ROWS = 131_072
-READERS: dict[str, Callable[..., Reader]] = {
+READERS: dict[str, Callable[..., EntryReader]] = {
     "csv": CsvReader,
     "json": JsonReader,
     "line protocol": PointReader,
@@ -35,12 +35,12 @@ _compared = itemgetter(0, 2, 3, 6)
 
 
 @dataclass
-class Decoded:
+class DecodedBlock:
     """A task's report on one block."""
 
-    waiting: list[Waiting] = field(default_factory=list)
-    tally: Tally = field(default_factory=Tally)
-    former: dict[ImportOptions, Waiting] = field(default_factory=dict)
+    waiting: list[WaitingFile] = field(default_factory=list)
+    tally: LineTally = field(default_factory=LineTally)
+    former: dict[ImportOptions, WaitingFile] = field(default_factory=dict)
     """Readings that only earlier options give. Their lines were refused."""
 
 
@@ -48,14 +48,14 @@ class Decoded:
 class _EarlierImport:
     """Finds the lines that other options read differently."""
 
-    reader: Reader
+    reader: EntryReader
     has_same_tags: bool
     """Otherwise a reading may get another tag or become a quality, if it keeps its time."""
     former: list[Row] = field(default_factory=list)
     """One reading of each such line."""
     replacements: set[Row] = field(default_factory=set)
 
-    def differs(self, context: Context, text: str, rows: Sequence[Row]) -> bool:
+    def differs(self, context: EntryContext, text: str, rows: Sequence[Row]) -> bool:
         kept = set(map(_compared, rows))
         times = () if self.has_same_tags else {new[0] for new in rows}
         for old in _read(self.reader, context, text)[0]:
@@ -76,8 +76,8 @@ class _EarlierImport:
 
 
 def decode(
-    folder: Location, options: ImportOptions, now_us: int, edges: Edges, block: Block
-) -> Decoded:
+    folder: Location, options: ImportOptions, now_us: int, edges: Edges, block: HistoryBlock
+) -> DecodedBlock:
     """Stage the readings of each line, or else refuse it."""
     stem = PurePath(block.file.name.removesuffix(".gz")).stem
     reader, *others = (
@@ -85,7 +85,7 @@ def decode(
         for each in (options, *block.earlier)
     )
     earlier = [_EarlierImport(each, each.options.naming() == options.naming()) for each in others]
-    report = Decoded()
+    report = DecodedBlock()
     collected: list[Row] = []
     for context, entries in block.sections():
         for line, span, text in entries:
@@ -119,7 +119,9 @@ def decode(
     return report
 
 
-def _read(reader: Reader, context: Context, text: str) -> tuple[list[Row], LineError | None]:
+def _read(
+    reader: EntryReader, context: EntryContext, text: str
+) -> tuple[list[Row], LineError | None]:
     reader.warnings.clear()
     try:
         return reader.read(context, text), None
@@ -131,6 +133,6 @@ def _read(reader: Reader, context: Context, text: str) -> tuple[list[Row], LineE
         return [], LineError("it is nested too deeply; correct or remove it")
 
 
-def _write(rows: Sequence[Row], folder: Location, origin: Location) -> Waiting:
+def _write(rows: Sequence[Row], folder: Location, origin: Location) -> WaitingFile:
     columns = [list(map(itemgetter(at), rows)) for at in range(len(READINGS))]
     return write_waiting(pa.table(columns, READINGS), folder, origin)

@@ -12,7 +12,7 @@ from orderwire.pipeline.ingestion.history.dialects import (
     could_be_header,
     header_names,
 )
-from orderwire.pipeline.ingestion.history.findings import FileError, LineError, Tally
+from orderwire.pipeline.ingestion.history.findings import FileError, LineError, LineTally
 from orderwire.pipeline.ingestion.history.text_files import check_text
 from orderwire.pipeline.ingestion.history.times import has_date
 
@@ -24,7 +24,7 @@ _DATABASE = "# CONTEXT-DATABASE:"
 _POLICY = "# CONTEXT-RETENTION-POLICY:"
 
 
-class Context(NamedTuple):
+class EntryContext(NamedTuple):
     """The header and the annotations that earlier lines specify for an entry."""
 
     header: tuple[str, ...] = ()
@@ -36,19 +36,19 @@ class Context(NamedTuple):
     retention_policy: str = ""
 
 
-class Splitter:
+class EntrySplitter:
     """Finds the entries with data, and counts the other lines."""
 
-    def __init__(self, dialect: Dialect, tally: Tally) -> None:
+    def __init__(self, dialect: Dialect, tally: LineTally) -> None:
         self.line = 1
         """The number of the next line."""
         self._dialect = dialect
         self._tally = tally
-        self._context = Context()
+        self._context = EntryContext()
         self._group_flags: list[str] = []
         self._defaults: tuple[str, ...] = ()
 
-    def entries(self, lines: Iterable[str]) -> Iterator[tuple[Context, Entry]]:
+    def entries(self, lines: Iterable[str]) -> Iterator[tuple[EntryContext, Entry]]:
         """Yield the file's entries that have data. Raises FileError."""
         quotes = None
         is_data = self._is_json_data
@@ -74,7 +74,7 @@ class Splitter:
 
     def _is_point(self, text: str) -> bool:
         if text.startswith(_DATABASE):
-            self._context = Context(database=_checked(text).removeprefix(_DATABASE).strip())
+            self._context = EntryContext(database=_checked(text).removeprefix(_DATABASE).strip())
         elif text.startswith(_POLICY):
             policy = _checked(text).removeprefix(_POLICY).strip()
             self._context = self._context._replace(retention_policy=policy)
@@ -100,7 +100,7 @@ class Splitter:
             names = header_names(_checked(text), dialect.delimiter)
             flags = zip(names, self._group_flags, strict=False)
             grouped = tuple(name for name, on in flags if on == "true")
-            self._context = Context(tuple(names), grouped, self._defaults)
+            self._context = EntryContext(tuple(names), grouped, self._defaults)
             return False
         if text.startswith("#"):  # a tag's name may start like a comment, and so does Excel's ####
             return text.count(dialect.delimiter) + 1 >= len(self._context.header)

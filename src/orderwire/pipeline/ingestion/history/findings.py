@@ -53,7 +53,7 @@ class _Finding:
 
 
 @dataclass
-class Findings:
+class LineFindings:
     """Lines by reason, in limited memory."""
 
     by_reason: dict[str, _Finding] = field(default_factory=dict)
@@ -70,7 +70,7 @@ class Findings:
         finding.count += span
         finding.list_lines(range(line, line + span))
 
-    def extend(self, later: "Findings") -> None:
+    def extend(self, later: "LineFindings") -> None:
         """Add the findings of later lines."""
         for reason, other in later.by_reason.items():
             finding = self.by_reason.setdefault(reason, _Finding(other.message))
@@ -86,14 +86,14 @@ class Findings:
 
 
 @dataclass
-class Tally:
+class LineTally:
     """The outcomes of some lines. Each line counts as imported, skipped or refused."""
 
     imported: int = 0
     skipped: int = 0
     """Headers, comments, and other lines without a reading."""
-    refused: Findings = field(default_factory=Findings)
-    warnings: Findings = field(default_factory=Findings)
+    refused: LineFindings = field(default_factory=LineFindings)
+    warnings: LineFindings = field(default_factory=LineFindings)
     has_good: bool = False
     """Whether the quality of any line is good."""
     first_bad: str = ""
@@ -101,7 +101,7 @@ class Tally:
     used_rules: set[str] = field(default_factory=set)
     """The values of the option `tag` that have named a reading."""
 
-    def extend(self, later: "Tally") -> None:
+    def extend(self, later: "LineTally") -> None:
         """Add the tally of later lines."""
         self.imported += later.imported
         self.skipped += later.skipped

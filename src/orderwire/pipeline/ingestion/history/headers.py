@@ -56,7 +56,7 @@ def _first(names: Sequence[str], wanted: Iterable[str]) -> int | None:
 
 
 @dataclass
-class Columns:
+class HeaderColumns:
     """The index of the column with each role; None if no column has it."""
 
     names: Sequence[str]
@@ -107,7 +107,7 @@ class _Unassigned:
 
 def columns_of(
     names: Sequence[str], time: list[int], in_topic: Sequence[str], grouped: Sequence[str] = ()
-) -> Columns:
+) -> HeaderColumns:
     """Assign a role to each column of a header. Raises LineError.
 
     Args:
@@ -117,7 +117,7 @@ def columns_of(
         grouped: The columns of InfluxDB's annotation `#group`.
     """
     _check_names(names)
-    columns = Columns(names, time)
+    columns = HeaderColumns(names, time)
     left = _Unassigned(names, time)
     if "_measurement" in names:
         left.take_exactly(*_FLUX)
@@ -143,7 +143,7 @@ def columns_of(
     return columns
 
 
-def _assign_usual(columns: Columns, left: _Unassigned) -> None:
+def _assign_usual(columns: HeaderColumns, left: _Unassigned) -> None:
     is_entity = "entityid" in map(_folded, columns.names)
     columns.topic = left.take("topic")
     columns.device = left.take(*_DEVICES)

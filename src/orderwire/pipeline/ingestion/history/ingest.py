@@ -27,17 +27,17 @@ from orderwire.pipeline.errors import (
     WriterConflictError,
 )
 from orderwire.pipeline.ingestion.history import arguments, matching
-from orderwire.pipeline.ingestion.history.blocks import Block, Divided, TextFile, divide
-from orderwire.pipeline.ingestion.history.decoding import Decoded, decode
+from orderwire.pipeline.ingestion.history.blocks import DividedFile, HistoryBlock, TextFile, divide
+from orderwire.pipeline.ingestion.history.decoding import DecodedBlock, decode
 from orderwire.pipeline.ingestion.history.edge_search import find_edges
 from orderwire.pipeline.ingestion.history.findings import shown
 from orderwire.pipeline.ingestion.history.ledger import PastImports
 from orderwire.pipeline.ingestion.history.live_edge import Edges
-from orderwire.pipeline.ingestion.history.matching import Matched, Period, Waiting
+from orderwire.pipeline.ingestion.history.matching import ImportPeriod, Matched, WaitingFile
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.ingestion.typed.landing import COMMIT_ATTEMPTS_MAX
-from orderwire.pipeline.ingestion.typed.target import Target
+from orderwire.pipeline.ingestion.typed.target import TargetTable
 from orderwire.pipeline.maintenance import operations
 from orderwire.pipeline.maintenance.old_rows import bounds_ms
 from orderwire.pipeline.spark import compat
@@ -163,7 +163,7 @@ class _Run:
     options: ImportOptions
     staging: Location
     edges: Edges
-    files: dict[Location, Divided] = field(default_factory=dict)
+    files: dict[Location, DividedFile] = field(default_factory=dict)
     matched: list[Matched] = field(default_factory=list)
     """The tasks' reports on the batches that were committed."""
     readings: int = 0
@@ -191,15 +191,15 @@ class _Run:
                     self.renamed.append(file.path)
                 blocks += [each._replace(earlier=earlier) for each in report.blocks]
             rounds = groups_of(blocks, [each.size_bytes for each in blocks], round_bytes)
-            preceding: list[Waiting] = []
+            preceding: list[WaitingFile] = []
             for number, some in enumerate(rounds):
                 preceding = self._import_blocks(some, self.staging / f"round-{number}", preceding)
                 remove_folder(self.staging / f"round-{number - 1}")
             remove_folder(self.staging)
 
     def _import_blocks(
-        self, blocks: Sequence[Block], folder: Location, preceding: Sequence[Waiting]
-    ) -> list[Waiting]:
+        self, blocks: Sequence[HistoryBlock], folder: Location, preceding: Sequence[WaitingFile]
+    ) -> list[WaitingFile]:
         """Decode and commit one round of blocks.
 
         Returns the last block's readings, because the next round may continue their last time.
@@ -225,16 +225,16 @@ class _Run:
             _LOG.info("%d readings are done, up to file %r", self.readings, blocks[-1].file.name)
         return [each._replace(is_committed=True) for each in reports[-1].waiting]
 
-    def _target(self) -> Target:
-        return Target(self.lake, self.table, lambda task, items: [], (), upsert=False)
+    def _target(self) -> TargetTable:
+        return TargetTable(self.lake, self.table, lambda task, items: [], (), upsert=False)
 
-    def _decode(self, blocks: Sequence[Block], folder: Location) -> list[Decoded]:
+    def _decode(self, blocks: Sequence[HistoryBlock], folder: Location) -> list[DecodedBlock]:
         """Decode the blocks, and return a report for each.
 
         A block is decoded again without those earlier options whose readings the table lacks.
         """
         task = partial(decode, folder, self.options, time.time_ns() // 1_000, self.edges)
-        reports: dict[int, Decoded] = {}
+        reports: dict[int, DecodedBlock] = {}
         left = dict(enumerate(blocks))
         while left:
             reports.update(zip(left, map_tasks(self.spark, task, [*left.values()]), strict=True))
@@ -252,7 +252,7 @@ class _Run:
             }
         return list(reports.values())
 
-    def _commit(self, waiting: Sequence[Waiting]) -> None:
+    def _commit(self, waiting: Sequence[WaitingFile]) -> None:
         lake = self.lake
         table = self.table
         reports: list[Matched] = []
@@ -279,7 +279,7 @@ class _Run:
                 _LOG.info("repeating a commit: %s", error)
         raise InterferenceError(f"other programs keep changing table {table}; run again")
 
-    def _with_stored(self, periods: Iterable[Period]) -> list[Period]:
+    def _with_stored(self, periods: Iterable[ImportPeriod]) -> list[ImportPeriod]:
         """Give each period the table's files that may have rows in it."""
         table = self.lake.existing(self.table)
         bounds = {path: bounds_ms(file, kinds.TIME.name) for path, file in table.files.items()}

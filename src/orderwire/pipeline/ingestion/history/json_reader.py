@@ -9,9 +9,9 @@ from orderwire.pipeline.decoding.formats.tags import documents
 from orderwire.pipeline.decoding.formats.tags.payloads import named_reader, read_payload
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.values import number_and_text, storable
-from orderwire.pipeline.ingestion.history.entries import Context
+from orderwire.pipeline.ingestion.history.entries import EntryContext
 from orderwire.pipeline.ingestion.history.findings import LineError
-from orderwire.pipeline.ingestion.history.headers import Columns, time_columns
+from orderwire.pipeline.ingestion.history.headers import HeaderColumns, time_columns
 from orderwire.pipeline.ingestion.history.reader import Row
 from orderwire.pipeline.ingestion.history.row_reader import RowReader, Value, text_of
 from orderwire.pipeline.ingestion.history.split_times import check_time_is_whole
@@ -37,8 +37,8 @@ class JsonReader(RowReader):
         self._time_columns = lru_cache(_KEY_SETS_MAX)(time_columns)
         self._settings_for = lru_cache(_KEY_SETS_MAX)(self._find_settings)
 
-    def read(self, context: Context, text: str) -> list[Row]:
-        """See `Reader.read`."""
+    def read(self, context: EntryContext, text: str) -> list[Row]:
+        """See `EntryReader.read`."""
         document = _parsed(text)
         members = document if isinstance(document, dict) else {}
         if not self.options.time_field:
@@ -77,7 +77,7 @@ class JsonReader(RowReader):
             message.readings = [each for each in message.readings if each.tag != "topic"]
         return self.payload_rows(message, topic, _NO_RECEIPT_TIME, named)
 
-    def _find_columns(self, keys: tuple[str, ...]) -> Columns | None:
+    def _find_columns(self, keys: tuple[str, ...]) -> HeaderColumns | None:
         lowered = {key.lower() for key in keys}
         if not any(each <= lowered for each in _ROW_KEYS):
             return None

@@ -33,7 +33,7 @@ _PLACE = list(SORT_ORDER)
 _IDENTITY = [*_PLACE, "number", "text", "bytes"]
 
 
-class Waiting(NamedTuple):
+class WaitingFile(NamedTuple):
     """A file of decoded readings."""
 
     path: str
@@ -46,17 +46,17 @@ class Waiting(NamedTuple):
     is_committed: bool = False
     """Whether they only show which values have preceded the following lines."""
 
-    def period(self) -> "Period":
+    def period(self) -> "ImportPeriod":
         """Return the period with exactly these readings."""
-        return Period(int(self.times_us[0]), int(self.times_us[-1]), [self])
+        return ImportPeriod(int(self.times_us[0]), int(self.times_us[-1]), [self])
 
 
-class Period(NamedTuple):
+class ImportPeriod(NamedTuple):
     """A range of times with its waiting and stored files: the input of one task."""
 
     first_us: int
     last_us: int
-    waiting: list[Waiting]
+    waiting: list[WaitingFile]
     """In the order of their lines."""
     stored: Sequence[str] = ()
 
@@ -74,7 +74,7 @@ class Matched(NamedTuple):
     """The tag, topic and time of one of those rows."""
 
 
-def write_waiting(readings: pa.Table, folder: Location, origin: Location) -> Waiting:
+def write_waiting(readings: pa.Table, folder: Location, origin: Location) -> WaitingFile:
     """Write at least one row with the columns of `READINGS`."""
     readings = readings.sort_by(TIME.name)
     rows = len(readings)
@@ -85,10 +85,10 @@ def write_waiting(readings: pa.Table, folder: Location, origin: Location) -> Wai
         pq.write_table(readings, output, group_rows, write_statistics=[TIME.name])
     sampled = np.linspace(0, rows - 1, 2 + size // _SAMPLE_BYTES).astype(int)
     times_us = readings[TIME.name].cast(pa.int64()).to_numpy()[sampled]
-    return Waiting(str(path), str(origin), rows, size, times_us)
+    return WaitingFile(str(path), str(origin), rows, size, times_us)
 
 
-def periods_of(files: Sequence[Waiting]) -> Iterator[Period]:
+def periods_of(files: Sequence[WaitingFile]) -> Iterator[ImportPeriod]:
     """Divide the readings of at least one file into periods of about `PERIOD_BYTES`."""
     times = np.concatenate([each.times_us for each in files])
     counts = [len(each.times_us) for each in files]
@@ -98,10 +98,10 @@ def periods_of(files: Sequence[Waiting]) -> Iterator[Period]:
     starts = np.unique(times[order][np.diff(shares, prepend=-1) > 0]).tolist()
     for start, end in zip(starts, [*starts[1:], int(times.max()) + 1], strict=True):
         own = [each for each in files if each.times_us[0] < end and start <= each.times_us[-1]]
-        yield Period(start, end - 1, own)
+        yield ImportPeriod(start, end - 1, own)
 
 
-def write_new(folder: Location, horizon_us: int, period: Period) -> Matched:
+def write_new(folder: Location, horizon_us: int, period: ImportPeriod) -> Matched:
     """Write the readings of a period that the table lacks, each once."""
     rows, ranks = _new_rows(period)
     if not len(rows):
@@ -119,7 +119,7 @@ def write_new(folder: Location, horizon_us: int, period: Period) -> Matched:
     return Matched(writer.close(), int(expired), int(is_conflict.sum()), example)
 
 
-def is_mostly_stored(period: Period) -> bool:
+def is_mostly_stored(period: ImportPeriod) -> bool:
     """Return whether the table has most of a period's readings, with their qualities.
 
     A few may match by chance.
@@ -130,7 +130,7 @@ def is_mostly_stored(period: Period) -> bool:
     return bool(2 * np.count_nonzero(counts) >= len(wanted))
 
 
-def _new_rows(period: Period) -> tuple[pa.Table, np.ndarray]:
+def _new_rows(period: ImportPeriod) -> tuple[pa.Table, np.ndarray]:
     """Return the missing readings in order, and how many of the same time precede each."""
     readings = _without_repeats(_waiting_rows(period))
     wanted = _distinct(_identities(readings), _IDENTITY)
@@ -184,12 +184,12 @@ def _numbered(rows: pa.Table) -> pa.Table:
     return rows.append_column("row", pa.array(np.arange(len(rows))))
 
 
-def _within(period: Period) -> pc.Expression:
+def _within(period: ImportPeriod) -> pc.Expression:
     first, last = (pa.scalar(each, TIME.type) for each in (period.first_us, period.last_us))
     return (pc.field(TIME.name) >= first) & (pc.field(TIME.name) <= last)
 
 
-def _waiting_rows(period: Period) -> pa.Table:
+def _waiting_rows(period: ImportPeriod) -> pa.Table:
     """Return a period's readings, with `is_committed` and a number for their `origin`."""
     numbers = {file.origin: number for number, file in enumerate(period.waiting)}
     batches = []
@@ -201,7 +201,7 @@ def _waiting_rows(period: Period) -> pa.Table:
     return pa.Table.from_batches(batches).combine_chunks()
 
 
-def _stored_rows(period: Period, wanted: pa.Table) -> Iterator[pa.Table]:
+def _stored_rows(period: ImportPeriod, wanted: pa.Table) -> Iterator[pa.Table]:
     """Yield the identities of the table's rows that have the wanted topics and tags."""
     condition = _within(period)
     for name in ("topic", "tag"):

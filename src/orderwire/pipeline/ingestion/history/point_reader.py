@@ -2,18 +2,18 @@
 
 from orderwire.pipeline.decoding.formats.tags.line_protocol import points
 from orderwire.pipeline.decoding.formats.tags.values import number_and_text
-from orderwire.pipeline.ingestion.history.entries import Context
+from orderwire.pipeline.ingestion.history.entries import EntryContext
 from orderwire.pipeline.ingestion.history.findings import LineError
-from orderwire.pipeline.ingestion.history.reader import Reader, Row
+from orderwire.pipeline.ingestion.history.reader import EntryReader, Row
 
 _DEFAULT_POLICIES = ("", "autogen", "default")
 
 
-class PointReader(Reader):
+class PointReader(EntryReader):
     """Reads InfluxDB's line protocol. An export's database is the default topic."""
 
-    def read(self, context: Context, text: str) -> list[Row]:
-        """See `Reader.read`."""
+    def read(self, context: EntryContext, text: str) -> list[Row]:
+        """See `EntryReader.read`."""
         try:
             (point,) = points(text)
         except ValueError:

@@ -39,7 +39,7 @@ class Qualities:
         self.check_unused = lru_cache(CACHE_SIZE)(self._check_unused)
         self.has_good = False
         self.first_bad = ""
-        """This and `has_good` are those of `Tally`."""
+        """This and `has_good` are those of `LineTally`."""
 
     def field_of(self, name: str) -> str:
         """Return the field with the quality of a reading, in lower case."""

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from orderwire.kernel.names import topic_name
 from orderwire.pipeline.decoding.formats.tags.line_protocol import tag_of
 from orderwire.pipeline.decoding.formats.tags.paths import TAG_CHARACTERS_MAX, is_name
-from orderwire.pipeline.decoding.formats.tags.readings import Message, Reading, as_sent
+from orderwire.pipeline.decoding.formats.tags.readings import TagMessage, TagReading, as_sent
 from orderwire.pipeline.decoding.formats.tags.values import storable
 from orderwire.pipeline.decoding.time_zones import zone_of
 from orderwire.pipeline.ingestion.history.dialects import Dialect
-from orderwire.pipeline.ingestion.history.entries import Context
+from orderwire.pipeline.ingestion.history.entries import EntryContext
 from orderwire.pipeline.ingestion.history.findings import LineError
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.qualities import Qualities
@@ -45,7 +45,7 @@ class UntimedError(LineError):
 
 
 @dataclass
-class Reader(ABC):
+class EntryReader(ABC):
     """Reads the entries of one file. The methods raise LineError."""
 
     options: ImportOptions
@@ -66,7 +66,7 @@ class Reader(ABC):
         self._series_tag = lru_cache(CACHE_SIZE)(tag_of)
 
     @abstractmethod
-    def read(self, context: Context, text: str) -> list[Row]:
+    def read(self, context: EntryContext, text: str) -> list[Row]:
         """Return the readings of an entry."""
 
     def _times_for(self, topic: str) -> Callable[..., int]:
@@ -119,7 +119,7 @@ class Reader(ABC):
         readings = []
         for name, row in zip(names, rows, strict=True):
             if qualities.is_field(name):
-                stated[name.lower()] = as_sent(Reading(name, row[3], row[4])) or ""
+                stated[name.lower()] = as_sent(TagReading(name, row[3], row[4])) or ""
             else:
                 readings.append((name, self.renamed(row, name, value_of)))
         if not qualities.is_given:
@@ -147,7 +147,7 @@ class Reader(ABC):
         return self.completed(rows, [name for name, _, _ in fields], value_of)
 
     def payload_rows(
-        self, message: Message, topic: str, received_us: int | None, value_of: Lookup
+        self, message: TagMessage, topic: str, received_us: int | None, value_of: Lookup
     ) -> list[Row]:
         """Return a payload's readings, by default at the time of its receipt."""
         rows: list[Row] = []

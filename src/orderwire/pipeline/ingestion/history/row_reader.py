@@ -11,8 +11,8 @@ from orderwire.pipeline.decoding.formats.tags.paths import WHOLE, member
 from orderwire.pipeline.decoding.formats.tags.payloads import read_payload
 from orderwire.pipeline.decoding.formats.tags.values import quality_of, storable
 from orderwire.pipeline.ingestion.history.findings import LineError
-from orderwire.pipeline.ingestion.history.headers import Columns, columns_of
-from orderwire.pipeline.ingestion.history.reader import Reader, Row, checked_name
+from orderwire.pipeline.ingestion.history.headers import HeaderColumns, columns_of
+from orderwire.pipeline.ingestion.history.reader import EntryReader, Row, checked_name
 from orderwire.pipeline.ingestion.history.times import has_date
 
 Value = tuple[float | None, str | None]
@@ -24,14 +24,14 @@ _ESCAPE = re.compile(r"\\(?=[ ,=])")
 _SINCE_1970 = re.compile(r"\d{10}")
 
 
-class RowReader(Reader):
+class RowReader(EntryReader):
     """Reads rows, whose columns and cells a subclass finds. An empty cell is None."""
 
     @abstractmethod
     def value_of(self, cell: Any) -> Value:
         """Convert a cell."""
 
-    def read_row(self, columns: Columns, cells: Sequence[Any]) -> list[Row]:
+    def read_row(self, columns: HeaderColumns, cells: Sequence[Any]) -> list[Row]:
         """Return the readings of a row that has a cell for each column."""
 
         def text(at: int | None) -> str:
@@ -87,7 +87,7 @@ class RowReader(Reader):
 
     def assigned(
         self, names: Sequence[str], time: list[int], grouped: Sequence[str] = ()
-    ) -> Columns:
+    ) -> HeaderColumns:
         """Return the roles of the columns according to the header and the options."""
         columns = columns_of(names, time, self.placeholders, grouped)
         in_names = {*self.placeholders, *self.tags.placeholders}

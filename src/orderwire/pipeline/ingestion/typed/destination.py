@@ -16,23 +16,23 @@ from orderwire.pipeline.decoding import assembly, evolution, kinds
 from orderwire.pipeline.decoding.conversion import ColumnPath
 from orderwire.pipeline.decoding.declarations import with_partition_columns
 from orderwire.pipeline.decoding.kinds import Kind
-from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
+from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
 from orderwire.pipeline.errors import DeadLetterLimitError, LakeError, OptionError
 from orderwire.pipeline.ingestion.brokers import NativeBrokers
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination, admit_per_topic
 from orderwire.pipeline.ingestion.options import IngestOptions
-from orderwire.pipeline.ingestion.planner import Batch, Planner
+from orderwire.pipeline.ingestion.planner import IngestBatch, Planner
 from orderwire.pipeline.ingestion.replaced_commits import commit_again
 from orderwire.pipeline.ingestion.resume import Resume
-from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.selection import TopicSelection
 from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.debezium.mirror import Mirror, advise_format, mirror_of
-from orderwire.pipeline.ingestion.typed.inputs import Input, letters_of
+from orderwire.pipeline.ingestion.typed.inputs import TaskInput, letters_of
 from orderwire.pipeline.ingestion.typed.landing import Landing, StagedRows, add_to_totals
 from orderwire.pipeline.ingestion.typed.late_definitions import LateDefinitions
 from orderwire.pipeline.ingestion.typed.latest.choice import Chooser, admit_by_time
-from orderwire.pipeline.ingestion.typed.target import Target
+from orderwire.pipeline.ingestion.typed.target import TargetTable
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS, DecodeTask, Part
 from orderwire.pipeline.ingestion.typed.transforms import with_trimmed_headers
 from orderwire.pipeline.ingestion.typed.upserts import Upserts
@@ -102,7 +102,7 @@ class TypedTable(Landing, Destination):
         """See `Destination.title`."""
         return f"table {self.table}"
 
-    def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
+    def lock(self, selection: TopicSelection, held: ExitStack) -> tuple[Lake, str]:
         """See `Destination.lock`."""
         held.enter_context(self.locked())
         return self.lake, self.table
@@ -159,7 +159,7 @@ class TypedTable(Landing, Destination):
         """See `Destination.tables`."""
         return [(self.lake, self.table), (self.lake, self.dead_table)]
 
-    def land(self, batch: Batch) -> None:
+    def land(self, batch: IngestBatch) -> None:
         """Commit a batch. A start at offset 0 does not justify a table whose fields are unknown."""
         has_fields = self.kind.fields and not self.guessed
         is_plain = (
@@ -192,7 +192,7 @@ class TypedTable(Landing, Destination):
             given = self.declared.fields
             self.declared, partition_by = with_partition_columns(self.declared, partition_by)
             self.guessed |= {c for n, (c, _) in self.declared.fields.items() if n not in given}
-        self.target = Target(
+        self.target = TargetTable(
             self.lake, self.table, self.run_tasks, partition_by, self.options.upsert
         )
         if self.options.transform is None:
@@ -225,7 +225,7 @@ class TypedTable(Landing, Destination):
         kind = self.mirror.record_kind(kind) if self.mirror else kind
         return assembly.initial_kind(self.options.payload, kind)
 
-    def _commit(self, batch: Batch, retried: Mapping[str, list[str]]) -> None:
+    def _commit(self, batch: IngestBatch, retried: Mapping[str, list[str]]) -> None:
         """Commit the records of a batch, or else these files of dead letters per topic."""
         planner = self.planner
         upsert = self.target.upsert
@@ -301,16 +301,18 @@ class TypedTable(Landing, Destination):
         return self.mirror.task(task) if self.mirror else task
 
     def _inputs(
-        self, task: DecodeTask, batch: Batch, retried: Mapping[str, list[str]]
+        self, task: DecodeTask, batch: IngestBatch, retried: Mapping[str, list[str]]
     ) -> list[Part]:
         new = shares.divide(self._client, batch.ranges, batch.record_bytes, self._cores)
         origins = letters_of(retried) or (new if task.upsert else self.planner.without_known(new))
         needs_names = task.extra == kinds.NAME_COLUMNS and not task.shared
         shared = self.planner.shared if needs_names else None
         apart = task.depends_on_topic
-        return [Input(origin, shared, apart, self.planner.record_filter) for origin in origins]
+        return [TaskInput(origin, shared, apart, self.planner.record_filter) for origin in origins]
 
-    def _upserted(self, task: DecodeTask, batch: Batch, retried: Mapping[str, list[str]]) -> _Rows:
+    def _upserted(
+        self, task: DecodeTask, batch: IngestBatch, retried: Mapping[str, list[str]]
+    ) -> _Rows:
         """Order each topic's keys. A topic is decoded again if a later one changes the types."""
         ranges = defaultdict(list)
         for each in batch.ranges:
@@ -373,12 +375,12 @@ class TypedTable(Landing, Destination):
     ) -> StagedRows:
         """Decode again if the batch has the first record that needs a context."""
         staged = self.stage(task, parts)
-        if any(Note(NoteKind.NO_CONTEXT) in notes for notes in staged.notes):
+        if any(Remark(NoteKind.NO_CONTEXT) in notes for notes in staged.notes):
             task.discard(staged.reports)
             self._begin_contexts()
             self.options.stop.wait(self.delay_s)
             staged = self.stage(replace(task, contexts=self._contexts(topics)), parts)
-        assert not any(Note(NoteKind.NO_CONTEXT) in notes for notes in staged.notes)
+        assert not any(Remark(NoteKind.NO_CONTEXT) in notes for notes in staged.notes)
         return staged
 
     def _begin_contexts(self) -> None:

@@ -13,7 +13,7 @@ from orderwire.pipeline.decoding import assembly
 from orderwire.pipeline.decoding.options import SchemaFiles, TypeFiles
 from orderwire.pipeline.ingestion.builtin import TopicSource
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE as BATCH_ROWS_PER_CORE
-from orderwire.pipeline.ingestion.loop import Loop
+from orderwire.pipeline.ingestion.loop import IngestLoop
 from orderwire.pipeline.ingestion.options import IngestOptions
 from orderwire.pipeline.ingestion.options import Transform as Transform
 from orderwire.pipeline.ingestion.progress import Progress
@@ -163,7 +163,7 @@ def run_table(spark: SparkSession, lake: Lake, options: IngestOptions) -> TableI
     table = options.table
     check_table_name(lake, table)
     options.check_typed(spark)
-    loop = Loop(spark, options)
+    loop = IngestLoop(spark, options)
     sources = assembly.schema_sources(options.payload, options.source.native_settings())
     with closing(sources):
         destination = TypedTable(spark, lake, table, sources, options=options)

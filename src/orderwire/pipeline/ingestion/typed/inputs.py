@@ -33,7 +33,7 @@ def letters_of(files: Mapping[str, Sequence[str]]) -> list[Letters]:
 
 
 @dataclass(frozen=True, eq=False)
-class Input:
+class TaskInput:
     """The records that one task decodes."""
 
     origin: Share | Letters
@@ -50,5 +50,5 @@ class Input:
         return isinstance(self.origin, Share)
 
     def records(self) -> Iterator[pa.RecordBatch]:
-        """See `Stored.records`."""
+        """See `StoredPart.records`."""
         return for_decoder(self.origin.read(RECORD), self.shared, apart=self.apart)

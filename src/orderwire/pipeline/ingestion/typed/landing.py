@@ -31,11 +31,17 @@ from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.notes import NoteKind, Notes, of_kind
 from orderwire.pipeline.decoding.remembered import KeyDecoding
 from orderwire.pipeline.errors import InterferenceError, OptionError
-from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.ingestion.progress import IngestTotals
 from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
-from orderwire.pipeline.ingestion.typed.target import Target
-from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS, Decoded, DecodeTask, Part, Stored
+from orderwire.pipeline.ingestion.typed.target import TargetTable
+from orderwire.pipeline.ingestion.typed.task import (
+    DEAD_LETTERS,
+    Decoded,
+    DecodeTask,
+    Part,
+    StoredPart,
+)
 from orderwire.pipeline.log.shares import ONE_TASK_BYTES_MAX
 from orderwire.pipeline.spark.jobs import map_tasks
 from orderwire.pipeline.spark.shipping import prepare_executors
@@ -67,11 +73,11 @@ def check_table_name(lake: Lake, table: str) -> None:
 
 def appending(
     landing: "Landing",
-    parts: Sequence[Stored],
+    parts: Sequence[StoredPart],
     application: str,
     extra: tuple[pa.Field, ...],
     verify: Callable[[], None],
-    reduce: Callable[[pa.Schema, list[Location]], Steps[Sequence[Stored] | None]] | None = None,
+    reduce: Callable[[pa.Schema, list[Location]], Steps[Sequence[StoredPart] | None]] | None = None,
 ) -> Steps[tuple[int, int]]:
     """Decode stored records into a typed table, in one commit per application id.
 
@@ -136,10 +142,10 @@ class Landing:
     lake: Lake
     table: str
     sources: SchemaSources
-    target: Target = field(init=False)
+    target: TargetTable = field(init=False)
     kind: Kind = kinds.EMPTY
     """The type with which the next batch starts."""
-    writers: list[evolution.Writer] = field(default_factory=list)
+    writers: list[evolution.SchemaType] = field(default_factory=list)
     """The writers' types in the last batch."""
     guessed: set[str] = field(default_factory=set)
     """The partition columns of a new table that the schema does not declare."""
@@ -161,7 +167,7 @@ class Landing:
 
     def open_for_appends(self, declared: Kind) -> None:
         """Start from the table as it is now. Raises OptionError if it holds upserts."""
-        target = self.target = Target(self.lake, self.table, self.run_tasks, (), upsert=False)
+        target = self.target = TargetTable(self.lake, self.table, self.run_tasks, (), upsert=False)
         if target.upsert:
             raise OptionError(f"table {self.table} holds upserts; ingest into another table")
         self.use(kinds.declare(target.stored_kind() if target.columns else kinds.EMPTY, declared))
@@ -385,7 +391,7 @@ def _is_overruled(report: Decoded, typed: Kind) -> bool:
     )
 
 
-def add_to_totals(totals: Totals, table: str, of_tasks: Iterable[Notes]) -> None:
+def add_to_totals(totals: IngestTotals, table: str, of_tasks: Iterable[Notes]) -> None:
     """Count the stray values and the unusable times of a committed batch."""
     counters = {
         NoteKind.STRAY: totals.strays,

@@ -83,7 +83,7 @@ class Widen(Rewrite):
         return report
 
     def _converted(self, batch: pa.RecordBatch, report: Rewritten) -> pa.Table:
-        rows = columns.Rows(np.arange(len(batch)), np.zeros(len(batch), bool))
+        rows = columns.ValueRows(np.arange(len(batch)), np.zeros(len(batch), bool))
         arrays = dict(zip(self.schema.names, batch.columns, strict=True))
         narrowing = Narrowing(rows, report.narrowed) if "_raw" in arrays else None
         stored = {key: (arrays[column], kind) for key, (column, kind) in self.record.fields.items()}

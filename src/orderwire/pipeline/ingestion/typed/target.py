@@ -56,7 +56,7 @@ class Widening(NamedTuple):
     batch: int
 
 
-class Target:
+class TargetTable:
     """One typed table."""
 
     def __init__(
@@ -143,7 +143,7 @@ class Target:
     def check_columns(self, version: int | None = None) -> None:
         """Raise InterferenceError if another program has changed the columns.
 
-        Records must then be decoded again, with a new `Target`.
+        Records must then be decoded again, with a new `TargetTable`.
         """
         if (table := self.lake.snapshot(self.name, version)) is None:
             return

@@ -12,9 +12,9 @@ from typing import NamedTuple, Protocol
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.decoding.encodings.framing import Reference
-from orderwire.pipeline.decoding.evolution import Writer
-from orderwire.pipeline.decoding.formats.base import Refused
+from orderwire.pipeline.decoding.encodings.framing import SchemaReference
+from orderwire.pipeline.decoding.evolution import SchemaType
+from orderwire.pipeline.decoding.formats.base import RefusedRecords
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.notes import Notes
 from orderwire.pipeline.decoding.plan import Decoding
@@ -42,7 +42,7 @@ class Retry(NamedTuple):
     file: str
 
 
-class Stored(Protocol):
+class StoredPart(Protocol):
     """A part of another source than a topic, such as a file. It is picklable and hashable."""
 
     def records(self) -> Iterator[pa.RecordBatch]:
@@ -53,7 +53,7 @@ class Stored(Protocol):
         ...
 
 
-Part = OffsetRange | Retry | Stored
+Part = OffsetRange | Retry | StoredPart
 
 
 @dataclass(frozen=True)
@@ -66,9 +66,9 @@ class Decoded:
     """Whether a writer's schema contributed to them."""
     files: dict[str, int]
     dead_letters: dict[str, int]
-    missing: frozenset[Reference] = frozenset()
+    missing: frozenset[SchemaReference] = frozenset()
     """Schemas that the task lacked. It must run again with them."""
-    writers: tuple[Writer, ...] = ()
+    writers: tuple[SchemaType, ...] = ()
     """The types in the writers' schemas."""
     inexact: frozenset[tuple[tuple[str, ...], str]] = frozenset()
     """The columns, with their types, that would have changed a value of such a writer."""
@@ -104,7 +104,7 @@ class DecodeTask(Decoding, _Destined):
         arrivals = Collector()
         for batch in run.sliced(self._counted(wanted, arrivals)):
             for piece in run.pieces(batch):
-                if isinstance(piece, Refused):
+                if isinstance(piece, RefusedRecords):
                     dead.write(self._dead_letters(*piece))
                 else:
                     rows.write(self.as_stored(piece))

@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from orderwire.pipeline.decoding.kinds import METADATA
 from orderwire.pipeline.ingestion.typed.rewrites import StoredFile, added_files
-from orderwire.pipeline.ingestion.typed.target import Target
+from orderwire.pipeline.ingestion.typed.target import TargetTable
 from orderwire.pipeline.ingestion.typed.upsert_tasks import Upsert
 from orderwire.pipeline.storage.lake import Appended
 from orderwire.pipeline.storage.lake_files import reset_folder
@@ -27,7 +27,7 @@ from orderwire.tabular.locations import Location
 class Upserts:
     """The decoded records of one topic in one batch."""
 
-    target: Target
+    target: TargetTable
     topic: str
     staged: tuple[str, ...]
     retried: bool

@@ -11,7 +11,7 @@ from pyspark.sql import functions as F
 
 from orderwire.persistence.bridged import SYSTEMS
 from orderwire.pipeline.log.exclusion import Exclusion
-from orderwire.pipeline.queries.causality.messages import Message
+from orderwire.pipeline.queries.causality.messages import CausalRow
 
 Basis = Literal["recorded", "inferred", "none"]
 HOPS_MAX = 64
@@ -77,36 +77,36 @@ def scope_notes(left_out: list[LeftOut], unseen: tuple[str, ...]) -> list[str]:
 
 
 @dataclass
-class Link:
+class CauseLink:
     """A message in the chain of an effect. The effect itself has 0 hops."""
 
-    effect: Message
-    message: Message
+    effect: CausalRow
+    message: CausalRow
     hops: int
     basis: Basis
     node: str
     input_of: set[str] = field(default_factory=set)
 
 
-class Findings:
+class CauseFindings:
     """The chains of the selected rows."""
 
     def __init__(self, exclusion: Exclusion) -> None:
         self._exclusions = {each: Exclusion(each) for each in exclusion.patterns}
         self._unused = set(exclusion.patterns)
         self._reasons: dict[str, set[str]] = defaultdict(set)
-        self.links: dict[tuple[str, str], Link] = {}
+        self.links: dict[tuple[str, str], CauseLink] = {}
         self.has_exclusions = bool(exclusion)
         self.left_out: set[LeftOut] = set()
         self.latched: set[str] = set()
         """The ids of the latched messages from before a window."""
-        self.topics: set[tuple[Message, str]] = set()
+        self.topics: set[tuple[CausalRow, str]] = set()
         """Each effect with its upstream topics, including those without rows."""
 
-    def add(self, reader: Link, message: Message, hops: int, basis: Basis) -> Link:
+    def add(self, reader: CauseLink, message: CausalRow, hops: int, basis: Basis) -> CauseLink:
         """Record that `message` is an input of the message of `reader`, and return its link."""
         effect = reader.effect
-        new = Link(effect, message, hops, basis, message.writer)
+        new = CauseLink(effect, message, hops, basis, message.writer)
         link = self.links.setdefault((effect.id, message.id), new)
         if link.basis == basis:  # an inferred edge must not pass for a recorded one
             link.input_of.add(reader.message.id)

@@ -14,22 +14,22 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from orderwire.persistence.heartbeats import is_heartbeat
-from orderwire.persistence.node_graph import Graph, Input, decode_graph, participant_of
+from orderwire.persistence.node_graph import Graph, NodeInput, decode_graph, participant_of
 from orderwire.pipeline.queries.causality.findings import (
     HOPS_MAX,
-    Findings,
+    CauseFindings,
+    CauseLink,
     LeftOut,
-    Link,
     small_frame,
 )
-from orderwire.pipeline.queries.causality.latched import Latched, Request, search_latched
-from orderwire.pipeline.queries.causality.messages import GRAPHED, Message, Windows
+from orderwire.pipeline.queries.causality.latched import Latched, LatchedRequest, search_latched
+from orderwire.pipeline.queries.causality.messages import GRAPHED, CausalRow, TimeWindows
 
 
 class _Visit(NamedTuple):
     """A node whose inputs up to a time are wanted."""
 
-    reader: Link
+    reader: CauseLink
     """Its message, or the next one downstream if its topic has no rows."""
     writer: str
     graph: Graph
@@ -49,22 +49,24 @@ def _node_label(name: str, writer: str) -> str:
 
 class _Edge(NamedTuple):
     visit: _Visit
-    input: Input
+    input: NodeInput
 
     @property
     def end_ns(self) -> int:
         return min(self.visit.end_ns, self.input.until_ns or self.visit.end_ns)
 
-    def latched_requests(self, recent: list[Message]) -> list[Request]:
+    def latched_requests(self, recent: list[CausalRow]) -> list[LatchedRequest]:
         """Return the requests for latched messages before the window, given those within it."""
         common = self.input.topic, self.visit.reader.message, self.end_ns
         if not self.input.is_recorded:
             return []
         if not self.visit.graph.revision:
             may_be_latched = not recent or any(each.is_latched for each in recent)
-            return [Request(*common, None)] if may_be_latched else []
+            return [LatchedRequest(*common, None)] if may_be_latched else []
         found = {each.writer for each in recent}
-        return [Request(*common, each) for each in self.input.latched if each.guid not in found]
+        return [
+            LatchedRequest(*common, each) for each in self.input.latched if each.guid not in found
+        ]
 
 
 def _node_names(writer: str, graph: Graph) -> dict[str, str]:
@@ -99,12 +101,12 @@ def _with_late_names(writer: str, changes: list[tuple[int, Graph]]) -> list[tupl
 class _Graphs:
     """The graphs that each writer's samples carry."""
 
-    def __init__(self, windows: Windows) -> None:
+    def __init__(self, windows: TimeWindows) -> None:
         self._windows = windows
         self._topics: set[str] = set()
         self._changes: dict[tuple[str, str], list[tuple[int, Graph]]] = defaultdict(list)
 
-    def load(self, messages: Iterable[Message]) -> None:
+    def load(self, messages: Iterable[CausalRow]) -> None:
         """Read the graphs on the topics of these messages, unless they have been read before."""
         topics = {each.topic for each in messages if each.kind == GRAPHED} - self._topics
         if not topics:
@@ -125,7 +127,7 @@ class _Graphs:
         for (topic, writer), graphs in logged.items():
             self._changes[topic, writer] = _with_late_names(writer, graphs)
 
-    def since(self, message: Message, start_ns: int) -> list[Graph]:
+    def since(self, message: CausalRow, start_ns: int) -> list[Graph]:
         """Return the writer's graphs from a time up to this message, or else the next one."""
         changes = self._changes[message.topic, message.writer]
         times = [time_ns for time_ns, _ in changes]
@@ -133,12 +135,12 @@ class _Graphs:
         first = min(last, max(0, bisect_right(times, start_ns) - 1))
         return [graph for _, graph in changes[first : last + 1]]
 
-    def node_name(self, message: Message) -> str:
+    def node_name(self, message: CausalRow) -> str:
         """Return the name of a message's ROS 2 node, or an empty one."""
         graphs = self.since(message, message.time_ns)
         return graphs[0].nodes[0].name if graphs else ""
 
-    def is_replaced(self, message: Message, later: Message) -> bool:
+    def is_replaced(self, message: CausalRow, later: CausalRow) -> bool:
         """Return whether a later message is from the same ROS 2 node after a restart."""
         old = self.since(message, message.time_ns)
         new = self.since(later, later.time_ns)
@@ -155,17 +157,19 @@ class InferredSearch:
     It takes two Spark jobs per hop. The driver receives one message per edge and writer.
     """
 
-    def __init__(self, windows: Windows, findings: Findings, *, is_exhaustive: bool) -> None:
+    def __init__(
+        self, windows: TimeWindows, findings: CauseFindings, *, is_exhaustive: bool
+    ) -> None:
         self._windows = windows
         self._findings = findings
         self._is_exhaustive = is_exhaustive
         self._graphs = _Graphs(windows)
         self._visited: dict[tuple[object, ...], int] = {}
         """The time up to which each edge has been read."""
-        self._reached: list[tuple[Link, int]] = []
+        self._reached: list[tuple[CauseLink, int]] = []
         """The latest message of each edge and writer, with its hops."""
 
-    def follow(self, links: list[Link]) -> None:
+    def follow(self, links: list[CauseLink]) -> None:
         """Add the chains of these messages to the findings."""
         self._graphs.load(link.message for link in links)
         visits = []
@@ -217,7 +221,7 @@ class InferredSearch:
             .withColumn("basis", F.lit("inferred"))
         )
 
-    def _visits(self, link: Link, end_ns: int, edge: _Edge | None = None) -> list[_Visit]:
+    def _visits(self, link: CauseLink, end_ns: int, edge: _Edge | None = None) -> list[_Visit]:
         """Return the visits to a message's node, and give the link that node's name."""
         message = link.message
         start_ns = self._windows.start_ns(link.effect)
@@ -255,7 +259,7 @@ class InferredSearch:
                     edges.append(edge)
         return edges
 
-    def _latest_messages(self, edges: list[_Edge]) -> list[list[Message]]:
+    def _latest_messages(self, edges: list[_Edge]) -> list[list[CausalRow]]:
         """Return for each edge the latest message of each matched writer."""
         windows = self._windows
         bounds = [
@@ -281,15 +285,15 @@ class InferredSearch:
             # The others are commands that a bridge sends into the domain, and rows from bags.
             .where(f"domain = reader_domain or kind != '{GRAPHED}'")
             .groupBy("edge", "writer")
-            .agg(F.max(F.struct(*Message._fields)))
+            .agg(F.max(F.struct(*CausalRow._fields)))
         )
-        found: list[list[Message]] = [[] for _ in edges]
+        found: list[list[CausalRow]] = [[] for _ in edges]
         for at, writer, message in sorted(latest.collect()):
             if writer not in edges[at].input.unmatched:
-                found[at].append(Message(*message))
+                found[at].append(CausalRow(*message))
         return found
 
-    def _shows_heartbeats(self, edge: _Edge, messages: list[Message]) -> bool:
+    def _shows_heartbeats(self, edge: _Edge, messages: list[CausalRow]) -> bool:
         """Return whether an edge's messages are heartbeats.
 
         The bridge would have marked them in a graph of a later revision.
@@ -300,7 +304,9 @@ class InferredSearch:
         type_name = max((each.type_name for each in messages), default="")
         return is_heartbeat(edge.input.topic, type_name, also_writes=also_writes)
 
-    def _older(self, edge: _Edge, recent: list[Message], requests: list[Request]) -> list[Latched]:
+    def _older(
+        self, edge: _Edge, recent: list[CausalRow], requests: list[LatchedRequest]
+    ) -> list[Latched]:
         """Return the latched messages from before the window that the node may still hold."""
         found = [each for request in requests for each in request.result()]
         if (found or recent) and any(request.is_cut_short for request in requests):
@@ -317,7 +323,7 @@ class InferredSearch:
         ]
 
     def _cross(
-        self, edge: _Edge, messages: list[Message], older: list[Latched]
+        self, edge: _Edge, messages: list[CausalRow], older: list[Latched]
     ) -> Iterator[_Visit]:
         """Add an edge's messages to the findings, and yield the visits to their nodes."""
         visit = edge.visit

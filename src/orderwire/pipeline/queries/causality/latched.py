@@ -11,7 +11,7 @@ from pyspark.sql import functions as F
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.node_graph import LatchedWriter, decode_graph, participant_of
 from orderwire.pipeline.queries.causality.findings import small_frame
-from orderwire.pipeline.queries.causality.messages import DELAY_NS, GRAPHED, Message, Windows
+from orderwire.pipeline.queries.causality.messages import DELAY_NS, GRAPHED, CausalRow, TimeWindows
 
 FIRST_STEP_NS = 3_600 * NS_PER_S
 STEP_FACTOR = 8
@@ -22,7 +22,7 @@ UNNAMED_ROWS_MAX = 5_000_000
 class Latched(NamedTuple):
     """A writer's last message."""
 
-    message: Message
+    message: CausalRow
     node: str
 
     def is_replaced_by(self, later: "Latched") -> bool:
@@ -34,11 +34,11 @@ class Latched(NamedTuple):
 
 
 @dataclass
-class Request:
+class LatchedRequest:
     """The last latched messages of a topic up to a source time."""
 
     topic: str
-    reader: Message
+    reader: CausalRow
     end_ns: int
     writer: LatchedWriter | None
     """`None` for a graph of revision 0. The writers of the bridge's last run then count: each run
@@ -84,7 +84,7 @@ class Request:
         return list(by_writer.values())
 
 
-def search_latched(windows: Windows, requests: list[Request]) -> None:
+def search_latched(windows: TimeWindows, requests: list[LatchedRequest]) -> None:
     """Answer the requests, with one Spark job per step that has files."""
     near_ns = 0
     far_ns = FIRST_STEP_NS
@@ -109,7 +109,7 @@ def search_latched(windows: Windows, requests: list[Request]) -> None:
         far_ns = far_ns * STEP_FACTOR
 
 
-def _read(windows: Windows, requests: list[Request], near_ns: int, far_ns: int) -> None:
+def _read(windows: TimeWindows, requests: list[LatchedRequest], near_ns: int, far_ns: int) -> None:
     bounds = [
         (
             at,
@@ -136,11 +136,11 @@ def _read(windows: Windows, requests: list[Request], near_ns: int, far_ns: int) 
         .where("writer = named or (named is null and record_ns <= last_record_ns)")
         .groupBy("request", "writer", "stream")
         .agg(
-            F.max(F.struct(*Message._fields)),
+            F.max(F.struct(*CausalRow._fields)),
             F.expr("max_by(graph, time_ns) filter (where graph is not null)"),
         )
     )
     for at, _, _, message, header in latest.collect():
         graph = decode_graph(bytes(header or b""))
         node = graph.nodes[0].name if graph else ""
-        requests[at].found.append(Latched(Message(*message), node))
+        requests[at].found.append(Latched(CausalRow(*message), node))

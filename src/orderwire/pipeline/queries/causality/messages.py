@@ -41,7 +41,7 @@ _STATISTICS = {"min": "minValues", "max": "maxValues", "null_count": "nullCount"
 Interval: TypeAlias = tuple[int, int]
 
 
-class Message(NamedTuple):
+class CausalRow(NamedTuple):
     """The columns of `as_messages` that the driver needs. Later messages are greater."""
 
     time_ns: int
@@ -105,7 +105,7 @@ def _kind() -> Column:
 
 
 def as_messages(rows: DataFrame, table: str) -> DataFrame:
-    """Return the fields of `Message`, `graph`, `row`, and the columns that `causal_past` needs."""
+    """Return the fields of `CausalRow`, `graph`, `row`, and those that `causal_past` needs."""
 
     def optional(name: str) -> Column:
         return F.col(name) if name in rows.columns else F.lit(None)
@@ -149,11 +149,11 @@ def _row_json(rows: DataFrame) -> Column:
     return json_object(values)
 
 
-class Windows:
+class TimeWindows:
     """Reads the time before some messages. Statistics rule out the other tables and files."""
 
     def __init__(
-        self, spark: SparkSession, lake: Lake, effects: Collection[Message], within_ns: int
+        self, spark: SparkSession, lake: Lake, effects: Collection[CausalRow], within_ns: int
     ) -> None:
         self.spark = spark
         self.within_ns = within_ns
@@ -166,11 +166,11 @@ class Windows:
         self._included: dict[str, set[Interval]] = defaultdict(set)
         self._topic_files: dict[str, list[tuple[str, Mapping[str, Any]]]] = {}
 
-    def start_ns(self, effect: Message) -> int:
+    def start_ns(self, effect: CausalRow) -> int:
         """Return the time of the earliest message that counts as a cause."""
         return max(0, effect.time_ns - self.within_ns)
 
-    def include(self, message: Message) -> None:
+    def include(self, message: CausalRow) -> None:
         """Also read this message from now on, although it is before the windows."""
         self._included[message.table].add((message.record_ns, message.record_ns))
         self._frames.pop(message.table, None)

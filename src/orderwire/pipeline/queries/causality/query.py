@@ -21,10 +21,10 @@ from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.queries.causality.findings import (
     UNSEEN,
     Basis,
+    CauseFindings,
+    CauseLink,
     Caveat,
-    Findings,
     LeftOut,
-    Link,
     scope_notes,
     small_frame,
 )
@@ -32,8 +32,8 @@ from orderwire.pipeline.queries.causality.inferred import InferredSearch
 from orderwire.pipeline.queries.causality.messages import (
     GRAPHED,
     REQUIRED,
-    Message,
-    Windows,
+    CausalRow,
+    TimeWindows,
     as_messages,
 )
 from orderwire.pipeline.queries.causality.recorded import RecordedSearch
@@ -47,7 +47,7 @@ _TIME = "timestamp_micros(time_ns div 1000) as time"
 _COLUMNS = ("table", "topic", _TIME, "hops", "basis", "row", "node", "id", "effect", "input_of")
 
 
-class Answer(NamedTuple):
+class CausesAnswer(NamedTuple):
     """The result of `find_causes`."""
 
     effects: DataFrame
@@ -124,18 +124,18 @@ def find_causes(
     is_exhaustive: bool,
     within_s: float,
     exclude: Iterable[str] | str = (),
-) -> Answer:
+) -> CausesAnswer:
     """Like `causes`, but also return the selected rows and what may be missing."""
     if not (isinstance(within_s, int | float) and 0 < within_s <= WITHIN_MAX_S):
         raise OptionError(
             f"the window is {within_s!r} seconds; give a number above 0 and up to {WITHIN_MAX_S}"
         )
-    findings = Findings(Exclusion(exclude))
+    findings = CauseFindings(Exclusion(exclude))
     effects = _selected(spark, lake, table, where)
-    windows = Windows(spark, lake, effects, round(within_s * NS_PER_S))
+    windows = TimeWindows(spark, lake, effects, round(within_s * NS_PER_S))
     for effect in effects:
         basis: Basis = "recorded" if effect.kind == "orderwire" else "none"
-        link = Link(effect, effect, hops=0, basis=basis, node=effect.writer)
+        link = CauseLink(effect, effect, hops=0, basis=basis, node=effect.writer)
         findings.links[effect.id, effect.id] = link
     roots = list(findings.links.values())
 
@@ -153,7 +153,7 @@ def find_causes(
     else:
         rows = _rows_of(windows, [link for link in findings.links.values() if link.hops])
     gaps = _upstream_gaps(lake, findings, windows.within_ns)
-    return Answer(
+    return CausesAnswer(
         effects=_rows_of(windows, roots),
         causes=rows,
         caveats=findings.caveats(),
@@ -166,7 +166,7 @@ def find_causes(
     )
 
 
-def _selected(spark: SparkSession, lake: Lake, table: str, where: Column | str) -> list[Message]:
+def _selected(spark: SparkSession, lake: Lake, table: str, where: Column | str) -> list[CausalRow]:
     if not isinstance(where, Column | str):
         raise OptionError(f"expected a condition as a Column or in SQL, not {type(where).__name__}")
     rows = lake.read(spark, table)
@@ -176,7 +176,7 @@ def _selected(spark: SparkSession, lake: Lake, table: str, where: Column | str) 
             "--table` or `--table-per` that has its metadata columns"
         )
     try:
-        chosen = as_messages(rows.where(where), table).select(*Message._fields)
+        chosen = as_messages(rows.where(where), table).select(*CausalRow._fields)
     except AnalysisException as error:
         problem = str(error).strip().partition("\n")[0].removesuffix(";")  # the plan follows
         raise OptionError(f"invalid condition {where!r}: {problem}") from None
@@ -189,10 +189,10 @@ def _selected(spark: SparkSession, lake: Lake, table: str, where: Column | str) 
         raise OptionError(
             f"over {EFFECTS_MAX} rows of table {table} match {where!r}; add a condition on _time"
         )
-    return sorted({Message(*row) for row in found})
+    return sorted({CausalRow(*row) for row in found})
 
 
-def _rows_of(windows: Windows, links: list[Link]) -> DataFrame:
+def _rows_of(windows: TimeWindows, links: list[CauseLink]) -> DataFrame:
     values = [
         (
             link.message.table,
@@ -224,7 +224,7 @@ def _each_once(frames: list[DataFrame]) -> DataFrame:
     return rows.withColumn("rank", F.expr(rank)).where("rank = 1").drop("rank")
 
 
-def _upstream_gaps(lake: Lake, findings: Findings, within_ns: int) -> GapReport:
+def _upstream_gaps(lake: Lake, findings: CauseFindings, within_ns: int) -> GapReport:
     """Return the gaps that may hide a cause, and add a caveat for each of their topics."""
     if not findings.topics:
         return GapReport()

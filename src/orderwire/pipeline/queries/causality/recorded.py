@@ -8,8 +8,13 @@ from pyspark.sql import functions as F
 
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import Cause
-from orderwire.pipeline.queries.causality.findings import HOPS_MAX, Findings, Link, small_frame
-from orderwire.pipeline.queries.causality.messages import Message, Windows
+from orderwire.pipeline.queries.causality.findings import (
+    HOPS_MAX,
+    CauseFindings,
+    CauseLink,
+    small_frame,
+)
+from orderwire.pipeline.queries.causality.messages import CausalRow, TimeWindows
 from orderwire.pipeline.queries.order.queries import causal_past
 
 
@@ -19,16 +24,18 @@ class RecordedSearch:
     It takes two Spark jobs per hop, and stops at a bridge's rows.
     """
 
-    def __init__(self, windows: Windows, findings: Findings, *, is_exhaustive: bool) -> None:
+    def __init__(
+        self, windows: TimeWindows, findings: CauseFindings, *, is_exhaustive: bool
+    ) -> None:
         self._windows = windows
         self._findings = findings
         self._is_exhaustive = is_exhaustive
-        self._followed: dict[tuple[Message, int], int] = {}
+        self._followed: dict[tuple[CausalRow, int], int] = {}
         """By effect and stream: the sequence number whose causes have been read."""
-        self._hops: dict[Message, dict[int, int]] = defaultdict(dict)
+        self._hops: dict[CausalRow, dict[int, int]] = defaultdict(dict)
         """By effect and stream."""
 
-    def follow(self, links: list[Link]) -> None:
+    def follow(self, links: list[CauseLink]) -> None:
         """Add the chains of these messages to the findings."""
         while links := self._unvisited(links):
             causes = self._latest_causes(links)
@@ -53,7 +60,7 @@ class RecordedSearch:
                 {"effect": F.lit(effect.id), "basis": F.lit("recorded"), "node": F.col("writer")}
             )
 
-    def _unvisited(self, links: list[Link]) -> list[Link]:
+    def _unvisited(self, links: list[CauseLink]) -> list[CauseLink]:
         """Select the links whose causes must still be read, and mark them as followed.
 
         A chain visits each stream once. A later message of a stream may lead to further streams.
@@ -71,7 +78,7 @@ class RecordedSearch:
                 chosen.append(link)
         return chosen
 
-    def _latest_causes(self, links: list[Link]) -> list[tuple[Link, Cause]]:
+    def _latest_causes(self, links: list[CauseLink]) -> list[tuple[CauseLink, Cause]]:
         """Return for each link the latest cause in each stream, from its stream's records so far.
 
         A record lists only the causes that the earlier records of its stream do not.
@@ -94,10 +101,10 @@ class RecordedSearch:
         )
         return [(links[at], Cause(*cause)) for at, _, cause in sorted(latest.collect())]
 
-    def _resolve(self, causes: list[tuple[Link, Cause]]) -> Iterator[Link]:
+    def _resolve(self, causes: list[tuple[CauseLink, Cause]]) -> Iterator[CauseLink]:
         rows = self._windows.of_streams({cause.stream for _, cause in causes})
         rows = rows.where(F.col("_sequence").isin([cause.sequence for _, cause in causes]))
-        messages = sorted(Message(*row) for row in rows.select(*Message._fields).collect())
+        messages = sorted(CausalRow(*row) for row in rows.select(*CausalRow._fields).collect())
         found = {(each.stream, each.sequence): each for each in messages}
         for reader, cause in causes:
             effect = reader.effect

@@ -28,8 +28,13 @@ from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.queries.completeness import columns, offsets
 from orderwire.pipeline.queries.completeness.log_records import read_metadata
-from orderwire.pipeline.queries.completeness.samples import Findings, findings_of, samples_of
-from orderwire.pipeline.queries.completeness.survey import BEFORE_ACCOUNT, EXPIRED, Job, Survey
+from orderwire.pipeline.queries.completeness.samples import SampleFindings, findings_of, samples_of
+from orderwire.pipeline.queries.completeness.survey import (
+    BEFORE_ACCOUNT,
+    EXPIRED,
+    GapsJob,
+    StatusSurvey,
+)
 from orderwire.pipeline.sequences.spans import Series, Span
 from orderwire.pipeline.spark.failures import unwrapped_task_errors
 
@@ -40,7 +45,7 @@ TASKS_MAX = 2_000
 """These size the shuffles, because Spark does not coalesce the partitions of a stored result."""
 
 
-def frame_report(table: DataFrame, job: Job) -> GapReport:
+def frame_report(table: DataFrame, job: GapsJob) -> GapReport:
     """Return the gaps of a DataFrame with the metadata columns. Raises PipelineError."""
     columns.check_frame(table)
     rows = columns.metadata_of(table)
@@ -91,11 +96,11 @@ def _at_any_time(topic: str, reason: str, source: str = _NO_SOURCE) -> Gap:
     return unknown(source, topic, start_ns=None, end_ns=None, reason=reason)
 
 
-def _survey(rows: DataFrame, job: Job) -> Survey:
+def _survey(rows: DataFrame, job: GapsJob) -> StatusSurvey:
     with closing(KafkaClient(job.source.native_settings().items())) as client:
         try:
             client.topics()  # fails before the table is read
-            return Survey(client, job, offsets.extents_of(rows, job.source.starting_ms))
+            return StatusSurvey(client, job, offsets.extents_of(rows, job.source.starting_ms))
         except BrokerUnavailableError as error:
             raise type(error)(
                 f"cannot read the log at {job.source.bootstrap}: {error}; check the argument log, "
@@ -103,7 +108,9 @@ def _survey(rows: DataFrame, job: Job) -> Survey:
             ) from None
 
 
-def _compare(rows: DataFrame, job: Job, survey: Survey, *, has_keys: bool) -> Findings:
+def _compare(
+    rows: DataFrame, job: GapsJob, survey: StatusSurvey, *, has_keys: bool
+) -> SampleFindings:
     size = sum(max(0, each.high - each.start) for each in survey.partitions.values())
     tasks = min(TASKS_MAX, 1 + size // TASK_OFFSETS)
     with ExitStack() as stored:
@@ -122,7 +129,7 @@ def _compare(rows: DataFrame, job: Job, survey: Survey, *, has_keys: bool) -> Fi
     return findings._replace(arrived=findings.arrived | absent.skipped)
 
 
-def _logs(survey: Survey) -> dict[str, TopicLog]:
+def _logs(survey: StatusSurvey) -> dict[str, TopicLog]:
     """Return each Kafka topic's read positions and end offsets, as evidence.
 
     The check itself has read each log, up to its first open transaction.
@@ -138,7 +145,7 @@ def _logs(survey: Survey) -> dict[str, TopicLog]:
     }
 
 
-def _since_ms(job: Job, survey: Survey, findings: Findings) -> dict[str, int]:
+def _since_ms(job: GapsJob, survey: StatusSurvey, findings: SampleFindings) -> dict[str, int]:
     """Return the time from which each Kafka topic is checked, unless it is from offset 0."""
     times: dict[str, list[int]] = {}
     for where, each in survey.partitions.items():
@@ -152,7 +159,9 @@ def _since_ms(job: Job, survey: Survey, findings: Findings) -> dict[str, int]:
     return {topic: max(known, default=survey.read_ms) for topic, known in times.items()}
 
 
-def _unchecked_offsets(job: Job, survey: Survey, since_ms: dict[str, int]) -> Iterator[Gap]:
+def _unchecked_offsets(
+    job: GapsJob, survey: StatusSurvey, since_ms: dict[str, int]
+) -> Iterator[Gap]:
     start_ns = None if job.source.starting_ms is None else job.source.starting_ms * NS_PER_MS
     for (topic, _), each in survey.partitions.items():
         if each.doubt is not None:

@@ -11,7 +11,7 @@ from pyspark.sql import functions as F
 from orderwire.pipeline.log.offsets import OffsetRange, TopicPartition
 from orderwire.pipeline.queries.completeness import runs
 from orderwire.pipeline.queries.completeness.local_frames import local_frame
-from orderwire.pipeline.queries.completeness.survey import CHANGED, Extent, Survey
+from orderwire.pipeline.queries.completeness.survey import CHANGED, RowExtent, StatusSurvey
 from orderwire.pipeline.sequences.spans import NO_TIME, Series, Span, joined, within, without
 
 RUNS_MAX = 100
@@ -33,7 +33,7 @@ RECORD = (
 """The columns of `metadata_of` that are equal in all rows of a record."""
 
 
-class Absent(NamedTuple):
+class AbsentOffsets(NamedTuple):
     """The offsets without a row."""
 
     ranges: list[OffsetRange]
@@ -42,7 +42,7 @@ class Absent(NamedTuple):
     """Those that the log no longer has."""
 
 
-def extents_of(rows: DataFrame, starting_ms: int | None) -> dict[TopicPartition, Extent]:
+def extents_of(rows: DataFrame, starting_ms: int | None) -> dict[TopicPartition, RowExtent]:
     """Return the partitions of the result of `metadata_of`."""
     offset = F.col("offset")
     time_ms = F.col("timestamp_ms")
@@ -52,10 +52,10 @@ def extents_of(rows: DataFrame, starting_ms: int | None) -> dict[TopicPartition,
         F.min(F.when(time_ms >= F.lit(starting_ms), offset)),
         F.max(F.when(time_ms <= F.lit(starting_ms), offset)),
     )
-    return {TopicPartition(*row[:2]): Extent(*row[2:]) for row in found.collect()}
+    return {TopicPartition(*row[:2]): RowExtent(*row[2:]) for row in found.collect()}
 
 
-def with_partitions(rows: DataFrame, survey: Survey, *, has_keys: bool) -> DataFrame:
+def with_partitions(rows: DataFrame, survey: StatusSurvey, *, has_keys: bool) -> DataFrame:
     """Keep the selected partitions and add their offsets. Only shared ones keep their `name`."""
     partitions = (
         where._asdict() | each._asdict() | {"is_named": has_keys and where.topic in survey.shared}
@@ -85,10 +85,10 @@ def records_of(rows: DataFrame, tasks: int) -> DataFrame:
     )
 
 
-def absent_offsets(records: DataFrame, survey: Survey) -> Absent:
+def absent_offsets(records: DataFrame, survey: StatusSurvey) -> AbsentOffsets:
     """Compare the result of `records_of` with the log's offsets."""
     held = _held_offsets(records)
-    absent = Absent([], {})
+    absent = AbsentOffsets([], {})
     corrupt = defaultdict(list)
     for lost in survey.corrupt:
         corrupt[lost.topic, lost.partition].append(Span(lost.start, lost.end - 1))

@@ -18,7 +18,7 @@ from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.queries.completeness.comparison import frame_report
 from orderwire.pipeline.queries.completeness.local_frames import local_frame
-from orderwire.pipeline.queries.completeness.survey import Job
+from orderwire.pipeline.queries.completeness.survey import GapsJob
 from orderwire.pipeline.spark.compat import has_jvm
 from orderwire.pipeline.spark.jobs import map_tasks
 from orderwire.pipeline.spark.shipping import prepare_executors
@@ -75,7 +75,7 @@ def gaps(
     prepare_executors(spark)
     if isinstance(lake, DataFrame):
         wanted = None if topics is None else _listed(topics)
-        report = frame_report(lake, Job(_source(log), wanted, _listed(exclude), caught_up))
+        report = frame_report(lake, GapsJob(_source(log), wanted, _listed(exclude), caught_up))
     elif not isinstance(lake, Lake):
         raise OptionError(f"cannot check {lake!r}; pass Lake(PATH) or spark.table(NAME)")
     elif log is not None or topics is not None or exclude or caught_up:

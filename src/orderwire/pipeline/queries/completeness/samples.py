@@ -11,7 +11,7 @@ from orderwire.kernel.names import is_name
 from orderwire.persistence.names import topic_name
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.status.gaps import State
-from orderwire.pipeline.account.evidence import Fault
+from orderwire.pipeline.account.evidence import RowFault
 from orderwire.pipeline.account.streams import NOT_INGESTED
 from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.log.offsets import TopicPartition
@@ -43,11 +43,11 @@ _REPORTED: dict[str, tuple[State, str | None]] = {
 }
 
 
-class Findings(NamedTuple):
+class SampleFindings(NamedTuple):
     """What the driver collects. Its size depends on the streams and gaps, but not on the rows."""
 
     arrived: dict[Series, list[Span]]
-    faults: dict[Series, list[Fault]]
+    faults: dict[Series, list[RowFault]]
     first_ms: dict[TopicPartition, int]
     """The time of each partition's first checked record."""
     has_uncounted_rows: bool
@@ -89,7 +89,7 @@ def samples_of(records: DataFrame, logged: DataFrame | None, tasks: int) -> Data
     return samples.withColumn("fault", F.expr(_FAULT))
 
 
-def findings_of(samples: DataFrame, partitions: Iterable[TopicPartition]) -> Findings:
+def findings_of(samples: DataFrame, partitions: Iterable[TopicPartition]) -> SampleFindings:
     """Reduce the result of `samples_of`."""
     single = runs.single_runs(samples, "number")
     summaries = single.groupBy("topic", "partition", "stream").agg(
@@ -104,7 +104,7 @@ def findings_of(samples: DataFrame, partitions: Iterable[TopicPartition]) -> Fin
     for each in shares:
         where = TopicPartition(each.topic, each.partition)
         first_ms[where] = min(each.first_ms, first_ms.get(where, each.first_ms))
-    return Findings(
+    return SampleFindings(
         _arrived(single, shares, Counter(where.topic for where in partitions)),
         _faults(samples) if any(each.has_faults for each in shares) else {},
         first_ms,
@@ -145,7 +145,7 @@ def _arrived(
     return {series: sorted(spans) for series, spans in arrived.items()}
 
 
-def _faults(samples: DataFrame) -> dict[Series, list[Fault]]:
+def _faults(samples: DataFrame) -> dict[Series, list[RowFault]]:
     """Return the runs of faulty samples, by series.
 
     A topic's successive samples with the same fault are one run, and so is its backlog.
@@ -162,5 +162,5 @@ def _faults(samples: DataFrame) -> dict[Series, list[Fault]]:
         if run.stream == PLAIN:
             series = Series("offsets", run.topic, run.plain_partition)
         name = run.name if is_name(run.name) else ""
-        faults[series].append(Fault(name, runs.span_of(run), state, reason))
+        faults[series].append(RowFault(name, runs.span_of(run), state, reason))
     return dict(faults)

@@ -35,7 +35,7 @@ BEFORE_ACCOUNT = "before_account"
 
 
 @dataclass(frozen=True)
-class Job:
+class GapsJob:
     """The input of the job that writes a table; see `gaps`. Raises OptionError."""
 
     source: TopicSource
@@ -59,7 +59,7 @@ class Job:
         return any(overlap(each, name) for given in self.topics for each in names.spellings(given))
 
 
-class Extent(NamedTuple):
+class RowExtent(NamedTuple):
     """The rows that a table has of one partition."""
 
     end: int = 0
@@ -71,7 +71,7 @@ class Extent(NamedTuple):
     """The last offset whose time is that time or earlier."""
 
 
-class Partition(NamedTuple):
+class CheckedPartition(NamedTuple):
     """The offsets of one partition that are checked, which are those from `start` on."""
 
     start: int
@@ -86,7 +86,7 @@ class Partition(NamedTuple):
     """Why a part of it cannot be checked."""
 
 
-class Survey:
+class StatusSurvey:
     """The status records and the offsets that a check needs from the brokers.
 
     It reads its attributes when it is created. Raises PipelineError.
@@ -106,7 +106,7 @@ class Survey:
     """
 
     def __init__(
-        self, client: KafkaClient, job: Job, extents: Mapping[TopicPartition, Extent]
+        self, client: KafkaClient, job: GapsJob, extents: Mapping[TopicPartition, RowExtent]
     ) -> None:
         self._client = client
         self._job = job
@@ -124,7 +124,7 @@ class Survey:
         changed = self._changed(bounds, extents)
         self.partitions = {}
         for where in bounds.keys() | {each for each in extents if each.topic in self.topics}:
-            extent = extents.get(where, Extent())
+            extent = extents.get(where, RowExtent())
             marks = bounds.get(where, Watermarks(extent.end, extent.end))
             start, doubt = self._start(where, starts.get(where, marks.low), marks, extent)
             position = extent.end
@@ -135,7 +135,7 @@ class Survey:
                 doubt = CHANGED
             if job.is_caught_up:
                 position = marks.high
-            self.partitions[where] = Partition(start, *marks, extent.end, position, doubt)
+            self.partitions[where] = CheckedPartition(start, *marks, extent.end, position, doubt)
 
     def _read_status(self) -> None:
         self.read_ms = time_ns() // NS_PER_MS
@@ -154,7 +154,7 @@ class Survey:
     def _select(self, with_rows: Collection[str]) -> list[str]:
         """Find the job's Kafka topics, and return those that exist."""
         job = self._job
-        catalog = names.Catalog(self._client)
+        catalog = names.TopicCatalog(self._client)
         catalog.expected = set(with_rows)
         catalog.refresh()
         exclusion = Exclusion(job.excluded)
@@ -224,7 +224,7 @@ class Survey:
         return {where: bounds[where].high if at < 0 else at for where, at in found.items()}
 
     def _start(
-        self, where: TopicPartition, in_log: int, marks: Watermarks, extent: Extent
+        self, where: TopicPartition, in_log: int, marks: Watermarks, extent: RowExtent
     ) -> tuple[int, str | None]:
         """Return the first offset to check, and a reason if earlier ones belong to the table."""
         source = self._job.source
@@ -245,7 +245,7 @@ class Survey:
         return start, doubt
 
     def _changed(
-        self, bounds: Bounds, extents: Mapping[TopicPartition, Extent]
+        self, bounds: Bounds, extents: Mapping[TopicPartition, RowExtent]
     ) -> set[TopicPartition]:
         """Return the partitions whose last row came from another log than the present one."""
         changed = set()

@@ -175,7 +175,7 @@ def _compress_numbers(number: I64, cited: I64) -> tuple[I64, I64]:
     return compressed[: len(number)], compressed[len(number) :]
 
 
-class Layout:
+class OrderLayout:
     """What every task knows about all logs, streams and lanes."""
 
     def __init__(self, lanes: pa.Table, changed: Collection[Log]) -> None:
@@ -235,7 +235,7 @@ class _Start(NamedTuple):
     """The highest sequence number of the lane."""
 
 
-def _starts(layout: Layout, summaries: list[_Summary]) -> dict[int, _Start]:
+def _starts(layout: OrderLayout, summaries: list[_Summary]) -> dict[int, _Start]:
     sizes = np.zeros_like(layout.size)
     highest = np.zeros_like(layout.log)
     ends = np.cumsum([len(each.lanes) for each in summaries])
@@ -250,7 +250,7 @@ def _starts(layout: Layout, summaries: list[_Summary]) -> dict[int, _Start]:
 
 
 def _key_boundaries(
-    layout: Layout, starts: dict[int, _Start], summaries: list[_Summary], count: int
+    layout: OrderLayout, starts: dict[int, _Start], summaries: list[_Summary], count: int
 ) -> I64:
     """Return the keys that divide the work of ranking evenly."""
     samples = []
@@ -268,7 +268,7 @@ def _key_boundaries(
     return keys[quantiles]
 
 
-def _fresh(layout: Layout, start: _Start, rows: pa.Table) -> Bools:
+def _fresh(layout: OrderLayout, start: _Start, rows: pa.Table) -> Bools:
     """Return whether each row's number exceeds all earlier ones of its lane, in any block."""
     lane = integers(rows, "lane")
     number = integers(rows, "number")
@@ -293,7 +293,7 @@ class _RankRequest(NamedTuple):
 
 
 def _request_ranks(
-    layout: Layout, starts: dict[int, _Start], boundaries: I64, block: int, values: list[Any]
+    layout: OrderLayout, starts: dict[int, _Start], boundaries: I64, block: int, values: list[Any]
 ) -> Keyed:
     """Send each ranking task the keys of a block that are within its range."""
     (rows,) = values
@@ -345,7 +345,7 @@ def _rank(base: I64, task: int, requests: list[_RankRequest]) -> Keyed:
 
 
 def _renumber_block(
-    layout: Layout,
+    layout: OrderLayout,
     starts: dict[int, _Start],
     before: I64,
     below: I64,
@@ -399,7 +399,7 @@ def index_in_group(group: I64) -> I64:
     return index
 
 
-def _is_too_wide(layout: Layout, lanes_max: int) -> bool:
+def _is_too_wide(layout: OrderLayout, lanes_max: int) -> bool:
     """Whether there are too many lanes, or their keys could overflow."""
     if len(layout.log) > lanes_max:
         return True
@@ -409,7 +409,7 @@ def _is_too_wide(layout: Layout, lanes_max: int) -> bool:
 
 def prepare(
     read: Callable[[set[Log]], P], count: int, lanes_max: int | None = None
-) -> tuple[Layout, P] | None:
+) -> tuple[OrderLayout, P] | None:
     """Return the layout and the prepared blocks; None without rows.
 
     `read` applies `read_block` to up to `count` blocks. It is called again whenever further logs
@@ -427,7 +427,7 @@ def prepare(
 
         summaries.sort(key=lambda summary: summary.block)
         lanes = pa.concat_tables([summary.lanes for summary in summaries])
-        layout = Layout(lanes, changed)
+        layout = OrderLayout(lanes, changed)
         if lanes_max is not None and _is_too_wide(layout, lanes_max):
             raise TooWideError
 
@@ -450,7 +450,7 @@ def prepare(
         return layout, blocks.shuffle(count, responses).map(renumber)
 
 
-def keys_of(layout: Layout, rows: pa.Table, first: int) -> Iterator[pa.RecordBatch]:
+def keys_of(layout: OrderLayout, rows: pa.Table, first: int) -> Iterator[pa.RecordBatch]:
     """Return the identity and position of rows that are in replay order from position `first`."""
     logs = layout.logs.take(layout.log[integers(rows, "lane")])
     columns = {

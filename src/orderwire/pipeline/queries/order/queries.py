@@ -32,7 +32,7 @@ from orderwire.pipeline.queries.order.reach import (
 from orderwire.pipeline.queries.order.records import RECORD, combined, records_of, with_record
 from orderwire.pipeline.queries.order.slices import replay_in_slices, slice_keys
 from orderwire.pipeline.queries.order.spark_parts import SparkParts
-from orderwire.pipeline.queries.order.survey import Size, survey
+from orderwire.pipeline.queries.order.survey import MetadataSize, survey
 from orderwire.pipeline.queries.order.tasks import (
     RECORD_KEY,
     fetch_rows,
@@ -121,7 +121,7 @@ def _record_key() -> list[Column]:
     return [each.alias(name) for each, name in zip(key, RECORD_KEY, strict=True)]
 
 
-def _slices(size: Size) -> int:
+def _slices(size: MetadataSize) -> int:
     rows = max(size.rows, size.causes // _CAUSES_PER_ROW)
     if rows <= _ONE_TASK_ROWS:
         return 1
@@ -130,7 +130,7 @@ def _slices(size: Size) -> int:
     return max(preferred, required)
 
 
-def _positions(records: DataFrame, size: Size, count: int) -> DataFrame:
+def _positions(records: DataFrame, size: MetadataSize, count: int) -> DataFrame:
     """Return what `replay_positions` returns for all records."""
 
     def read(changed: set[Log]) -> SparkParts:

@@ -1,9 +1,9 @@
 """The order in which a reader's `Merge` releases complete logs, in a form that tasks can share.
 
 `Replay` makes the decisions of `persistence.merge.Merge`, which is its reference in the tests. It
-differs in three ways. It can stop before any step and continue elsewhere from a small `State`. It
-needs only the rows of the steps that it takes. And a waiting stream sleeps until its cause is
-released, so the cost does not grow with the number of streams that wait.
+differs in three ways. It can stop before any step and continue elsewhere from a small
+`ReplayState`. It needs only the rows of the steps that it takes. And a waiting stream sleeps until
+its cause is released, so the cost does not grow with the number of streams that wait.
 
 A row is *scanned* when it is the oldest among the heads of the logs. It is then released or *held*.
 Held rows are released in rounds: first topic by topic, by timestamp, for the streams that are
@@ -19,16 +19,16 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from orderwire.pipeline.queries.order.blocks import Layout, causes_of
+from orderwire.pipeline.queries.order.blocks import OrderLayout, causes_of
 from orderwire.tabular.arrays import I64, integers
 
 UNLIMITED = 2**63 - 1
 IDLE = -2
 ROUND = -1
-"""`State.step` has `IDLE` or `ROUND`, or else the topic or lane at which a round has stopped."""
+"""`ReplayState.step` has `IDLE` or `ROUND`, or else the topic or lane where a round stopped."""
 
 
-class State(NamedTuple):
+class ReplayState(NamedTuple):
     """Everything that a `Replay` remembers. All zeros is the beginning, except for `step`."""
 
     position: I64
@@ -58,7 +58,7 @@ class State(NamedTuple):
     """The log and index of the row that began the current run, the round, and a pending fetch."""
 
     @classmethod
-    def first(cls, layout: Layout) -> "State":
+    def first(cls, layout: OrderLayout) -> "ReplayState":
         """Return the state before the first row."""
         streams = len(layout.ids)
         lanes = len(layout.log)
@@ -72,7 +72,7 @@ class State(NamedTuple):
         zeros = cls(**{name: np.zeros(size, np.int64) for name, size in sizes.items()})
         return zeros._replace(step=np.array([-1, 0, IDLE, 0]))
 
-    def floors(self, layout: Layout) -> I64:
+    def floors(self, layout: OrderLayout) -> I64:
         """Return, by lane, the number above which its scanned rows are held."""
         return np.where(self.stale > 0, self.stale - 1, self.delivered[layout.stream])
 
@@ -86,7 +86,7 @@ class Box(NamedTuple):
     """By stream: the highest number of a held row that it may release."""
 
     @classmethod
-    def whole(cls, layout: Layout) -> "Box":
+    def whole(cls, layout: OrderLayout) -> "Box":
         """Return a box that holds all rows."""
         return cls(layout.size, np.full(len(layout.ids), UNLIMITED))
 
@@ -100,8 +100,9 @@ class Replay:
     """Releases prepared rows, which are sorted by log and index, from a state to a box's limit.
 
     The rows are those to scan and, of each lane, the held ones up to the first beyond the box. A
-    reader fetches `fetch` rows of a log at a time, which ends a run and updates `State.finished`.
-    `keys` replaces the timestamps and numbers that choose among the heads of the logs.
+    reader fetches `fetch` rows of a log at a time, which ends a run and updates
+    `ReplayState.finished`. `keys` replaces the timestamps and numbers that choose among the heads
+    of the logs.
 
     `advance` repeatedly takes the first of these steps that applies:
 
@@ -115,9 +116,9 @@ class Replay:
 
     def __init__(
         self,
-        layout: Layout,
+        layout: OrderLayout,
         rows: pa.Table,
-        start: State,
+        start: ReplayState,
         box: Box,
         fetch: int,
         keys: tuple[I64, I64] | None = None,
@@ -177,7 +178,7 @@ class Replay:
         held = (fresh > 0) & scanned & unreleased
         self._restore(np.flatnonzero(held).tolist(), start.since.tolist())
 
-    def _load_layout(self, layout: Layout) -> None:
+    def _load_layout(self, layout: OrderLayout) -> None:
         """Copy the layout into lists, which are faster to index than arrays."""
         self._size = layout.size.tolist()
         self._stream = layout.stream.tolist()
@@ -192,7 +193,7 @@ class Replay:
         self._partition_counts = Counter(self._kafka_topic)
         self._topics = int(layout.topic.max()) + 1
 
-    def _load_state(self, layout: Layout, start: State) -> None:
+    def _load_state(self, layout: OrderLayout, start: ReplayState) -> None:
         """Copy the parts of a state that do not refer to rows."""
         self._delivered = [*start.delivered.tolist(), 0]  # the last is for absent streams
         self._logged = start.logged.tolist()
@@ -209,7 +210,9 @@ class Replay:
         awaiting = np.flatnonzero(start.awaits * start.former).tolist()
         self._successors = {self._former[stream] - 1: stream for stream in awaiting}
 
-    def _seek(self, layout: Layout, start: State, box: Box, log: I64, index: I64) -> None:
+    def _seek(
+        self, layout: OrderLayout, start: ReplayState, box: Box, log: I64, index: I64
+    ) -> None:
         """Find the next row of each log, and the row that began the current run."""
         log_base = np.append(0, np.cumsum(layout.size))
         row_keys = log_base[log] + index
@@ -255,7 +258,7 @@ class Replay:
         for lane in self._held:
             self._wake(self._stream[lane])
 
-    def state(self) -> State:
+    def state(self) -> ReplayState:
         """Return the state. Two replays at the same step return equal ones."""
         stale = [0] * len(self._log)
         for lane, rows in self._held.items():
@@ -267,7 +270,7 @@ class Replay:
         if self._run >= 0:
             run_log = self._log[self._lane[self._run]]
             run_index = self._index[self._run]
-        return State(
+        return ReplayState(
             position=np.array(self.position, np.int64),
             delivered=np.array(self._delivered[:-1], np.int64),
             logged=np.array(self._logged, np.int64),
@@ -560,7 +563,7 @@ class Replay:
     def _priority(self, unit: int) -> tuple[bool, int, int]:
         """Return a unit's sort key in a round: topics before lanes, then the longest wait first.
 
-        A unit is a topic or a lane, numbered as in `State.since`.
+        A unit is a topic or a lane, numbered as in `ReplayState.since`.
         """
         return unit >= self._topics, self._since[unit], unit
 

@@ -21,7 +21,7 @@ import pyarrow as pa
 
 from orderwire.pipeline.log.generations import changes, running_max
 from orderwire.pipeline.queries.order.blocks import (
-    Layout,
+    OrderLayout,
     P,
     bases,
     cause_lists,
@@ -31,7 +31,7 @@ from orderwire.pipeline.queries.order.blocks import (
     with_columns,
 )
 from orderwire.pipeline.queries.order.parts import DRIVER, Keyed
-from orderwire.pipeline.queries.order.replay import ROUND, UNLIMITED, Box, Replay, State
+from orderwire.pipeline.queries.order.replay import ROUND, UNLIMITED, Box, Replay, ReplayState
 from orderwire.tabular.arrays import I64, Bools, integers
 
 _SAMPLES_PER_SLICE = 1_024
@@ -50,7 +50,7 @@ def _by_lane(rows: pa.Table) -> I64:
     return fresh[np.argsort(lane, kind="stable")]
 
 
-def _sample(layout: Layout, stride: int, block: int, values: list[pa.Table]) -> Keyed:
+def _sample(layout: OrderLayout, stride: int, block: int, values: list[pa.Table]) -> Keyed:
     """Send the planner rows that represent those before them in their lane."""
     (rows,) = values
     order = _by_lane(rows)
@@ -143,7 +143,7 @@ class _Scale:
 
 def _checkpoints(
     replay: Replay, weight: I64, scanned: Callable[[I64], I64], count: int
-) -> Iterator[State]:
+) -> Iterator[ReplayState]:
     """Yield the states of a sample's replay after equal shares of the work that it represents."""
     released = 0
     counted = 0
@@ -163,7 +163,7 @@ def _checkpoints(
         yield replay.state()
 
 
-def _plan(layout: Layout, count: int, fetch: int, _: int, samples: list[pa.Table]) -> Keyed:
+def _plan(layout: OrderLayout, count: int, fetch: int, _: int, samples: list[pa.Table]) -> Keyed:
     """Report the guessed start and the box of each slice."""
     rows = _sorted_by_log(layout, pa.concat_tables(samples))
     lane, index, number = (integers(rows, name) for name in ("lane", "index", "number"))
@@ -185,7 +185,7 @@ def _plan(layout: Layout, count: int, fetch: int, _: int, samples: list[pa.Table
     sample_layout = copy(layout)
     sample_layout.size = positions.sizes
     replay = Replay(
-        sample_layout, rows, State.first(sample_layout), Box.whole(sample_layout), 1, keys
+        sample_layout, rows, ReplayState.first(sample_layout), Box.whole(sample_layout), 1, keys
     )
 
     # Each slice has a checkpoint in its middle and one at its end.
@@ -193,7 +193,7 @@ def _plan(layout: Layout, count: int, fetch: int, _: int, samples: list[pa.Table
     checkpoints = list(_checkpoints(replay, weight, partial(positions.up, logs), 2 * count))
     scanned = [positions.up(logs, state.position).sum() for state in checkpoints]
 
-    starts = [State.first(layout)]
+    starts = [ReplayState.first(layout)]
     boxes = []
     for at in range(1, 2 * count - 1, 2):
         # A slice normally ends at a scan. Where few scans release many rows, it ends at its goals
@@ -209,15 +209,15 @@ def _plan(layout: Layout, count: int, fetch: int, _: int, samples: list[pa.Table
     yield DRIVER, (starts, boxes)
 
 
-def _sorted_by_log(layout: Layout, rows: pa.Table) -> pa.Table:
+def _sorted_by_log(layout: OrderLayout, rows: pa.Table) -> pa.Table:
     log = layout.log[integers(rows, "lane")]
     order = np.lexsort((integers(rows, "index"), log))
     return rows.take(order)
 
 
 def _guess_start(
-    layout: Layout, state: State, positions: _Scale, numbers: _Scale, sample_count: int
-) -> State:
+    layout: OrderLayout, state: ReplayState, positions: _Scale, numbers: _Scale, sample_count: int
+) -> ReplayState:
     """Scale a state of the sample's replay up to all rows."""
     logs = np.arange(len(layout.size))
     streams = np.arange(len(layout.ids))
@@ -238,7 +238,7 @@ def _guess_start(
 
 
 def _route(
-    layout: Layout, tasks: dict[int, tuple[State, Box]], block: int, values: list[Any]
+    layout: OrderLayout, tasks: dict[int, tuple[ReplayState, Box]], block: int, values: list[Any]
 ) -> Keyed:
     """Send each slice the rows of a block that its `Replay` needs."""
     (rows,) = values
@@ -285,7 +285,11 @@ def _concatenated_ranges(starts: I64, ends: I64) -> I64:
 
 
 def _run(
-    layout: Layout, tasks: dict[int, tuple[State, Box]], fetch: int, task: int, pieces: list[Any]
+    layout: OrderLayout,
+    tasks: dict[int, tuple[ReplayState, Box]],
+    fetch: int,
+    task: int,
+    pieces: list[Any],
 ) -> Keyed:
     """Replay one slice. Report its final state, and store the rows that it has released."""
     by_block = sorted(pieces, key=lambda piece: piece[0])
@@ -299,33 +303,35 @@ def _run(
 
 
 class _Run(NamedTuple, Generic[P]):
-    start: State
-    end: State
+    start: ReplayState
+    end: ReplayState
     rows: int
     output: P
     key: int
 
 
-def _same_state(one: State, other: State) -> bool:
+def _same_state(one: ReplayState, other: ReplayState) -> bool:
     return all(map(np.array_equal, one, other))
 
 
-def _predict(run: _Run[P], start: State) -> State:
+def _predict(run: _Run[P], start: ReplayState) -> ReplayState:
     """Guess a slice's end from another start, which supplies the entries that it did not change."""
     if _same_state(run.start, start):
         return run.end
     fields = run.end._asdict()
-    for name, old, end, new in zip(State._fields, run.start, run.end, start, strict=True):
+    for name, old, end, new in zip(ReplayState._fields, run.start, run.end, start, strict=True):
         if name in ("former", "former_number", "awaits", "since"):
             inherited = (end == old) | (end < 0)
             still_waiting = (end != 0) & (new != 0)  # 0 may be a wait that ended
             fields[name] = np.where(inherited & still_waiting, new, end)
         elif name not in ("stale", "step"):
             fields[name] = np.where(end == old, new, end)
-    return State(**fields)
+    return ReplayState(**fields)
 
 
-def replay_in_slices(layout: Layout, blocks: P, count: int, fetch: int) -> dict[P, dict[int, int]]:
+def replay_in_slices(
+    layout: OrderLayout, blocks: P, count: int, fetch: int
+) -> dict[P, dict[int, int]]:
     """Return the stored result of each round, and the first positions of its final slices."""
     stride = _sample_stride(layout, count)
     blocks, _ = blocks.keep()
@@ -359,7 +365,7 @@ def replay_in_slices(layout: Layout, blocks: P, count: int, fetch: int) -> dict[
     return outputs
 
 
-def _sample_stride(layout: Layout, count: int) -> int:
+def _sample_stride(layout: OrderLayout, count: int) -> int:
     """Return the distance between sampled rows for `count` slices."""
     row_count = int(layout.size.sum())
     streams_or_logs = max(len(layout.ids), len(layout.size))
@@ -368,7 +374,7 @@ def _sample_stride(layout: Layout, count: int) -> int:
 
 
 def slice_keys(
-    layout: Layout, firsts: dict[int, int], key: int, rows: pa.Table
+    layout: OrderLayout, firsts: dict[int, int], key: int, rows: pa.Table
 ) -> Iterator[pa.RecordBatch]:
     """Return the keys and positions of a slice that `replay_in_slices` has stored."""
     return keys_of(layout, rows, firsts[key])

@@ -17,7 +17,7 @@ _CONDITION = (
 )
 
 
-class Size(NamedTuple):
+class MetadataSize(NamedTuple):
     """How much metadata the rows have."""
 
     rows: int
@@ -25,7 +25,7 @@ class Size(NamedTuple):
     streams: int
 
 
-class Link(NamedTuple):
+class StreamLink(NamedTuple):
     """A stream with a stream of its causes. Some link of each stream has its source and topic."""
 
     stream: int
@@ -34,29 +34,31 @@ class Link(NamedTuple):
     topic: str | None
 
 
-def survey(records: DataFrame) -> Size:
+def survey(records: DataFrame) -> MetadataSize:
     """Count the result of `records_of`, and log what `missing_causes` finds."""
     causes = records.select("*", F.posexplode_outer("causes.stream").alias("at", "cause"))
     first = F.coalesce("at", F.lit(0)) == 0
     names = (F.when(first, F.col(name)) for name in ("source", "stream_topic"))
     counts = causes.groupBy("stream", "cause", *names).agg(F.count_if(first), F.count("at"))
-    found = counts.toDF(*Link._fields, "rows", "causes").limit(_LINKS_MAX + 1).toArrow()
+    found = counts.toDF(*StreamLink._fields, "rows", "causes").limit(_LINKS_MAX + 1).toArrow()
     if len(found) > _LINKS_MAX:
         totals = records.agg(
             F.count("*"), F.sum(F.size("causes")), F.approx_count_distinct("stream")
         )
-        return Size(*totals.collect()[0])
+        return MetadataSize(*totals.collect()[0])
 
     columns = found.to_pydict()
-    link_columns = [columns[name] for name in Link._fields]
-    problem = missing_causes(list(map(Link, *link_columns)))
+    link_columns = [columns[name] for name in StreamLink._fields]
+    problem = missing_causes(list(map(StreamLink, *link_columns)))
     if problem:
         _LOG.warning("%s", problem)
     streams = set(columns["stream"])
-    return Size(rows=sum(columns["rows"]), causes=sum(columns["causes"]), streams=len(streams))
+    return MetadataSize(
+        rows=sum(columns["rows"]), causes=sum(columns["causes"]), streams=len(streams)
+    )
 
 
-def missing_causes(links: list[Link]) -> str | None:
+def missing_causes(links: list[StreamLink]) -> str | None:
     """Explain why the rows seem to span ordering domains or to lack causal order, if they do.
 
     Rows name no domain or order, so writers that never read each other look the same.

@@ -7,9 +7,9 @@ import numpy as np
 import pyarrow as pa
 
 from orderwire.pipeline.log.generations import changes
-from orderwire.pipeline.queries.order.blocks import Layout, keys_of, prepare, read_block
+from orderwire.pipeline.queries.order.blocks import OrderLayout, keys_of, prepare, read_block
 from orderwire.pipeline.queries.order.parts import LocalParts
-from orderwire.pipeline.queries.order.replay import Box, Replay, State
+from orderwire.pipeline.queries.order.replay import Box, Replay, ReplayState
 from orderwire.tabular.arrays import integers
 
 RECORD_KEY = ("offset", "partition", "topic", "stream", "sequence")
@@ -22,7 +22,7 @@ _QUEUED_ROWS = 500_000
 """The rows that the replaying reader buffers, in total over all partitions."""
 
 
-def fetch_rows(layout: Layout) -> int:
+def fetch_rows(layout: OrderLayout) -> int:
     """Return how many rows of a partition the replaying reader fetches at a time."""
     return min(_FETCH_ROWS_MAX, _QUEUED_ROWS // len(layout.size) + 1)
 
@@ -39,7 +39,7 @@ def replay_positions(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBat
     layout, blocks = prepared
     _, rows = blocks.values[0]
 
-    replay = Replay(layout, rows, State.first(layout), Box.whole(layout), fetch_rows(layout))
+    replay = Replay(layout, rows, ReplayState.first(layout), Box.whole(layout), fetch_rows(layout))
     replay.advance()
     assert len(replay.released) == layout.records
     ordered = rows.drop_columns("causes").take(replay.released)

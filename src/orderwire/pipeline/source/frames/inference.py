@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from pyspark.sql.types import StructType
 
 from orderwire.pipeline.decoding import assembly, kinds
-from orderwire.pipeline.decoding.encodings.framing import Reference
+from orderwire.pipeline.decoding.encodings.framing import SchemaReference
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.records import RECORD
@@ -24,10 +24,10 @@ from orderwire.pipeline.log import offsets as plan
 from orderwire.pipeline.log.client import TopicClient
 from orderwire.pipeline.log.offsets import OffsetRange
 from orderwire.pipeline.source.frames import columns
-from orderwire.pipeline.source.frames.lookups import Lookups
+from orderwire.pipeline.source.frames.lookups import SchemaLookups
 from orderwire.pipeline.source.frames.rows import TaskRows
 from orderwire.pipeline.source.options import DecodeOptions, SourceOptions
-from orderwire.pipeline.source.reading import Reading, Work
+from orderwire.pipeline.source.reading import SourceReading, Work
 from orderwire.pipeline.source.subscription import Subscription
 from orderwire.schemas import Schema
 
@@ -48,18 +48,20 @@ def infer(options: SourceOptions, decode: DecodeOptions) -> Kind:
     if fixed := columns.fixed_kind(decode, StructType()):
         return fixed
     # The query reports lost records itself, if it needs them.
-    reading = Reading(replace(options, fail_on_data_loss=False, checks_corruption=False), None)
+    reading = SourceReading(
+        replace(options, fail_on_data_loss=False, checks_corruption=False), None
+    )
     with (
         closing(assembly.schema_sources(decode, dict(options.client))) as sources,
         reading.connected() as client,
     ):
         work = reading.work(client, _ranges(reading.subscription, client))
-        maker = TaskRows(assembly.without_table(decode, sources), Lookups(sources), work)
+        maker = TaskRows(assembly.without_table(decode, sources), SchemaLookups(sources), work)
         large = _decode(maker, partial(_sample, reading, client, work, decode.sample_rows))
         if maker.decoding.format.is_change_feed:  # a database's integer columns have no fractions
             return columns.frozen(maker.decoder.kind, decode)
         if not maker.decoder.kind.fields:
-            any_id = Reference("value", None)
+            any_id = SchemaReference("value", None)
             sources.look_up([any_id])  # a file describes future records
             if isinstance(schema := sources.known[any_id], Schema):
                 reader = reader_of(schema)
@@ -117,7 +119,7 @@ def _ranges(subscription: Subscription, client: TopicClient) -> list[OffsetRange
 
 
 def _sample(
-    reading: Reading, client: TopicClient, work: Work, rows: int
+    reading: SourceReading, client: TopicClient, work: Work, rows: int
 ) -> Iterator[pa.RecordBatch]:
     """Read both ends of each range. The size of a topic's first records limits how far."""
 

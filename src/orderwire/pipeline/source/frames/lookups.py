@@ -7,7 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from orderwire.pipeline.decoding.encodings.framing import Reference
+from orderwire.pipeline.decoding.encodings.framing import SchemaReference
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.log.outages import despite_outages
 from orderwire.schemas import Schema
@@ -17,19 +17,19 @@ QUERIES_MAX = 16
 
 
 @dataclass
-class Found:
+class FoundSchemas:
     """The arguments `schemas` and `key_defaults` of a `Decoding`."""
 
-    schemas: dict[Reference, Schema | str] = field(default_factory=dict)
+    schemas: dict[SchemaReference, Schema | str] = field(default_factory=dict)
     key_defaults: dict[str, str] = field(default_factory=dict)
 
 
 @lru_cache(QUERIES_MAX)
-def _found_by(_query: uuid.UUID) -> Found:
-    return Found()
+def _found_by(_query: uuid.UUID) -> FoundSchemas:
+    return FoundSchemas()
 
 
-class Lookups:
+class SchemaLookups:
     """Carries the schema files to the executors. They connect only for a schema that is new."""
 
     def __init__(self, sources: SchemaSources) -> None:
@@ -37,7 +37,7 @@ class Lookups:
         self._sources = pickle.dumps(sources)
 
     @property
-    def found(self) -> Found:
+    def found(self) -> FoundSchemas:
         """The schemas that this process has looked up."""
         return _found_by(self._query)
 
@@ -47,7 +47,7 @@ class Lookups:
         for reference in [each for each in schemas if isinstance(schemas[each], str)]:
             del schemas[reference]
 
-    def look_up(self, missing: Collection[Reference], outage_s: float) -> None:
+    def look_up(self, missing: Collection[SchemaReference], outage_s: float) -> None:
         """Look up missing schemas, and add them to `found`. Raises SchemaLookupError.
 
         It waits up to `outage_s` for the log.

@@ -14,8 +14,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.evolution import Writer
-from orderwire.pipeline.decoding.formats.base import Rows
+from orderwire.pipeline.decoding.evolution import SchemaType
+from orderwire.pipeline.decoding.formats.base import DecodedRows
 from orderwire.pipeline.decoding.kinds import Kind
 
 _Columns = list[tuple[pa.Field, pa.Array]]
@@ -24,14 +24,14 @@ _EMPTY_JSON = r'^(?:[\[\]{},]|null|"(?:[^"\\]|\\.)*":)*$'
 """Compact JSON with only brackets, names and nulls."""
 
 
-class Narrowing:
+class BatchNarrowing:
     """Narrows the fields of one batch, which has a row per record.
 
     Attributes:
         is_lossy (np.ndarray): Whether each row has lost a value.
     """
 
-    def __init__(self, fixed: Kind, decoded: Rows, writers: Sequence[Writer]) -> None:
+    def __init__(self, fixed: Kind, decoded: DecodedRows, writers: Sequence[SchemaType]) -> None:
         self._fixed = fixed
         self._decoded = decoded
         self._writers = writers

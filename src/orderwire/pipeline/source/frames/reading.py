@@ -17,14 +17,14 @@ from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.errors import OptionError, PipelineError
 from orderwire.pipeline.log.client import TopicClient
-from orderwire.pipeline.log.names import Catalog
+from orderwire.pipeline.log.names import TopicCatalog
 from orderwire.pipeline.log.offsets import OffsetRange
 from orderwire.pipeline.source.frames import columns
 from orderwire.pipeline.source.frames.columns import ERROR
-from orderwire.pipeline.source.frames.lookups import Lookups
+from orderwire.pipeline.source.frames.lookups import SchemaLookups
 from orderwire.pipeline.source.frames.rows import FixedRows, Projection
 from orderwire.pipeline.source.options import SourceOptions
-from orderwire.pipeline.source.reading import Connect, Reading, Work, connect
+from orderwire.pipeline.source.reading import Connect, SourceReading, Work, connect
 from orderwire.pipeline.spark.compat import arrow_schema
 from orderwire.tabular.locations import Location, locate
 
@@ -35,7 +35,7 @@ _KEEP_MISFITS = (
 )
 
 
-class TypedReading(Reading):
+class TypedReading(SourceReading):
     """Decodes the records that it reads.
 
     Args:
@@ -61,7 +61,7 @@ class TypedReading(Reading):
         with closing(assembly.schema_sources(decode, dict(options.client))) as sources:
             declared = fields if inferred is None else None
             decoding = assembly.without_table(replace(decode, schema=declared), sources)
-            self._lookups = Lookups(sources)
+            self._lookups = SchemaLookups(sources)
         origins = {name: column for name, (column, _) in decoding.kind.fields.items()}
         if inferred is not None:
             decoding = replace(decoding, kind=inferred)
@@ -80,7 +80,7 @@ class TypedReading(Reading):
         self._scratch: tempfile.TemporaryDirectory[str] | None = None
 
     def check_stream(self) -> None:
-        """See `Reading.check_stream`."""
+        """See `SourceReading.check_stream`."""
         if self.inferred_columns == {}:
             raise OptionError(
                 "no record shows the topics' fields yet, and a running stream cannot gain columns; "
@@ -95,7 +95,7 @@ class TypedReading(Reading):
             return work
         shared = work.shared
         if not self.options.named:
-            catalog = Catalog(client)
+            catalog = TopicCatalog(client)
             catalog.check_aliases((), work.topics)
             shared = frozenset(catalog.shared)
         if not any(chosen.may_need_context(topic, shared) for topic in work.topics):
@@ -111,7 +111,7 @@ class TypedReading(Reading):
         return locate(self._scratch.name)
 
     def release(self, client: TopicClient) -> None:
-        """See `Reading.release`."""
+        """See `SourceReading.release`."""
         super().release(client)
         if self._scratch is not None:
             self._scratch.cleanup()

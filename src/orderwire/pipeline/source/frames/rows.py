@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.formats.base import Refused, Rows
+from orderwire.pipeline.decoding.formats.base import DecodedRows, RefusedRecords
 from orderwire.pipeline.decoding.metadata import with_metadata
 from orderwire.pipeline.decoding.mixed_topics import for_decoder, with_names
 from orderwire.pipeline.decoding.plan import Decoding
@@ -21,8 +21,8 @@ from orderwire.pipeline.decoding.rows import RowMaker, in_groups
 from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.log.arrow import sliced
 from orderwire.pipeline.source.frames.columns import ERROR, ROW_NUMBERS
-from orderwire.pipeline.source.frames.lookups import Lookups
-from orderwire.pipeline.source.frames.narrowing import Narrowing
+from orderwire.pipeline.source.frames.lookups import SchemaLookups
+from orderwire.pipeline.source.frames.narrowing import BatchNarrowing
 from orderwire.pipeline.source.reading import Work
 
 _RECORD_ID = pa.schema(map(kinds.METADATA.field, ("_topic", "_partition", "_offset")))
@@ -31,7 +31,7 @@ _RECORD_ID = pa.schema(map(kinds.METADATA.field, ("_topic", "_partition", "_offs
 class TaskRows(RowMaker):
     """Decodes the records of one task, and looks up their schemas itself."""
 
-    def __init__(self, decoding: Decoding, lookups: Lookups, work: Work) -> None:
+    def __init__(self, decoding: Decoding, lookups: SchemaLookups, work: Work) -> None:
         self._lookups = lookups
         self._work = work
         super().__init__(
@@ -50,7 +50,7 @@ class TaskRows(RowMaker):
         shared = self._work.shared if needs_names else None
         return self.sliced(for_decoder(batches, shared, apart=self.decoding.depends_on_topic))
 
-    def _attempt(self, records: pa.RecordBatch) -> list[pa.Table | Refused]:
+    def _attempt(self, records: pa.RecordBatch) -> list[pa.Table | RefusedRecords]:
         while True:
             pieces = super()._attempt(records)
             if not (missing := self.grouper.missing):
@@ -69,13 +69,15 @@ class FixedRows(TaskRows):
         """
         for records in self.prepared(batches):
             for group in in_groups(self.pieces(records)):
-                tables = [self._misfits(it) if isinstance(it, Refused) else it for it in group]
+                tables = [
+                    self._misfits(it) if isinstance(it, RefusedRecords) else it for it in group
+                ]
                 if len(tables := list(filter(len, tables))) > 1:
                     yield _in_log_order(pa.concat_tables(tables))
                 else:
                     yield from tables
 
-    def rows(self, decoded: Rows) -> pa.Table:
+    def rows(self, decoded: DecodedRows) -> pa.Table:
         """Like `RowMaker.rows`, followed by `ERROR`."""
         fixed = self.decoding.kind
         problems = self.decoder.problems
@@ -84,7 +86,7 @@ class FixedRows(TaskRows):
         rows = super().rows(decoded)
         if (self.decoder.kind is fixed and not problems) or self.decoding.format.columns:
             return rows.append_column(ERROR, pa.nulls(len(rows), ERROR.type))
-        narrowing = Narrowing(fixed, decoded, self.decoder.writers)
+        narrowing = BatchNarrowing(fixed, decoded, self.decoder.writers)
         own = narrowing.columns(oversized=[row for row, why in problems.items() if not why])
         reasons = narrowing.errors()
         if problems:
@@ -96,12 +98,12 @@ class FixedRows(TaskRows):
         schema = self.decoding.schema(fixed).append(ERROR)
         return pa.table([*own, *metadata.columns, reasons], schema)
 
-    def _refusal(self, record: pa.RecordBatch, error: Exception) -> Refused:
+    def _refusal(self, record: pa.RecordBatch, error: Exception) -> RefusedRecords:
         if isinstance(error, UndecodableError):
-            return Refused(record, [str(error)])
+            return RefusedRecords(record, [str(error)])
         return super()._refusal(record, error)
 
-    def _misfits(self, refused: Refused) -> pa.Table:
+    def _misfits(self, refused: RefusedRecords) -> pa.Table:
         """Return rows without fields, with their records in `_raw`."""
         count = len(refused.reasons)
         fixed = self.decoding.kind
@@ -111,7 +113,7 @@ class FixedRows(TaskRows):
                 records = records.append_column(column, pa.nulls(count, column.type))
         own = {field.name: pa.nulls(count, field.type) for field in kinds.arrow_fields(fixed)}
         texts = [pa.nulls(count, pa.string())] * 2
-        empty = Rows(
+        empty = DecodedRows(
             fields=pa.table(own | {"_raw": records["value"]}),
             records=records,
             types=texts,

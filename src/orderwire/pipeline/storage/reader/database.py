@@ -14,12 +14,18 @@ import pyarrow as pa
 from deltalake.exceptions import DeltaError
 
 from orderwire.pipeline.errors import InterferenceError, LakeError
-from orderwire.pipeline.storage.catalog import Catalog
+from orderwire.pipeline.storage.catalog import TableCatalog
 from orderwire.pipeline.storage.parts import ROW_GROUP_ROWS
 from orderwire.pipeline.storage.reader.extremes import COLUMNS, Summaries, uncovered
 from orderwire.pipeline.storage.reader.scans import Scan, key_name
 from orderwire.pipeline.storage.reader.spelling import as_pattern, is_instant, literal, quoted
-from orderwire.pipeline.storage.reader.versions import TIME, Comparison, File, Version, outputs
+from orderwire.pipeline.storage.reader.versions import (
+    TIME,
+    FileComparison,
+    LakeVersion,
+    TableFile,
+    outputs,
+)
 from orderwire.pipeline.storage.tables import TABLES
 from orderwire.tabular.locations import Location, S3Path
 
@@ -85,7 +91,7 @@ class _Database:
         for name, value in settings.items():
             self.connection.execute(f"SET GLOBAL {name} = {value}")
 
-    def count_footers(self, files: Sequence[File], columns: int) -> None:
+    def count_footers(self, files: Sequence[TableFile], columns: int) -> None:
         """Retire the database when it has many footers, because it never forgets any."""
         for file in files:
             if file.path not in self._footers:
@@ -105,10 +111,10 @@ def _folders(root: Location) -> list[str]:
     return sorted(folders | {as_pattern(f"{root}/")})
 
 
-class Reader:
+class LakeReader:
     """Reads one lake, which need not exist yet. It is thread-safe."""
 
-    def __init__(self, lake: Catalog, memory_mib: int | None = None) -> None:
+    def __init__(self, lake: TableCatalog, memory_mib: int | None = None) -> None:
         self.lake = lake
         self.summaries = Summaries()
         self.constants: dict[str, object] = {}
@@ -116,7 +122,7 @@ class Reader:
         self._memory_mib = memory_mib or MEMORY_MIB
         self._database: _Database | None = None
         """None before the first statement, and after `close`."""
-        self._versions: dict[str, Version] = {}
+        self._versions: dict[str, LakeVersion] = {}
         """By table, the newest version that was found."""
         self._connecting = Lock()
         self._opening = Lock()
@@ -126,7 +132,7 @@ class Reader:
         self._database = None
 
     @contextmanager
-    def reading(self) -> Iterator["Reading"]:
+    def reading(self) -> Iterator["LakeCursor"]:
         """Yield the cursor for one statement."""
         with self._connecting:
             if self._database is None or self._database.is_retired:
@@ -134,9 +140,9 @@ class Reader:
             database = self._database
             cursor = database.connection.cursor()
         with cursor:
-            yield Reading(self, database, cursor)
+            yield LakeCursor(self, database, cursor)
 
-    def run(self, work: Callable[["Reading"], _T]) -> _T:
+    def run(self, work: Callable[["LakeCursor"], _T]) -> _T:
         """Call a function with a reading, and with a new one if a file was removed meanwhile."""
         for _ in range(ATTEMPTS_MAX - 1):
             with suppress(InterferenceError), self.reading() as reading:
@@ -144,7 +150,7 @@ class Reader:
         with self.reading() as reading:
             return work(reading)
 
-    def newest(self, table: str) -> Version:
+    def newest(self, table: str) -> LakeVersion:
         """Return a table's newest version. Raises LakeError."""
         known = self._versions.get(table)
         if known and known.snapshot and known.snapshot.is_newest():
@@ -157,23 +163,23 @@ class Reader:
                 snapshot = self.lake.existing(table)
                 schema = snapshot.columns
             if known is None or known.snapshot is not snapshot:
-                known = Version(snapshot, schema, known)
+                known = LakeVersion(snapshot, schema, known)
             self._versions[table] = known
             return known
 
 
-class Extremes(NamedTuple):
+class ExtremeParts(NamedTuple):
     """The parts of a scan with `only_extremes`."""
 
     query: str
     """The rows that stand for all other files."""
-    unread: list[File]
+    unread: list[TableFile]
     """The files that a later statement will summarise."""
-    left_out: list[File]
+    left_out: list[TableFile]
     """Those that have too many tags, or that the range of times divides."""
 
 
-class Reading:
+class LakeCursor:
     """One statement's cursor, which sees one version of each table.
 
     Its methods and its results raise duckdb.Error, LakeError for a table that cannot be read, and
@@ -181,18 +187,18 @@ class Reading:
     """
 
     def __init__(
-        self, reader: Reader, database: _Database, cursor: duckdb.DuckDBPyConnection
+        self, reader: LakeReader, database: _Database, cursor: duckdb.DuckDBPyConnection
     ) -> None:
         self._reader = reader
         self._database = database
         self._cursor = cursor
-        self._versions: dict[str, Version] = {}
+        self._versions: dict[str, LakeVersion] = {}
         self._registered = 0
         self._result: pa.RecordBatchReader | None = None
         """The last result of `execute`, until the next use of the cursor closes it."""
         self._is_interrupted = False
 
-    def version(self, table: str) -> Version:
+    def version(self, table: str) -> LakeVersion:
         """Return the version of a table that this statement sees."""
         if table not in self._versions:
             self._versions[table] = self._reader.newest(table)
@@ -212,18 +218,18 @@ class Reading:
         known = self.extremes(scan, seconds)
         return f"({known.query} UNION ALL {self.select(scan, known.unread + known.left_out)})"
 
-    def files(self, scan: Scan) -> list[File]:
+    def files(self, scan: Scan) -> list[TableFile]:
         """Return the files that may have a matching row."""
         return self.version(scan.table).matching(self._comparisons(scan))
 
-    def select(self, scan: Scan, files: Sequence[File]) -> str:
+    def select(self, scan: Scan, files: Sequence[TableFile]) -> str:
         """Return a query of all rows in some of a table's files."""
         version = self.version(scan.table)
         self._database.count_footers(files, len(version.schema))
         with self._explained():
             return version.select(scan, files, self._comparisons(scan), self.register)
 
-    def extremes(self, scan: Scan, seconds: float) -> Extremes:
+    def extremes(self, scan: Scan, seconds: float) -> ExtremeParts:
         """Summarise further files for about this time, starting with the newest."""
         version = self.version(scan.table)
         comparisons = self._comparisons(scan)
@@ -235,7 +241,7 @@ class Reading:
         field = version.schema.field(TIME)
         time = quoted(key_name(TIME) if is_instant(field.type) else TIME)
 
-        def summarise(step: Sequence[File]) -> pa.RecordBatchReader:
+        def summarise(step: Sequence[TableFile]) -> pa.RecordBatchReader:
             rows = self.select(Scan(scan.table, COLUMNS, keys=[TIME]), step)
             return self.execute(
                 f"SELECT topic, tag, min({time}) AS first, max({time}) AS last FROM ({rows}) "
@@ -250,14 +256,14 @@ class Reading:
         unread = uncovered(wanted, summaries)
         left_out = sorted(set(uncovered(files, used)) - set(unread))
         if not used:
-            return Extremes(self.select(scan, []), unread, left_out)
+            return ExtremeParts(self.select(scan, []), unread, left_out)
         rows = self.register(pa.concat_tables(each.rows for each in used))
         fields = map(version.schema.field, scan.columns)
         results = ", ".join(sql for each in fields for sql in outputs(scan, each, each.name))
         both = f"SELECT topic, tag, unnest([first, last]) AS {TIME} FROM {rows}"
-        return Extremes(f"SELECT {results or 'NULL'} FROM ({both})", unread, left_out)
+        return ExtremeParts(f"SELECT {results or 'NULL'} FROM ({both})", unread, left_out)
 
-    def _comparisons(self, scan: Scan) -> list[Comparison]:
+    def _comparisons(self, scan: Scan) -> list[FileComparison]:
         """Evaluate the conditions, and leave out those by which no file can be skipped."""
         version = self.version(scan.table)
         known = self._evaluated({text for each in scan.conditions for text in each.values})
@@ -265,7 +271,7 @@ class Reading:
         for column, operator, texts in scan.conditions:
             values = [known[text] for text in texts if known[text] is not None]
             if all(version.is_comparable(column, value) for value in values):
-                comparisons.append(Comparison(column, operator, values))
+                comparisons.append(FileComparison(column, operator, values))
         return comparisons
 
     def _evaluated(self, constants: Collection[str]) -> dict[str, object]:

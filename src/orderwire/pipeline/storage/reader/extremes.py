@@ -12,7 +12,7 @@ from typing import NamedTuple
 import duckdb
 import pyarrow as pa
 
-from orderwire.pipeline.storage.reader.versions import TIME, File, Version
+from orderwire.pipeline.storage.reader.versions import TIME, LakeVersion, TableFile
 
 COLUMNS = ("topic", "tag", TIME)
 BYTES_MAX = 64 << 20
@@ -25,10 +25,10 @@ _SIZE_RATIO = 8
 _WAIT_S = 0.05
 
 
-class Summary(NamedTuple):
+class FileSummary(NamedTuple):
     """What is known of some files."""
 
-    files: frozenset[File]
+    files: frozenset[TableFile]
     rows: pa.Table | None
     """`topic`, `tag`, `first` and `last`; None if there was no room for them."""
 
@@ -38,17 +38,17 @@ class Summaries:
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._tables: dict[Hashable, list[Summary]] = {}
+        self._tables: dict[Hashable, list[FileSummary]] = {}
         """By a table's id and the stored types of its columns, least recently used first."""
 
     def extended(
         self,
-        version: Version,
-        wanted: Sequence[File],
+        version: LakeVersion,
+        wanted: Sequence[TableFile],
         seconds: float,
-        query: Callable[[Sequence[File]], pa.RecordBatchReader],
+        query: Callable[[Sequence[TableFile]], pa.RecordBatchReader],
         check: Callable[[], None],
-    ) -> list[Summary]:
+    ) -> list[FileSummary]:
         """Return a version's summaries, after adding `wanted` files for about this time.
 
         `query` returns the rows of a summary, and `check` raises an error to end a wait.
@@ -73,7 +73,7 @@ class Summaries:
         finally:
             self._lock.release()
 
-    def _keep(self, key: Hashable, summaries: list[Summary]) -> None:
+    def _keep(self, key: Hashable, summaries: list[FileSummary]) -> None:
         """Store a table's summaries, at the cost of the tables that were used longest ago."""
         others = [(other, own) for other, own in self._tables.items() if other != key and own]
         while others and sum(map(_size, summaries + [s for _, o in others for s in o])) > BYTES_MAX:
@@ -81,14 +81,14 @@ class Summaries:
         self._tables = dict([*others, (key, summaries)])
 
 
-def uncovered(files: Sequence[File], summaries: Collection[Summary]) -> list[File]:
+def uncovered(files: Sequence[TableFile], summaries: Collection[FileSummary]) -> list[TableFile]:
     """Return the files that none of these summaries has."""
     covered = {file for each in summaries for file in each.files}
     return [file for file in files if file not in covered]
 
 
-def _step(files: Sequence[File]) -> list[File]:
-    step: list[File] = []
+def _step(files: Sequence[TableFile]) -> list[TableFile]:
+    step: list[TableFile] = []
     rows = 0
     for file in files[:STEP_FILES]:
         smaller, larger = sorted([file.size, files[0].size])
@@ -99,8 +99,8 @@ def _step(files: Sequence[File]) -> list[File]:
 
 
 def _summary(
-    files: Sequence[File], query: Callable[[Sequence[File]], pa.RecordBatchReader]
-) -> Summary:
+    files: Sequence[TableFile], query: Callable[[Sequence[TableFile]], pa.RecordBatchReader]
+) -> FileSummary:
     batches = []
     size = 0
     try:
@@ -108,21 +108,23 @@ def _summary(
             for batch in stream:
                 batches.append(batch)
                 if (size := size + batch.nbytes) > BYTES_MAX:
-                    return Summary(frozenset(files), None)
+                    return FileSummary(frozenset(files), None)
             rows = pa.Table.from_batches(batches, stream.schema).combine_chunks()
     except duckdb.OutOfMemoryException:
-        return Summary(frozenset(files), None)
+        return FileSummary(frozenset(files), None)
     for at, name in enumerate(COLUMNS[:2]):
         if rows[name].type == pa.string():
             rows = rows.set_column(at, name, rows[name].dictionary_encode())
-    return Summary(frozenset(files), rows)
+    return FileSummary(frozenset(files), rows)
 
 
-def _size(summary: Summary) -> int:
+def _size(summary: FileSummary) -> int:
     return 200 * len(summary.files) + (0 if summary.rows is None else summary.rows.nbytes)
 
 
-def _fitting(summaries: Sequence[Summary], newest_first: Sequence[File]) -> list[Summary]:
+def _fitting(
+    summaries: Sequence[FileSummary], newest_first: Sequence[TableFile]
+) -> list[FileSummary]:
     """Sort summaries by their newest files, and drop the rows of those that exceed the limit."""
     ranks = {file: rank for rank, file in enumerate(newest_first)}
     fitting = []

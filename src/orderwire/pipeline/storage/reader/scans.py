@@ -7,7 +7,7 @@ PLACE = "\x01place"
 """A column that any scan may have, with ascending values for the files and for their rows."""
 
 
-class Condition(NamedTuple):
+class ScanCondition(NamedTuple):
     """A comparison that every row which matters to the query satisfies."""
 
     column: str
@@ -24,7 +24,7 @@ class Scan(NamedTuple):
 
     table: str
     columns: Sequence[str]
-    conditions: Sequence[Condition] = ()
+    conditions: Sequence[ScanCondition] = ()
     only_extremes: bool = False
     """Only the first and the last `_time` of each topic and tag matter, among the matching rows.
 

@@ -28,7 +28,7 @@ TIME = "_time"
 _PHYSICAL_NAME = b"delta.columnMapping.physicalName"
 
 
-class File(NamedTuple):
+class TableFile(NamedTuple):
     """A data file. Equal ones have the same rows."""
 
     path: str
@@ -40,19 +40,19 @@ class File(NamedTuple):
     """Identifies its deletion vector."""
 
 
-class Comparison(NamedTuple):
-    """A `Condition` whose values are known and not null. Instants have no time zone."""
+class FileComparison(NamedTuple):
+    """A `ScanCondition` whose values are known and not null. Instants have no time zone."""
 
     column: str
     operator: str
     values: Sequence[Any]
 
 
-class Version:
+class LakeVersion:
     """An immutable version. `snapshot` is None for a built-in table that does not exist yet."""
 
     def __init__(
-        self, snapshot: Snapshot | None, schema: pa.Schema, before: "Version | None"
+        self, snapshot: Snapshot | None, schema: pa.Schema, before: "LakeVersion | None"
     ) -> None:
         self.snapshot = snapshot
         self.schema = schema
@@ -88,7 +88,7 @@ class Version:
         return {path: values[kind] for path, values in parsed.items()}
 
     @cached_property
-    def files(self) -> list[File]:
+    def files(self) -> list[TableFile]:
         """The data files, starting with those whose times are unknown or the latest."""
         if self.snapshot is None:
             return []
@@ -98,12 +98,12 @@ class Version:
         found = logged_field(self.snapshot.root, self.snapshot.version(), marked, "deletionVector")
         vectors = {path: repr(vector) for path, vector in found.items()}
         files = [
-            File(path, size, written[path], rows[path] or 0, vectors.get(spelled[path]))
+            TableFile(path, size, written[path], rows[path] or 0, vectors.get(spelled[path]))
             for path, size in sizes.items()
         ]
         times = self.bounds(TIME) if TIME in self.schema.names else {}
 
-        def recency(file: File) -> tuple[Any, ...]:
+        def recency(file: TableFile) -> tuple[Any, ...]:
             return file.path not in times, times.get(file.path, (0, 0))[1], file.written_ms
 
         return sorted(files, key=recency, reverse=True)
@@ -134,7 +134,7 @@ class Version:
             return isinstance(value, datetime) and value.tzinfo is None
         return type(value) is {pa.string(): str, pa.date32(): date, pa.bool_(): bool}.get(kind)
 
-    def matching(self, comparisons: Sequence[Comparison]) -> list[File]:
+    def matching(self, comparisons: Sequence[FileComparison]) -> list[TableFile]:
         """Return the files that may have a row which satisfies all comparisons."""
         files = self.files
         for column, operator, values in comparisons:
@@ -151,7 +151,7 @@ class Version:
             ]
         return files
 
-    def within(self, ranges: Sequence[Comparison]) -> list[File]:
+    def within(self, ranges: Sequence[FileComparison]) -> list[TableFile]:
         """Return the files in which every time that is not null satisfies all comparisons."""
         files = self.files
         for column, operator, values in ranges:
@@ -183,8 +183,8 @@ class Version:
     def select(
         self,
         scan: Scan,
-        files: Sequence[File],
-        comparisons: Sequence[Comparison],
+        files: Sequence[TableFile],
+        comparisons: Sequence[FileComparison],
         register: Callable[[pa.Table], str],
     ) -> str:
         """Return a query of the rows in these files. `register` names a table for it."""
@@ -245,7 +245,7 @@ def outputs(scan: Scan, field: pa.Field, value: str) -> list[str]:
     return [plain, f"{value} AS {quoted(key_name(field.name))}"][: 1 + (field.name in scan.keys)]
 
 
-def _filter(instant: str, comparison: Comparison) -> str:
+def _filter(instant: str, comparison: FileComparison) -> str:
     if comparison.operator == "is null":
         return f"{instant} IS NULL"
     times = [f"make_timestamptz({microseconds(each)})" for each in comparison.values] or ["NULL"]
@@ -296,7 +296,7 @@ def _widened(low: Any, high: Any) -> tuple[Any, Any]:
     return low, min(high, datetime.max - TRUNCATED_TIME) + TRUNCATED_TIME
 
 
-def _read_parquet(files: Sequence[File], fields: dict[str, pa.Field]) -> str:
+def _read_parquet(files: Sequence[TableFile], fields: dict[str, pa.Field]) -> str:
     """Read fields under these aliases. A file may lack some of them, or have narrower types."""
     columns = ", ".join(
         f"{literal(field.name)}: "
@@ -307,7 +307,7 @@ def _read_parquet(files: Sequence[File], fields: dict[str, pa.Field]) -> str:
     return f"read_parquet([{urls}], hive_partitioning = false, schema = MAP {{{columns}}})"
 
 
-def _url(file: File) -> str:
+def _url(file: TableFile) -> str:
     if file.path.startswith("s3://"):
         from orderwire.pipeline.storage.reader.store import object_url  # slow to import
 

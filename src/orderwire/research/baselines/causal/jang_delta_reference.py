@@ -17,9 +17,9 @@ from orderwire.kernel import (
     members_of,
 )
 from orderwire.ordering.jang_delta_codec import (
+    ControlLayout,
     Entries,
     JangDeltaPdu,
-    Layout,
     join_waits,
 )
 from orderwire.ordering.pdu import (
@@ -46,7 +46,7 @@ class JangDeltaReference:
         tick_ns = settings.tick_ns
         self.me = me
         self.settings = settings
-        self.layout = Layout(settings)
+        self.layout = ControlLayout(settings)
         self.now = Instant(0)
         self.number = settings.first_number
         self.highest = -1

@@ -39,7 +39,7 @@ from orderwire.kernel import (
     probe,
     read_varint,
 )
-from orderwire.ordering.causal_node import READY, CausalNode, Held, Wait
+from orderwire.ordering.causal_node import READY, CausalNode, HeldBack, Wait
 from orderwire.ordering.pdu import Delivered, DiscardReason, Multicast, OrderingCommand
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.ordering.wire import (
@@ -208,7 +208,7 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
         if reason is not None:
             return self._discard(source, pdu, reason)
         self._expire(now)
-        held = Held(source, pdu, now, {}, 0)
+        held = HeldBack(source, pdu, now, {}, 0)
         effects: Effects = []
         if self._due(held) <= now:
             self._held[source, pdu.stamp] = held
@@ -251,7 +251,7 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
             if stamp > delivered[sender]:
                 yield stamp, sender
 
-    def _due(self, held: Held[RodriguesDeadlinePdu]) -> int:
+    def _due(self, held: HeldBack[RodriguesDeadlinePdu]) -> int:
         """Return when a message is released by expiry, which is at the latest its own deadline."""
         pdu = held.pdu
         shortfalls = pdu.shortfalls
@@ -264,7 +264,7 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
         expiry = (latest + self._lifetime) * self._tick_ns + 1
         return min(expiry, (pdu.stamp + pdu.lifetime) * self._tick_ns)
 
-    def _hold(self, held: Held[RodriguesDeadlinePdu]) -> None:
+    def _hold(self, held: HeldBack[RodriguesDeadlinePdu]) -> None:
         source, stamp = held.source, held.pdu.stamp
         self._held[source, stamp] = held
         for wait, sender in self._open(held.pdu):
@@ -272,7 +272,7 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
         held.due = self._due(held)
         heapq.heappush(self._expiries, (held.due, stamp, source, held))
 
-    def _settle(self, sender: int, held: Held[RodriguesDeadlinePdu]) -> None:
+    def _settle(self, sender: int, held: HeldBack[RodriguesDeadlinePdu]) -> None:
         if held.due == READY:
             return
         due = self._due(held)

@@ -25,12 +25,12 @@ from orderwire.research.baselines.discovery.sdp_messages import (
     ENDPOINTS_MAX,
     AckNack,
     Announcement,
-    Endpoint,
     EndpointAck,
     Goodbye,
-    Heartbeat,
-    Request,
     SdpPdu,
+    SedpData,
+    SedpHeartbeat,
+    SedpRequest,
     endpoint_ack,
 )
 from orderwire.research.baselines.discovery.sdp_settings import SdpSettings
@@ -44,49 +44,49 @@ class SendData(msgspec.Struct, frozen=True, gc=False):
     """Bitmap of sequence numbers."""
 
 
-class Joined(msgspec.Struct, frozen=True, gc=False):
+class PeerJoined(msgspec.Struct, frozen=True, gc=False):
     """A remote participant was discovered."""
 
     participant: ProcessId
 
 
-class Learned(msgspec.Struct, frozen=True, gc=False):
+class EndpointLearned(msgspec.Struct, frozen=True, gc=False):
     """A remote participant's DATA with this sequence number arrived for the first time."""
 
     participant: ProcessId
     number: int
 
 
-class Gone(msgspec.Struct, frozen=True, gc=False):
+class PeerGone(msgspec.Struct, frozen=True, gc=False):
     """A remote participant left, or its lease expired."""
 
     participant: ProcessId
 
 
-SdpIndication: TypeAlias = Joined | Learned | Gone
+SdpIndication: TypeAlias = PeerJoined | EndpointLearned | PeerGone
 SdpEffect: TypeAlias = Send[SdpPdu] | Broadcast[SdpPdu] | Indicate[SdpIndication] | SendData
 SdpEffects: TypeAlias = list[SdpEffect]
 """Applied in order. One `SendData` represents many datagrams, which keeps large runs cheap."""
 
 
-class Start(msgspec.Struct, frozen=True):
+class SdpStart(msgspec.Struct, frozen=True):
     """Start sending announcements."""
 
 
-class Leave(msgspec.Struct, frozen=True):
+class SdpLeave(msgspec.Struct, frozen=True):
     """Announce the departure and stop."""
 
 
-class Offer(msgspec.Struct, frozen=True):
+class OfferEndpoints(msgspec.Struct, frozen=True):
     """Add this many endpoints and send them to the peers."""
 
     endpoints: int
 
 
-SdpCommand: TypeAlias = Start | Leave | Offer
+SdpCommand: TypeAlias = SdpStart | SdpLeave | OfferEndpoints
 
 
-class Peer:
+class SdpPeer:
     """The state for one remote participant: RTPS's reader proxy and writer proxy combined."""
 
     __slots__ = (
@@ -140,7 +140,7 @@ class OmgSdp:
         self._endpoints = endpoints
         self._settings = settings
         self._rng = chance
-        self._peers: dict[ProcessId, Peer] = {}
+        self._peers: dict[ProcessId, SdpPeer] = {}
         self._running = False
         self._announced = 0
         self._announce_at: Instant | None = None
@@ -163,7 +163,7 @@ class OmgSdp:
     def submit(self, command: SdpCommand, now: Instant) -> SdpEffects:
         """Start, leave or add endpoints. Raises LocalProtocolError."""
         match command:
-            case Start():
+            case SdpStart():
                 if self._running:
                     raise LocalProtocolError(f"participant {self._me} is already running")
                 self._running = True
@@ -173,7 +173,7 @@ class OmgSdp:
                 phase_ns = self._rng.randrange(settings.repair_ns) + 1
                 self._repair_at = Instant(now + settings.repair_ns + phase_ns)
                 return self.wake(now)
-            case Leave():
+            case SdpLeave():
                 if not self._running:
                     raise LocalProtocolError(f"participant {self._me} is not running")
                 self._running = False
@@ -181,27 +181,27 @@ class OmgSdp:
                 self._delayed.clear()
                 self._announce_at = self._reply_at = self._repair_at = self._next = None
                 return [Broadcast(Goodbye())]
-            case Offer(endpoints):
+            case OfferEndpoints(endpoints):
                 return self._add_endpoints(endpoints)
             case _:
                 assert_never(command)
 
     def receive(self, source: ProcessId, pdu: SdpPdu, now: Instant) -> SdpEffects:
-        """Handle a PDU. It is ignored before `Start` and after `Leave`."""
+        """Handle a PDU. It is ignored before `SdpStart` and after `SdpLeave`."""
         if not self._running:
             return []
-        if type(pdu) is Endpoint:
+        if type(pdu) is SedpData:
             return self._on_data(source, pdu.number)
         peer = self._peers.get(source)
         if peer is None:
-            peer = self._peers[source] = Peer()
+            peer = self._peers[source] = SdpPeer()
         match pdu:
             case EndpointAck():
                 peer.unacknowledged &= ~(1 << pdu.number)
                 return [] if peer.started else self._on_response(source, peer)
             case Announcement():
                 return self._on_announcement(source, peer, pdu, now)
-            case Heartbeat(count):
+            case SedpHeartbeat(count):
                 if count > ENDPOINTS_MAX:
                     raise RemoteProtocolError(
                         f"{count} endpoint announcements, expected at most {ENDPOINTS_MAX}"
@@ -219,12 +219,12 @@ class OmgSdp:
                 if not peer.started:
                     return self._on_response(source, peer)
                 return self._on_acknack(source, peer, pdu, now)
-            case Request():
+            case SedpRequest():
                 return self._on_request(source, peer, pdu)
             case Goodbye():
                 del self._peers[source]
-                return [Indicate(Gone(source))] if peer.known else []
-            case Endpoint():
+                return [Indicate(PeerGone(source))] if peer.known else []
+            case SedpData():
                 raise AssertionError("taken above")
             case _:
                 assert_never(pdu)
@@ -287,20 +287,20 @@ class OmgSdp:
         for peer_id, peer in sorted(self._peers.items()):
             if peer.known and peer.seen_at < oldest:
                 del self._peers[peer_id]
-                effects.append(Indicate(Gone(peer_id)))
+                effects.append(Indicate(PeerGone(peer_id)))
         return effects
 
     def _after_jitter(self, now: Instant) -> Instant:
         return Instant(now + self._rng.randrange(self._settings.reply_jitter_ns) + 1)
 
     def _on_announcement(
-        self, source: ProcessId, peer: Peer, announcement: Announcement, now: Instant
+        self, source: ProcessId, peer: SdpPeer, announcement: Announcement, now: Instant
     ) -> SdpEffects:
         peer.seen_at = now
         if peer.known:
             return []
         peer.known = True
-        effects: SdpEffects = [Indicate(Joined(source))]
+        effects: SdpEffects = [Indicate(PeerJoined(source))]
         settings = self._settings
         if settings.reply == "at once":
             effects.append(Broadcast(self._announcement()))
@@ -311,45 +311,47 @@ class OmgSdp:
                 self._update_deadline()
         return effects + self._start_sedp(source, peer, announcement)
 
-    def _start_sedp(self, source: ProcessId, peer: Peer, _announcement: Announcement) -> SdpEffects:
+    def _start_sedp(
+        self, source: ProcessId, peer: SdpPeer, _announcement: Announcement
+    ) -> SdpEffects:
         """Start the SEDP handshake. DATA follows once the peer has responded."""
-        effects: SdpEffects = [Send(source, Heartbeat(0))]
+        effects: SdpEffects = [Send(source, SedpHeartbeat(0))]
         return effects + self._start_data(source, peer) if peer.heard else effects
 
     # SEDP, as a writer
 
-    def _on_request(self, source: ProcessId, _peer: Peer, _request: Request) -> SdpEffects:
+    def _on_request(self, source: ProcessId, _peer: SdpPeer, _request: SedpRequest) -> SdpEffects:
         """Reject a request for selected keys, which only SDPBloom supports."""
         raise RemoteProtocolError(
             f"participant {source} sent a request, which SDP does not support"
         )
 
-    def _on_response(self, source: ProcessId, peer: Peer) -> SdpEffects:
+    def _on_response(self, source: ProcessId, peer: SdpPeer) -> SdpEffects:
         """Record a peer's response, and start sending DATA if it is also discovered."""
         peer.heard = True
         return self._start_data(source, peer) if peer.known and not peer.started else []
 
-    def _start_data(self, source: ProcessId, peer: Peer) -> SdpEffects:
+    def _start_data(self, source: ProcessId, peer: SdpPeer) -> SdpEffects:
         peer.started = True
         return self._send_new(source, peer, self.data)
 
-    def _send_new(self, source: ProcessId, peer: Peer, count: int) -> SdpEffects:
+    def _send_new(self, source: ProcessId, peer: SdpPeer, count: int) -> SdpEffects:
         """Raise the peer's sequence number count to `count`, and send the new DATA."""
         new = ((1 << count) - 1) & ~((1 << peer.sent) - 1)
         peer.sent = count
         peer.unacknowledged |= new
         return self._send_data(source, peer, new)
 
-    def _send_data(self, source: ProcessId, peer: Peer, numbers: int) -> SdpEffects:
+    def _send_data(self, source: ProcessId, peer: SdpPeer, numbers: int) -> SdpEffects:
         if not numbers:
             return []
         effects: SdpEffects = [SendData(source, numbers)]
         if self._settings.follow_up:
-            effects.append(Send(source, Heartbeat(peer.sent)))
+            effects.append(Send(source, SedpHeartbeat(peer.sent)))
         return effects
 
     def _on_acknack(
-        self, source: ProcessId, peer: Peer, acknack: AckNack, now: Instant
+        self, source: ProcessId, peer: SdpPeer, acknack: AckNack, now: Instant
     ) -> SdpEffects:
         covered = (1 << acknack.end) - 1
         peer.unacknowledged = (peer.unacknowledged & ~covered) | (
@@ -364,7 +366,7 @@ class OmgSdp:
             return []
         return self._retransmit(source, peer)
 
-    def _retransmit(self, source: ProcessId, peer: Peer) -> SdpEffects:
+    def _retransmit(self, source: ProcessId, peer: SdpPeer) -> SdpEffects:
         """Retransmit what the last ACKNACK requested and is still unacknowledged."""
         return self._send_data(source, peer, peer.asked & peer.unacknowledged)
 
@@ -376,10 +378,10 @@ class OmgSdp:
                 effects += self._repair_peer(peer_id, peer)
         return effects
 
-    def _repair_peer(self, peer_id: ProcessId, peer: Peer) -> SdpEffects:
+    def _repair_peer(self, peer_id: ProcessId, peer: SdpPeer) -> SdpEffects:
         """Send a HEARTBEAT to a peer that lacks DATA or has not completed the handshake."""
         if peer.unacknowledged or not peer.started:
-            return [Send(peer_id, Heartbeat(peer.sent))]
+            return [Send(peer_id, SedpHeartbeat(peer.sent))]
         return []
 
     def _add_endpoints(self, endpoints: int) -> SdpEffects:
@@ -397,7 +399,7 @@ class OmgSdp:
     def _on_data(self, source: ProcessId, number: int) -> SdpEffects:
         peer = self._peers.get(source)
         if peer is None:
-            peer = self._peers[source] = Peer()
+            peer = self._peers[source] = SdpPeer()
         if number >= ENDPOINTS_MAX:
             raise RemoteProtocolError(
                 f"endpoint announcement number {number}, expected less than {ENDPOINTS_MAX}"
@@ -406,12 +408,12 @@ class OmgSdp:
         effects: SdpEffects = []
         if not peer.got & bit:
             peer.got |= bit
-            effects.append(Indicate(Learned(source, number)))
+            effects.append(Indicate(EndpointLearned(source, number)))
         if self._settings.acknowledge_each:
             effects.append(Send(source, endpoint_ack(number)))
         return effects
 
-    def _acknack(self, peer: Peer) -> AckNack:
+    def _acknack(self, peer: SdpPeer) -> AckNack:
         """Return an ACKNACK for as many missing sequence numbers as one can hold."""
         missing = ((1 << peer.count) - 1) & ~peer.got
         base = (missing & -missing).bit_length() - 1 if missing else peer.count

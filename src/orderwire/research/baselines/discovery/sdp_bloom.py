@@ -13,8 +13,12 @@ from random import Random
 import msgspec
 
 from orderwire.kernel import ProcessId, Send
-from orderwire.research.baselines.discovery.omg_sdp import OmgSdp, Peer, SdpEffects
-from orderwire.research.baselines.discovery.sdp_messages import Announcement, Heartbeat, Request
+from orderwire.research.baselines.discovery.omg_sdp import OmgSdp, SdpEffects, SdpPeer
+from orderwire.research.baselines.discovery.sdp_messages import (
+    Announcement,
+    SedpHeartbeat,
+    SedpRequest,
+)
 from orderwire.research.baselines.discovery.sdp_settings import SdpSettings
 
 BITS_PER_KEY = 10
@@ -72,40 +76,42 @@ class SdpBloom(OmgSdp):
         self._offers = tuple(offers)
         self._wants = tuple(sorted(set(wants)))
         self._filter = BloomFilter.of(offers)
-        self._requests: dict[ProcessId, Request] = {}
+        self._requests: dict[ProcessId, SedpRequest] = {}
         """The request sent to each peer, kept for retries."""
 
     def _announcement(self) -> Announcement:
         return Announcement(self._filter.bits, self._filter.size_bytes)
 
-    def _start_sedp(self, source: ProcessId, peer: Peer, announcement: Announcement) -> SdpEffects:
+    def _start_sedp(
+        self, source: ProcessId, peer: SdpPeer, announcement: Announcement
+    ) -> SdpEffects:
         """Request the wanted keys that a new peer's filter contains."""
         theirs = BloomFilter(announcement.filter_bits, announcement.filter_bytes)
         keys = tuple(key for key in self._wants if theirs.has(key)) if theirs.size_bytes else ()
         if not keys:
             return []
-        self._requests[source] = request = Request(keys)
+        self._requests[source] = request = SedpRequest(keys)
         return [Send(source, request)]
 
-    def _on_response(self, source: ProcessId, peer: Peer) -> SdpEffects:
+    def _on_response(self, source: ProcessId, peer: SdpPeer) -> SdpEffects:
         """Record the response. Unlike in SDP, only a request starts DATA."""
         peer.heard = True
         return []
 
-    def _on_request(self, source: ProcessId, peer: Peer, request: Request) -> SdpEffects:
+    def _on_request(self, source: ProcessId, peer: SdpPeer, request: SedpRequest) -> SdpEffects:
         if peer.started:
-            return [Send(source, Heartbeat(peer.sent))]
+            return [Send(source, SedpHeartbeat(peer.sent))]
         peer.started = True
         asked = set(request.keys)
         endpoints = sum(key in asked for key in self._offers)
         data = -(-endpoints // self._settings.endpoints_per_datagram)
-        return self._send_new(source, peer, data) or [Send(source, Heartbeat(0))]
+        return self._send_new(source, peer, data) or [Send(source, SedpHeartbeat(0))]
 
-    def _repair_peer(self, peer_id: ProcessId, peer: Peer) -> SdpEffects:
+    def _repair_peer(self, peer_id: ProcessId, peer: SdpPeer) -> SdpEffects:
         """Send a HEARTBEAT if DATA is unacknowledged, and retry an unanswered request."""
         effects: SdpEffects = []
         if peer.unacknowledged:
-            effects.append(Send(peer_id, Heartbeat(peer.sent)))
+            effects.append(Send(peer_id, SedpHeartbeat(peer.sent)))
         request = self._requests.get(peer_id)
         if request is not None and not peer.got and not peer.announced:
             effects.append(Send(peer_id, request))

@@ -14,7 +14,7 @@ HEARTBEAT_BYTES = RTPS_BYTES + 32
 ACKNACK_BYTES = RTPS_BYTES + 28
 """With an empty bitmap. A range of n sequence numbers adds n bits, in 32-bit words."""
 KEY_BYTES = 4
-"""Size of one key in a `Request`."""
+"""Size of one key in a `SedpRequest`."""
 
 ENDPOINTS_MAX = 65_536
 """Endpoints per participant."""
@@ -33,7 +33,7 @@ class Goodbye(msgspec.Struct, frozen=True, gc=False):
     """SPDP: the participant leaves."""
 
 
-class Heartbeat(msgspec.Struct, frozen=True, gc=False):
+class SedpHeartbeat(msgspec.Struct, frozen=True, gc=False):
     """SEDP: sequence numbers 0 … count − 1 are available. Requests an ACKNACK."""
 
     count: int
@@ -51,7 +51,7 @@ class AckNack(msgspec.Struct, frozen=True, gc=False):
     """Bitmap in which bit i is sequence number i, not an offset from `base`."""
 
 
-class Endpoint(msgspec.Struct, frozen=True, gc=False):
+class SedpData(msgspec.Struct, frozen=True, gc=False):
     """SEDP DATA: one endpoint, or `endpoints_per_datagram` of them."""
 
     number: int
@@ -63,20 +63,22 @@ class EndpointAck(msgspec.Struct, frozen=True, gc=False):
     number: int
 
 
-class Request(msgspec.Struct, frozen=True):
+class SedpRequest(msgspec.Struct, frozen=True):
     """SDPBloom: requests the endpoints with these keys."""
 
     keys: tuple[int, ...]
 
 
-SdpPdu: TypeAlias = Announcement | Goodbye | Heartbeat | AckNack | Endpoint | EndpointAck | Request
+SdpPdu: TypeAlias = (
+    Announcement | Goodbye | SedpHeartbeat | AckNack | SedpData | EndpointAck | SedpRequest
+)
 
 
 @cache
-def endpoint_data(number: int) -> Endpoint:
+def endpoint_data(number: int) -> SedpData:
     """Return the shared DATA instance for a sequence number."""
     assert 0 <= number < ENDPOINTS_MAX, f"endpoint {number}"
-    return Endpoint(number)
+    return SedpData(number)
 
 
 @cache
@@ -94,11 +96,11 @@ def control_bytes(pdu: SdpPdu, participant_bytes: int, heartbeat_bytes: int) -> 
             return participant_bytes + size
         case Goodbye():
             return participant_bytes
-        case Heartbeat():
+        case SedpHeartbeat():
             return heartbeat_bytes
         case AckNack(base=base, missing=missing):
             return ACKNACK_BYTES + 4 * -(-(missing >> base).bit_length() // 32)
-        case Request(keys=keys):
+        case SedpRequest(keys=keys):
             return RTPS_BYTES + 24 + KEY_BYTES * len(keys)
-        case Endpoint():
+        case SedpData():
             raise AssertionError("endpoint data is as large as its settings say")

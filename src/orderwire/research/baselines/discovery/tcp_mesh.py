@@ -24,13 +24,13 @@ from orderwire.discovery.messages import (
     Row,
     Update,
 )
-from orderwire.discovery.node import Node
+from orderwire.discovery.node import DiscoveryNode
 from orderwire.discovery.ring import UP
 from orderwire.discovery.settings import DiscoverySettings
 from orderwire.kernel import Indicate, Instant, RemoteProtocolError
 
 
-class MeshNode(Node):
+class MeshNode(DiscoveryNode):
     """A participant in the full mesh. It ignores the broadcast and anti-entropy settings."""
 
     def __init__(

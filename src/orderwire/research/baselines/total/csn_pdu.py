@@ -33,7 +33,7 @@ class PutAgain(Data, frozen=True, gc=False):
     """
 
 
-class Named(msgspec.Struct, frozen=True, gc=False):
+class NamedMessages(msgspec.Struct, frozen=True, gc=False):
     """Identifies the messages that have these channel sequence numbers."""
 
     epoch: Epoch

@@ -19,7 +19,7 @@ import msgspec
 
 from orderwire.kernel import members_of
 from orderwire.research.baselines.total.flushing import Message
-from orderwire.research.baselines.total.two_phase import Held, TwoPhase
+from orderwire.research.baselines.total.two_phase import PendingMessage, TwoPhase
 
 
 class XampState(msgspec.Struct, frozen=True, gc=False):
@@ -42,7 +42,7 @@ class Delta4Xamp(TwoPhase):
     def _all_reply_at_once(self) -> bool:
         return True
 
-    def _first(self) -> Held:
+    def _first(self) -> PendingMessage:
         return min(self._held.values(), key=lambda held: held.place)
 
     def _state(self) -> XampState:

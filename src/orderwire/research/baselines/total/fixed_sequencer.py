@@ -28,7 +28,7 @@ ASKED_MAX = 256
 """Most numbers in one retransmission request."""
 
 
-class Request(msgspec.Struct, frozen=True, gc=False):
+class SequencerRequest(msgspec.Struct, frozen=True, gc=False):
     """A message sent to the sequencer or, in BB, to all members."""
 
     view: int
@@ -80,10 +80,10 @@ class Notice(msgspec.Struct, frozen=True, gc=False):
     """Position of the next message."""
     floors: Floors
     need: Destinations = Destinations(0)
-    """The members that must respond with a `Level`."""
+    """The members that must respond with a `MemberLevel`."""
 
 
-class Level(msgspec.Struct, frozen=True, gc=False):
+class MemberLevel(msgspec.Struct, frozen=True, gc=False):
     """A member's report to the sequencer of its progress and its missing messages."""
 
     view: int
@@ -167,18 +167,18 @@ class FixedSequencer(Flushing):
         if self._leads:
             self._request(effects, message, now)
             return
-        pdu = Request(self._view.number, message, self._next)
+        pdu = SequencerRequest(self._view.number, message, self._next)
         effects.append(Broadcast(pdu) if self._to_all else Send(self._sequencer, pdu))
         self._set("retry", now + self._settings.control_ns)
 
     def _take(self, effects: Effects, source: ProcessId, pdu: Any, now: Instant) -> None:
-        if isinstance(pdu, Request):
+        if isinstance(pdu, SequencerRequest):
             if self._leads:
                 self._level(source, pdu.level)
                 self._request(effects, pdu.message, now)
             elif self._to_all:
                 self._body(effects, pdu.message, now)
-        elif isinstance(pdu, Level):
+        elif isinstance(pdu, MemberLevel):
             if self._leads:
                 self._level(source, pdu.level)
                 self._hold(effects, source, pdu.held, now)
@@ -308,7 +308,7 @@ class FixedSequencer(Flushing):
 
     def _send_level(self, effects: Effects, now: Instant) -> None:
         self._due = False
-        pdu = Level(
+        pdu = MemberLevel(
             self._view.number, self._next, self._held, self._missing(), self._missing_positions()
         )
         effects.append(Send(self._sequencer, pdu))
@@ -447,7 +447,7 @@ class FixedSequencer(Flushing):
             Destinations(need),
         )
 
-    def _serve(self, effects: Effects, source: ProcessId, pdu: Level) -> None:
+    def _serve(self, effects: Effects, source: ProcessId, pdu: MemberLevel) -> None:
         """Retransmit a member's missing messages from the history."""
         wanted = set(pdu.gseqs)
         places = {

@@ -27,7 +27,7 @@ from orderwire.kernel import (
     members_of,
 )
 from orderwire.ordering.pdu import Delivered, Multicast, Sent
-from orderwire.ordering.total.asked import Asked
+from orderwire.ordering.total.asked import AwaitedResponses
 from orderwire.ordering.total.pdu import (
     ChangeView,
     Excluded,
@@ -52,12 +52,12 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     control_bytes: int = 0
 
 
-class Flush(msgspec.Struct, frozen=True, gc=False):
+class ViewFlush(msgspec.Struct, frozen=True, gc=False):
     """Starts a view change, and reports the sender's state."""
 
     view: int
     need: Destinations
-    """The members whose `Flush` the sender has not yet received."""
+    """The members whose `ViewFlush` the sender has not yet received."""
     installed: int
     """The view that the sender is in; -1 when it joins."""
     kept: tuple[Message, ...]
@@ -95,13 +95,13 @@ class Flushing(ABC):
         self._last: dict[int, int] = {}
         """Source → number of its last message that was delivered here."""
         self._timers: dict[str, Instant] = {}
-        self._response_timeouts = Asked(me, settings.fail_ns)
+        self._response_timeouts = AwaitedResponses(me, settings.fail_ns)
         self._turn_wanted = self._stopped = False
         self._target: ChangeView | None = ChangeView(-1, ()) if joining else None
         """The view that the current flush will install; a placeholder at a joining member."""
-        self._flushes: dict[int, Flush] = {}
-        self._early: dict[ProcessId, Flush] = {}
-        self._own_flush: Flush | None = None
+        self._flushes: dict[int, ViewFlush] = {}
+        self._early: dict[ProcessId, ViewFlush] = {}
+        self._own_flush: ViewFlush | None = None
         self._kept: tuple[Message, ...] = ()
         self._unconfirmed_members = 0
         self._confirmed = True
@@ -129,7 +129,7 @@ class Flushing(ABC):
         if self._stopped:
             return effects
         self._response_timeouts.heard(source)
-        if isinstance(pdu, Flush):
+        if isinstance(pdu, ViewFlush):
             self._receive_flush(effects, source, pdu, now)
         elif self._target is None and pdu.view == self._view.number and self._mask >> source & 1:
             self._confirm_member(effects, source, now)
@@ -338,7 +338,9 @@ class Flushing(ABC):
         self._timers.clear()
         self._turn_wanted = False
         state = None if self._view.number < 0 else self._state()
-        self._own_flush = Flush(view.number, Destinations(0), self._view.number, self._kept, state)
+        self._own_flush = ViewFlush(
+            view.number, Destinations(0), self._view.number, self._kept, state
+        )
         self._flushes = {self.me: self._own_flush}
         early, self._early = self._early, {}
         self._flush_ns = self._settings.control_ns
@@ -348,7 +350,9 @@ class Flushing(ABC):
             self._receive_flush(effects, source, pdu, now)
         self._complete(effects, now)
 
-    def _receive_flush(self, effects: Effects, source: ProcessId, pdu: Flush, now: Instant) -> None:
+    def _receive_flush(
+        self, effects: Effects, source: ProcessId, pdu: ViewFlush, now: Instant
+    ) -> None:
         target = self._target
         own = self._own_flush
         if target is not None and pdu.view == target.number:
@@ -363,7 +367,7 @@ class Flushing(ABC):
         elif pdu.view > max(self._view.number, -1 if target is None else target.number):
             self._early[source] = pdu
 
-    def _respond(self, effects: Effects, pdu: Flush | Flushed, now: Instant) -> None:
+    def _respond(self, effects: Effects, pdu: ViewFlush | Flushed, now: Instant) -> None:
         if now - self._answered_at >= self._settings.guard_ns:
             self._answered_at = now
             effects.append(Broadcast(pdu))
@@ -388,7 +392,7 @@ class Flushing(ABC):
             self._set("flushed", now + self._flush_ns)
 
     def _complete(self, effects: Effects, now: Instant) -> None:
-        """Merge the states and install the view, once every member's `Flush` has arrived."""
+        """Merge the states and install the view, once every member's `ViewFlush` has arrived."""
         view = self._target
         if view is None or len(self._flushes) < len(view.members) or view.number < 0:
             return

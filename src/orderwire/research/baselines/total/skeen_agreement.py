@@ -18,7 +18,7 @@ import msgspec
 
 from orderwire.kernel import members_of
 from orderwire.research.baselines.total.flushing import Message
-from orderwire.research.baselines.total.two_phase import Held, Stamp, TwoPhase
+from orderwire.research.baselines.total.two_phase import PendingMessage, Stamp, TwoPhase
 
 
 class SkeenState(msgspec.Struct, frozen=True, gc=False):
@@ -39,7 +39,7 @@ class SkeenAgreement(TwoPhase):
     def _all_reply_at_once(self) -> bool:
         return False
 
-    def _first(self) -> Held:
+    def _first(self) -> PendingMessage:
         return min(self._held.values(), key=lambda held: held.proposal)
 
     def _state(self) -> SkeenState:

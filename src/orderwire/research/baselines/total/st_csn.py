@@ -3,7 +3,7 @@
 A relay knows the order of the PDUs that it forwards, and can expose it. The next PDU from any
 source then reveals a gap and its position, so recovery needs no failure line, pause or sorting
 (ordered unreliable multicast with drop detection). A member requests a missed CSN with `Blank`, and
-another responds with the header (`Named`) or the message. PDUs are processed in CSN order.
+another responds with the header (`NamedMessages`) or the message. PDUs are processed in CSN order.
 Stability, acknowledgement and views are as in ST.
 
 - Only messages consume a CSN. NULLs and control PDUs carry the count of earlier messages, so their
@@ -43,7 +43,7 @@ from orderwire.ordering.total.tachikawa_st import TachikawaST
 from orderwire.research.baselines.total.csn_pdu import (
     Blank,
     KeepPlace,
-    Named,
+    NamedMessages,
     NumberedRtx,
     PutAgain,
     header_of,
@@ -243,7 +243,7 @@ class StCsn(TachikawaST):
             names.append((number, header if epoch == self.epoch else None))
             self._answered[number] = now, self._has_recent_response(number, now, whole=True)
         if names:
-            effects.append(Broadcast(Named(self.epoch, tuple(names))))
+            effects.append(Broadcast(NamedMessages(self.epoch, tuple(names))))
 
     def _request_gaps(self, effects: Effects, now: Instant) -> None:
         is_again, self._request_due = self._request_due, False
@@ -288,7 +288,7 @@ class StCsn(TachikawaST):
         return tuple(gaps)
 
     def _receive_other(self, effects: Effects, source: ProcessId, pdu: Any, now: Instant) -> None:
-        if isinstance(pdu, Blank | Named | NumberedRtx):
+        if isinstance(pdu, Blank | NamedMessages | NumberedRtx):
             if pdu.epoch != self.epoch or self._is_recovering():
                 return
             self._receive_numbers(effects, source, pdu, now)
@@ -297,13 +297,17 @@ class StCsn(TachikawaST):
         super()._receive_other(effects, source, pdu, now)
 
     def _receive_numbers(
-        self, effects: Effects, source: ProcessId, pdu: Blank | Named | NumberedRtx, now: Instant
+        self,
+        effects: Effects,
+        source: ProcessId,
+        pdu: Blank | NamedMessages | NumberedRtx,
+        now: Instant,
     ) -> None:
         if not self._streams.members >> source & 1:
             return
         if isinstance(pdu, Blank):
             self._respond(effects, source, pdu, now)
-        elif isinstance(pdu, Named):
+        elif isinstance(pdu, NamedMessages):
             for number, header in pdu.names:
                 self._name(number, header, now)
         else:

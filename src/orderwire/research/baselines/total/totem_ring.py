@@ -34,7 +34,7 @@ class Regular(msgspec.Struct, frozen=True, gc=False):
     message: Message
 
 
-class Token(msgspec.Struct, frozen=True, gc=False):
+class RingToken(msgspec.Struct, frozen=True, gc=False):
     """The right to send."""
 
     view: int
@@ -74,7 +74,7 @@ class TotemRing(Flushing):
         super().__init__(me, settings, joining=joining)
         if not joining and self._leads:
             self._set("hold", 0)
-            self._token: Token | None = self._first_token()
+            self._token: RingToken | None = self._first_token()
             """The token, while this member holds it."""
 
     def _reset(self) -> None:
@@ -86,7 +86,7 @@ class TotemRing(Flushing):
         """The aru confirmed by two visits of the token, and the aru of the last visit."""
         self._hop = -1
         self._token = None
-        self._passed: Token | None = None
+        self._passed: RingToken | None = None
         """The last token that this member passed on."""
         self._broadcast = 0
         self._idle_ns = self._hold_ns
@@ -101,8 +101,8 @@ class TotemRing(Flushing):
         """Whether there is nothing left to do but to pass the token."""
         return super().is_settled and not self._store
 
-    def _first_token(self) -> Token:
-        return Token(self._view.number, 0, 0, 0, _NO_MEMBER, (), 0)
+    def _first_token(self) -> RingToken:
+        return RingToken(self._view.number, 0, 0, 0, _NO_MEMBER, (), 0)
 
     def _begin(self, effects: Effects, now: Instant) -> None:
         if self._leads:
@@ -128,7 +128,7 @@ class TotemRing(Flushing):
             if passed is not None and pdu.seq >= passed.seq and source != self.me:
                 self._stop_resending_token()
             self._store_one(effects, pdu.seq, pdu.message, now)
-        elif isinstance(pdu, Token) and pdu.hop > self._hop:
+        elif isinstance(pdu, RingToken) and pdu.hop > self._hop:
             self._stop_resending_token()
             self._hop = pdu.hop
             self._token = pdu
@@ -212,7 +212,7 @@ class TotemRing(Flushing):
         self._advance(effects, now)
         index = self._ids.index(self.me)
         successor = self._ids[(index + 1) % len(self._ids)]
-        passed = Token(
+        passed = RingToken(
             view, token.hop + 1, seq, aru, lowered_by, tuple(asked[:RTR_MAX]), max(0, fcc)
         )
         self._passed = passed

@@ -18,7 +18,7 @@ Stamp: TypeAlias = tuple[int, int]
 """(logical clock, process), ordered lexicographically."""
 
 
-class Offer(msgspec.Struct, frozen=True, gc=False):
+class PhaseOffer(msgspec.Struct, frozen=True, gc=False):
     """First phase."""
 
     view: int
@@ -32,7 +32,7 @@ class Offer(msgspec.Struct, frozen=True, gc=False):
     """The sender's messages below this serial are delivered by all their destinations."""
 
 
-class Reply(msgspec.Struct, frozen=True, gc=False):
+class PhaseReply(msgspec.Struct, frozen=True, gc=False):
     """A destination's acknowledgement of an offer."""
 
     view: int
@@ -43,7 +43,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     """The destination has delivered all its messages from that sender below this serial."""
 
 
-class Decision(msgspec.Struct, frozen=True, gc=False):
+class PhaseDecision(msgspec.Struct, frozen=True, gc=False):
     """Second phase."""
 
     view: int
@@ -52,10 +52,10 @@ class Decision(msgspec.Struct, frozen=True, gc=False):
     stamp: Stamp
     settled: int
     need: Destinations = Destinations(0)
-    """The members that must report their `Reply.level`."""
+    """The members that must report their `PhaseReply.level`."""
 
 
-class Held:
+class PendingMessage:
     """A message at a destination."""
 
     __slots__ = ("attempt", "decided", "message", "place", "proposal")
@@ -75,9 +75,9 @@ class TwoPhase(Flushing):
 
     def _reset(self) -> None:
         self._clock = self._place = 0
-        self._held: dict[tuple[int, int], Held] = {}
+        self._held: dict[tuple[int, int], PendingMessage] = {}
         """By (source, serial)."""
-        self._log: list[Held] = []
+        self._log: list[PendingMessage] = []
         """Messages delivered here but perhaps not at all destinations, in order."""
         self._level: dict[int, int] = {}
         """Source → serial below which this member has delivered all its messages."""
@@ -86,7 +86,7 @@ class TwoPhase(Flushing):
         self._attempt = 0
         self._retry_ns = self._settings.control_ns
         self._replies: dict[int, Stamp] = {}
-        self._decisions: dict[int, tuple[Decision, Message]] = {}
+        self._decisions: dict[int, tuple[PhaseDecision, Message]] = {}
         """The decisions that are not yet settled, by serial."""
         self._levels: dict[int, int] = {}
         self._settled = 0
@@ -115,7 +115,9 @@ class TwoPhase(Flushing):
     def _send_offer(self, effects: Effects, message: Message, need: int, now: Instant) -> None:
         view, attempt = self._view.number, self._attempt
         effects.append(
-            Broadcast(Offer(view, message, attempt, Destinations(need), self._clock, self._settled))
+            Broadcast(
+                PhaseOffer(view, message, attempt, Destinations(need), self._clock, self._settled)
+            )
         )
         self._clear("retry")
         self._set("retry", now + self._retry_ns)
@@ -135,7 +137,7 @@ class TwoPhase(Flushing):
         return min(2 * wait_ns, max(self._settings.heartbeat_max_ns, wait_ns))
 
     def _receive_reply(
-        self, effects: Effects, source: ProcessId, reply: Reply, now: Instant
+        self, effects: Effects, source: ProcessId, reply: PhaseReply, now: Instant
     ) -> None:
         if reply.level > self._levels.get(source, 0):
             self._levels[source] = reply.level
@@ -154,7 +156,9 @@ class TwoPhase(Flushing):
 
     def _decide(self, effects: Effects, message: Message, now: Instant) -> None:
         stamp = max(self._replies.values())
-        decision = Decision(self._view.number, message.serial, self._attempt, stamp, self._settled)
+        decision = PhaseDecision(
+            self._view.number, message.serial, self._attempt, stamp, self._settled
+        )
         del self._sent[message.serial]
         self._decisions[message.serial] = (decision, message)
         self._clear("retry")
@@ -175,12 +179,12 @@ class TwoPhase(Flushing):
     # ------------------------------------------------------------------ a destination
 
     def _take(self, effects: Effects, source: ProcessId, pdu: Any, now: Instant) -> None:
-        if isinstance(pdu, Offer):
+        if isinstance(pdu, PhaseOffer):
             self._drop_settled(source, pdu.settled)
             self._receive_offer(effects, source, pdu, now)
-        elif isinstance(pdu, Reply):
+        elif isinstance(pdu, PhaseReply):
             self._receive_reply(effects, source, pdu, now)
-        elif isinstance(pdu, Decision):
+        elif isinstance(pdu, PhaseDecision):
             self._drop_settled(source, pdu.settled)
             if source != self.me:
                 self._receive_decision(effects, source, pdu, now)
@@ -188,7 +192,7 @@ class TwoPhase(Flushing):
                 self._reply(effects, source, pdu.serial, pdu.attempt, (0, 0), now)
 
     def _receive_offer(
-        self, effects: Effects, source: ProcessId, offer: Offer, now: Instant
+        self, effects: Effects, source: ProcessId, offer: PhaseOffer, now: Instant
     ) -> None:
         message = offer.message
         if not message.destinations >> self.me & 1:
@@ -201,7 +205,7 @@ class TwoPhase(Flushing):
             if message.serial < self._level.get(source, 0):
                 return
             self._clock += 1
-            held = Held(message, offer.attempt, (self._clock, self.me), self._place)
+            held = PendingMessage(message, offer.attempt, (self._clock, self.me), self._place)
             self._held[key] = held
             self._set("remind", now + self._remind_ns)
         elif not held.decided:
@@ -219,14 +223,14 @@ class TwoPhase(Flushing):
         proposal: Stamp,
         now: Instant,
     ) -> None:
-        reply = Reply(self._view.number, serial, attempt, proposal, self._level.get(source, 0))
+        reply = PhaseReply(self._view.number, serial, attempt, proposal, self._level.get(source, 0))
         if source == self.me:
             self._receive_reply(effects, source, reply, now)
         else:
             effects.append(Send(source, reply))
 
     def _receive_decision(
-        self, effects: Effects, source: ProcessId, decision: Decision, now: Instant
+        self, effects: Effects, source: ProcessId, decision: PhaseDecision, now: Instant
     ) -> None:
         self._clock = max(self._clock, decision.stamp[0])
         held = self._held.get((source, decision.serial))
@@ -237,7 +241,7 @@ class TwoPhase(Flushing):
             self._advance(effects, now)
 
     @abstractmethod
-    def _first(self) -> Held:
+    def _first(self) -> PendingMessage:
         """Return the held message that is next in delivery order."""
 
     def _advance(self, effects: Effects, now: Instant) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 
 from orderwire.research.sim.causal.diagram import explain, space_time
-from orderwire.research.sim.causal.run import Run
+from orderwire.research.sim.causal.run import CausalRun
 from orderwire.trace import Event, EventKind, write_trace
 from orderwire.verify.verdict import Verdict, Violation
 
@@ -13,7 +13,7 @@ DIAGRAM_EVENTS = 120
 """The number of events in the diagram of a run without an order violation."""
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class CausalOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """A machine-readable summary of a run."""
 
     scenario: str
@@ -42,11 +42,11 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     replay: str
 
 
-def outcome(run: Run) -> Outcome:
+def outcome(run: CausalRun) -> CausalOutcome:
     """Return the run's summary."""
     counts = run.counts
     sends = [event for event in run.events if event.kind is EventKind.SEND]
-    return Outcome(
+    return CausalOutcome(
         scenario=run.scenario.name,
         seed=run.seed,
         algorithm=run.scenario.algorithm,
@@ -75,7 +75,7 @@ def _copies(send: Event) -> int:
     return (mask & ~(1 << send.process)).bit_count()
 
 
-def diagram(run: Run) -> str:
+def diagram(run: CausalRun) -> str:
     """Draw the first violation of any order, guaranteed or not, or else the start of the run."""
     violation = first_ordered_pair(run)
     if violation is None:
@@ -86,7 +86,7 @@ def diagram(run: Run) -> str:
     return f"{violation.check}: {violation.why}\n\n{explain(run.events, first, second)}"
 
 
-def first_ordered_pair(run: Run) -> Violation | None:
+def first_ordered_pair(run: CausalRun) -> Violation | None:
     """Return the first violation between two messages, preferring those of different senders."""
     pairs = [
         violation
@@ -100,7 +100,7 @@ def first_ordered_pair(run: Run) -> Violation | None:
     return pairs[0] if pairs else None
 
 
-def write_run(run: Run, root: Path) -> Path:
+def write_run(run: CausalRun, root: Path) -> Path:
     """Write settings, trace, verdict, digest and diagram; return the folder."""
     folder = root / run.scenario.name / str(run.seed)
     folder.mkdir(parents=True, exist_ok=True)

@@ -5,11 +5,11 @@ from random import Random
 from typing import Any
 
 from orderwire.kernel import Instant, ProcessId, Woken, probe
-from orderwire.ordering.clock_sync import POLL_NS, ClockSync, Outgoing, Reading
+from orderwire.ordering.clock_sync import POLL_NS, ClockReading, ClockSync, Outgoing
 from orderwire.ordering.pdu import ClockStepped
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.research.sim.causal.scenario import ClockFault, ClockFaults
-from orderwire.research.sim.engine.host import NEVER, Host
+from orderwire.research.sim.engine.host import NEVER, SimHost
 from orderwire.research.sim.engine.world import ARRIVAL, FAULT, TIMER
 
 PPM = 1_000_000
@@ -39,7 +39,7 @@ class FaultyClock:
         return -((self.origin_ns + self.adjustment_ns - local_ns) * PPM // self._rate)
 
 
-class SyncedHost(Host):
+class SyncedHost(SimHost):
     """A process that exchanges clock readings with the others over reliable, ordered streams."""
 
     _clock: FaultyClock
@@ -124,7 +124,7 @@ class SyncedHost(Host):
         if self.running and not self.suspended:
             self._adjust(self._clock.sync.poll(*self._read()))
 
-    def _reading(self, stream: tuple[ProcessId, int, int], reading: Reading) -> None:
+    def _reading(self, stream: tuple[ProcessId, int, int], reading: ClockReading) -> None:
         source, theirs, mine = stream
         if self.suspended:
             self._world.at(self._resume_ns, ARRIVAL, self._reading, stream, reading)

@@ -1,8 +1,8 @@
 """The simulator's ordering family: creates the cores and traces their indications.
 
 It also accounts for each per-destination message, which must be delivered, discarded, lost or
-addressed to a crashed process. Violations that do not concern order are recorded as a `Finding`.
-The oracles in `verify` check the order.
+addressed to a crashed process. Violations that do not concern order are recorded as a
+`GroupFinding`. The oracles in `verify` check the order.
 """
 
 from collections import Counter, deque
@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from orderwire.kernel import Core, Instant, ProcessId, members_of
 from orderwire.ordering.catalog import Algorithm
 from orderwire.ordering.pdu import (
-    Codec,
     Delivered,
     Discarded,
     DiscardReason,
     Lost,
     Multicast,
     OrderingIndication,
+    PduCodec,
     Sent,
 )
 from orderwire.ordering.recovery import create_core
@@ -30,7 +30,7 @@ from orderwire.research.sim.engine.world import World
 from orderwire.trace.events import Event, EventKind, RunSettings
 
 
-class Finding(msgspec.Struct, frozen=True, gc=False):
+class GroupFinding(msgspec.Struct, frozen=True, gc=False):
     """A violation of message integrity or accounting."""
 
     what: str
@@ -47,7 +47,7 @@ class Finding(msgspec.Struct, frozen=True, gc=False):
         )
 
 
-class Message(msgspec.Struct):
+class SimMessage(msgspec.Struct):
     """One multicast as sent, and its outcome at each destination."""
 
     source: int
@@ -85,8 +85,8 @@ class OrderingGroup:
         self.events: list[Event] = []
         self.indications: list[tuple[int, ProcessId, OrderingIndication]] = []
         """True time, process, indication."""
-        self.findings: list[Finding] = []
-        self.messages: dict[tuple[int, int], Message] = {}
+        self.findings: list[GroupFinding] = []
+        self.messages: dict[tuple[int, int], SimMessage] = {}
         self.quiet_until: list[Instant] = [Instant(0)] * members
         """The local time before which each restarted process must not send."""
         self.submitted: list[deque[Multicast]] = [deque() for _ in range(members)]
@@ -116,7 +116,7 @@ class OrderingGroup:
 
     def boot(
         self, me: ProcessId, incarnation: int, now: Instant
-    ) -> tuple[Core[Any, Any], Codec[Any]]:
+    ) -> tuple[Core[Any, Any], PduCodec[Any]]:
         """Return a new core. After a restart it continues numbering and is quiet for Δ + ε."""
         settings = self._settings
         if incarnation:
@@ -200,7 +200,7 @@ class OrderingGroup:
         evidence = vector.copy()
         command = self.submitted[me].popleft()
         usual = command.lifetime_ns in (None, self._settings.lifetime_ns)
-        message = Message(
+        message = SimMessage(
             me,
             sent.number,
             sent.stamp,
@@ -256,7 +256,7 @@ class OrderingGroup:
         )
         message = self.messages.get((source, number))
         if message is None or message.stamp != delivered.stamp:
-            unknown = Message(source, number, delivered.stamp, 0, b"", -1, [])
+            unknown = SimMessage(source, number, delivered.stamp, 0, b"", -1, [])
             self._find("delivered but never sent", me, message or unknown)
             return
         if not message.destinations >> me & 1:
@@ -290,14 +290,14 @@ class OrderingGroup:
         )
         message = self.messages.get((source, number))
         if message is None:
-            unknown = Message(source, number, discarded.stamp, 0, b"", -1, [])
+            unknown = SimMessage(source, number, discarded.stamp, 0, b"", -1, [])
             self._find("discarded but never sent", me, unknown)
         elif discarded.reason is not DiscardReason.DUPLICATE:
             message.settled |= 1 << me
 
-    def _find(self, what: str, process: int, message: Message, detail: str = "") -> None:
+    def _find(self, what: str, process: int, message: SimMessage, detail: str = "") -> None:
         self.findings.append(
-            Finding(what, process, message.source, message.number, self._world.now_ns, detail)
+            GroupFinding(what, process, message.source, message.number, self._world.now_ns, detail)
         )
 
     def _event(self, me: ProcessId, kind: EventKind, **more: Any) -> None:

@@ -11,7 +11,7 @@ import msgspec
 
 from orderwire.ordering.catalog import Algorithm
 from orderwire.ordering.pdu import DiscardReason
-from orderwire.research.sim.causal.group import Finding, Message
+from orderwire.research.sim.causal.group import GroupFinding, SimMessage
 from orderwire.trace.events import Event, EventKind
 from orderwire.verify.oracles.causal import check_causal_order
 from orderwire.verify.oracles.delta import (
@@ -20,7 +20,7 @@ from orderwire.verify.oracles.delta import (
     check_no_needless_waiting,
 )
 from orderwire.verify.oracles.fifo import check_fifo_order
-from orderwire.verify.oracles.history import History, MessageKey, Timeline, rebuild
+from orderwire.verify.oracles.history import History, MessageKey, ProcessTimeline, rebuild
 from orderwire.verify.verdict import Check, Verdict, Violation, conclude
 
 BOOKS = "books"
@@ -56,8 +56,8 @@ def judge(
     algorithm: Algorithm,
     events: Sequence[Event],
     *,
-    findings: Sequence[Finding],
-    healed: Sequence[Message],
+    findings: Sequence[GroupFinding],
+    healed: Sequence[SimMessage],
     running: int,
     bound_ns: int,
     timer_slack_ns: int,
@@ -122,17 +122,17 @@ def _incarnations(history: History) -> list[History]:
         part = History(history.settings)
         part.messages, part.by_key = history.messages, history.by_key
         for process, incarnations in parts.items():
-            empty = Timeline(ended=True)
+            empty = ProcessTimeline(ended=True)
             part.timelines[process] = incarnations[index] if index < len(incarnations) else empty
         histories.append(part)
     return histories
 
 
-def _split(timeline: Timeline) -> list[Timeline]:
+def _split(timeline: ProcessTimeline) -> list[ProcessTimeline]:
     """Split a timeline by incarnation, omitting messages that an earlier one delivered."""
     starts = [event.position for event in timeline.events if event.kind is EventKind.START]
     bounds = [*starts[1:], len(timeline.events)]
-    parts: list[Timeline] = []
+    parts: list[ProcessTimeline] = []
     known: set[MessageKey] = set()
     low = 0
     for index, high in enumerate(bounds):
@@ -176,7 +176,7 @@ def _split(timeline: Timeline) -> list[Timeline]:
     return parts
 
 
-def _check_accounting(events: Sequence[Event], findings: Sequence[Finding]) -> Check:
+def _check_accounting(events: Sequence[Event], findings: Sequence[GroupFinding]) -> Check:
     examined = sum(event.kind in (EventKind.SEND, EventKind.DELIVER) for event in events)
     return conclude(
         BOOKS,
@@ -196,7 +196,7 @@ def _check_accounting(events: Sequence[Event], findings: Sequence[Finding]) -> C
 
 
 def _check_healed(
-    events: Sequence[Event], healed: Sequence[Message], running: int, bound_ns: int
+    events: Sequence[Event], healed: Sequence[SimMessage], running: int, bound_ns: int
 ) -> Check:
     delivered_ns: Mapping[tuple[int, int, int], int] = {
         (event.process, event.source, event.number): event.time_ns

@@ -17,26 +17,26 @@ from msgspec.structs import replace
 from orderwire.kernel import Core, Instant, ProcessId, Via, ms, stream
 from orderwire.ordering.catalog import Algorithm
 from orderwire.ordering.pdu import (
-    Codec,
     Delivered,
     DiscardReason,
     Lost,
     Multicast,
     OrderingIndication,
+    PduCodec,
     Sent,
 )
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.research.sim.causal.scenario import Workload
 from orderwire.research.sim.causal.workload import Applications
-from orderwire.research.sim.engine.clocks import Clock, ClockSettings, clocks
-from orderwire.research.sim.engine.host import ChargedHost, Computation, Host
-from orderwire.research.sim.engine.network import Network, NetworkSettings
+from orderwire.research.sim.engine.clocks import ClockSettings, ProcessClock, clocks
+from orderwire.research.sim.engine.host import ChargedHost, Computation, SimHost
+from orderwire.research.sim.engine.network import NetworkSettings, SimNetwork
 from orderwire.research.sim.engine.world import World
 
 STEP_NS = ms(100)
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class MeasurePlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One run to measure."""
 
     settings: OrderingSettings
@@ -103,7 +103,7 @@ class _Frame:
 class _Carrier:
     """Wraps PDUs in frames without encoding them, since their size is known anyway."""
 
-    def __init__(self, plan: Plan, algorithm: Algorithm) -> None:
+    def __init__(self, plan: MeasurePlan, algorithm: Algorithm) -> None:
         self._plan = plan
         self._printed = algorithm.printed_bytes if plan.printed else None
 
@@ -156,7 +156,7 @@ class _TimedCarrier(_Carrier):
     """A carrier that runs and times the real codec."""
 
     def __init__(
-        self, plan: Plan, algorithm: Algorithm, codec: Codec[Any], watch: _Stopwatch
+        self, plan: MeasurePlan, algorithm: Algorithm, codec: PduCodec[Any], watch: _Stopwatch
     ) -> None:
         super().__init__(plan, algorithm)
         self._encode = watch.timed("send", codec.encode)
@@ -169,7 +169,7 @@ class _TimedCarrier(_Carrier):
         return self._decode(data.data)
 
 
-class _CountingNetwork(Network):
+class _CountingNetwork(SimNetwork):
     """A network that counts each per-destination message as it is sent."""
 
     def __init__(self, group: "_Group", *arguments: Any, **named: Any) -> None:
@@ -197,8 +197,8 @@ class _Group:
         self,
         world: World,
         algorithm: Algorithm,
-        plan: Plan,
-        clocks_: list[Clock],
+        plan: MeasurePlan,
+        clocks_: list[ProcessClock],
         watch: _Stopwatch | None,
     ) -> None:
         members = plan.settings.members
@@ -217,7 +217,7 @@ class _Group:
 
     def boot(
         self, me: ProcessId, incarnation: int, now: Instant
-    ) -> tuple[Core[Any, Any], Codec[Any]]:
+    ) -> tuple[Core[Any, Any], PduCodec[Any]]:
         """Return a core, and a codec that makes frames."""
         assert incarnation == 0, "nothing crashes here"
         settings, algorithm, watch = self._plan.settings, self._algorithm, self._watch
@@ -287,7 +287,7 @@ class _Group:
 
 
 def measure(
-    plan: Plan, algorithm: Algorithm, seed: int, *, timer: Callable[[], int] | None = None
+    plan: MeasurePlan, algorithm: Algorithm, seed: int, *, timer: Callable[[], int] | None = None
 ) -> Measures:
     """Run the plan with this seed and return its sums.
 
@@ -299,7 +299,7 @@ def measure(
     clocks_ = clocks(plan.clocks, members, stream(seed, "clocks"))
     watch = None if timer is None else _Stopwatch(timer)
     group = _Group(world, algorithm, plan, clocks_, watch)
-    hosts: list[Host] = []
+    hosts: list[SimHost] = []
 
     def tell_lost(source: int, to: int, incarnation: int, copy: int) -> None:
         hosts[to].submit(group.loss_report(ProcessId(source), copy))
@@ -315,7 +315,7 @@ def measure(
     )
     for me in range(members):
         charged: dict[str, Any] = {}
-        kind: type[Host] = Host
+        kind: type[SimHost] = SimHost
         if plan.computation is not None:
             charged["computation"] = plan.computation
             kind = ChargedHost

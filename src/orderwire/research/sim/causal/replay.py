@@ -75,7 +75,7 @@ def _head(git: Path) -> str:
     return ""
 
 
-class Replayed(msgspec.Struct, frozen=True, kw_only=True):
+class ReplayedInputs(msgspec.Struct, frozen=True, kw_only=True):
     """The result of replaying recorded inputs through a core."""
 
     protocol: str
@@ -107,7 +107,7 @@ def _messages_v2(payload: bytes, stamp: int) -> list[Message]:
     return [(index, stamp - age + table[index][0], [each]) for index, each in enumerate(data)]
 
 
-def replay_inputs(lines: Iterable[bytes]) -> Replayed:
+def replay_inputs(lines: Iterable[bytes]) -> ReplayedInputs:
     """Feed recorded inputs to a new core. Raises ValueError for an invalid recording."""
     header, inputs = read_inputs(lines)
     if header.family != FAMILY:
@@ -174,7 +174,7 @@ def replay_inputs(lines: Iterable[bytes]) -> Replayed:
                 continue
             parts = [part for part, _, _ in split(whole, messages, settings.lifetime_ns)]
             indications += [(now, part) for part in parts or [whole]]
-    return Replayed(
+    return ReplayedInputs(
         protocol=header.protocol,
         me=me,
         inputs=count,

@@ -16,14 +16,14 @@ from orderwire.research.sim.causal.clock_faults import FaultyClock, SyncedHost
 from orderwire.research.sim.causal.group import OrderingGroup
 from orderwire.research.sim.causal.judge import Judgement, judge
 from orderwire.research.sim.causal.replay import replay_line
-from orderwire.research.sim.causal.scenario import ClockFault, Crash, Join, Partition, Scenario
+from orderwire.research.sim.causal.scenario import ClockFault, Crash, LateStart, NetSplit, Scenario
 from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.research.sim.causal.swarm import drawn
 from orderwire.research.sim.causal.workload import Applications
-from orderwire.research.sim.engine.clocks import Clock, TrueClock, clocks
+from orderwire.research.sim.engine.clocks import ProcessClock, TrueClock, clocks
 from orderwire.research.sim.engine.delays import longest_ns
-from orderwire.research.sim.engine.host import ChargedHost, Host
-from orderwire.research.sim.engine.network import Counts, Network
+from orderwire.research.sim.engine.host import ChargedHost, SimHost
+from orderwire.research.sim.engine.network import FaultCounts, SimNetwork
 from orderwire.research.sim.engine.world import COMMAND, FAULT, World
 from orderwire.trace.events import Event
 from orderwire.verify.verdict import Verdict
@@ -34,7 +34,7 @@ PHASE_NS_MAX = 1_000_000 * STEP_NS
 
 
 @dataclass(frozen=True, kw_only=True)
-class Run:
+class CausalRun:
     """The result of a simulation."""
 
     scenario: Scenario
@@ -49,7 +49,7 @@ class Run:
     probes: Counter[str]
     """The hit count of each probe."""
     judgement: Judgement
-    counts: Counts
+    counts: FaultCounts
     """Counts of network faults."""
     world_events: int
     """How many simulated events happened."""
@@ -74,7 +74,7 @@ def simulate(
     record: Callable[[ProcessId, Input], None] | None = None,
     algorithm: Algorithm | None = None,
     called: str | None = None,
-) -> Run:
+) -> CausalRun:
     """Run the scenario with this seed: first with faults, then healed.
 
     `called` is the scenario's file for the replay command, and defaults to its name. `record` is
@@ -124,7 +124,7 @@ class _Simulation:
         self._called = called or scenario.name
         self._algorithm = algorithm or ALGORITHMS[scenario.algorithm]
         self._world = world = World()
-        self._clocks: list[Clock] = clocks(scenario.clocks, members, stream(seed, "clocks"))
+        self._clocks: list[ProcessClock] = clocks(scenario.clocks, members, stream(seed, "clocks"))
         if (faulty := scenario.faults.clocks) is not None:
             given = {fault.process: fault for fault in faulty.processes}
             self._clocks = [
@@ -141,7 +141,7 @@ class _Simulation:
             quarantine=scenario.faults.quarantine,
             on_delivered=self._delivered,
         )
-        self._network = network = Network(
+        self._network = network = SimNetwork(
             world,
             members,
             scenario.network,
@@ -239,7 +239,7 @@ class _Simulation:
         world.run(start_ns + rounds * len(running) * scenario.liveness.gap_ns)
         self._settle()
 
-    def finish(self, before: Counter[str]) -> Run:
+    def finish(self, before: Counter[str]) -> CausalRun:
         """Finish the trace and run the checks."""
         scenario, group = self._scenario, self._group
         group.finish()
@@ -258,7 +258,7 @@ class _Simulation:
                 scenario.faults.crashes or scenario.faults.joins or scenario.settings.recovery_ns
             ),
         )
-        return Run(
+        return CausalRun(
             scenario=scenario,
             seed=self._seed,
             called=self._called,
@@ -291,7 +291,7 @@ class _Simulation:
         computation = self._scenario.computation
         return 0 if computation is None else computation.lag_max_ns
 
-    def _host(self, me: ProcessId, record: Callable[[ProcessId, Input], None] | None) -> Host:
+    def _host(self, me: ProcessId, record: Callable[[ProcessId, Input], None] | None) -> SimHost:
         scenario = self._scenario
         clock = self._clocks[me]
         members = scenario.settings.members
@@ -308,7 +308,7 @@ class _Simulation:
                 record=record,
                 computation=scenario.computation,
             )
-        return (Host if scenario.faults.clocks is None else SyncedHost)(
+        return (SimHost if scenario.faults.clocks is None else SyncedHost)(
             me,
             self._world,
             self._network,
@@ -359,21 +359,21 @@ class _Simulation:
             if crash.restart_ns is not None:
                 world.at(crash.restart_ns, FAULT, self._restart, crash)
 
-    def _directions(self, cut: Partition) -> list[tuple[int, int]]:
+    def _directions(self, cut: NetSplit) -> list[tuple[int, int]]:
         inside = sorted(set(cut.side))
         outside = [p for p in range(self._scenario.settings.members) if p not in inside]
         out = [(a, b) for a in inside for b in outside]
         return out if cut.one_way else out + [(b, a) for a, b in out]
 
-    def _cut(self, cut: Partition, _: None) -> None:
+    def _cut(self, cut: NetSplit, _: None) -> None:
         for source, to in self._directions(cut):
             self._network.cut(source, to)
 
-    def _heal(self, cut: Partition, _: None) -> None:
+    def _heal(self, cut: NetSplit, _: None) -> None:
         for source, to in self._directions(cut):
             self._network.heal(source, to)
 
-    def _join(self, join: Join, _: None) -> None:
+    def _join(self, join: LateStart, _: None) -> None:
         if not self._hosts[join.process].running:
             probe("sim: process joined")
             self._hosts[join.process].start()

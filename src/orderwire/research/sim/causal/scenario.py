@@ -59,7 +59,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 raise ValueError(f"{name}={getattr(self, name)} is negative")
 
 
-class Partition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NetSplit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A network partition between `side` and the other processes, from `start_ns` to `end_ns`."""
 
     start_ns: int
@@ -78,7 +78,7 @@ class Crash(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """When it restarts with a new core; None means never."""
 
 
-class Join(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class LateStart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A process starts for the first time after the others have."""
 
     process: int
@@ -126,19 +126,19 @@ class ClockFaults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return 2 * (self.delay_max_ns + drift_ppm * 1_000)
 
 
-class Faults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CausalFaults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Faults of the safety phase, in addition to those in `NetworkSettings`."""
 
-    partitions: tuple[Partition, ...] = ()
+    partitions: tuple[NetSplit, ...] = ()
     crashes: tuple[Crash, ...] = ()
     """A process may crash and restart repeatedly; list its crashes in time order."""
-    joins: tuple[Join, ...] = ()
+    joins: tuple[LateStart, ...] = ()
     clocks: ClockFaults | None = None
     quarantine: bool = True
     """Whether a restarted process sends nothing for Δ + ε. False is a mutant that breaks order."""
 
 
-class Liveness(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class LivenessPhase(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The final, fault-free phase, in which each running process sends to all the others."""
 
     rounds: int = 3
@@ -180,8 +180,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     workload: Workload = Workload()
     network: NetworkSettings = NetworkSettings()
     clocks: ClockSettings = ClockSettings()
-    faults: Faults = Faults()
-    liveness: Liveness = Liveness()
+    faults: CausalFaults = CausalFaults()
+    liveness: LivenessPhase = LivenessPhase()
     computation: Computation | None = None
     """The cores' CPU costs; None makes computation free."""
     safety_ns: int | None = None

@@ -6,19 +6,19 @@ from pathlib import Path
 from orderwire.kernel import ms, us
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.research.sim.causal.scenario import (
+    CausalFaults,
     ClockFault,
     ClockFaults,
     Crash,
-    Faults,
-    Join,
-    Partition,
+    LateStart,
+    NetSplit,
     Scenario,
     Swarm,
     Workload,
     read_scenario,
 )
 from orderwire.research.sim.engine.clocks import ClockSettings
-from orderwire.research.sim.engine.delays import Bimodal, Edge, Exponential, Pareto, Uniform
+from orderwire.research.sim.engine.delays import Bimodal, EdgeDelay, Exponential, Pareto, Uniform
 from orderwire.research.sim.engine.network import NetworkSettings
 
 CONFERENCE_NS = ms(250)
@@ -63,10 +63,10 @@ _ALL = (
         network=NetworkSettings(
             delay=Uniform(low_ns=ms(1), high_ns=ms(30)), loss_ratio=0.02, give_up_ns=ms(80)
         ),
-        faults=Faults(
+        faults=CausalFaults(
             partitions=(
-                Partition(start_ns=ms(150), end_ns=ms(300), side=(0, 1, 2)),
-                Partition(start_ns=ms(400), end_ns=ms(500), side=(4, 5), one_way=True),
+                NetSplit(start_ns=ms(150), end_ns=ms(300), side=(0, 1, 2)),
+                NetSplit(start_ns=ms(400), end_ns=ms(500), side=(4, 5), one_way=True),
             )
         ),
     ),
@@ -79,7 +79,7 @@ _ALL = (
             delay=Exponential(offset_ns=us(500), mean_ns=ms(10)), duplicate_ratio=0.1
         ),
         clocks=ClockSettings(spread_ns=ms(1), drift_ppm_max=200),
-        faults=Faults(
+        faults=CausalFaults(
             crashes=(
                 Crash(process=0, at_ns=ms(120), restart_ns=ms(130)),
                 Crash(process=1, at_ns=ms(200), restart_ns=ms(201)),
@@ -95,7 +95,8 @@ _ALL = (
         settings=OrderingSettings(members=5, lifetime_ns=ms(30), epsilon_ns=ms(5)),
         workload=_TALK,
         network=NetworkSettings(
-            delay=Edge(low_ns=0, high_ns=ms(30), edge_ns=ms(30), edge_ratio=0.2), loss_ratio=0.05
+            delay=EdgeDelay(low_ns=0, high_ns=ms(30), edge_ns=ms(30), edge_ratio=0.2),
+            loss_ratio=0.05,
         ),
         clocks=ClockSettings(spread_ns=ms(5), drift_ppm_max=5_000, timer_granularity_ns=ms(2)),
     ),
@@ -105,9 +106,9 @@ _ALL = (
         settings=OrderingSettings(members=5, lifetime_ns=ms(60), epsilon_ns=ms(1)),
         workload=_TALK,
         network=NetworkSettings(delay=Uniform(low_ns=ms(1), high_ns=ms(50)), loss_ratio=0.05),
-        faults=Faults(
+        faults=CausalFaults(
             crashes=(Crash(process=1, at_ns=ms(550), restart_ns=ms(560)),),
-            joins=(Join(process=4, at_ns=ms(100)),),
+            joins=(LateStart(process=4, at_ns=ms(100)),),
             clocks=ClockFaults(
                 processes=(
                     ClockFault(process=1, offset_ns=_HOUR_NS, at_ns=ms(300), step_ns=-_HOUR_NS),
@@ -124,7 +125,7 @@ _ALL = (
         settings=OrderingSettings(members=5, recovery_ns=ms(20)),
         workload=_TALK,
         network=NetworkSettings(delay=Uniform(low_ns=ms(1), high_ns=ms(30)), give_up_ns=ms(50)),
-        faults=Faults(partitions=(Partition(start_ns=ms(150), end_ns=ms(300), side=(0, 1)),)),
+        faults=CausalFaults(partitions=(NetSplit(start_ns=ms(150), end_ns=ms(300), side=(0, 1)),)),
     ),
     Scenario(
         name="funnel",

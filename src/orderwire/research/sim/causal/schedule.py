@@ -68,7 +68,7 @@ class SentMessage:
 
 
 @dataclass
-class Replayed:
+class ReplayedSchedule:
     """The result of a replay."""
 
     events: list[Event]
@@ -87,7 +87,7 @@ def replay(
     *,
     run_id: str = "replay",
     **options: Any,
-) -> Replayed:
+) -> ReplayedSchedule:
     """Run this schedule through one algorithm; `options` are fields of OrderingSettings."""
     return _Replayer(schedule, algorithm, run_id, options).run()
 
@@ -115,7 +115,7 @@ class _Replayer:
         self.codecs = [algorithm.codec(process, settings) for process in processes]
         self.positions = [0] * members
         self.run_id = run_id
-        self.replayed = Replayed(events=[])
+        self.replayed = ReplayedSchedule(events=[])
         self.detail = msgspec.json.encode(
             RunSettings(
                 algorithm=algorithm.name,
@@ -131,7 +131,7 @@ class _Replayer:
         self.sequence += 1
         heapq.heappush(self.heap, (at, phase, self.sequence, what))
 
-    def run(self) -> Replayed:
+    def run(self) -> ReplayedSchedule:
         members = range(self.schedule.processes)
         for process in members:
             self.replayed.delivered[process] = []

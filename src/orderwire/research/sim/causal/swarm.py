@@ -11,13 +11,20 @@ from msgspec.structs import replace
 
 from orderwire.kernel import ms, stream, us
 from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.research.sim.causal.scenario import Crash, Faults, Join, Partition, Scenario, Swarm
+from orderwire.research.sim.causal.scenario import (
+    CausalFaults,
+    Crash,
+    LateStart,
+    NetSplit,
+    Scenario,
+    Swarm,
+)
 from orderwire.research.sim.engine.clocks import ClockSettings
 from orderwire.research.sim.engine.delays import (
     Bimodal,
     Constant,
     Delay,
-    Edge,
+    EdgeDelay,
     Exponential,
     Pareto,
     Uniform,
@@ -127,18 +134,18 @@ def _delay(chance: Random, reach_ns: int) -> Delay:
                 offset_ns=us(100), scale_ns=reach_ns // 20 + 1, alpha=1.2, cap_ns=3 * reach_ns
             )
         case _:
-            return Edge(low_ns=0, high_ns=reach_ns, edge_ns=reach_ns, edge_ratio=0.3)
+            return EdgeDelay(low_ns=0, high_ns=reach_ns, edge_ns=reach_ns, edge_ratio=0.3)
 
 
-def _faults(chance: Random, swarm: Swarm, members: int, span_ns: int) -> Faults:
+def _faults(chance: Random, swarm: Swarm, members: int, span_ns: int) -> CausalFaults:
     """Choose random partitions and crashes that begin while messages are being sent."""
-    partitions: list[Partition] = []
+    partitions: list[NetSplit] = []
     if swarm.partitions and _exists(chance):
         for _ in range(chance.randint(1, 3)):
             start_ns = chance.randrange(span_ns)
             side = chance.sample(range(members), chance.randint(1, members - 1))
             partitions.append(
-                Partition(
+                NetSplit(
                     start_ns=start_ns,
                     end_ns=start_ns + chance.randrange(span_ns),
                     side=tuple(sorted(side)),
@@ -152,12 +159,14 @@ def _faults(chance: Random, swarm: Swarm, members: int, span_ns: int) -> Faults:
             stays_away = chance.random() < 0.25
             restart_ns = None if stays_away else at_ns + chance.randrange(span_ns)
             crashes.append(Crash(process=process, at_ns=at_ns, restart_ns=restart_ns))
-    return Faults(partitions=tuple(partitions), crashes=tuple(crashes))
+    return CausalFaults(partitions=tuple(partitions), crashes=tuple(crashes))
 
 
-def _churn(chance: Random, faults: Faults, members: int, span_ns: int, reach_ns: int) -> Faults:
+def _churn(
+    chance: Random, faults: CausalFaults, members: int, span_ns: int, reach_ns: int
+) -> CausalFaults:
     """Choose random late joins, restarts and departures, sparing at least one process."""
-    joins: list[Join] = []
+    joins: list[LateStart] = []
     crashes: list[Crash] = []
     stays = chance.randrange(members)
     for process in range(members):
@@ -166,7 +175,7 @@ def _churn(chance: Random, faults: Faults, members: int, span_ns: int, reach_ns:
         at_ns = 0
         if chance.random() < 0.3:
             at_ns = chance.randint(1, span_ns // 2 + 1)
-            joins.append(Join(process=process, at_ns=at_ns))
+            joins.append(LateStart(process=process, at_ns=at_ns))
         for _ in range(chance.randint(0, 4)):
             # An incarnation ends before, at or long after the end of its quiet period.
             at_ns += chance.randint(1, chance.choice((reach_ns, 3 * reach_ns)))
@@ -177,4 +186,4 @@ def _churn(chance: Random, faults: Faults, members: int, span_ns: int, reach_ns:
             if leaves:
                 break
             at_ns += away_ns
-    return Faults(partitions=faults.partitions, crashes=tuple(crashes), joins=tuple(joins))
+    return CausalFaults(partitions=faults.partitions, crashes=tuple(crashes), joins=tuple(joins))

@@ -12,7 +12,7 @@ import msgspec
 from orderwire.kernel import GROUP_SIZE_MAX, members_of
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
 from orderwire.ordering.jang_delta_codec import JangDeltaPdu
-from orderwire.research.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
+from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
 from orderwire.research.sim.engine.vector_format import VectorError, without_remarks
 from orderwire.verify.oracles.causal import check_causal_order, check_delta_causal_order
 from orderwire.verify.oracles.delta import (
@@ -55,7 +55,7 @@ class ProcessExpectation(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     discard: list[tuple[str, int]] = []
 
 
-class Tags(
+class ExpectedTags(
     msgspec.Struct,
     frozen=True,
     kw_only=True,
@@ -80,7 +80,7 @@ class Violated(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """(process, message delivered after its deadline)."""
 
 
-class Scenario(msgspec.Struct, frozen=True, kw_only=True):
+class VectorScenario(msgspec.Struct, frozen=True, kw_only=True):
     """A scenario of causal order."""
 
     name: str = ""
@@ -93,27 +93,27 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     stamps: dict[str, int] = {}
     causal_past: dict[str, list[str]] = {}
     expect: dict[str, dict[str, ProcessExpectation]] = {}
-    jang_tags: dict[str, Tags] = {}
+    jang_tags: dict[str, ExpectedTags] = {}
     violated_by: dict[str, Violated] = {}
     source: str = ""
     about: str = ""
 
 
-def read_scenario(raw: Mapping[str, Any]) -> Scenario:
+def read_scenario(raw: Mapping[str, Any]) -> VectorScenario:
     """Parse a scenario from a JSON object. Raises VectorError if it is invalid."""
     if "sends" not in raw:
         kind = raw.get("kind")
         what = f"kind {kind!r}" if kind is not None else f"keys {', '.join(sorted(raw)) or 'none'}"
         raise VectorError(f"unknown test vector format: {what}")
     try:
-        scenario = msgspec.convert(without_remarks(raw), Scenario)
+        scenario = msgspec.convert(without_remarks(raw), VectorScenario)
     except msgspec.ValidationError as error:
         raise VectorError(f"malformed scenario: {error}") from error
     _check_names(scenario)
     return scenario
 
 
-def _check_names(scenario: Scenario) -> None:
+def _check_names(scenario: VectorScenario) -> None:
     """Reject a scenario with inconsistent names or out-of-range values."""
     processes = scenario.processes
     known = set(processes)
@@ -176,7 +176,7 @@ def _check_bound(family: str) -> None:
         raise VectorError(f"expectation {family!r}: {name} takes no bound")
 
 
-def schedule_of(scenario: Scenario) -> Schedule:
+def schedule_of(scenario: VectorScenario) -> Schedule:
     """Return the scenario as a schedule: processes as numbers."""
     index = {name: at for at, name in enumerate(scenario.processes)}
     return Schedule(
@@ -199,7 +199,7 @@ def schedule_of(scenario: Scenario) -> Schedule:
     )
 
 
-def check_scenario(scenario: Scenario, entry: Algorithm, family: str) -> Iterator[str | None]:
+def check_scenario(scenario: VectorScenario, entry: Algorithm, family: str) -> Iterator[str | None]:
     """Yield one result per check: None, or a description of the failure."""
     schedule = schedule_of(scenario)
     bound = family.partition(":")[2]
@@ -221,7 +221,9 @@ def check_scenario(scenario: Scenario, entry: Algorithm, family: str) -> Iterato
     yield from _check_tags(scenario, replayed)
 
 
-def _check_deliveries(scenario: Scenario, family: str, replayed: Replayed) -> Iterator[str | None]:
+def _check_deliveries(
+    scenario: VectorScenario, family: str, replayed: ReplayedSchedule
+) -> Iterator[str | None]:
     expected = scenario.expect.get(family)
     if expected is None:
         return
@@ -237,14 +239,14 @@ def _check_deliveries(scenario: Scenario, family: str, replayed: Replayed) -> It
             yield None if got == want else f"{name} {what} {got}, expected {want}"
 
 
-def _check_stamps(scenario: Scenario, replayed: Replayed) -> Iterator[str | None]:
+def _check_stamps(scenario: VectorScenario, replayed: ReplayedSchedule) -> Iterator[str | None]:
     for id_, stamp in scenario.stamps.items():
         message = replayed.messages.get(id_)
         got = None if message is None else message.stamp
         yield None if got == stamp else f"{id_} has timestamp {got}, expected {stamp}"
 
 
-def _check_history(scenario: Scenario, replayed: Replayed) -> Iterator[str | None]:
+def _check_history(scenario: VectorScenario, replayed: ReplayedSchedule) -> Iterator[str | None]:
     """Compare causal pasts, and check the run with the oracles."""
     history = rebuild(replayed.events)
     for id_, past in scenario.causal_past.items():
@@ -270,7 +272,7 @@ def _check_history(scenario: Scenario, replayed: Replayed) -> Iterator[str | Non
             yield None
 
 
-def _check_tags(scenario: Scenario, replayed: Replayed) -> Iterator[str | None]:
+def _check_tags(scenario: VectorScenario, replayed: ReplayedSchedule) -> Iterator[str | None]:
     """Compare the DC and CI of every PDU with the expected sets."""
     names = scenario.processes
     # Use the PDUs' timestamps: the reported ones differ by a shift if a clock is negative.
@@ -303,7 +305,7 @@ def _check_tags(scenario: Scenario, replayed: Replayed) -> Iterator[str | None]:
 
 def _differing_tags(
     copy: str,
-    tags: Tags,
+    tags: ExpectedTags,
     process: str,
     waits: set[tuple[str, str]],
     entries: set[tuple[str, str, frozenset[str]]],

@@ -20,7 +20,7 @@ from orderwire.discovery.settings import (
     Mechanisms,
 )
 from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
-from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld, Faults
+from orderwire.research.sim.discovery.world import SERVER, DiscoveryFaults, DiscoveryWorld
 
 CHURN_S = 20.0
 """Faults happen within this time."""
@@ -82,7 +82,7 @@ class _Churn:
             BootstrapSettings(id_space=settings.id_space),
             seed,
             lambda _source, _to: delays.randint(NS_PER_MS // 10, slowest_ms * NS_PER_MS),
-            faults=Faults(loss_ratio=settings.loss_ratio),
+            faults=DiscoveryFaults(loss_ratio=settings.loss_ratio),
             literal=literal,
         )
         self.last_ns = 0

@@ -145,7 +145,7 @@ def _interleaved(level_1: int, level_2: int) -> tuple[int, ...]:
     return tuple(2 if (i + 1) * level_2 // n > i * level_2 // n else 1 for i in range(n))
 
 
-class TopicSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TopicPopulation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Which topics endpoints read or write."""
 
     topics: int = 2_000
@@ -154,7 +154,7 @@ class TopicSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 def draw_topics(
-    population: Population, settings: TopicSettings, seed: int
+    population: Population, settings: TopicPopulation, seed: int
 ) -> list[list[tuple[int, bool]]]:
     """Return a random (topic, is writer) pair for every endpoint of every participant."""
     chance = stream(seed, "topics")

@@ -28,7 +28,7 @@ from orderwire.research.sim.discovery.script import (
     settings_of,
     several,
 )
-from orderwire.research.sim.discovery.world import DiscoveryWorld, Faults, Posted
+from orderwire.research.sim.discovery.world import DiscoveryFaults, DiscoveryWorld, Posted
 from orderwire.research.sim.engine.vector_format import VectorError
 
 TIME_TOLERANCE_S = 1e-6
@@ -47,7 +47,7 @@ class ScriptRun:
             bootstrap_of(params, settings),
             params.seed,
             self._delays(params),
-            faults=Faults(loss_ratio=params.loss),
+            faults=DiscoveryFaults(loss_ratio=params.loss),
             literal=params.mode == "paper",
             record=True,
         )

@@ -13,23 +13,23 @@ import msgspec
 
 from orderwire.kernel import NS_PER_S, Broadcast, Indicate, ProcessId, Send, ms, stream
 from orderwire.research.baselines.discovery.omg_sdp import (
-    Learned,
+    EndpointLearned,
     OmgSdp,
     SdpEffects,
+    SdpStart,
     SendData,
-    Start,
 )
 from orderwire.research.baselines.discovery.sdp_bloom import SdpBloom
 from orderwire.research.baselines.discovery.sdp_messages import (
-    Endpoint,
     SdpPdu,
+    SedpData,
     control_bytes,
     endpoint_data,
 )
 from orderwire.research.baselines.discovery.sdp_settings import PAPER, SdpSettings
 from orderwire.research.sim.discovery.population import (
     Population,
-    TopicSettings,
+    TopicPopulation,
     draw_topics,
     matching,
 )
@@ -49,7 +49,7 @@ class SdpScenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     population: Population
     sdp: SdpSettings = PAPER
     lan: LanSettings = LanSettings()
-    topics: TopicSettings | None = None
+    topics: TopicPopulation | None = None
     """With topics SDPBloom runs; without them SDP."""
     start_window_ns: int = 0
     """Start times are uniformly distributed over this window."""
@@ -216,7 +216,7 @@ class _Run:
         )
 
     def _start(self, host: int, _none: Any) -> None:
-        self._apply(host, self._cores[host].submit(Start(), self._world.now_ns))
+        self._apply(host, self._cores[host].submit(SdpStart(), self._world.now_ns))
         self._arm(host)
 
     def _deliver(self, to: int, source: int, pdu: SdpPdu) -> None:
@@ -248,7 +248,7 @@ class _Run:
         for effect in effects:
             match effect:
                 case Indicate():
-                    if type(effect.indication) is Learned:
+                    if type(effect.indication) is EndpointLearned:
                         self._learn(host, effect.indication)
                 case Send():
                     if blocking:
@@ -294,7 +294,7 @@ class _Run:
             left -= 1
         if self._sdp.blocking:
             offered = len(items)
-        self._kinds[Endpoint] += offered
+        self._kinds[SedpData] += offered
         self._lan.send_datagrams(host, to, size, items, offered)
         return numbers ^ rest
 
@@ -323,7 +323,7 @@ class _Run:
             half_ns = (free_ns - self._world.now_ns) // 2
             self._world.at(self._world.now_ns + half_ns, TIMER, self._pump, host)
 
-    def _learn(self, host: int, learned: Learned) -> None:
+    def _learn(self, host: int, learned: EndpointLearned) -> None:
         source = learned.participant
         now_ns = self._world.now_ns
         per_datagram = self._sdp.endpoints_per_datagram

@@ -49,7 +49,7 @@ class UpkeepPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """How long idle traffic is measured. 0 skips that, and the join, leave and crash."""
 
 
-class Upkeep(msgspec.Struct, frozen=True, kw_only=True):
+class UpkeepMeasures(msgspec.Struct, frozen=True, kw_only=True):
     """The measurements, with times in seconds."""
 
     boot_s: float
@@ -124,7 +124,7 @@ class _UpkeepRun(LanRun):
     def _since(self, sent: Counter[type[Message]], kinds: tuple[Any, ...]) -> int:
         return sum(self.sent[kind] - sent[kind] for kind in kinds)
 
-    def upkeep(self) -> Upkeep:
+    def upkeep(self) -> UpkeepMeasures:
         """Boot, then carry out the plan."""
         self.boot()
         boot_s = self.world.now_ns / NS_PER_S
@@ -134,7 +134,7 @@ class _UpkeepRun(LanRun):
             found |= self._updates()
             if self._plan.idle_ns:
                 found |= self._idle() | self._join() | self._leave() | self._crash()
-        return Upkeep(
+        return UpkeepMeasures(
             boot_s=boot_s, pairs_missing=self.pairs_left, events=self.world.events, **found
         )
 
@@ -225,6 +225,6 @@ class _Change(WholeMaps):
         return self._change
 
 
-def run_upkeep(scenario: DiscoveryScenario, plan: UpkeepPlan, seed: int) -> Upkeep:
+def run_upkeep(scenario: DiscoveryScenario, plan: UpkeepPlan, seed: int) -> UpkeepMeasures:
     """Run one scenario; the same seed gives the same run."""
     return _UpkeepRun(scenario, plan, seed).upkeep()

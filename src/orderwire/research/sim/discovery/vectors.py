@@ -12,7 +12,7 @@ import msgspec
 from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.effects import Post
 from orderwire.discovery.messages import Full, IdReply, Release, RequestId, Row, Status
-from orderwire.discovery.roster import Entry, Roster
+from orderwire.discovery.roster import Roster, RosterEntry
 from orderwire.discovery.settings import (
     ID_SPACE_MAX,
     SMALL_ID_SPACE,
@@ -115,14 +115,14 @@ def _settings(fail_s: float) -> DiscoverySettings:
         raise VectorError(f"t_fail is {fail_s}: {error}") from error
 
 
-def _shown(entry: Entry | None) -> list[Any]:
+def _shown(entry: RosterEntry | None) -> list[Any]:
     if entry is None:
         return [None, None, None]
     return [entry.inc, entry.status.name, entry.fresh / NS_PER_S]
 
 
 def _is_as_expected(
-    entry: Entry | None, inc: int | None, state: str | None, fresh: float | None
+    entry: RosterEntry | None, inc: int | None, state: str | None, fresh: float | None
 ) -> bool:
     if entry is None:
         return (inc, state, fresh) == (None, None, None)

@@ -18,8 +18,8 @@ from orderwire.discovery.commands import (
     End,
     Gone,
     Joined,
+    JoinRefused,
     Learnt,
-    Refused,
     Start,
     Unreachable,
 )
@@ -45,7 +45,7 @@ class Posted(msgspec.Struct, frozen=True, gc=False):
     message: Message
 
 
-class DiscoveryCore(Protocol):
+class SimDiscoveryCore(Protocol):
     """A participant or a server."""
 
     def submit(self, command: Any, now: Instant) -> DiscoveryEffects:
@@ -65,10 +65,10 @@ class DiscoveryCore(Protocol):
         ...
 
 
-CoreT = TypeVar("CoreT", bound=DiscoveryCore)
+CoreT = TypeVar("CoreT", bound=SimDiscoveryCore)
 
 
-class Channel(Protocol):
+class SimChannel(Protocol):
     """A transport that replaces the built-in delay and fault model."""
 
     def send(self, source: Address, to: Address, message: Message) -> None:
@@ -76,7 +76,7 @@ class Channel(Protocol):
         ...
 
 
-class Faults(msgspec.Struct, kw_only=True):
+class DiscoveryFaults(msgspec.Struct, kw_only=True):
     """Message loss on the built-in channel."""
 
     loss_ratio: float = 0.0
@@ -85,10 +85,10 @@ class Faults(msgspec.Struct, kw_only=True):
     """Indexes of the messages to drop, counted from 0."""
 
 
-class Process:
+class DiscoveryProcess:
     """One incarnation of the process at an address. `life` is its incarnation number."""
 
-    def __init__(self, address: Address, core: DiscoveryCore, life: int) -> None:
+    def __init__(self, address: Address, core: SimDiscoveryCore, life: int) -> None:
         self.address = address
         self.core = core
         self.life = life
@@ -105,11 +105,11 @@ class DiscoveryWorld:
         seed: int | str,
         delay_ns: Callable[[Address, Address], int],
         *,
-        faults: Faults | None = None,
+        faults: DiscoveryFaults | None = None,
         literal: bool = False,
         record: bool = False,
         world: World | None = None,
-        channel: Channel | None = None,
+        channel: SimChannel | None = None,
     ) -> None:
         self.world = world if world is not None else World()
         self.settings = settings
@@ -117,10 +117,10 @@ class DiscoveryWorld:
         self._seed = seed
         self._rng = stream(seed, "discovery/channel")
         self._delay_ns = delay_ns
-        self._faults = faults if faults is not None else Faults()
+        self._faults = faults if faults is not None else DiscoveryFaults()
         self._literal = literal
         self._channel = channel
-        self.processes: dict[Address, Process] = {}
+        self.processes: dict[Address, DiscoveryProcess] = {}
         self.lives: dict[Address, int] = {}
         self.seeds: tuple[Address, ...] = ()
         self._last_ns: dict[tuple[Address, Address], int] = {}
@@ -205,10 +205,10 @@ class DiscoveryWorld:
             )
         return ServerIdSource(guid, address, SERVER, self.settings, wish=wish)
 
-    def _begin(self, address: Address, core: DiscoveryCore) -> Process:
+    def _begin(self, address: Address, core: SimDiscoveryCore) -> DiscoveryProcess:
         life = self.lives.get(address, 0)
         self.lives[address] = life + 1
-        process = self.processes[address] = Process(address, core, life)
+        process = self.processes[address] = DiscoveryProcess(address, core, life)
         self._unresponsive.discard(address)
         self._refused.discard(address)
         return process
@@ -247,7 +247,7 @@ class DiscoveryWorld:
 
     def calm(self) -> None:
         """End loss and partitions, and bring the server back."""
-        self._faults = Faults()
+        self._faults = DiscoveryFaults()
         self.heal()
         self._unresponsive.discard(SERVER)
 
@@ -265,7 +265,7 @@ class DiscoveryWorld:
 
     # -- messages ---------------------------------------------------------------------------
 
-    def _send(self, source: Process, to: Address, message: Message) -> None:
+    def _send(self, source: DiscoveryProcess, to: Address, message: Message) -> None:
         index = self.sent
         self.sent += 1
         if self._record:
@@ -291,7 +291,7 @@ class DiscoveryWorld:
         life = self.lives.get(to, 0) - 1 if to in self.processes else -1
         self.world.at(arrival_ns, ARRIVAL, self._arrive, (source, to, life), message)
 
-    def _arrive(self, ends: tuple[Process, Address, int], message: Message) -> None:
+    def _arrive(self, ends: tuple[DiscoveryProcess, Address, int], message: Message) -> None:
         source, to, life = ends
         process = self.processes.get(to)
         if process is None or process.life != life:
@@ -300,7 +300,7 @@ class DiscoveryWorld:
             return
         self.deliver(source.address, process, message)
 
-    def deliver(self, source: Address, process: Process, message: Message) -> None:
+    def deliver(self, source: Address, process: DiscoveryProcess, message: Message) -> None:
         """Pass a message to a process's core."""
         self._apply(process, process.core.receive(source, message, self.world.now_ns))
 
@@ -308,17 +308,17 @@ class DiscoveryWorld:
         """Notify a process that its connection to a peer has ended."""
         self._unreachable(self.processes[address], peer)
 
-    def _report_unreachable(self, process: Process, address: Address) -> None:
+    def _report_unreachable(self, process: DiscoveryProcess, address: Address) -> None:
         delay_ns = self._delay_ns(address, process.address)
         when = self.world.now_ns + delay_ns
         self.world.at(when, ARRIVAL, self._unreachable, process, address)
 
-    def _unreachable(self, process: Process, address: Address) -> None:
+    def _unreachable(self, process: DiscoveryProcess, address: Address) -> None:
         if self.processes.get(process.address) is process:
             command = Unreachable(address=address)
             self._apply(process, process.core.submit(command, self.world.now_ns))
 
-    def _apply(self, process: Process, effects: DiscoveryEffects) -> None:
+    def _apply(self, process: DiscoveryProcess, effects: DiscoveryEffects) -> None:
         for effect in effects:
             if isinstance(effect, Post):
                 self._send(process, effect.to, effect.message)
@@ -331,19 +331,19 @@ class DiscoveryWorld:
             when = max(due, self.world.now_ns)
             self.world.at(when, TIMER, self._fire, process, due)
 
-    def _fire(self, process: Process, due: int) -> None:
+    def _fire(self, process: DiscoveryProcess, due: int) -> None:
         if process.armed != due or self.processes.get(process.address) is not process:
             return
         process.armed = NEVER
         self._apply(process, process.core.wake(self.world.now_ns))
 
-    def _indicate(self, process: Process, indication: Any) -> None:
+    def _indicate(self, process: DiscoveryProcess, indication: Any) -> None:
         now = self.world.now_ns
         for listener in self.listeners:
             listener(now, process.address, indication)
         if isinstance(indication, Learnt):
             return  # The most common case.
-        if isinstance(indication, Refused):
+        if isinstance(indication, JoinRefused):
             self._refused.add(process.address)
         elif isinstance(indication, Joined):
             self._refused.discard(process.address)
@@ -351,7 +351,7 @@ class DiscoveryWorld:
             self.gone_ns[process.address] = now
             self.world.at(now, COMMAND, self._end, process)
 
-    def _end(self, process: Process, _: None) -> None:
+    def _end(self, process: DiscoveryProcess, _: None) -> None:
         if self.processes.get(process.address) is process:
             del self.processes[process.address]
 

@@ -15,7 +15,7 @@ PPM_MAX = 100_000
 """Maximum drift in parts per million, which is 10%."""
 
 
-class Clock(Protocol):
+class ProcessClock(Protocol):
     """Converts between true time and one process's clock, both in nanoseconds."""
 
     def read(self, true_ns: int) -> Instant:
@@ -85,7 +85,7 @@ class BoundedClock:
         return guess
 
 
-def clocks(settings: ClockSettings, members: int, chance: Random) -> list[Clock]:
+def clocks(settings: ClockSettings, members: int, chance: Random) -> list[ProcessClock]:
     """Return a clock with random drift and phase for each member."""
     if settings.spread_ns == 0:
         return [TrueClock() for _ in range(members)]

@@ -53,7 +53,7 @@ class Pareto(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     cap_ns: int
 
 
-class Edge(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag=True):
+class EdgeDelay(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="Edge"):
     """Uniform; with probability `edge_ratio` at `edge_ns` exactly, or one nanosecond off."""
 
     low_ns: int
@@ -63,7 +63,7 @@ class Edge(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     edge_ratio: float
 
 
-Delay: TypeAlias = Constant | Uniform | Exponential | Bimodal | Pareto | Edge
+Delay: TypeAlias = Constant | Uniform | Exponential | Bimodal | Pareto | EdgeDelay
 
 
 def sampler(delay: Delay, chance: Random) -> Sampler:
@@ -84,7 +84,7 @@ def sampler(delay: Delay, chance: Random) -> Sampler:
         case Pareto(offset_ns=offset_ns, scale_ns=scale_ns, alpha=alpha, cap_ns=cap_ns):
             power = -1.0 / alpha
             return lambda: min(cap_ns, offset_ns + int(scale_ns * ((1.0 - draw()) ** power - 1.0)))
-        case Edge(low_ns=low_ns, high_ns=high_ns, edge_ns=edge_ns, edge_ratio=edge_ratio):
+        case EdgeDelay(low_ns=low_ns, high_ns=high_ns, edge_ns=edge_ns, edge_ratio=edge_ratio):
             range_ns = high_ns - low_ns + 1
 
             def edge() -> int:
@@ -110,7 +110,7 @@ def longest_ns(delay: Delay) -> int | None:
             return max(near_ns, far_ns) + spread_ns
         case Pareto(cap_ns=cap_ns):
             return cap_ns
-        case Edge(high_ns=high_ns, edge_ns=edge_ns):
+        case EdgeDelay(high_ns=high_ns, edge_ns=edge_ns):
             return max(high_ns, edge_ns + 1)
         case _:
             assert_never(delay)
@@ -129,7 +129,7 @@ def check(delay: Delay) -> None:
             good = min(near_ns, far_ns, spread_ns) >= 0 and 0 <= far_ratio <= 1
         case Pareto(offset_ns=offset_ns, scale_ns=scale_ns, alpha=alpha, cap_ns=cap_ns):
             good = offset_ns >= 0 and scale_ns >= 0 and alpha > 0 and cap_ns >= offset_ns
-        case Edge(low_ns=low_ns, high_ns=high_ns, edge_ns=edge_ns, edge_ratio=edge_ratio):
+        case EdgeDelay(low_ns=low_ns, high_ns=high_ns, edge_ns=edge_ns, edge_ratio=edge_ratio):
             good = 0 <= low_ns <= high_ns and edge_ns >= 1 and 0 <= edge_ratio <= 1
         case _:
             assert_never(delay)

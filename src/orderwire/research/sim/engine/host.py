@@ -22,9 +22,9 @@ from orderwire.kernel import (
     probe,
     submitted,
 )
-from orderwire.ordering.pdu import Codec
-from orderwire.research.sim.engine.clocks import Clock, TrueClock
-from orderwire.research.sim.engine.network import Network
+from orderwire.ordering.pdu import PduCodec
+from orderwire.research.sim.engine.clocks import ProcessClock, TrueClock
+from orderwire.research.sim.engine.network import SimNetwork
 from orderwire.research.sim.engine.world import EARLY_COMMAND, TIMER, World
 
 NEVER = 1 << 63
@@ -34,12 +34,12 @@ BACKLOG_INPUTS_MAX = 1_000_000
 PduT = TypeVar("PduT")
 
 
-class Family(Protocol):
+class ProtocolFamily(Protocol):
     """The simulator's interface to a protocol family: creates its cores and observes them."""
 
     def boot(
         self, me: ProcessId, incarnation: int, now: Instant
-    ) -> tuple[Core[Any, Any], Codec[Any]]:
+    ) -> tuple[Core[Any, Any], PduCodec[Any]]:
         """Return a new core without memory of earlier incarnations, and its codec."""
         ...
 
@@ -66,7 +66,7 @@ class Family(Protocol):
 
 
 @runtime_checkable
-class Counted(Protocol):
+class CountingCore(Protocol):
     """A core that counts its own work, for the cost model."""
 
     @property
@@ -83,21 +83,21 @@ class Computation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     submit_ns: int | None = None
     """Cost of an application command, if it differs from `input_ns`."""
     operation_ns: int = 0
-    """Cost of each operation that a `Counted` core reports."""
+    """Cost of each operation that a `CountingCore` core reports."""
     lag_max_ns: int = 20_000_000
     """The longest delay between an input and its effects that the checks tolerate."""
 
 
-class Host:
+class SimHost:
     """Runs one process of a world.  Computation is free."""
 
     def __init__(
         self,
         me: ProcessId,
         world: World,
-        network: Network,
-        clock: Clock,
-        family: Family,
+        network: SimNetwork,
+        clock: ProcessClock,
+        family: ProtocolFamily,
         *,
         members: int,
         timer_granularity_ns: int = 1,
@@ -252,7 +252,7 @@ class Host:
                 assert_never(effect)
 
 
-class ChargedHost(Host):
+class ChargedHost(SimHost):
     """A process with CPU costs: inputs queue, and effects apply when the computation ends.
 
     The core still gets a PDU with its arrival time, just as a real host timestamps a message before
@@ -270,11 +270,11 @@ class ChargedHost(Host):
         """Computation charged so far, all incarnations together."""
 
     def start(self) -> None:
-        """Start with an empty backlog. Rejects `operation_ns` unless the core is `Counted`."""
+        """Start with an empty backlog. Rejects `operation_ns` unless the core is `CountingCore`."""
         self._backlog.clear()
         self._busy = False
         super().start()
-        self._counted = self._core if isinstance(self._core, Counted) else None
+        self._counted = self._core if isinstance(self._core, CountingCore) else None
         if self._computation.operation_ns and self._counted is None:
             raise ValueError(
                 f"operation_ns={self._computation.operation_ns} would charge nothing: "
@@ -283,14 +283,14 @@ class ChargedHost(Host):
 
     def submit(self, command: Any, now: Instant | None = None) -> None:
         """Queue a command of the application."""
-        self._queue(Host.submit, command)
+        self._queue(SimHost.submit, command)
 
     def arrive(self, source: ProcessId, data: bytes, now: Instant | None = None) -> None:
         """Queue a PDU, with the time of its arrival."""
-        self._queue(Host.arrive, source, data, self.now())
+        self._queue(SimHost.arrive, source, data, self.now())
 
     def _fire(self, incarnation: int, deadline: int) -> None:
-        self._queue(Host._fire, incarnation, deadline)
+        self._queue(SimHost._fire, incarnation, deadline)
 
     def _queue(self, act: Callable[..., None], *arguments: Any) -> None:
         if not self._busy:
@@ -304,12 +304,12 @@ class ChargedHost(Host):
         """Process the input now, and schedule its effects for when its CPU cost has elapsed."""
         if not self.running:
             return
-        self._called = act is not Host._fire
+        self._called = act is not SimHost._fire
         self._effects = []
         before = self._operations()
         act(self, *arguments)
         charge_ns = self._computation.operation_ns * (self._operations() - before)
-        if act is Host.submit and self._computation.submit_ns is not None:
+        if act is SimHost.submit and self._computation.submit_ns is not None:
             charge_ns += self._computation.submit_ns
         elif self._called:
             charge_ns += self._computation.input_ns

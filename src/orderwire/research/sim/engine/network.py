@@ -73,7 +73,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             raise ValueError(f"uplink_bits_per_s={self.uplink_bits_per_s} must be positive")
 
 
-class Counts(msgspec.Struct, kw_only=True):
+class FaultCounts(msgspec.Struct, kw_only=True):
     """Counts of the datagrams affected by each network fault."""
 
     lost: int = 0
@@ -101,7 +101,7 @@ class _Link:
         self.held: list[bytes] = []
 
 
-class Network:
+class SimNetwork:
     """All links of one group."""
 
     def __init__(
@@ -142,7 +142,7 @@ class Network:
             ]
             for source in range(members)
         ]
-        self.counts = Counts()
+        self.counts = FaultCounts()
         self.last_arrival_ns = 0
         """Nothing sent so far arrives, or is reported lost, after this."""
 

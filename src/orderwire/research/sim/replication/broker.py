@@ -8,19 +8,19 @@ import msgspec
 
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.log.storage import StorageError
-from orderwire.broker.replication.replica import Replica, SyncWork
+from orderwire.broker.replication.replica import BrokerReplica, SyncWork
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import Instant
 from orderwire.research.sim.replication.zookeeper import Session
 
 
-class Broker:
+class SimBroker:
     """One broker's process, reduced to a single partition."""
 
     def __init__(self, number: BrokerId) -> None:
         self.number = number
         self.storage = FaultyStorage()
-        self.replica: Replica | None = None
+        self.replica: BrokerReplica | None = None
         self.life = 0
         self.clock = Instant(0)
         self.session: Session | None = None

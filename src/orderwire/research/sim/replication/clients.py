@@ -4,10 +4,10 @@ from collections import deque
 
 import msgspec
 
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import NO_PRODUCER
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.research.sim.replication.disk import message_bytes
 
@@ -62,7 +62,7 @@ class WorldSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a disk sync completes in the step that begins it."""
 
 
-class Request(msgspec.Struct, gc=False):
+class SimRequest(msgspec.Struct, gc=False):
     """One produce request in flight."""
 
     number: int
@@ -80,12 +80,12 @@ class Producer:
         self.number = number
         self.settings = settings
         self.attempts = [0] * len(settings.batches)
-        self.done: dict[int, Appended | Refused] = {}
+        self.done: dict[int, LogAppended | Refused] = {}
         """Batch → its final result."""
         self.next = 0
         """The next batch to send."""
-        self.flight: deque[Request] = deque()
-        self.answers: dict[int, Appended | Refused] = {}
+        self.flight: deque[SimRequest] = deque()
+        self.answers: dict[int, LogAppended | Refused] = {}
         """Responses by token, which are consumed in request order."""
         self.broker: BrokerId | None = None
         """The broker that it is connected to."""
@@ -130,7 +130,7 @@ class Producer:
     def encoded(self, number: int, names: tuple[str, ...]) -> bytearray:
         """Return the batch in wire format."""
         least = self.settings.value_bytes
-        records = [Record(value=message_bytes(name).ljust(least, b".")) for name in names]
+        records = [KafkaRecord(value=message_bytes(name).ljust(least, b".")) for name in names]
         if not self.settings.idempotent:
             return build_batch(records, producer_id=NO_PRODUCER)
         first = sum(self.settings.batches[:number])
@@ -138,12 +138,12 @@ class Producer:
             records, producer_id=1000 + self.number, producer_epoch=0, base_sequence=first
         )
 
-    def take_next(self, broker: BrokerId, token: int) -> Request:
+    def take_next(self, broker: BrokerId, token: int) -> SimRequest:
         """Return the next request for `broker`, and mark it as in flight."""
         self.recovering = False
         number = self.next
         names = self.names(number)
-        request = Request(number, token, broker, self.connection, names)
+        request = SimRequest(number, token, broker, self.connection, names)
         self.attempts[number] += 1
         self.flight.append(request)
         self.next = number + 1
@@ -151,7 +151,7 @@ class Producer:
             self.next += 1
         return request
 
-    def hear(self) -> tuple[Request, Appended | Refused] | None:
+    def hear(self) -> tuple[SimRequest, LogAppended | Refused] | None:
         """Process and return the oldest request and its response, if that has arrived."""
         if not self.flight or self.flight[0].token not in self.answers:
             return None
@@ -181,7 +181,7 @@ class Producer:
         self.turns += 1
         return lost
 
-    def _retry(self, request: Request) -> None:
+    def _retry(self, request: SimRequest) -> None:
         if not self.settings.retries:
             self.done[request.number] = Refused(ErrorCode.REQUEST_TIMED_OUT, "retries are disabled")
             return

@@ -6,16 +6,16 @@ from random import Random
 from typing import Any, Protocol, TypeAlias
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.storage import LogDamaged, StorageError
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.active.messages import RejoinFetch
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.settings import Coordination, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import Instant
-from orderwire.research.sim.replication.broker import Broker, plain
+from orderwire.research.sim.replication.broker import SimBroker, plain
 from orderwire.research.sim.replication.clients import WorldSettings
 from orderwire.research.sim.replication.disk import batches_of, main_log
 from orderwire.research.sim.replication.zookeeper import PartitionZnodes, Session
@@ -38,12 +38,12 @@ class MakeReplica(Protocol):
         storage: FaultyStorage,
         settings: ReplicationSettings,
         now: Instant,
-    ) -> Replica:
+    ) -> BrokerReplica:
         """Open the files, recover them, and wait for the view."""
         ...
 
 
-class Cluster:
+class SimCluster:
     """Brokers, links, disks and ZooKeeper, without clients or a scheduler."""
 
     on_view: Callable[[int, PartitionView], None] | None = None
@@ -72,7 +72,7 @@ class Cluster:
         """The enabled steps, oldest first."""
         ids = tuple(BrokerId(each) for each in range(world.replicas))
         self.znodes = PartitionZnodes(ids, world.preferred)
-        self.brokers = [Broker(each) for each in ids]
+        self.brokers = [SimBroker(each) for each in ids]
         self.queues: dict[tuple[int, int], deque[Any]] = {
             (a, b): deque() for a in ids for b in ids if a != b
         }
@@ -121,7 +121,7 @@ class Cluster:
         broker.clock = max(broker.clock, self.now)
         return broker.clock
 
-    def call(self, who: int, act: Callable[[Replica, Instant], asked.Effects | None]) -> None:
+    def call(self, who: int, act: Callable[[BrokerReplica, Instant], asked.Effects | None]) -> None:
         """Call a replica and apply its effects. A disk failure crashes the process."""
         broker = self.brokers[who]
         replica = broker.replica
@@ -154,7 +154,7 @@ class Cluster:
 
     # Effects.
 
-    def _do(self, broker: Broker, effect: asked.Effect) -> None:
+    def _do(self, broker: SimBroker, effect: asked.Effect) -> None:
         who = broker.number
         match effect:
             case asked.Tell(to, message):
@@ -169,23 +169,23 @@ class Cluster:
                 self.answered(token, asker[0], asker[1], result)
             case asked.Advance(high_watermark):
                 self._advanced(broker, high_watermark)
-            case asked.Sync():
+            case asked.Fsync():
                 broker.sync_wanted = True
                 if broker.work is None:
                     self.offer("sync_begin", who)
-            case asked.Note(event):
+            case asked.ReportEvent(event):
                 self.notes.append((who, event))
                 if isinstance(event, asked.Elected):
-                    self.on_event(told.Elected(event.epoch, who))
+                    self.on_event(told.ElectionEvent(event.epoch, who))
                 elif isinstance(event, asked.Republished):
-                    self.on_event(told.Republished(event.new_offset))
+                    self.on_event(told.RepublishEvent(event.new_offset))
             case asked.SetSync() | asked.Unlock() if self.world.coarse and self._by_rpc:
                 pass  # no replica watches these znodes
             case _:
                 broker.operations.append(effect)
                 self.offer("zk", who)
 
-    def _lost(self, broker: Broker, event: asked.RecordLoss) -> None:
+    def _lost(self, broker: SimBroker, event: asked.RecordLoss) -> None:
         held = {
             batch
             for each in self.brokers
@@ -195,7 +195,7 @@ class Cluster:
         }
         start, end = event.start, event.end
         self.on_event(
-            told.Lost(
+            told.LossEvent(
                 event.epoch,
                 broker.number,
                 start,
@@ -214,7 +214,7 @@ class Cluster:
     def _by_rpc(self) -> bool:
         return self.settings.coordination is Coordination.RPC
 
-    def _advanced(self, broker: Broker, high_watermark: int) -> None:
+    def _advanced(self, broker: SimBroker, high_watermark: int) -> None:
         replica = broker.replica
         assert replica is not None
         start = max(broker.high_watermark, replica.log.start_offset)
@@ -236,15 +236,17 @@ class Cluster:
             batches += found
             at = found[-1].last + 1
         self.on_event(
-            told.Committed(broker.number, broker.life, start, high_watermark, tuple(batches))
+            told.CommitEvent(broker.number, broker.life, start, high_watermark, tuple(batches))
         )
         broker.high_watermark = max(high_watermark, broker.high_watermark)
 
-    def answered(self, token: int, who: int, connection: int, result: Appended | Refused) -> None:
+    def answered(
+        self, token: int, who: int, connection: int, result: LogAppended | Refused
+    ) -> None:
         """Handle the response to a produce request."""
         raise NotImplementedError
 
-    def give_up(self, broker: Broker, damage: LogDamaged) -> None:
+    def give_up(self, broker: SimBroker, damage: LogDamaged) -> None:
         """Handle corruption that a replica has detected in its files."""
         raise NotImplementedError
 
@@ -499,7 +501,7 @@ class Cluster:
         if self.on_deadline is not None:
             self.on_deadline(broker.number, broker.replica.next_deadline())
 
-    def _open(self, broker: Broker, now: Instant, found: str | None) -> Replica:
+    def _open(self, broker: SimBroker, now: Instant, found: str | None) -> BrokerReplica:
         raise NotImplementedError
 
     def _start(self, who: int, _: int) -> None:
@@ -530,7 +532,7 @@ class Cluster:
             self.on_deadline(broker.number, None)
         self._stopped(broker, power)
 
-    def _stopped(self, broker: Broker, power: Random | None) -> None:
+    def _stopped(self, broker: SimBroker, power: Random | None) -> None:
         """Apply any power failure to a stopped broker's files, and enable its restart."""
         broker.storage.disk.crash_at_write = None
         broker.doom = broker.lost = None

@@ -15,7 +15,7 @@ from orderwire.broker.log.faulty import FaultyFile, FaultyStorage
 from orderwire.broker.log.storage import LogFile
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.view import BrokerId
@@ -71,7 +71,7 @@ def batches_in(data: Buffer) -> int:
     return count
 
 
-class Meter:
+class DiskMeter:
     """Accumulates the disk time of one broker."""
 
     def __init__(self, costs: Costs) -> None:
@@ -108,7 +108,7 @@ class _MeteredFile:
     Timed runs have no power failures, so a sync only charges the meter.
     """
 
-    def __init__(self, file: LogFile, meter: Meter, *, main: bool, journal: bool) -> None:
+    def __init__(self, file: LogFile, meter: DiskMeter, *, main: bool, journal: bool) -> None:
         self._file = file
         self._meter = meter
         self._main = main
@@ -153,7 +153,7 @@ class _MeteredFile:
 class MeteredStorage(FaultyStorage):
     """A directory whose files charge their syncs to a meter."""
 
-    def __init__(self, storage: FaultyStorage, meter: Meter) -> None:
+    def __init__(self, storage: FaultyStorage, meter: DiskMeter) -> None:
         super().__init__(storage.disk)
         self._meter = meter
 
@@ -174,7 +174,7 @@ class MeteredStorage(FaultyStorage):
 
 def make_replica(
     mode: Mode, me: BrokerId, storage: FaultyStorage, settings: ReplicationSettings, now: Instant
-) -> Replica:
+) -> BrokerReplica:
     """Open a replica of a mode.  Raises StorageError."""
     match mode:
         case Mode.ACTIVE_STANDBY:

@@ -43,7 +43,7 @@ def _slots(kind: type) -> tuple[str, ...]:
     return tuple(found)
 
 
-class Reader:
+class StateReader:
     """Converts the state of one broker, or of the checker, to plain data."""
 
     def __init__(self, clock: int, *, power: bool) -> None:

@@ -12,11 +12,11 @@ from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.storage import StorageError
 from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.effects import Effects
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kernel import Instant
-from orderwire.research.sim.replication.broker import Broker
-from orderwire.research.sim.replication.cluster import Cluster
+from orderwire.research.sim.replication.broker import SimBroker
+from orderwire.research.sim.replication.cluster import SimCluster
 from orderwire.research.sim.replication.disk import is_segment
 
 CHECKED_BYTES = 2_000
@@ -28,7 +28,7 @@ _GONE = Refused(
 )
 
 
-class DamagedCluster(Cluster):
+class DamagedCluster(SimCluster):
     """A cluster whose logs can be corrupted."""
 
     def flip(self, who: int, draw: Random) -> bool:
@@ -50,7 +50,7 @@ class DamagedCluster(Cluster):
             if broker.flipped and _is_intact(broker, committed):
                 broker.flipped = False
 
-    def _open(self, broker: Broker, now: Instant, found: str | None) -> Replica:
+    def _open(self, broker: SimBroker, now: Instant, found: str | None) -> BrokerReplica:
         replica, _ = open_or_set_aside(
             broker.storage,
             lambda: self.make_replica(broker.number, broker.storage, self.settings, now),
@@ -59,7 +59,7 @@ class DamagedCluster(Cluster):
         )
         return replica
 
-    def give_up(self, broker: Broker, damage: LogDamaged) -> None:
+    def give_up(self, broker: SimBroker, damage: LogDamaged) -> None:
         """Close a corrupt replica. Its process and ZooKeeper session continue."""
         who = broker.number
         broker.lost = None if isinstance(damage, BesideDamaged) else str(damage)
@@ -93,7 +93,7 @@ class DamagedCluster(Cluster):
             self.offer("read", who)
 
 
-def _checked(replica: Replica, now: Instant) -> Effects:
+def _checked(replica: BrokerReplica, now: Instant) -> Effects:
     try:
         replica.log.check(EVERYTHING)
     except LogDamaged as damage:
@@ -102,7 +102,7 @@ def _checked(replica: Replica, now: Instant) -> Effects:
     return []
 
 
-def _is_intact(broker: Broker, committed: int) -> bool:
+def _is_intact(broker: SimBroker, committed: int) -> bool:
     replica = broker.replica
     if replica is None or replica.status().get("is_blank") or replica.log.end_offset < committed:
         return False

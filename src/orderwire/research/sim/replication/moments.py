@@ -12,7 +12,7 @@ import msgspec
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, NS_PER_US
-from orderwire.research.sim.replication.broker import Broker
+from orderwire.research.sim.replication.broker import SimBroker
 from orderwire.research.sim.replication.world import ReplicationWorld
 
 PRODUCE, COPY, ROUND, ELECTION, MEMBERSHIP, FETCH, DISK = KINDS = (
@@ -30,7 +30,7 @@ WORK: dict[str, str] = {
     "Records": COPY,
     "Stored": ROUND,
     "Lead": ELECTION,
-    "Position": ELECTION,
+    "LogPosition": ELECTION,
     "Contend": ELECTION,
     "Here": MEMBERSHIP,
     "Follow": MEMBERSHIP,
@@ -82,7 +82,7 @@ WORK: dict[str, str] = {
     "Truncated": MEMBERSHIP,
     "Orphaned": MEMBERSHIP,
     "Republished": MEMBERSHIP,
-    "Sync": DISK,
+    "Fsync": DISK,
 }
 """The class name of a message, request or event → its kind of work."""
 COUNT_MAX = 12
@@ -150,7 +150,7 @@ def kind_of(effect: Any) -> str | None:
     """Return the kind of work that an effect belongs to, or None."""
     if isinstance(effect, asked.Tell):
         effect = effect.message
-    elif isinstance(effect, asked.Note):
+    elif isinstance(effect, asked.ReportEvent):
         effect = effect.event
     return WORK.get(type(effect).__name__)
 
@@ -163,7 +163,7 @@ def work_at(world: ReplicationWorld, *brokers: int) -> frozenset[str]:
     return frozenset(found)
 
 
-def _work_at(world: ReplicationWorld, broker: Broker) -> set[str]:
+def _work_at(world: ReplicationWorld, broker: SimBroker) -> set[str]:
     who = broker.number
     replica = broker.replica
     found: set[str] = set()
@@ -190,7 +190,7 @@ def _work_at(world: ReplicationWorld, broker: Broker) -> set[str]:
     return found
 
 
-def _round_at(world: ReplicationWorld, broker: Broker) -> bool:
+def _round_at(world: ReplicationWorld, broker: SimBroker) -> bool:
     """Whether the broker is the leader and has an uncommitted round."""
     if world.znodes.original != broker.number or broker.replica is None:
         return False

@@ -34,7 +34,7 @@ class Initiators(Enum):
     RACE = "race"
 
 
-class State(NamedTuple):
+class ModelState(NamedTuple):
     """The model's global state. Offsets and messages count from 1; 0 means none."""
 
     alive: tuple[bool, ...]
@@ -67,10 +67,10 @@ class State(NamedTuple):
     rounds: int
 
 
-def start(crashes: int = 0) -> State:
+def start(crashes: int = 0) -> ModelState:
     """Return the initial state, which allows `crashes` crashes."""
     nobody: frozenset[int] = frozenset()
-    return State(
+    return ModelState(
         alive=(True,) * REPLICAS,
         store=((0,) * OFFSETS,) * REPLICAS,
         next_offset=1,
@@ -93,7 +93,7 @@ def start(crashes: int = 0) -> State:
     )
 
 
-Move = tuple[str, State]
+Move = tuple[str, ModelState]
 
 
 class PaperProtocol:
@@ -103,7 +103,7 @@ class PaperProtocol:
         self.initiators = initiators
         self.rounds_max = rounds_max
 
-    def successors(self, s: State) -> Iterator[Move]:
+    def successors(self, s: ModelState) -> Iterator[Move]:
         """Yield each enabled step's label and resulting state."""
         yield from self._produce(s)
         yield from self._begin_sync(s)
@@ -112,7 +112,7 @@ class PaperProtocol:
         yield from self._consume(s)
         yield from self._crash(s)
 
-    def _produce(self, s: State) -> Iterator[Move]:
+    def _produce(self, s: ModelState) -> Iterator[Move]:
         """The leader assigns the next offset, and distributes messages round-robin by broker id."""
         if s.alive[s.original] and s.next_offset <= OFFSETS and UNSENT in s.produced:
             message = s.produced.index(UNSENT)
@@ -148,7 +148,7 @@ class PaperProtocol:
             else:
                 yield (f"m{message} to the dead B{to + 1} is lost", _without(s, relay))
 
-    def _begin_sync(self, s: State) -> Iterator[Move]:
+    def _begin_sync(self, s: ModelState) -> Iterator[Move]:
         """A secondary creates a child of the lock, then sets syncEnd to its own last offset."""
         for replica in range(REPLICAS):
             if s.rounds >= self.rounds_max or replica == s.original or not s.alive[replica]:
@@ -172,7 +172,7 @@ class PaperProtocol:
                     s._replace(sync_end=last, setting=s.setting - {replica}, locked=True),
                 )
 
-    def _sync(self, s: State) -> Iterator[Move]:
+    def _sync(self, s: ModelState) -> Iterator[Move]:
         """Each replica sends all others its messages in (syncStart, syncEnd], then reports."""
         for replica in range(REPLICAS):
             if s.alive[replica] and s.seen[replica] is None and replica not in s.done:
@@ -222,7 +222,7 @@ class PaperProtocol:
                 ),
             )
 
-    def _consume(self, s: State) -> Iterator[Move]:
+    def _consume(self, s: ModelState) -> Iterator[Move]:
         """The leader serves synced offsets. Beyond them, each replica serves its own messages."""
         if s.position <= s.sync_start and s.alive[s.original]:
             for offset in range(s.position, s.sync_start + 1):
@@ -248,7 +248,7 @@ class PaperProtocol:
                     )
                     break
 
-    def _crash(self, s: State) -> Iterator[Move]:
+    def _crash(self, s: ModelState) -> Iterator[Move]:
         for replica in range(REPLICAS):
             if s.alive[replica] and s.crashes_left:
                 yield (
@@ -276,7 +276,7 @@ class PaperProtocol:
             )
 
 
-def violations(s: State) -> Iterator[str]:
+def violations(s: ModelState) -> Iterator[str]:
     """Yield the invariants that this state violates."""
     at: dict[int, set[int]] = defaultdict(set)
     for log in s.store:
@@ -319,7 +319,7 @@ def search(
     rounds_max: int = 2,
     states_max: int = 1_000_000,
     until: frozenset[str] = frozenset(),
-) -> Explored[State]:
+) -> Explored[ModelState]:
     """Explore the paper's protocol."""
     protocol = PaperProtocol(initiators, rounds_max)
     return explore(
@@ -327,21 +327,21 @@ def search(
     )
 
 
-def _missing(s: State, offset: int, message: int) -> bool:
+def _missing(s: ModelState, offset: int, message: int) -> bool:
     return any(
         s.alive[replica] and s.store[replica][offset - 1] != message for replica in range(REPLICAS)
     )
 
 
-def _read(s: State, offset: int, message: int) -> State:
+def _read(s: ModelState, offset: int, message: int) -> ModelState:
     return s._replace(position=offset + 1, delivered=(*s.delivered, (offset, message)))
 
 
-def _last(s: State, replica: int) -> int:
+def _last(s: ModelState, replica: int) -> int:
     return max((offset for offset, each in enumerate(s.store[replica], 1) if each), default=0)
 
 
-def _without(s: State, relay: tuple[int, int, int]) -> State:
+def _without(s: ModelState, relay: tuple[int, int, int]) -> ModelState:
     return s._replace(relayed=s.relayed - {relay})
 
 

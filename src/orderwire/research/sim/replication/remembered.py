@@ -26,7 +26,7 @@ from orderwire.kernel import Instant
 from orderwire.research.sim.replication.broker import plain
 from orderwire.research.sim.replication.cluster import NOON, MakeReplica
 from orderwire.research.sim.replication.disk import main_log, messages_on
-from orderwire.research.sim.replication.fingerprint import TIMES_NS, Reader, fingerprint
+from orderwire.research.sim.replication.fingerprint import TIMES_NS, StateReader, fingerprint
 from orderwire.trace.replication_events import Batch
 
 
@@ -49,7 +49,7 @@ class Letter:
         self.epoch = getattr(message, "epoch", None)
 
 
-class Facts(msgspec.Struct, frozen=True, gc=False):
+class ProcessFacts(msgspec.Struct, frozen=True, gc=False):
     """The observable properties of one process state."""
 
     high_watermark: int
@@ -66,7 +66,7 @@ class Facts(msgspec.Struct, frozen=True, gc=False):
     messages: frozenset[str]
 
 
-class Move(msgspec.Struct, frozen=True, gc=False):
+class CachedMove(msgspec.Struct, frozen=True, gc=False):
     """The cached outcome of a call."""
 
     state: int
@@ -95,8 +95,8 @@ class Book:
         self._power = power
         self._numbers: dict[bytes, int] = {}
         self._pickled: list[bytes] = []
-        self.facts: list[Facts] = []
-        self._moves: dict[tuple[Any, ...], Move] = {}
+        self.facts: list[ProcessFacts] = []
+        self._moves: dict[tuple[Any, ...], CachedMove] = {}
         self._letters: dict[bytes, Letter] = {}
 
     @property
@@ -111,7 +111,7 @@ class Book:
         """Return the state of a machine with an empty disk and no process."""
         return self._number(who, _ProcessState(FaultyStorage()))
 
-    def move(self, who: BrokerId, state: int, name: str, *arguments: Any) -> Move:
+    def move(self, who: BrokerId, state: int, name: str, *arguments: Any) -> CachedMove:
         """Return the outcome of a call, computing it unless it is cached."""
         key = (who, state, name, *arguments)
         found = self._moves.get(key)
@@ -119,7 +119,9 @@ class Book:
             found = self._moves[key] = self._compute(who, state, name, arguments)
         return found
 
-    def _compute(self, who: BrokerId, state: int, name: str, arguments: tuple[Any, ...]) -> Move:
+    def _compute(
+        self, who: BrokerId, state: int, name: str, arguments: tuple[Any, ...]
+    ) -> CachedMove:
         life: _ProcessState = pickle.loads(self._pickled[state])
         before = life.storage.disk.writes
         result: Any = None
@@ -141,7 +143,7 @@ class Book:
             case "begin_sync":
                 life.work = replica.begin_sync(now)
                 writes = life.storage.disk.writes - before
-                return Move(self._number(who, life), (), writes, life.work is not None)
+                return CachedMove(self._number(who, life), (), writes, life.work is not None)
             case "run":
                 assert life.work is not None
                 life.work.run()
@@ -163,12 +165,12 @@ class Book:
                 result = getattr(replica, name)(*arguments, now)
         effects = tuple(self._effect(each) for each in result or ())
         writes = life.storage.disk.writes - before
-        return Move(self._number(who, life), effects, writes, bool(result))
+        return CachedMove(self._number(who, life), effects, writes, bool(result))
 
     def _effect(self, effect: Any) -> Any:
         if isinstance(effect, asked.Tell) and not isinstance(effect.message, Letter):
             message = plain(effect.message)
-            read = fingerprint(Reader(NOON, power=False).read(message))
+            read = fingerprint(StateReader(NOON, power=False).read(message))
             letter = self._letters.get(read)
             if letter is None:
                 letter = self._letters[read] = Letter(len(self._letters), message)
@@ -176,7 +178,7 @@ class Book:
         return effect
 
     def _number(self, who: BrokerId, life: _ProcessState) -> int:
-        reader = Reader(NOON, power=self._power)
+        reader = StateReader(NOON, power=self._power)
         parts = (life.storage.disk, life.replica, life.work)
         read = fingerprint((who, *(reader.read(each) for each in parts)))
         number = self._numbers.get(read)
@@ -187,12 +189,12 @@ class Book:
         return number
 
     @staticmethod
-    def _facts(life: _ProcessState) -> Facts:
+    def _facts(life: _ProcessState) -> ProcessFacts:
         replica, storage = life.replica, life.storage
         held, messages = main_log(storage), frozenset(messages_on(storage))
         if replica is None:
-            return Facts(0, False, False, False, None, -1, 0, 0, held, messages)
-        return Facts(
+            return ProcessFacts(0, False, False, False, None, -1, 0, 0, held, messages)
+        return ProcessFacts(
             replica.high_watermark,
             replica.takes_produce,
             replica.serves_fetch,
@@ -225,7 +227,7 @@ def _shift_times_back(pickled: bytes, ns: int) -> bytes:
     return bytes(patched)
 
 
-class Process:
+class MemoisedProcess:
     """A memoised proxy for one broker's replica, log, sync work and storage."""
 
     def __init__(self, book: Book, who: BrokerId, state: int) -> None:
@@ -242,13 +244,13 @@ class Process:
         return move.effects
 
     @property
-    def _facts(self) -> Facts:
+    def _facts(self) -> ProcessFacts:
         return self.book.facts[self.state]
 
     # As storage and disk.
 
     @property
-    def disk(self) -> "Process":
+    def disk(self) -> "MemoisedProcess":
         """Where writes are counted."""
         return self
 
@@ -263,7 +265,7 @@ class Process:
     # As a log.
 
     @property
-    def log(self) -> "Process":
+    def log(self) -> "MemoisedProcess":
         """The main log."""
         return self
 
@@ -317,7 +319,7 @@ class Process:
         """The epoch."""
         return {"epoch": self._facts.epoch}
 
-    def begin_sync(self, _: Instant) -> "Process | None":
+    def begin_sync(self, _: Instant) -> "MemoisedProcess | None":
         """Collect what is not durable yet."""
         move = self.book.move(self.who, self.state, "begin_sync")
         self.state = move.state

@@ -30,7 +30,7 @@ from orderwire.research.sim.replication.moments import (
     work_at,
 )
 from orderwire.research.sim.replication.world import ReplicationWorld
-from orderwire.trace.replication_events import Delivered, Event
+from orderwire.trace.replication_events import DeliveryEvent, Event
 from orderwire.verify.replicated.invariants import Breach, Judge
 
 SCRUB_NS = (5 * NS_PER_MS, 60 * NS_PER_MS)
@@ -46,7 +46,7 @@ WAKES_MAX = 1_000
 """Most wakes of one replica in one instant; more mean that it never clears its deadline."""
 
 
-class Faults(msgspec.Struct, frozen=True, kw_only=True):
+class ReplicationFaults(msgspec.Struct, frozen=True, kw_only=True):
     """The number of faults of each kind, injected at random times and brokers."""
 
     crashes: int = 0
@@ -84,12 +84,12 @@ class Faults(msgspec.Struct, frozen=True, kw_only=True):
     """ZooKeeper is restored from a backup, and is rebuilt from the brokers' disks."""
 
 
-class RunSettings(msgspec.Struct, frozen=True, kw_only=True):
+class ReplicationRunSettings(msgspec.Struct, frozen=True, kw_only=True):
     """All parameters of a run except its seed."""
 
     world: WorldSettings = WorldSettings()
     replication: ReplicationSettings = ReplicationSettings()
-    faults: Faults = Faults()
+    faults: ReplicationFaults = ReplicationFaults()
     faults_ns: int = 3 * NS_PER_S
     """The length of the fault phase."""
     settle_ns: int = 20 * NS_PER_S
@@ -105,7 +105,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The kinds of work that successive faults interrupt. If empty, faults have random times."""
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class ReplicationOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a run."""
 
     breaches: list[Breach]
@@ -133,7 +133,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 class ReplicationRun:
     """Schedules a `ReplicationWorld`'s steps and faults at random."""
 
-    def __init__(self, make_replica: MakeReplica, settings: RunSettings, seed: int | str) -> None:
+    def __init__(
+        self, make_replica: MakeReplica, settings: ReplicationRunSettings, seed: int | str
+    ) -> None:
         self.settings = settings
         self.judge = Judge()
         self.history: list[Event] = []
@@ -172,7 +174,7 @@ class ReplicationRun:
     def _event(self, event: Event) -> None:
         self.history.append(event)
         self.judge.take(event)
-        if self._aim is not None and isinstance(event, Delivered):
+        if self._aim is not None and isinstance(event, DeliveryEvent):
             self._happened(FETCH, event.broker, event.broker)
 
     def _at(self, time_ns: int, act: Callable[..., None], what: Any = None) -> None:
@@ -532,7 +534,7 @@ class ReplicationRun:
 
     # The run.
 
-    def run(self) -> Outcome:
+    def run(self) -> ReplicationOutcome:
         """Run until the partition has recovered or `settle_ns` has run out."""
         world = self.world
         end = self._quiet_from + self.settings.settle_ns
@@ -562,7 +564,7 @@ class ReplicationRun:
             for number, result in producer.done.items()
             if producer.settings.retries and hasattr(result, "error")
         ]
-        return Outcome(
+        return ReplicationOutcome(
             breaches=self.judge.breaches,
             settled_ns=settled,
             events=events,
@@ -601,6 +603,8 @@ class ReplicationRun:
         return self._acks_one_exempt and self.judge.acks_of(message) == 1
 
 
-def run_replication(make_replica: MakeReplica, settings: RunSettings, seed: int | str) -> Outcome:
+def run_replication(
+    make_replica: MakeReplica, settings: ReplicationRunSettings, seed: int | str
+) -> ReplicationOutcome:
     """Simulate one partition with this seed."""
     return ReplicationRun(make_replica, settings, seed).run()

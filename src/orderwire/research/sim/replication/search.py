@@ -36,7 +36,7 @@ acknowledgement puts the strongest obligation on the replicas.
 """
 
 
-class Scope(msgspec.Struct, frozen=True, kw_only=True):
+class SearchScope(msgspec.Struct, frozen=True, kw_only=True):
     """The size and fault budget of a search."""
 
     replicas: int = 2
@@ -60,7 +60,7 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
     """Invariants whose violation ends the search."""
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a search."""
 
     states: int
@@ -88,7 +88,7 @@ class _Node(msgspec.Struct):
 class Walk:
     """Steps through a world within its scope's fault budget."""
 
-    def __init__(self, world: ReplicationWorld, scope: Scope) -> None:
+    def __init__(self, world: ReplicationWorld, scope: SearchScope) -> None:
         self.world = world
         self.scope = scope
         self.budget = [
@@ -204,11 +204,11 @@ class Walk:
         return step[0] in self._at_once
 
 
-class Search(Walk):
+class StateSearch(Walk):
     """A breadth-first search of one scope."""
 
     def __init__(
-        self, make_replica: MakeReplica, settings: ReplicationSettings, scope: Scope
+        self, make_replica: MakeReplica, settings: ReplicationSettings, scope: SearchScope
     ) -> None:
         power = scope.power_failures > 0
         self.states = SearchedWorld(make_replica, settings, _world(scope), power=power)
@@ -228,7 +228,7 @@ class Search(Walk):
 
     # The search.
 
-    def run(self, enough: Callable[[], bool] | None = None) -> Found:
+    def run(self, enough: Callable[[], bool] | None = None) -> SearchResult:
         """Visit every state within the scope, or stop when `enough()` returns true."""
         scope, world = self.scope, self.states
         self.begin()
@@ -283,7 +283,7 @@ class Search(Walk):
             stuck = len(lost)
             if lost:
                 example = _path(came_from, lost[0])
-        return Found(
+        return SearchResult(
             states=len(came_from),
             edges=sum(kinds.values()),
             complete=complete,
@@ -306,7 +306,7 @@ class Search(Walk):
 def replay(
     make_replica: MakeReplica,
     settings: ReplicationSettings,
-    scope: Scope,
+    scope: SearchScope,
     steps: Iterable[str],
 ) -> tuple[Walk, list[Breach]]:
     """Replay a search's history on real replicas; return the walk and the violations.
@@ -325,7 +325,7 @@ def replay(
     return walk, judge.breaches
 
 
-def _world(scope: Scope) -> WorldSettings:
+def _world(scope: SearchScope) -> WorldSettings:
     return WorldSettings(
         replicas=scope.replicas,
         producers=scope.producers,

@@ -10,14 +10,14 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, TypeAlias, cast
 
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.kernel import Instant
-from orderwire.research.sim.replication.broker import Broker
+from orderwire.research.sim.replication.broker import SimBroker
 from orderwire.research.sim.replication.clients import WorldSettings
 from orderwire.research.sim.replication.cluster import MakeReplica, Step
-from orderwire.research.sim.replication.fingerprint import Reader, fingerprint
-from orderwire.research.sim.replication.remembered import Book, Facts, Process
+from orderwire.research.sim.replication.fingerprint import StateReader, fingerprint
+from orderwire.research.sim.replication.remembered import Book, MemoisedProcess, ProcessFacts
 from orderwire.research.sim.replication.world import ReplicationWorld
 from orderwire.trace import replication_events as told
 from orderwire.verify.replicated.invariants import Breach, Judge
@@ -42,7 +42,7 @@ class Verdicts:
     def _number(self, judge: Judge) -> int:
         judge.breaches.clear()
         judge.forget_heights()
-        reader = Reader(0, power=False)
+        reader = StateReader(0, power=False)
         read = fingerprint((reader.read(judge.truth), reader.read(judge.facts())))
         number = self._numbers.get(read)
         if number is None:
@@ -98,13 +98,13 @@ class SearchedWorld(ReplicationWorld):
 
     # Memoised processes.
 
-    def process(self, broker: Broker) -> Process:
+    def process(self, broker: SimBroker) -> MemoisedProcess:
         """Return the proxy for a broker's disk and process."""
         found: Any = broker.storage
-        assert isinstance(found, Process)
+        assert isinstance(found, MemoisedProcess)
         return found
 
-    def facts(self, broker: Broker) -> Facts:
+    def facts(self, broker: SimBroker) -> ProcessFacts:
         """Return the observable properties of a broker's state."""
         return self.book.facts[self.process(broker).state]
 
@@ -112,19 +112,19 @@ class SearchedWorld(ReplicationWorld):
         """Start a process on its existing files. A search injects no corruption."""
         broker = self.brokers[who]
         storage: Any = broker.storage
-        if not isinstance(storage, Process):
-            storage = Process(self.book, broker.number, self.book.begin(broker.number))
+        if not isinstance(storage, MemoisedProcess):
+            storage = MemoisedProcess(self.book, broker.number, self.book.begin(broker.number))
             broker.storage = storage
         broker.life = 0
         process: Any = storage
         process.start()
         super().start(who)
 
-    def _open(self, broker: Broker, now: Instant, found: str | None) -> Replica:
+    def _open(self, broker: SimBroker, now: Instant, found: str | None) -> BrokerReplica:
         process: Any = broker.storage
-        return cast(Replica, process)
+        return cast(BrokerReplica, process)
 
-    def _stopped(self, broker: Broker, power: Random | None) -> None:
+    def _stopped(self, broker: SimBroker, power: Random | None) -> None:
         self.process(broker).stop(power is not None)
         if power is not None:
             broker.power_failed = True

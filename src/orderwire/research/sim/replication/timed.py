@@ -20,7 +20,7 @@ from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, stream
 from orderwire.kernel.errors import LocalProtocolError
-from orderwire.research.sim.replication.broker import Broker
+from orderwire.research.sim.replication.broker import SimBroker
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
 from orderwire.research.sim.replication.cluster import (
     NOON,
@@ -30,7 +30,7 @@ from orderwire.research.sim.replication.cluster import (
 )
 from orderwire.research.sim.replication.costs import (
     Costs,
-    Meter,
+    DiskMeter,
     MeteredStorage,
     batches_in,
     make_replica,
@@ -116,7 +116,7 @@ class _Machine:
 
     def __init__(self, number: int, costs: Costs) -> None:
         self.number = number
-        self.meter = Meter(costs)
+        self.meter = DiskMeter(costs)
         self.queue: deque[_Task] = deque()
         self.running = False
         self.disk_free_ns = 0
@@ -160,15 +160,15 @@ class TimedPartition(ReplicationWorld):
         self.scheduled: dict[tuple[int, int], int] = dict.fromkeys(self.queues, 0)
         """The number of messages on each link whose arrival is already scheduled."""
 
-    def _do(self, broker: Broker, effect: asked.Effect) -> None:
+    def _do(self, broker: SimBroker, effect: asked.Effect) -> None:
         if isinstance(effect, asked.Tell | asked.Answer):
             self.sent.append(effect)
-        elif isinstance(effect, asked.Note) and isinstance(effect.event, asked.RoundOpened):
+        elif isinstance(effect, asked.ReportEvent) and isinstance(effect.event, asked.RoundOpened):
             self.rounds += 1
         super()._do(broker, effect)
         self.notes.clear()
 
-    def _advanced(self, broker: Broker, high_watermark: int) -> None:
+    def _advanced(self, broker: SimBroker, high_watermark: int) -> None:
         self.advanced.append(broker.number)
         if self.judged:
             super()._advanced(broker, high_watermark)

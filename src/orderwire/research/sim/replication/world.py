@@ -7,7 +7,7 @@ factory and implement `broker.replication.replica`. [S004:5]
 
 from collections.abc import Callable
 
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.storage import LogDamaged
 from orderwire.broker.replica_manager.unclean_election import (
@@ -17,7 +17,7 @@ from orderwire.broker.replica_manager.unclean_election import (
     winner,
 )
 from orderwire.broker.replication.effects import Replace
-from orderwire.broker.replication.replica import Replica
+from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS
@@ -47,7 +47,9 @@ class ReplicationWorld(DamagedCluster):
         self._connection = 0
         super().__init__(make_replica, settings, world, on_event=on_event)
 
-    def answered(self, token: int, who: int, connection: int, result: Appended | Refused) -> None:
+    def answered(
+        self, token: int, who: int, connection: int, result: LogAppended | Refused
+    ) -> None:
         """Queue a response for a producer, if its connection is unchanged."""
         producer = self.producers[who]
         if producer.connection == connection:
@@ -126,7 +128,7 @@ class ReplicationWorld(DamagedCluster):
         if heard is None:
             return
         request, result = heard
-        if isinstance(result, Appended):
+        if isinstance(result, LogAppended):
             told_of = told.Acknowledged(
                 request.messages, producer.settings.acks, result.base_offset
             )
@@ -184,7 +186,7 @@ class ReplicationWorld(DamagedCluster):
                     records.append((offset, message))
         assert data, "a fetch below the high watermark got nothing"
         self.on_event(
-            told.Delivered(
+            told.DeliveryEvent(
                 f"c{who}", broker.number, position, reached, high_watermark, tuple(records)
             )
         )
@@ -250,7 +252,7 @@ class ReplicationWorld(DamagedCluster):
         Return None if there is a leader, an ISR member is electable, or no replica is available.
         """
         znodes = self.znodes
-        running: dict[BrokerId, Replica] = {}
+        running: dict[BrokerId, BrokerReplica] = {}
         for broker in self.brokers:
             replica = broker.replica
             if replica is None or replica.view is None or broker.session not in znodes.sessions:

@@ -13,28 +13,28 @@ import msgspec
 
 from orderwire.kernel.znodes import (
     ANY_VERSION,
-    Check,
-    Children,
+    CheckVersion,
     Command,
     Create,
     Delete,
     Exists,
-    Failure,
     Get,
+    ListChildren,
     Made,
     Multi,
     MultiFailure,
     Operation,
     Set,
+    ZkFailure,
     Znode,
 )
 
 _NUMBER_DIGITS = 10
 
-Answer: TypeAlias = Made | Failure | MultiFailure | Znode | bool | tuple[Made, ...]
+Answer: TypeAlias = Made | ZkFailure | MultiFailure | Znode | bool | tuple[Made, ...]
 
 
-class Hint(msgspec.Struct, frozen=True, order=True):
+class WatchHint(msgspec.Struct, frozen=True, order=True):
     """A watch notification. The session must read the znode to learn what changed."""
 
     path: str
@@ -60,9 +60,9 @@ class ZookeeperTree:
         self._nodes: dict[str, _Node] = {"/": _Node(b"", 0, 0, 0)}
         self._sessions = 0
         self._zxid = 0
-        self._hints: dict[int, list[Hint]] = {}
+        self._hints: dict[int, list[WatchHint]] = {}
         """Each live session's pending notifications, in the order of the changes."""
-        self._watches: defaultdict[Hint, dict[int, None]] = defaultdict(dict)
+        self._watches: defaultdict[WatchHint, dict[int, None]] = defaultdict(dict)
 
     def begin_session(self) -> int:
         """Return the number of a new session."""
@@ -81,13 +81,13 @@ class ZookeeperTree:
         for watching in self._watches.values():
             watching.pop(session, None)
         self._zxid += 1
-        changed: list[Hint] = []
+        changed: list[WatchHint] = []
         for path in sorted(self._nodes):
             if self._nodes[path].owner == session:
                 self._drop(path, changed, [])
         self._trigger_watches(changed)
 
-    def hints(self, session: int) -> list[Hint]:
+    def hints(self, session: int) -> list[WatchHint]:
         """Return and clear a session's pending notifications."""
         told, self._hints[session] = self._hints[session], []
         return told
@@ -100,26 +100,26 @@ class ZookeeperTree:
                 return self._get(session, path, watch)
             case Exists(path, watch):
                 if watch:
-                    self._watches[Hint(path, False)][session] = None
+                    self._watches[WatchHint(path, False)][session] = None
                 return path in self._nodes
-            case Children(path, watch):
+            case ListChildren(path, watch):
                 node = self._nodes.get(path)
                 if node is None:
-                    return Failure.NO_ZNODE
+                    return ZkFailure.NO_ZNODE
                 if watch:
-                    self._watches[Hint(path, True)][session] = None
+                    self._watches[WatchHint(path, True)][session] = None
                 return tuple(sorted(node.children))
             case Multi(operations):
                 return self._all_or_none(session, operations)
         done = self._all_or_none(session, (command,))
         return done.failure if isinstance(done, MultiFailure) else done[0]
 
-    def _get(self, session: int, path: str, watch: bool) -> Znode | Failure:
+    def _get(self, session: int, path: str, watch: bool) -> Znode | ZkFailure:
         node = self._nodes.get(path)
         if node is None:
-            return Failure.NO_ZNODE
+            return ZkFailure.NO_ZNODE
         if watch:
-            self._watches[Hint(path, False)][session] = None
+            self._watches[WatchHint(path, False)][session] = None
         return Znode(node.data, node.version, node.created_zxid, 0, node.owner, node.modified_zxid)
 
     # -- changes ----------------------------------------------------------------------------
@@ -129,11 +129,11 @@ class ZookeeperTree:
     ) -> MultiFailure | tuple[Made, ...]:
         self._zxid += 1
         undo: list[Callable[[], object]] = []
-        changed: list[Hint] = []
+        changed: list[WatchHint] = []
         made: list[Made] = []
         for index, operation in enumerate(operations):
             done = self._do(session, operation, changed, undo)
-            if isinstance(done, Failure):
+            if isinstance(done, ZkFailure):
                 for step in reversed(undo):
                     step()
                 return MultiFailure(index, done)
@@ -145,29 +145,29 @@ class ZookeeperTree:
         self,
         session: int,
         operation: Operation,
-        changed: list[Hint],
+        changed: list[WatchHint],
         undo: list[Callable[[], object]],
-    ) -> Made | Failure:
+    ) -> Made | ZkFailure:
         if isinstance(operation, Create):
             return self._create(session, operation, changed, undo)
         node = self._nodes.get(operation.path)
         if node is None:
-            return Failure.NO_ZNODE
+            return ZkFailure.NO_ZNODE
         if operation.version not in (ANY_VERSION, node.version):
-            return Failure.BAD_VERSION
+            return ZkFailure.BAD_VERSION
         match operation:
             case Set(path, data):
                 before = (node.data, node.version, node.modified_zxid)
                 undo.append(lambda: self._put_back(node, *before))
                 node.data, node.version = data, node.version + 1
                 node.modified_zxid = self._zxid
-                changed.append(Hint(path, False))
+                changed.append(WatchHint(path, False))
                 return node.version
             case Delete(path):
                 if node.children:
-                    return Failure.NOT_EMPTY
+                    return ZkFailure.NOT_EMPTY
                 self._drop(path, changed, undo)
-            case Check():
+            case CheckVersion():
                 pass
         return None
 
@@ -175,20 +175,20 @@ class ZookeeperTree:
         self,
         session: int,
         wish: Create,
-        changed: list[Hint],
+        changed: list[WatchHint],
         undo: list[Callable[[], object]],
-    ) -> str | Failure:
+    ) -> str | ZkFailure:
         above, _, name = wish.path.rpartition("/")
         parent = self._nodes.get(above or "/")
         if parent is None:
-            return Failure.NO_ZNODE
+            return ZkFailure.NO_ZNODE
         if wish.sequence:
             name += f"{parent.made:0{_NUMBER_DIGITS}}"
         path = f"{above}/{name}"
         if path in self._nodes:
-            return Failure.ZNODE_EXISTS
+            return ZkFailure.ZNODE_EXISTS
         if parent.owner:
-            return Failure.NO_CHILDREN
+            return ZkFailure.NO_CHILDREN
         owner = session if wish.ephemeral else 0
         self._nodes[path] = _Node(wish.data, owner, self._zxid, self._zxid)
         parent.children[name] = None
@@ -200,10 +200,10 @@ class ZookeeperTree:
             parent.made -= 1
 
         undo.append(forget)
-        changed += [Hint(path, False), Hint(above or "/", True)]
+        changed += [WatchHint(path, False), WatchHint(above or "/", True)]
         return path
 
-    def _drop(self, path: str, changed: list[Hint], undo: list[Callable[[], object]]) -> None:
+    def _drop(self, path: str, changed: list[WatchHint], undo: list[Callable[[], object]]) -> None:
         above, _, name = path.rpartition("/")
         parent = self._nodes[above or "/"]
         node = self._nodes.pop(path)
@@ -214,13 +214,13 @@ class ZookeeperTree:
             parent.children[name] = None
 
         undo.append(restore)
-        changed += [Hint(path, False), Hint(path, True), Hint(above or "/", True)]
+        changed += [WatchHint(path, False), WatchHint(path, True), WatchHint(above or "/", True)]
 
     @staticmethod
     def _put_back(node: _Node, data: bytes, version: int, modified_zxid: int) -> None:
         node.data, node.version, node.modified_zxid = data, version, modified_zxid
 
-    def _trigger_watches(self, changed: list[Hint]) -> None:
+    def _trigger_watches(self, changed: list[WatchHint]) -> None:
         for hint in changed:
             for session in self._watches.pop(hint, {}):
                 self._hints[session].append(hint)

@@ -12,18 +12,20 @@ from orderwire.research.sim.switched.link import FRAME_BYTES_MIN, Frame
 from orderwire.research.sim.switched.streams import (
     MSS_BYTES,
     TCP_OVERHEAD_BYTES,
-    Connection,
-    Streams,
+    SimConnection,
+    SimStreams,
 )
 
 PROBE_NS = 200_000_000
 """The first retry interval for an unresponsive host; it doubles with each attempt."""
 
 
-class FluidStreams(Streams):
+class FluidStreams(SimStreams):
     """Transmits each message as one unit, which queues never drop."""
 
-    def _transmit(self, connection: Connection, side: int, payload_bytes: int, item: Any) -> None:
+    def _transmit(
+        self, connection: SimConnection, side: int, payload_bytes: int, item: Any
+    ) -> None:
         link, world = self._link, self._world
         source, to = connection.ends[side], connection.ends[1 - side]
         segments = -(-payload_bytes // MSS_BYTES)
@@ -66,13 +68,13 @@ class FluidStreams(Streams):
             counts.dropped_while_down += segments
             self._begin_probing(connection, connection.side(source))
 
-    def _begin_probing(self, connection: Connection, side: int) -> None:
+    def _begin_probing(self, connection: SimConnection, side: int) -> None:
         if not connection.probing[side]:
             connection.probing[side] = True
             since_ns = self._world.now_ns
             self._world.at(since_ns + PROBE_NS, TIMER, self._probe, connection, (side, 0, since_ns))
 
-    def _probe(self, connection: Connection, what: tuple[int, int, int]) -> None:
+    def _probe(self, connection: SimConnection, what: tuple[int, int, int]) -> None:
         """Probe an unresponsive peer until it resets the connection or `give_up_ns` passes."""
         side, attempt, since_ns = what
         source, to = connection.ends[side], connection.ends[1 - side]

@@ -31,9 +31,9 @@ import msgspec
 from orderwire.kernel import stream
 from orderwire.research.sim.engine.world import ARRIVAL, World
 from orderwire.research.sim.switched.fluid import FluidStreams
-from orderwire.research.sim.switched.link import Frame, HostCounts, Link
+from orderwire.research.sim.switched.link import Frame, HostCounts, SwitchedLinks
 from orderwire.research.sim.switched.segments import SegmentStreams
-from orderwire.research.sim.switched.streams import Streams
+from orderwire.research.sim.switched.streams import SimStreams
 
 Deliver: TypeAlias = Callable[[int, int, Any], None]
 """Called with the receiving host, the sending one and the item."""
@@ -68,7 +68,7 @@ class LanSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """A connection fails after this long without a response."""
 
 
-class Lan(Link):
+class Lan(SwitchedLinks):
     """The switch and its hosts: datagrams, multicasts and streams."""
 
     def __init__(
@@ -97,7 +97,7 @@ class Lan(Link):
         self._deliver = deliver
         self._served_ns = [0] * hosts
         model = FluidStreams if settings.streams == "fluid" else SegmentStreams
-        self.streams: Streams = model(self, deliver, broken, give_up_ns=settings.give_up_ns)
+        self.streams: SimStreams = model(self, deliver, broken, give_up_ns=settings.give_up_ns)
         """The connections; `streams.opened` counts them."""
         self._buffer_ns = (
             None

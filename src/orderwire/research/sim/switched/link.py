@@ -60,7 +60,7 @@ class HostCounts:
         """Frames to this host that random loss dropped."""
 
 
-class Link:
+class SwitchedLinks:
     """The links, their queues and the states of the hosts."""
 
     def __init__(

@@ -17,8 +17,8 @@ from orderwire.research.sim.switched.streams import (
     MSS_BYTES,
     SYN_RETRY_NS,
     TCP_OVERHEAD_BYTES,
-    Connection,
-    Streams,
+    SimConnection,
+    SimStreams,
 )
 
 WINDOW_BYTES = 65_536
@@ -83,28 +83,30 @@ class _Half:
         """Byte ranges received out of order, sorted."""
 
 
-class SegmentStreams(Streams):
+class SegmentStreams(SimStreams):
     """Every segment and every acknowledgement is a frame."""
 
-    def _half(self, connection: Connection, side: int) -> _Half:
+    def _half(self, connection: SimConnection, side: int) -> _Half:
         if connection.halves is None:
             connection.halves = (_Half(), _Half())
         half: _Half = connection.halves[side]
         return half
 
-    def _begin(self, connection: Connection, side: int) -> None:
+    def _begin(self, connection: SimConnection, side: int) -> None:
         trip_ns = self._world.now_ns - connection.asked_ns[side]
         if trip_ns < SYN_RETRY_NS:  # After a retransmission, the RTT sample is ambiguous.
             self._measure(self._half(connection, side), trip_ns)
         super()._begin(connection, side)
 
-    def _transmit(self, connection: Connection, side: int, payload_bytes: int, item: Any) -> None:
+    def _transmit(
+        self, connection: SimConnection, side: int, payload_bytes: int, item: Any
+    ) -> None:
         half = self._half(connection, side)
         half.end += payload_bytes
         half.messages.append((half.end, item))
         self._send_more(connection, side, half)
 
-    def _send_more(self, connection: Connection, side: int, half: _Half) -> None:
+    def _send_more(self, connection: SimConnection, side: int, half: _Half) -> None:
         """Send as many segments as the window allows."""
         window = min(half.congestion, WINDOW_BYTES)
         if half.next == half.unacknowledged:
@@ -122,7 +124,7 @@ class SegmentStreams(Streams):
         if half.deadline_ns is None and half.next > half.unacknowledged:
             self._set_deadline(connection, side, half)
 
-    def _send_segment(self, connection: Connection, side: int, start: int, end: int) -> None:
+    def _send_segment(self, connection: SimConnection, side: int, start: int, end: int) -> None:
         self._link.send_frame(
             connection.ends[side],
             connection.ends[1 - side],
@@ -185,7 +187,9 @@ class SegmentStreams(Streams):
                 self._repeat(connection, side, half)
         self._send_more(connection, side, half)
 
-    def _advance(self, connection: Connection, side: int, half: _Half, acknowledged: int) -> None:
+    def _advance(
+        self, connection: SimConnection, side: int, half: _Half, acknowledged: int
+    ) -> None:
         """Handle an acknowledgement of new data."""
         now_ns = self._world.now_ns
         newly = acknowledged - half.unacknowledged
@@ -211,7 +215,7 @@ class SegmentStreams(Streams):
         else:
             half.deadline_ns = None
 
-    def _repeat(self, connection: Connection, side: int, half: _Half) -> None:
+    def _repeat(self, connection: SimConnection, side: int, half: _Half) -> None:
         """Retransmit the first unacknowledged segment, and discard the ambiguous RTT sample."""
         half.timed = None
         start = half.unacknowledged
@@ -226,13 +230,13 @@ class SegmentStreams(Streams):
             half.smoothed_ns = (7 * half.smoothed_ns + trip_ns) // 8
         half.rto_ns = max(RTO_MIN_NS, half.smoothed_ns + 4 * half.deviation_ns)
 
-    def _set_deadline(self, connection: Connection, side: int, half: _Half) -> None:
+    def _set_deadline(self, connection: SimConnection, side: int, half: _Half) -> None:
         half.deadline_ns = self._world.now_ns + half.rto_ns
         if not half.timer:
             half.timer = True
             self._world.at(half.deadline_ns, TIMER, self._on_timer, connection, side)
 
-    def _on_timer(self, connection: Connection, side: int) -> None:
+    def _on_timer(self, connection: SimConnection, side: int) -> None:
         """Handle the retransmission timer, whose deadline may have moved or been cancelled."""
         half = self._half(connection, side)
         half.timer = False

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from orderwire.research.sim.engine.world import TIMER
-from orderwire.research.sim.switched.link import Frame, Link
+from orderwire.research.sim.switched.link import Frame, SwitchedLinks
 
 TCP_OVERHEAD_BYTES = 90
 """Preamble, Ethernet, interframe gap, IP and TCP with timestamps: an empty segment's size."""
@@ -26,7 +26,7 @@ Broken: TypeAlias = Callable[[int, int], None]
 """Called with a host and the other end of a connection that it has lost."""
 
 
-class Connection:
+class SimConnection:
     """The state of both ends of one duplex connection."""
 
     __slots__ = ("asked_ns", "dead", "ends", "halves", "open", "opened_ns", "probing", "waiting")
@@ -52,12 +52,12 @@ class Connection:
         return 0 if self.ends[0] == host else 1
 
 
-class Streams(ABC):
+class SimStreams(ABC):
     """All connections of a LAN. Subclasses implement the data transfer."""
 
     def __init__(
         self,
-        link: Link,
+        link: SwitchedLinks,
         deliver: Callable[[int, int, Any], None],
         broken: Broken | None,
         *,
@@ -68,14 +68,16 @@ class Streams(ABC):
         self._deliver = deliver
         self._report_broken = broken
         self._give_up_ns = give_up_ns
-        self._ends: list[dict[int, Connection]] = [{} for _ in range(link.hosts)]
+        self._ends: list[dict[int, SimConnection]] = [{} for _ in range(link.hosts)]
         self.opened = 0
         """Connections whose handshake was completed."""
         self.broke = 0
         """The number of `broken` notifications."""
 
     @abstractmethod
-    def _transmit(self, connection: Connection, side: int, payload_bytes: int, item: Any) -> None:
+    def _transmit(
+        self, connection: SimConnection, side: int, payload_bytes: int, item: Any
+    ) -> None:
         """Send a message on a connection that is open at this side."""
 
     def connected(self, source: int, to: int) -> bool:
@@ -88,7 +90,7 @@ class Streams(ABC):
         connection = self._ends[source].get(to)
         if connection is None:
             assert self._report_broken is not None, "streams need a callback `broken`"
-            connection = Connection(source, to, self._world.now_ns)
+            connection = SimConnection(source, to, self._world.now_ns)
             self._ends[source][to] = connection
             self._send_syn(connection, 0)
         side = connection.side(source)
@@ -116,11 +118,11 @@ class Streams(ABC):
         ends.clear()
 
     def _control(
-        self, source: int, to: int, act: Callable[[int, Frame], None], connection: Connection
+        self, source: int, to: int, act: Callable[[int, Frame], None], connection: SimConnection
     ) -> None:
         self._link.send_frame(source, to, TCP_OVERHEAD_BYTES, 0, act, connection)
 
-    def _holds(self, host: int, other: int, connection: Connection) -> bool:
+    def _holds(self, host: int, other: int, connection: SimConnection) -> bool:
         return self._ends[host].get(other) is connection
 
     def _received(self, to: int, frame: Frame) -> bool:
@@ -133,7 +135,7 @@ class Streams(ABC):
         counts.received_bytes += frame[1]
         return True
 
-    def _send_syn(self, connection: Connection, attempt: int) -> None:
+    def _send_syn(self, connection: SimConnection, attempt: int) -> None:
         opener, other = connection.ends
         if connection.open[0] or not self._holds(opener, other, connection):
             return
@@ -171,7 +173,7 @@ class Streams(ABC):
         else:
             self._control(to, source, self._syn_ack_arrives, connection)
 
-    def _send_syn_ack(self, connection: Connection, attempt: int) -> None:
+    def _send_syn_ack(self, connection: SimConnection, attempt: int) -> None:
         opener, other = connection.ends
         if connection.open[1] or not self._holds(other, opener, connection):
             return
@@ -205,7 +207,7 @@ class Streams(ABC):
         elif not connection.open[1]:
             self._begin(connection, 1)
 
-    def _begin(self, connection: Connection, side: int) -> None:
+    def _begin(self, connection: SimConnection, side: int) -> None:
         """Open this end and transmit its queued messages."""
         connection.open[side] = True
         waiting = connection.waiting[side]
@@ -213,7 +215,7 @@ class Streams(ABC):
             self._transmit(connection, side, payload_bytes, item)
         waiting.clear()
 
-    def _reset(self, source: int, to: int, connection: Connection) -> None:
+    def _reset(self, source: int, to: int, connection: SimConnection) -> None:
         self._control(source, to, self._reset_arrives, connection)
 
     def _reset_arrives(self, to: int, frame: Frame) -> None:
@@ -221,7 +223,7 @@ class Streams(ABC):
         if self._received(to, frame) and self._holds(to, source, connection):
             self._break(to, source, connection)
 
-    def _break(self, host: int, other: int, connection: Connection) -> None:
+    def _break(self, host: int, other: int, connection: SimConnection) -> None:
         """Drop the connection at `host` and call `broken`."""
         assert self._report_broken is not None
         del self._ends[host][other]

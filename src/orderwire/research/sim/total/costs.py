@@ -16,11 +16,11 @@ from orderwire.kernel.chance import stream
 from orderwire.ordering.total.pdu import Nak, Rst, RstAck, RstPak, Rtx
 from orderwire.ordering.total.settings import Delivery, TotalSettings
 from orderwire.research.baselines.total.catalog import TotalAlgorithm
-from orderwire.research.baselines.total.csn_pdu import Blank, Named
+from orderwire.research.baselines.total.csn_pdu import Blank, NamedMessages
 from orderwire.research.sim.total.run import SLOT_NS, Plan, run
 from orderwire.research.sim.total.serial_channel import ChannelSettings
 
-SPARED: tuple[type, ...] = (Rst, RstPak, RstAck, Rtx, Nak, Blank, Named)
+SPARED: tuple[type, ...] = (Rst, RstPak, RstAck, Rtx, Nak, Blank, NamedMessages)
 """ST's control PDUs: the cost model's losses hit DATA and NULL only."""
 LAG_NS = SLOT_NS
 """The maximum delay from transmission to reception; the mean is half of it."""
@@ -47,7 +47,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     seed: int = 1
 
 
-class Row(msgspec.Struct, frozen=True, kw_only=True):
+class CostRow(msgspec.Struct, frozen=True, kw_only=True):
     """One point of a figure."""
 
     protocol: str
@@ -71,7 +71,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     """Time until the last delivery, divided by the number of messages."""
 
 
-def measure(entry: TotalAlgorithm, load: Load) -> Row:
+def measure(entry: TotalAlgorithm, load: Load) -> CostRow:
     """Run one protocol under one load. Raises ValueError if it violates a guarantee."""
     # Without loss, heartbeats would only distort the cost per message.
     heartbeat_ns = SLOT_NS * (8 * load.ack_slots if load.loss else 10_000)
@@ -102,7 +102,7 @@ def measure(entry: TotalAlgorithm, load: Load) -> Row:
     outcome = run(plan, load.seed, create, promises=entry.promises)
     if outcome.violations:
         raise ValueError(f"{entry.name} under {load}: {outcome.violations[0]}")
-    return Row(
+    return CostRow(
         protocol=entry.name,
         load=load,
         transmissions=outcome.put_by_last / load.messages,
@@ -117,7 +117,7 @@ def measure(entry: TotalAlgorithm, load: Load) -> Row:
     )
 
 
-def table(entries: Mapping[str, TotalAlgorithm], loads: tuple[Load, ...]) -> list[Row]:
+def table(entries: Mapping[str, TotalAlgorithm], loads: tuple[Load, ...]) -> list[CostRow]:
     """Return one row for every protocol and load."""
     return [measure(entry, load) for entry in entries.values() for load in loads]
 

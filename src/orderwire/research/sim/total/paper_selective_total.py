@@ -21,7 +21,7 @@ class Step4(Enum):
     """As intended: the receiver reserves log positions, which the retransmissions fill."""
 
 
-class Data(msgspec.Struct, frozen=True):
+class PaperData(msgspec.Struct, frozen=True):
     """p: a message and its sequence numbers. [S003:sec.3.1]"""
 
     name: str
@@ -34,7 +34,7 @@ class Data(msgspec.Struct, frozen=True):
     """Whether this is a retransmission."""
 
 
-class Rst(msgspec.Struct, frozen=True):
+class PaperRst(msgspec.Struct, frozen=True):
     """RST: its sender has detected a loss."""
 
 
@@ -45,14 +45,14 @@ class Pak(msgspec.Struct, frozen=True):
     d: tuple[int, ...]
 
 
-class Ack(msgspec.Struct, frozen=True):
+class PaperAck(msgspec.Struct, frozen=True):
     """RST_ACK: the same fields as RST_PAK, sent once every entity's RST_PAK has arrived."""
 
     a: tuple[int, ...]
     d: tuple[int, ...]
 
 
-Pdu: TypeAlias = Data | Rst | Pak | Ack
+Pdu: TypeAlias = PaperData | PaperRst | Pak | PaperAck
 HOLE = "?"
 
 
@@ -73,24 +73,26 @@ class PaperST:
         self.preq = dict.fromkeys(self._all, 0)
         self.al = {stream: dict.fromkeys(self._all, 0) for stream in self._all}
         self.pal = {stream: dict.fromkeys(self._all, 0) for stream in self._all}
-        self.sent: list[Data] = []
+        self.sent: list[PaperData] = []
         """SL: the send log."""
-        self.acknowledged: list[Data] = []
+        self.acknowledged: list[PaperData] = []
         """ARL: the PDUs delivered to the application."""
-        self.pre_acknowledged: deque[Data] = deque()
+        self.pre_acknowledged: deque[PaperData] = deque()
         """PRL."""
-        self.accepted: deque[Data | tuple[int, int]] = deque()
+        self.accepted: deque[PaperData | tuple[int, int]] = deque()
         """RRL. A (source, PSEQ) pair reserves the position of a missing PDU."""
         self.recovering = False
         self.recoveries = 0
         self._paks: dict[int, Pak] = {}
-        self._acks: dict[int, Ack] = {}
+        self._acks: dict[int, PaperAck] = {}
 
     @property
     def log(self) -> list[str]:
         """RL: the names in the whole receipt log, in order."""
         names = [each.name for each in (*self.acknowledged, *self.pre_acknowledged)]
-        return names + [each.name if isinstance(each, Data) else HOLE for each in self.accepted]
+        return names + [
+            each.name if isinstance(each, PaperData) else HOLE for each in self.accepted
+        ]
 
     # Sending.  [S003:sec.3.2]
 
@@ -103,7 +105,7 @@ class PaperST:
         least = min(self.al[self.me].values())
         while self.waiting and not self.recovering and self.tseq < least + self._window:
             name, destinations = self.waiting.popleft()
-            data = Data(
+            data = PaperData(
                 name,
                 self.me,
                 destinations,
@@ -121,15 +123,15 @@ class PaperST:
 
     def receive(self, source: int, pdu: Pdu) -> None:
         """Handle a PDU from the channel."""
-        if isinstance(pdu, Data):
+        if isinstance(pdu, PaperData):
             self._data(pdu)
-        elif isinstance(pdu, Rst):
+        elif isinstance(pdu, PaperRst):
             self._stop()
         elif isinstance(pdu, Pak):
             self._stop()
             self._paks[source] = pdu
             if len(self._paks) == len(self._all):
-                self.queue.append(Ack(*self._numbers()))
+                self.queue.append(PaperAck(*self._numbers()))
         else:
             self._acks[source] = pdu
             if len(self._acks) == len(self._all):
@@ -139,7 +141,7 @@ class PaperST:
     def _numbers(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
         return tuple(self.preq[h] for h in self._all), tuple(self.pseq[h] for h in self._all)
 
-    def _data(self, p: Data) -> None:
+    def _data(self, p: PaperData) -> None:
         j, mine = p.source, self.me in p.destinations
         number = p.pseq[self.me - 1]
         if p.again and self._step4 is Step4.MEANT:
@@ -157,10 +159,10 @@ class PaperST:
         missing = number > self.preq[j]
         missing = missing or any(p.ack[h - 1] > self.treq[h] for h in self._all if h != j)
         if missing and not self.recovering and not p.again:
-            self.queue.append(Rst())
+            self.queue.append(PaperRst())
             self._stop()
 
-    def _fill(self, p: Data, number: int) -> None:
+    def _fill(self, p: PaperData, number: int) -> None:
         place = (p.source, number)
         self.accepted = deque(p if each == place else each for each in self.accepted)
 
@@ -168,7 +170,7 @@ class PaperST:
         """Pre-acknowledge, then acknowledge, from the front of each log. [S003:sec.3.3]"""
         while self.accepted and not self.recovering:
             top = self.accepted[0]
-            if not isinstance(top, Data):
+            if not isinstance(top, PaperData):
                 return
             if top.tseq >= min(self.al[top.source][k] for k in top.destinations):
                 break
@@ -203,12 +205,12 @@ class PaperST:
             (
                 at
                 for at, each in enumerate(log)
-                if not isinstance(each, Data) or each.pseq[self.me - 1] >= least[each.source]
+                if not isinstance(each, PaperData) or each.pseq[self.me - 1] >= least[each.source]
             ),
             len(log),
         )
-        behind: list[Data | tuple[int, int]] = list(log[point:])
-        self.acknowledged += [each for each in log[:point] if isinstance(each, Data)]
+        behind: list[PaperData | tuple[int, int]] = list(log[point:])
+        self.acknowledged += [each for each in log[:point] if isinstance(each, PaperData)]
         again = [
             (h, p)
             for h, ack in self._acks.items()
@@ -224,8 +226,8 @@ class PaperST:
             self.preq[h] = ahead
         rank = {source: at for at, source in enumerate(self._paks)}
 
-        def key(each: Data | tuple[int, int]) -> tuple[int, int]:
-            if isinstance(each, Data):
+        def key(each: PaperData | tuple[int, int]) -> tuple[int, int]:
+            if isinstance(each, PaperData):
                 return rank[each.source], each.pseq[self.me - 1]
             return rank[each[0]], each[1]
 
@@ -235,7 +237,7 @@ class PaperST:
         for _, p in again:
             self.queue.append(msgspec.structs.replace(p, again=True))
 
-    def _is_missed(self, p: Data, by: int, ack: Ack) -> bool:
+    def _is_missed(self, p: PaperData, by: int, ack: PaperAck) -> bool:
         number, first = p.pseq[by - 1], ack.a[self.me - 1]
         return number > first if self._step4 is Step4.PRINTED else number >= first
 
@@ -276,13 +278,13 @@ class PaperGroup:
 
     def _with_control(self) -> int | None:
         for at, each in self.entities.items():
-            if any(not isinstance(pdu, Data) or pdu.again for pdu in each.queue):
+            if any(not isinstance(pdu, PaperData) or pdu.again for pdu in each.queue):
                 return at
         return None
 
     def _put(self, source: int, lost: frozenset[int]) -> None:
         pdu = self.entities[source].queue.popleft()
-        if not isinstance(pdu, Data):
+        if not isinstance(pdu, PaperData):
             self.control += 1
             lost |= self.lose.pop((type(pdu), source), frozenset())
         elif pdu.again:

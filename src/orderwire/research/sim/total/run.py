@@ -28,11 +28,11 @@ from orderwire.research.baselines.total.catalog import Promises, TotalOrder
 from orderwire.research.baselines.total.csn_pdu import (
     Blank,
     KeepPlace,
-    Named,
+    NamedMessages,
     NumberedRtx,
     PutAgain,
 )
-from orderwire.research.baselines.total.flushing import Flush
+from orderwire.research.baselines.total.flushing import ViewFlush
 from orderwire.research.sim.total.failure_lines import BehindLines
 from orderwire.research.sim.total.judge import SelectiveTotalJudge
 from orderwire.research.sim.total.serial_channel import ChannelSettings, Outage, SerialChannel
@@ -43,7 +43,7 @@ SLOT_NS = us(100)
 REST_NS = ms(60_000)
 
 
-class Change(msgspec.Struct, frozen=True, kw_only=True):
+class PlannedViewChange(msgspec.Struct, frozen=True, kw_only=True):
     """A view change: the members that crash or join, and when each member is notified."""
 
     at_ns: int
@@ -61,10 +61,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     channel: ChannelSettings
     messages: tuple[tuple[int, ProcessId, Destinations], ...]
     """(time, source, destinations)."""
-    changes: tuple[Change, ...] = ()
+    changes: tuple[PlannedViewChange, ...] = ()
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class TotalOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a run. `put` counts the PDUs transmitted."""
 
     violations: tuple[str, ...]
@@ -96,7 +96,7 @@ Maker = Callable[..., TotalOrder]
 _EVERYTHING = Promises()
 _CONTROL = (Rst, RstPak, RstAck)
 _AS_ST: Mapping[type, type] = {NumberedRtx: Rtx, PutAgain: Data}
-_REPAIR_CONTROL_PDUS = (Nak, Blank, Named)
+_REPAIR_CONTROL_PDUS = (Nak, Blank, NamedMessages)
 
 
 def run(
@@ -109,7 +109,7 @@ def run(
     sink: Sink | None = None,
     run_id: str = "st",
     algorithm: str = TACHIKAWA_ST,
-) -> Outcome:
+) -> TotalOutcome:
     """Run the group until it is quiescent. The same plan and seed give the same outcome.
 
     A group that is not quiescent after `rest_ns` counts as stuck. A protocol that does not
@@ -166,7 +166,7 @@ class _Run:
         self._open_views = [frozenset(self._members)]
         self._installed: dict[int, set[ProcessId]] = {}
 
-    def run(self, rest_ns: int) -> Outcome:
+    def run(self, rest_ns: int) -> TotalOutcome:
         plan = self._plan
         channel = self._channel
         for process in sorted(self._members):
@@ -197,7 +197,7 @@ class _Run:
             self._checker.check_gaps()
         if self._trace is not None:
             self._trace.close(survivors if at_rest else set(), channel.now)
-        return Outcome(
+        return TotalOutcome(
             violations=tuple(self._checker.violations),
             delivered=sum(map(len, self._checker.delivered.values())),
             recoveries=len(self._epochs),
@@ -248,7 +248,7 @@ class _Run:
     def _has_departed(self, process: ProcessId) -> bool:
         return process in self._checker.crashed or not self._cores[process].view.members
 
-    def _may_stop(self, change: Change) -> bool:
+    def _may_stop(self, change: PlannedViewChange) -> bool:
         """Whether a majority of every open view remains, so that the view service can continue."""
         if self._plan.settings.unanimous:
             return True
@@ -272,7 +272,7 @@ class _Run:
             del self._open_views[:index]
             self._first_open = number
 
-    def _change(self, change: Change) -> None:
+    def _change(self, change: PlannedViewChange) -> None:
         if not self._may_stop(change):
             change = msgspec.structs.replace(change, crash=(), leave=())
             if not change.join:
@@ -310,7 +310,7 @@ class _Run:
         if form is RstAck:
             self._epochs.add(pdu.epoch)
             self._behind.ack(source, pdu, len(self._members))
-        elif form is Flush:
+        elif form is ViewFlush:
             self._epochs.add((pdu.view, 0))
 
     def _on_indication(self, process: ProcessId, indication: Any, now: Instant) -> None:
@@ -474,7 +474,7 @@ def _with_changes(plan: Plan, seed: int, *, leaves: bool = False) -> Plan:
         members = [k for k in members if k not in victims] + joins
         told = tuple((ProcessId(k), chance.randrange(SLOT_NS * 60)) for k in members)
         changes.append(
-            Change(
+            PlannedViewChange(
                 at_ns=when,
                 crash=tuple(map(ProcessId, victims)),
                 join=tuple(map(ProcessId, joins)),

@@ -354,7 +354,7 @@ class _ScriptScenario(_Form, frozen=True, kw_only=True):
     config: ScriptConfig = ScriptConfig()
 
 
-class Script:
+class TotalScript:
     """Entities on a channel without delay."""
 
     def __init__(self, n: int, config: ScriptConfig, make: type[TachikawaST] = TachikawaST) -> None:
@@ -444,7 +444,7 @@ class Script:
             if k not in self.crashed:
                 self._apply(k, self.cores[k].submit(view, self.now))
 
-    _OPERATIONS: Mapping[str, Callable[["Script", ScriptStep], None]] = {
+    _OPERATIONS: Mapping[str, Callable[["TotalScript", ScriptStep], None]] = {
         "compose": _compose,
         "put": _put_step,
         "send": _send,
@@ -506,7 +506,7 @@ def _check_script(raw: Mapping[str, Any]) -> Checks:
     given = read(raw, _ScriptScenario, "script")
     if len(given.steps) > STEPS_MAX:
         raise VectorError(f"{len(given.steps)} steps, at most {STEPS_MAX}")
-    script = Script(_entities(given.n), given.config)
+    script = TotalScript(_entities(given.n), given.config)
     for step in given.steps:
         script.run(step)
     gone = script.crashed | script.excluded
@@ -529,7 +529,7 @@ def _check_script(raw: Mapping[str, Any]) -> Checks:
 
 
 def _check_lines(
-    script: Script, given: _ScriptScenario, gone: set[int], expected: list[int]
+    script: TotalScript, given: _ScriptScenario, gone: set[int], expected: list[int]
 ) -> str | None:
     """Compare the failure lines of the last completed recovery at every remaining entity."""
     for k in range(given.n):
@@ -545,7 +545,7 @@ def _check_lines(
     return None
 
 
-_PER_ENTITY: Mapping[str, Callable[[Script, int], Any]] = {
+_PER_ENTITY: Mapping[str, Callable[[TotalScript, int], Any]] = {
     "delivered": lambda script, k: script.delivered[k],
     "log": lambda script, k: script.log(k),
     "epoch": lambda script, k: list(script.cores[k].epoch),

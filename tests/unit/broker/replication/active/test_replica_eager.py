@@ -4,7 +4,7 @@ import pytest
 from broker_harness.replica_group import ReplicaGroup
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Appended
+from orderwire.broker.log import LogAppended
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.active.messages import Commit, SyncCopy, SyncPull
 from orderwire.kernel import NS_PER_MS
@@ -35,7 +35,7 @@ def test_acks_all_is_acknowledged_after_one_round_trip(connection: int) -> None:
     assert _waves(group, token) == 2
     assert not group.messages_of(SyncCopy)
     assert not group.messages_of(SyncPull)
-    assert group.answers[token] == Appended(3, 3)
+    assert group.answers[token] == LogAppended(3, 3)
 
 
 def test_consecutive_writes_wait_for_no_timer() -> None:
@@ -69,7 +69,7 @@ def test_an_eagerly_copied_batch_goes_into_the_log_at_once_unless_there_is_a_gap
     ends = [(replica.log.end_offset, replica.files.end) for replica in group.replicas.values()]
     assert ends == [(2, 4), (2, 4), (2, 4)], "the gap stands at all but its owner, whose is acks=1"
     group.pass_time(10)
-    assert group.answers[last] == Appended(3, 3)
+    assert group.answers[last] == LogAppended(3, 3)
     assert group.log(0) == group.log(1) == group.log(2)
 
 
@@ -96,7 +96,7 @@ def test_log_records_above_sync_start_are_orphaned_like_journal_records() -> Non
     group.pass_time(1000)
     other = group.produce(b"other")
     group.pass_time(10)
-    assert group.answers[other] == Appended(1, 1)
+    assert group.answers[other] == LogAppended(1, 1)
     group.start(0)
     group.pass_time(3000)
     assert [each.base_offset for each in group.events_of(asked.Orphaned)] == [1]

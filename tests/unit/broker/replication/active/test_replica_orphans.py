@@ -5,11 +5,11 @@ from collections.abc import Callable
 import pytest
 from broker_harness.replica_group import ReplicaGroup
 
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication import effects as asked
-from orderwire.broker.replication.active.messages import Fenced, OrphanOffer, OrphanPlace
+from orderwire.broker.replication.active.messages import ActiveFenced, OrphanOffer, OrphanPlace
 from orderwire.broker.wire.batch import CONTROL
-from orderwire.broker.wire.records import Record, build_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 
 
@@ -24,7 +24,7 @@ def test_i5_an_orphan_that_was_recovered_and_is_not_committed_is_not_published_a
     group = ReplicaGroup(min_insync_replicas=2)
     group.produce(b"at its place")
     group.pass_time(10)
-    assert group.at(1).files.orphans.set_aside(build_batch([Record(b"orphan")], base_offset=0))
+    assert group.at(1).files.orphans.set_aside(build_batch([KafkaRecord(b"orphan")], base_offset=0))
     group._do(group.ids[1], group.at(1).wake(group.now))
     assert isinstance(group.deliver(1, 0), OrphanOffer)
     while not isinstance(group.deliver(0, 1), OrphanPlace):
@@ -57,7 +57,7 @@ def test_i5_a_gap_is_reported_so_that_the_producer_fills_it() -> None:
     group = ReplicaGroup()
     first = group.produce(b"a", producer=(7, 0, 0))
     group.pass_time(10)
-    assert group.answers[first] == Appended(0, 0)
+    assert group.answers[first] == LogAppended(0, 0)
     group.expire(0)
     refused = group.produce(b"b", producer=(7, 0, 1), at=1)  # not original yet
     assert error(group, refused) is ErrorCode.NOT_LEADER_OR_FOLLOWER
@@ -70,8 +70,8 @@ def test_i5_a_gap_is_reported_so_that_the_producer_fills_it() -> None:
     again = group.produce(b"b", producer=(7, 0, 1))
     behind = group.produce(b"c", producer=(7, 0, 2))
     group.pass_time(20)
-    assert group.answers[again] == Appended(1, 1)
-    assert group.answers[behind] == Appended(2, 2)
+    assert group.answers[again] == LogAppended(1, 1)
+    assert group.answers[behind] == LogAppended(2, 2)
 
 
 def test_i5_the_successor_of_a_sealed_batch_waits_for_it() -> None:
@@ -83,7 +83,7 @@ def test_i5_the_successor_of_a_sealed_batch_waits_for_it() -> None:
     assert error(group, lost) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
     again = group.produce(b"a", producer=(7, 0, 0))
     group.pass_time(20)
-    assert isinstance(group.answers[again], Appended)
+    assert isinstance(group.answers[again], LogAppended)
     early = group.produce(b"c", producer=(7, 0, 2))
     assert error(group, early) is ErrorCode.NOT_ENOUGH_REPLICAS
 
@@ -101,7 +101,7 @@ def _another_elected(group: ReplicaGroup) -> None:
 
 
 def _a_higher_epoch_received(group: ReplicaGroup) -> None:
-    effects = group.at(0).receive(group.ids[1], Fenced(9), group.now)
+    effects = group.at(0).receive(group.ids[1], ActiveFenced(9), group.now)
     group._do(group.ids[0], effects)
 
 
@@ -133,7 +133,7 @@ def test_r8_a_round_carries_as_many_orphans_as_the_limits_allow(room: int) -> No
     count = 12
     aside = group.at(1).files.orphans
     for number in range(count):
-        batch = build_batch([Record(b"%d" % number)], base_offset=100 + number)
+        batch = build_batch([KafkaRecord(b"%d" % number)], base_offset=100 + number)
         assert aside.set_aside(batch)
     size = aside.kept_bytes // count
     rounds = group.at(0).rounds
@@ -188,7 +188,7 @@ def test_r8_an_orphan_is_offered_again_if_there_is_no_response() -> None:
     group = ReplicaGroup()
     group.produce()
     group.pass_time(10)
-    assert group.at(1).files.orphans.set_aside(build_batch([Record(b"orphan")], base_offset=0))
+    assert group.at(1).files.orphans.set_aside(build_batch([KafkaRecord(b"orphan")], base_offset=0))
     group._do(group.ids[1], group.at(1).wake(group.now))
     assert isinstance(group.queues[group.ids[1], group.ids[0]].pop(), OrphanOffer)
     group.pass_time(1_900)

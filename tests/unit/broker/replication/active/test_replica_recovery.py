@@ -4,13 +4,13 @@ import pytest
 from broker_harness.logs import placed
 from broker_harness.replica_group import ReplicaGroup
 
-from orderwire.broker.log import Appended, LogConfig, MemoryStorage, Refused
+from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage, Refused
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.active.messages import (
+    ActiveFenced,
     CaughtUp,
     Collect,
     CommittedLog,
-    Fenced,
     InSync,
     OrphanLater,
     OrphanOffer,
@@ -22,7 +22,7 @@ from orderwire.broker.replication.active.messages import (
 )
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
 from orderwire.broker.replication.durable_state import DurableState
-from orderwire.broker.replication.links import Hello
+from orderwire.broker.replication.links import ReplicaHello
 from orderwire.broker.replication.settings import OrphanPolicy, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.batch import CONTROL
@@ -47,7 +47,7 @@ def stored_at_1_only(group: ReplicaGroup) -> int:
     token = group.produce(b"a", acks=1, connection=2)
     group.deliver(0, 1)
     group.deliver(1, 0)
-    assert group.answers[token] == Appended(1, 1)
+    assert group.answers[token] == LogAppended(1, 1)
     return token
 
 
@@ -71,7 +71,7 @@ def test_r7_the_new_leader_collects_from_the_isr_before_it_accepts_requests() ->
     assert messages(group, 1) == messages(group, 2) == [(1, 1)]
     token = group.produce()
     group.pass_time(10)
-    assert group.answers[token] == Appended(2, 2)
+    assert group.answers[token] == LogAppended(2, 2)
 
 
 def test_r7_seals_have_the_epoch_of_the_surrounding_batches() -> None:
@@ -95,12 +95,12 @@ def test_g9_an_acknowledged_message_survives_its_leader() -> None:
     group = ReplicaGroup()
     token = group.produce(b"kept")
     group.run()
-    assert group.answers[token] == Appended(0, 0)
+    assert group.answers[token] == LogAppended(0, 0)
     group.crash(0)
     group.pass_time(500)
     later = group.produce(b"later")
     group.pass_time(20)
-    assert group.answers[later] == Appended(1, 1)
+    assert group.answers[later] == LogAppended(1, 1)
     assert messages(group, 1) == messages(group, 2) == [(0, 1), (1, 1)]
 
 
@@ -114,7 +114,7 @@ def test_g10_a_zombie_commits_nothing_and_steps_down() -> None:
     assert group.at(0).leader is None
     assert group.at(0).files.known_epoch == 1
     assert [type(each) for each in group.events_of(asked.Deposed)] == [asked.Deposed]
-    assert group.messages_of(Fenced) or group.messages_of(Collect)
+    assert group.messages_of(ActiveFenced) or group.messages_of(Collect)
 
 
 def test_a_lost_session_ends_leadership_at_once() -> None:
@@ -191,7 +191,7 @@ def test_i8_a_replica_rejoins_a_leader_last_seen_in_an_earlier_epoch() -> None:
     ids = tuple(map(BrokerId, range(3)))
     replica.viewed(PartitionView(5, original, ids[1:], 1, replicas=ids), NOON)
     replica.connected(original, NOON)
-    effects = replica.receive(original, Hello(4, answer=False), NOON)
+    effects = replica.receive(original, ReplicaHello(4, answer=False), NOON)
     assert [type(each.message) for each in effects if isinstance(each, asked.Tell)] == [RejoinFetch]
 
 
@@ -206,7 +206,7 @@ def test_r8_a_replica_rejoins_the_isr_under_load() -> None:
         group.pass_time(1)
     group.pass_time(100)
     assert group.znodes.isr == (0, 1, 2)
-    assert all(isinstance(group.answers[token], Appended) for token in tokens)
+    assert all(isinstance(group.answers[token], LogAppended) for token in tokens)
     assert group.watermarks() == [100, 100, 100]
 
 
@@ -240,11 +240,11 @@ def test_r8_g12_g13_orphans_are_published_again(idempotent: bool) -> None:
     token = group.produce(b"a", b"b", acks=1, connection=2, producer=producer)
     group.deliver(0, 1)
     group.deliver(1, 0)
-    assert group.answers[token] == Appended(1, 2)
+    assert group.answers[token] == LogAppended(1, 2)
     group.crash(1)
     other = group.produce(connection=1)
     group.pass_time(1000)
-    assert group.answers[other] == Appended(3, 3)
+    assert group.answers[other] == LogAppended(3, 3)
     assert group.seals(0) == [(1, 2)]
     group.start(1)
     group.pass_time(2000)
@@ -293,7 +293,7 @@ def test_r8_an_orphan_that_its_producer_sent_again_is_left_out() -> None:
     assert isinstance(group.answers[lost], Refused)
     again = group.produce(b"a", producer=(7, 0, 0))
     group.pass_time(1000)
-    assert group.answers[again] == Appended(2, 2)
+    assert group.answers[again] == LogAppended(2, 2)
     group.start(1)
     group.pass_time(2000)
     assert group.events_of(asked.Republished) == [asked.Republished(1, 2, True)]
@@ -376,9 +376,9 @@ def test_i9_duplicates_of_what_is_not_committed_wait_for_it() -> None:
     assert not group.answers
     group.held.clear()
     group.run()
-    assert group.answers[first] == group.answers[again] == Appended(0, 0)
+    assert group.answers[first] == group.answers[again] == LogAppended(0, 0)
     third = group.produce(producer=(7, 0, 0))
-    assert group.answers[third] == Appended(0, 0, duplicate=True)
+    assert group.answers[third] == LogAppended(0, 0, duplicate=True)
 
 
 def test_i9_duplicates_are_known_to_the_next_leader() -> None:
@@ -394,9 +394,9 @@ def test_i9_duplicates_are_known_to_the_next_leader() -> None:
     later = group.produce(producer=(7, 0, 1))
     group.pass_time(20)
     first = group.answers[again]
-    assert isinstance(first, Appended)
+    assert isinstance(first, LogAppended)
     assert first.base_offset == 0
-    assert group.answers[later] == Appended(1, 1)
+    assert group.answers[later] == LogAppended(1, 1)
 
 
 def test_i9_a_producer_in_doubt_waits_for_a_round() -> None:
@@ -415,8 +415,8 @@ def test_i9_a_producer_in_doubt_waits_for_a_round() -> None:
     again = group.produce(producer=(7, 0, 0))
     after = group.produce(producer=(7, 0, 1))
     group.pass_time(20)
-    assert group.answers[again] == Appended(2, 2)
-    assert group.answers[after] == Appended(3, 3)
+    assert group.answers[again] == LogAppended(2, 2)
+    assert group.answers[after] == LogAppended(3, 3)
 
 
 @pytest.mark.paper("S004:R7")
@@ -437,7 +437,7 @@ def test_a_replica_that_lost_its_disk_is_not_elected_and_takes_anothers_log() ->
         group.start(each)
     group.pass_time(10_000)
     assert group.original in (0, 1)
-    assert group.answers[token] == Appended(0, 0)
+    assert group.answers[token] == LogAppended(0, 0)
     assert group.znodes.isr == (0, 1, 2)
     assert group.log(2)[0] == group.log(0)[0]
     group.crash(0)
@@ -462,7 +462,7 @@ def test_i8_a_leader_that_lacks_committed_records_yields_to_a_replica_with_them(
         group.start(each)
     group.pass_time(10_000)
     assert group.original in (0, 1)
-    assert group.answers[token] == Appended(0, 0)
+    assert group.answers[token] == LogAppended(0, 0)
     assert group.znodes.isr == (0, 1, 2)
     assert group.log(2)[0] == group.log(0)[0]
 
@@ -475,7 +475,7 @@ def test_i8_the_next_attempt_assigns_the_offsets_of_a_failed_recovery() -> None:
     replica.viewed(PartitionView(1, original, ids, 0, replicas=ids), NOON)
     for each in ids[1:]:
         replica.connected(each, NOON)
-        replica.receive(each, Hello(1, answer=False), NOON)
+        replica.receive(each, ReplicaHello(1, answer=False), NOON)
     pulls = [(ids[2], 0, 1)]
     replica.receive(original, Collect(1, 1, 0), NOON)
     replica.receive(original, SyncCopy(1, 1, 0, 1, pulls, [], 0), NOON)
@@ -529,7 +529,7 @@ def test_i1_a_joining_replica_needs_the_records_recovered_below_min_isr() -> Non
     for _ in range(4):
         tokens.append(group.produce())
         group.pass_time(10)
-    assert [group.answers[token] for token in tokens] == [Appended(n, n) for n in range(4)]
+    assert [group.answers[token] for token in tokens] == [LogAppended(n, n) for n in range(4)]
     for broker in (2, 1, 0):
         group.crash(broker)
     group.start(0)

@@ -4,14 +4,14 @@ import msgspec
 from broker_harness.replica_group import ReplicaGroup
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Appended, Refused
+from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.active.messages import (
+    ActiveFenced,
     Closed,
     Commit,
     Copied,
     Done,
-    Fenced,
     Pulled,
     RelayAppend,
     RelayRefused,
@@ -70,7 +70,7 @@ def test_r2_a_lower_epoch_is_fenced_and_a_higher_one_persisted_first() -> None:
     assert group.at(1).files.known_epoch == 1
     before = group.at(1).files.end
     effects = group.at(1).receive(group.ids[2], late, group.now)
-    assert effects == [asked.Tell(group.ids[2], Fenced(1))]
+    assert effects == [asked.Tell(group.ids[2], ActiveFenced(1))]
     assert group.at(1).files.end == before
 
 
@@ -79,7 +79,7 @@ def test_r2_a_new_epoch_voids_the_promise() -> None:
     group.produce()
     group.run()
     assert group.at(1).member.closed == 1
-    group.at(1).receive(group.ids[2], Fenced(9), group.now)
+    group.at(1).receive(group.ids[2], ActiveFenced(9), group.now)
     assert group.at(1).member.closed is None
     assert group.at(1).files.known_epoch == 9
 
@@ -133,7 +133,7 @@ def test_r4_g7_holes_are_sealed_by_all_alike() -> None:
     refused = group.answers[lost]
     assert isinstance(refused, Refused)
     assert refused.error is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
-    assert group.answers[kept] == Appended(3, 3)
+    assert group.answers[kept] == LogAppended(3, 3)
     assert group.events_of(asked.Sealed) == [asked.Sealed(0, 1, 2)]
 
 
@@ -151,8 +151,8 @@ def test_r4_wait_keeps_the_round_open_until_the_owner_is_back() -> None:
     group.held.clear()
     group.start(1)
     group.pass_time(3000)
-    assert group.answers[token] == Appended(1, 1)
-    assert group.answers[late] == Appended(2, 2)
+    assert group.answers[token] == LogAppended(1, 1)
+    assert group.answers[late] == LogAppended(2, 2)
     assert group.seals(0) == []
     assert group.watermarks() == [3, 3, 3]
 
@@ -188,7 +188,7 @@ def test_r5_members_pull_what_they_lack_from_each_other_in_small_pieces() -> Non
     group.run()
     token = group.produce(acks=-1)
     group.run()
-    assert group.answers[token] == Appended(15, 15)
+    assert group.answers[token] == LogAppended(15, 15)
     assert {(a, b) for a, b, message in group.sent if isinstance(message, SyncPull)} == {
         (a, b) for a in range(3) for b in range(3) if a != b
     }
@@ -208,7 +208,7 @@ def test_r5_g17_done_is_sent_only_when_the_data_is_on_disk() -> None:
     assert token not in group.answers
     group.slow.clear()
     group.run()
-    assert group.answers[token] == Appended(0, 0)
+    assert group.answers[token] == LogAppended(0, 0)
 
 
 def test_r5_g6_a_member_that_takes_too_long_leaves() -> None:
@@ -219,7 +219,7 @@ def test_r5_g6_a_member_that_takes_too_long_leaves() -> None:
     group.pass_time(1_900)
     assert token not in group.answers
     group.pass_time(300)
-    assert group.answers[token] == Appended(0, 0)
+    assert group.answers[token] == LogAppended(0, 0)
     assert group.znodes.isr == (0, 1)
     assert [each.member for each in group.events_of(asked.MemberRemoved)] == [2]
     rounds = [
@@ -253,7 +253,7 @@ def test_r5_an_unreachable_peer_is_bypassed() -> None:
     token = group.produce()
     group.run()
     group.pass_time(100)
-    assert group.answers[token] == Appended(3, 3)
+    assert group.answers[token] == LogAppended(3, 3)
     assert group.znodes.isr == (0, 1, 2)
 
 
@@ -267,7 +267,7 @@ def test_r6_g4_g5_nothing_is_committed_before_all_are_done() -> None:
     group.held.clear()
     group.run()
     assert group.watermarks() == [1, 1, 1]
-    assert group.answers[token] == Appended(0, 0)
+    assert group.answers[token] == LogAppended(0, 0)
     assert Commit(0, 1, 1, 0, urgent=False) in group.messages_of(Commit)
 
 
@@ -278,7 +278,7 @@ def test_g8_g15_acks_one_is_answered_when_the_owner_has_it() -> None:
     assert token not in group.answers
     group.deliver(0, 1)
     assert isinstance(group.deliver(1, 0), RelayStored)
-    assert group.answers[token] == Appended(1, 1)
+    assert group.answers[token] == LogAppended(1, 1)
     assert group.watermarks() == [0, 0, 0]
 
 
@@ -294,7 +294,7 @@ def test_g18_below_min_isr_acks_all_is_refused_and_sync_start_stays() -> None:
     refused = group.answers[all_acks]
     assert isinstance(refused, Refused)
     assert refused.error is ErrorCode.NOT_ENOUGH_REPLICAS
-    assert group.answers[one] == Appended(0, 0)
+    assert group.answers[one] == LogAppended(0, 0)
     assert group.watermarks() == [0]
     group.start(1)
     group.pass_time(3000)
@@ -427,7 +427,7 @@ def test_g14_a_missed_watch_is_made_up_for() -> None:
     assert len(group.messages_of(Closed, 1)) == 2, "the recovery's and this"
     assert token not in group.answers
     group.pass_time(150)  # broker 2 has not seen it: it is told
-    assert group.answers[token] == Appended(0, 0)
+    assert group.answers[token] == LogAppended(0, 0)
     assert asked.Unlock() in [each for _, each in group.asked]
     assert asked.SetSync(1, None, 0, 2) in [each for _, each in group.asked]
 
@@ -455,7 +455,7 @@ def test_g11_a_round_continues_without_its_initiator() -> None:
     token = group.produce()
     group.pass_time(3_000)
     assert group.watermarks() == [2, 2]
-    assert group.answers[token] == Appended(1, 1)
+    assert group.answers[token] == LogAppended(1, 1)
 
 
 def test_g20_a_round_never_ends_in_a_hole() -> None:
@@ -520,10 +520,10 @@ def test_messages_survive_the_wire() -> None:
 def _placed(
     group: ReplicaGroup, base: int, producer: tuple[int, int, int] = (-1, -1, -1)
 ) -> bytearray:
-    from orderwire.broker.wire.records import Record, build_batch
+    from orderwire.broker.wire.records import KafkaRecord, build_batch
 
     return build_batch(
-        [Record(b"v")],
+        [KafkaRecord(b"v")],
         base_offset=base,
         leader_epoch=0,
         producer_id=producer[0],
@@ -537,7 +537,7 @@ def test_without_flush_a_round_waits_for_no_disk() -> None:
     group.slow = set(group.ids)
     token = group.produce(b"a")
     group.pass_time(20)
-    assert isinstance(group.answers[token], Appended)
+    assert isinstance(group.answers[token], LogAppended)
     assert all(len(each.files.pending) == 0 for each in group.replicas.values())
     assert all(each.high_watermark == 1 for each in group.replicas.values())
 
@@ -587,7 +587,7 @@ def test_r5_pending_responses_are_read_before_a_member_times_out() -> None:
             group.deliver(member, original)
     group.run()
     assert not group.events_of(asked.MemberRemoved)
-    assert isinstance(group.answers[1], Appended)
+    assert isinstance(group.answers[1], LogAppended)
 
 
 def test_r5_a_replica_that_is_being_opened_has_longer_than_a_connection_that_broke() -> None:

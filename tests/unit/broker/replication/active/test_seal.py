@@ -3,10 +3,10 @@
 import pytest
 from broker_harness.logs import NOW_MS, batch, open_log
 
-from orderwire.broker.log import Appended, MemoryStorage
+from orderwire.broker.log import LogAppended, MemoryStorage
 from orderwire.broker.replication.active.seal import Seal, make_seal, may_be_seal, read_seal
 from orderwire.broker.wire.batch import CONTROL, crc_matches, read_header
-from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 
 
 @pytest.mark.paper("S004:8.3")
@@ -28,13 +28,13 @@ def test_a_seal_is_the_control_batch_that_clients_step_over(length: int) -> None
 def test_nothing_else_is_a_seal() -> None:
     assert read_seal(batch(b"v")) is None
     for key, value in ((b"\0\0\0\1", b""), (b"\0\0OW", b"short"), (b"\0\0OW", None), (None, b"")):
-        other = build_batch([Record(value, key=key)], attributes=CONTROL)
+        other = build_batch([KafkaRecord(value, key=key)], attributes=CONTROL)
         assert read_seal(other) is None
 
 
 def test_a_log_takes_a_seal_at_its_offset() -> None:
     log = open_log(MemoryStorage())
     log.append(batch(b"a", b"b"), 3, NOW_MS)
-    assert log.append_placed(make_seal(Seal(2, 9, 4, 1, ""), NOW_MS), NOW_MS) == Appended(2, 9)
+    assert log.append_placed(make_seal(Seal(2, 9, 4, 1, ""), NOW_MS), NOW_MS) == LogAppended(2, 9)
     log.append(batch(b"c"), 4, NOW_MS)
     assert [each.base_offset for each in log.batches(5)] == [2, 10]

@@ -9,13 +9,13 @@ from orderwire.broker.log import BesideDamaged, LogDamaged, MemoryStorage, Stora
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.lanes.copy import LaneCopy
 from orderwire.broker.replication.lanes.cuts import CUTS, FILE_BYTES_MAX, CutHistory
-from orderwire.broker.replication.lanes.lane import STAY_BITS, Lane
+from orderwire.broker.replication.lanes.lane import STAY_BITS, LaneFiles
 from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 
 def test_a_lane_returns_the_appended_batches() -> None:
-    lane = Lane(MemoryStorage(), 0, segment_bytes=200)
+    lane = LaneFiles(MemoryStorage(), 0, segment_bytes=200)
     lane.begin(0)
     taken = [bytes(batch(f"m{number}")) for number in range(10)]
     places = [lane.append(each) for each in taken]
@@ -27,13 +27,13 @@ def test_a_lane_returns_the_appended_batches() -> None:
 
 def test_a_lane_continues_after_the_ordered_position() -> None:
     storage = MemoryStorage()
-    lane = Lane(storage, 0)
+    lane = LaneFiles(storage, 0)
     lane.begin(0)
     end = lane.append(batch("a")) + 70
-    again = Lane(storage, 0)
+    again = LaneFiles(storage, 0)
     again.begin(end)
     assert again.fresh == 2 << STAY_BITS
-    wiped = Lane(MemoryStorage(), 0)
+    wiped = LaneFiles(MemoryStorage(), 0)
     wiped.begin((7 << STAY_BITS) + 5)
     assert wiped.append(batch("b")) == 8 << STAY_BITS
 
@@ -41,26 +41,26 @@ def test_a_lane_continues_after_the_ordered_position() -> None:
 @pytest.mark.parametrize("cut", [1, 30, 60, 70])
 def test_a_torn_tail_is_cut_off(cut: int) -> None:
     storage = MemoryStorage()
-    lane = Lane(storage, 0)
+    lane = LaneFiles(storage, 0)
     lane.begin(0)
     lane.append(batch("a"))
     second = lane.append(batch("b" * 10))
     name = f"lane-{lane.fresh:020}"
     del storage.files[name].content[-cut:]
-    again = Lane(storage, 0)
+    again = LaneFiles(storage, 0)
     assert again.end == second
     assert again.cut_bytes > 0
 
 
 def test_a_corrupt_batch_is_truncated_with_all_later_ones() -> None:
     storage = MemoryStorage()
-    lane = Lane(storage, 0, segment_bytes=1)
+    lane = LaneFiles(storage, 0, segment_bytes=1)
     lane.begin(0)
     first = lane.append(batch("a"))
     second = lane.append(batch("b"))
     lane.append(batch("c"))
     storage.files[f"lane-{second:020}"].content[-3] ^= 1
-    again = Lane(storage, 0)
+    again = LaneFiles(storage, 0)
     assert again.start == first
     assert again.end == second
 
@@ -68,12 +68,12 @@ def test_a_corrupt_batch_is_truncated_with_all_later_ones() -> None:
 def test_the_ordered_part_of_a_lane_may_be_incomplete() -> None:
     """A power failure may take what the main log has durably."""
     storage = MemoryStorage()
-    lane = Lane(storage, 0)
+    lane = LaneFiles(storage, 0)
     lane.begin(0)
     lane.append(batch("a"))
     ordered = lane.end
     del storage.files[f"lane-{lane.fresh:020}"].content[5:]
-    again = Lane(storage, ordered)
+    again = LaneFiles(storage, ordered)
     assert again.cut_bytes == 0
     assert list(again.parts(ordered, ordered + 1000)) == []
 
@@ -81,13 +81,13 @@ def test_the_ordered_part_of_a_lane_may_be_incomplete() -> None:
 def test_a_part_that_is_no_longer_ordered_is_truncated_where_it_is_torn() -> None:
     """The log went back, behind what a power failure took of the lane."""
     storage = MemoryStorage()
-    lane = Lane(storage, 0)
+    lane = LaneFiles(storage, 0)
     lane.begin(0)
     first = lane.append(batch("a"))
     torn = lane.append(batch("b"))
     ordered = lane.end
     del storage.files[f"lane-{first:020}"].content[-20:]
-    again = Lane(storage, ordered)
+    again = LaneFiles(storage, ordered)
     again.begin(ordered)
     fresh = again.append(batch("c"))
     again.back_to(first)
@@ -101,7 +101,7 @@ def test_a_part_that_is_no_longer_ordered_is_truncated_where_it_is_torn() -> Non
 def test_a_flipped_bit_anywhere_in_a_batch_is_detected(position: int) -> None:
     """Its length is covered by no checksum."""
     storage = MemoryStorage()
-    lane = Lane(storage, 0)
+    lane = LaneFiles(storage, 0)
     lane.begin(0)
     first = lane.append(batch("a"))
     lane.append(batch("b"))
@@ -115,7 +115,7 @@ def test_a_flipped_bit_anywhere_in_a_batch_is_detected(position: int) -> None:
 
 def test_files_of_committed_batches_are_deleted() -> None:
     storage = MemoryStorage()
-    lane = Lane(storage, 0, segment_bytes=1)
+    lane = LaneFiles(storage, 0, segment_bytes=1)
     lane.begin(0)
     places = [lane.append(batch("a")) for _ in range(5)]
     lane.reclaim(places[3])
@@ -127,7 +127,7 @@ def test_files_of_committed_batches_are_deleted() -> None:
 
 def test_an_append_that_fails_leaves_nothing() -> None:
     storage = FaultyStorage()
-    lane = Lane(storage, 0)
+    lane = LaneFiles(storage, 0)
     lane.begin(0)
     lane.append(batch("a"))
     end = lane.end

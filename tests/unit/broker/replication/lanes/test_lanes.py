@@ -8,7 +8,7 @@ from broker_harness.replication_lanes import Side, batch
 from crc32c import crc32c
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Appended, MemoryStorage
+from orderwire.broker.log import LogAppended, MemoryStorage
 from orderwire.broker.replication.effects import MemberRemoved
 from orderwire.broker.replication.lanes import cuts as lane_cuts
 from orderwire.broker.replication.lanes.messages import (
@@ -484,7 +484,7 @@ def test_a_retry_is_answered_with_the_first_offset(side: Side) -> None:
     first = side.produce(1, batch("p", 3, producer=7, sequence=0))
     side.settle()
     again = side.produce(1, batch("p", 3, producer=7, sequence=0))
-    assert side.answers[again] == Appended(0, 2, duplicate=True)
+    assert side.answers[again] == LogAppended(0, 2, duplicate=True)
     assert side.offset(first) == 0
 
 

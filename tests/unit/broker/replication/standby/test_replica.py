@@ -8,7 +8,7 @@ from broker_harness.logs import batch
 from broker_harness.standby_group import Group, running
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log import Appended, LogConfig, LogDamaged, Refused
+from orderwire.broker.log import LogAppended, LogConfig, LogDamaged, Refused
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.effects import (
@@ -19,17 +19,17 @@ from orderwire.broker.replication.effects import (
     MemberJoined,
     MemberRemoved,
     Resign,
-    Switch,
+    SwitchIsr,
     Truncated,
 )
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.standby.messages import (
-    Fenced,
     Follow,
     Here,
     Lead,
-    Position,
+    LogPosition,
     Records,
+    StandbyFenced,
 )
 from orderwire.broker.replication.standby.term import (
     COALESCE_BYTES,
@@ -61,7 +61,7 @@ def test_followers_copy_the_leader_and_the_shortest_log_sets_the_high_watermark(
     group.deliver_all([0, 1])
     assert (one in group.answers, group.high(0)) == (False, 0)
     group.deliver_all()
-    assert group.answers[one] == Appended(0, 1)
+    assert group.answers[one] == LogAppended(0, 1)
     assert [group.values(each) for each in group.ids] == [[b"a", b"b"]] * 3
     assert [group.high(each) for each in group.ids] == [2] * 3
     assert [replica.assigned_end for replica in group.replicas.values()] == [2] * 3
@@ -70,7 +70,7 @@ def test_followers_copy_the_leader_and_the_shortest_log_sets_the_high_watermark(
 def test_acks_one_waits_for_no_follower() -> None:
     group = running()
     token = group.send(0, b"a", acks=1)
-    assert group.answers[token] == Appended(0, 0)
+    assert group.answers[token] == LogAppended(0, 0)
     assert group.high(0) == 0
 
 
@@ -131,7 +131,7 @@ def test_below_min_isr_acks_all_is_refused_and_sync_start_stays() -> None:
     assert refusal(group, group.send(0, b"a")) is ErrorCode.NOT_ENOUGH_REPLICAS
     assert group.replicas[BrokerId(0)].log.end_offset == 0
     token = group.send(0, b"b", acks=1)
-    assert group.answers[token] == Appended(0, 0)
+    assert group.answers[token] == LogAppended(0, 0)
     group.pass_time(10 * TIMEOUT)
     assert group.high(0) == 0
     assert not [each for _, each in group.asked if isinstance(each, ChangeIsr)], (
@@ -159,7 +159,7 @@ def test_a_disconnected_member_leaves_the_isr_sooner_than_a_slow_one() -> None:
     assert group.asked[-1] == (0, ChangeIsr((BrokerId(0), BrokerId(3)), 1, 0))
     group.shrink(0, 3)
     assert group.high(0) == 1
-    assert group.answers[token] == Appended(0, 0)
+    assert group.answers[token] == LogAppended(0, 0)
 
 
 def test_a_reassignment_waits_until_its_target_has_acknowledged_the_committed_records() -> None:
@@ -167,7 +167,7 @@ def test_a_reassignment_waits_until_its_target_has_acknowledged_the_committed_re
         group.shrink(0, 1, 2)
         group.see(0, msgspec.structs.replace(group.view, move=Move(1, (0, 1), (0, 1, 2))))
         group.pass_time(1)
-        return any(isinstance(request, Switch) for _, request in group.asked)
+        return any(isinstance(request, SwitchIsr) for _, request in group.asked)
 
     group = running(3, min_insync_replicas=1)
     group.send(0, b"a")
@@ -295,7 +295,7 @@ def test_stale_epochs_are_fenced_and_depose_a_zombie_leader() -> None:
     group.step(1, 2)
     waiting = group.send(0, b"zombie")
     group.step(0, 2)
-    assert group.queues[BrokerId(2), BrokerId(0)][-1] == Fenced(1)
+    assert group.queues[BrokerId(2), BrokerId(0)][-1] == StandbyFenced(1)
     assert group.values(2) == []
     group.deliver_all([0, 2])
     assert refusal(group, waiting) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
@@ -304,7 +304,7 @@ def test_stale_epochs_are_fenced_and_depose_a_zombie_leader() -> None:
     assert group.replicas[BrokerId(2)].status()["epoch"] == 1, "the promise is durable"
     group.link((0, 2))
     group.do(BrokerId(2), group.replicas[BrokerId(2)].receive(BrokerId(0), Lead(0, 99), group.now))
-    assert group.queues[BrokerId(2), BrokerId(0)][-1] == Fenced(1)
+    assert group.queues[BrokerId(2), BrokerId(0)][-1] == StandbyFenced(1)
 
 
 def test_the_end_of_the_session_ends_the_term_at_once() -> None:
@@ -335,7 +335,7 @@ def test_the_new_leader_has_all_committed_records_and_followers_truncate_the_res
     group.shrink(1, 2, seen_by=[1, 2])
     token = group.send(1, b"b")
     group.deliver_all([1, 2])
-    assert group.answers[token] == Appended(1, 1)
+    assert group.answers[token] == LogAppended(1, 1)
     group.see(0, group.view)
     group.link((0, 1), (0, 2))
     group.deliver_all()
@@ -424,15 +424,15 @@ def test_retries_are_recognised_and_after_a_failover_too(count: int) -> None:
     again = group.send(0, b"v", producer=(7, 0, count - 1))
     assert again not in group.answers, "the first attempt is not committed either"
     group.deliver_all()
-    assert group.answers[again] == Appended(count - 1, count - 1, duplicate=True)
+    assert group.answers[again] == LogAppended(count - 1, count - 1, duplicate=True)
     group.elect(1)
     group.deliver_all()
     late = group.send(1, b"v", producer=(7, 0, count - 1))
     group.deliver_all()
-    assert group.answers[late] == Appended(count - 1, count - 1, duplicate=True)
+    assert group.answers[late] == LogAppended(count - 1, count - 1, duplicate=True)
     following = group.send(1, b"w", producer=(7, 0, count))
     group.deliver_all()
-    assert group.answers[following] == Appended(count, count)
+    assert group.answers[following] == LogAppended(count, count)
     gap = group.send(1, b"x", producer=(7, 0, count + 5))
     assert refusal(group, gap) is ErrorCode.NOT_ENOUGH_REPLICAS, "what comes before may come yet"
 
@@ -515,7 +515,7 @@ def test_an_inconsistent_message_is_a_remote_protocol_error() -> None:
     with pytest.raises(RemoteProtocolError, match="this leader's epoch"):
         group.replicas[BrokerId(0)].receive(BrokerId(1), Lead(0, 1), group.now)
     assert (
-        group.replicas[BrokerId(0)].receive(BrokerId(9), Position(0, 1, 0, 0, 0, []), group.now)
+        group.replicas[BrokerId(0)].receive(BrokerId(9), LogPosition(0, 1, 0, 0, 0, []), group.now)
         == []
     ), "a removed replica may still answer"
     assert replica.receive(BrokerId(0), Follow(0, attempt + 1, 0, False), group.now) == []

@@ -8,7 +8,7 @@ from typing import Any
 
 import fastavro
 
-from orderwire.pipeline.decoding.formats.debezium.values import DECIMAL, PRECISION, Field
+from orderwire.pipeline.decoding.formats.debezium.values import DECIMAL, PRECISION, ConnectField
 from orderwire.pipeline.decoding.kinds import DEPTH_MAX
 from orderwire.pipeline.decoding.values import UndecodableError
 
@@ -25,7 +25,7 @@ _NAMES = {
 _REASON_MAX = 200
 
 
-def connect_schema(definition: bytes) -> tuple[Field, Callable[[bytes], Any]]:
+def connect_schema(definition: bytes) -> tuple[ConnectField, Callable[[bytes], Any]]:
     """Return the schema and a function that parses a payload. Both raise UndecodableError."""
     named: dict[str, Any] = {}
     try:
@@ -43,7 +43,7 @@ def _plain(part: dict[str, Any]) -> dict[str, Any]:
     return {"logical" if k == "logicalType" else k: v for k, v in part.items() if k != "default"}
 
 
-def _field(schema: Any, named: dict[str, Any], name: str, depth: int) -> Field:
+def _field(schema: Any, named: dict[str, Any], name: str, depth: int) -> ConnectField:
     """Refuse types that are recursive or have no bytes, which a payload could repeat endlessly."""
     if isinstance(schema, list):
         (schema,) = (each for each in schema if each != "null")
@@ -59,7 +59,7 @@ def _field(schema: Any, named: dict[str, Any], name: str, depth: int) -> Field:
         _field(schema[part], named, name, depth + 1) if part in schema else None
         for part in ("items", "values")
     )
-    return Field(
+    return ConnectField(
         schema.get("connect.type") or _TYPES.get(schema["type"], schema["type"]),
         schema.get("connect.name") or _NAMES.get(schema.get("logical"), schema.get("name")),
         name,

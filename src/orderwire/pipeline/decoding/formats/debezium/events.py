@@ -16,10 +16,10 @@ import pyarrow.compute as pc
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.advice import NO_KEY
-from orderwire.pipeline.decoding.encodings.columns import Reader
+from orderwire.pipeline.decoding.encodings.columns import PayloadReader
 from orderwire.pipeline.decoding.encodings.framing import Framing, Grouper
-from orderwire.pipeline.decoding.encodings.payloads import Group, PayloadDecoder
-from orderwire.pipeline.decoding.formats.base import Rows
+from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder, SchemaGroup
+from orderwire.pipeline.decoding.formats.base import DecodedRows
 from orderwire.pipeline.decoding.formats.debezium import values
 from orderwire.pipeline.decoding.formats.debezium.marks import (
     CHANGE,
@@ -33,14 +33,14 @@ from orderwire.pipeline.decoding.formats.debezium.marks import (
 )
 from orderwire.pipeline.decoding.formats.debezium.values import (
     INVALID,
+    ConnectField,
     Convert,
-    Field,
-    InexactError,
+    InexactValueError,
 )
 from orderwire.pipeline.decoding.json_text import to_sorted_json
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.name_columns import header_arrays
-from orderwire.pipeline.decoding.notes import Note, NoteKind
+from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.source_columns import Sourced
 from orderwire.pipeline.decoding.values import UndecodableError, to_json
 from orderwire.pipeline.errors import LakeError
@@ -97,7 +97,7 @@ _bare_key = msgspec.json.Decoder(dict[str, Any], float_hook=Decimal).decode
 class _Layout:
     """One schema of keys or of events. JSON may have none."""
 
-    schema: Field | None
+    schema: ConnectField | None
     declared: Kind
     parse: Callable[[bytes], Any] | None = None
     _key: dict[str, Convert] = field(default_factory=dict)
@@ -107,17 +107,17 @@ class _Layout:
         if name not in self._key:
             described = (f for f in (self.schema.fields if self.schema else ()) if f.field == name)
             declared = values.declared_field(self.declared, name)
-            self._key[name] = values.as_key(next(described, Field("string")), declared)
+            self._key[name] = values.as_key(next(described, ConnectField("string")), declared)
         return None if value is None else self._key[name](value)
 
     @cached_property
-    def fields(self) -> list[Field]:
+    def fields(self) -> list[ConnectField]:
         assert self.schema
         (after,) = (each for each in self.schema.fields if each.field == "after")
         return after.fields
 
     @cached_property
-    def columns(self) -> dict[str, values.Column]:
+    def columns(self) -> dict[str, values.ChangeColumn]:
         return {
             each.field: values.column_of(each, values.declared_field(self.declared, each.field))
             for each in self.fields
@@ -154,7 +154,7 @@ class _Layout:
                     marks[name] = UNAVAILABLE
                 elif convert := converts[name]:
                     after[name] = convert(value)
-            except InexactError as error:
+            except InexactValueError as error:
                 after[name] = error.nearest
                 marks[name] = error.reason
             except INVALID:
@@ -163,7 +163,7 @@ class _Layout:
                 ) from None
         return marks
 
-    def reader(self, rows: list[Any]) -> Reader:
+    def reader(self, rows: list[Any]) -> PayloadReader:
         """Return a reader whose payloads are indexes of converted rows, as text."""
         kind = kinds.struct_of((name, each.kind) for name, each in self.columns.items())
 
@@ -171,7 +171,7 @@ class _Layout:
             chosen = indexes.cast(pa.string()).cast(pa.int64()).to_pylist()
             return pa.array([rows[at] for at in chosen], kinds.arrow_type(kind))
 
-        return Reader(kind, read)
+        return PayloadReader(kind, read)
 
 
 _Source = _Layout | str | None
@@ -194,7 +194,7 @@ class _Batch:
 
 
 @dataclass(frozen=True)
-class Changes:
+class ChangeDecoder:
     """Decodes the records of a change feed."""
 
     declared: Kind
@@ -207,7 +207,7 @@ class Changes:
 
     def __call__(
         self, records: pa.RecordBatch, grouper: Grouper, decoder: PayloadDecoder
-    ) -> Rows | None:
+    ) -> DecodedRows | None:
         """Decode a batch of change events. Raises LakeError for a truncation.
 
         Returns None if the grouper lacks a schema.
@@ -295,7 +295,7 @@ class Changes:
     def _json(self, schema: msgspec.Raw) -> _Layout:
         text = bytes(schema)
         if (layout := self._layouts.get(text)) is None:
-            described = msgspec.json.decode(text or b"null", type=Field | None)
+            described = msgspec.json.decode(text or b"null", type=ConnectField | None)
             layout = self._layouts[text] = _Layout(described, self.declared)
         return layout
 
@@ -443,11 +443,12 @@ def _changed(
     reasons: dict[int, str],
     keys: pa.Array,
     *types: pa.Array,
-) -> Rows:
+) -> DecodedRows:
     """Fit the rows into the table's columns, which they may widen."""
     groups = [
-        Group(
-            each.reader(batch.rows) if each and each.schema else Reader(kinds.EMPTY), np.array(at)
+        SchemaGroup(
+            each.reader(batch.rows) if each and each.schema else PayloadReader(kinds.EMPTY),
+            np.array(at),
         )
         for each, at in batch.layouts.items()
     ]
@@ -457,13 +458,13 @@ def _changed(
     columns = {name.lower(): column for name, (column, _) in decoder.kind.fields.items()}
     columns |= {name: column for name, (column, _) in decoder.kind.fields.items()}
     notes = Counter(
-        Note(NoteKind.KEYED_BY, to_json(sorted(each)).decode()) for each in batch.key_columns
+        Remark(NoteKind.KEYED_BY, to_json(sorted(each)).decode()) for each in batch.key_columns
     )
-    notes[Note(NoteKind.KEYLESS)] = sum(reason == NO_KEY for reason in reasons.values())
+    notes[Remark(NoteKind.KEYLESS)] = sum(reason == NO_KEY for reason in reasons.values())
     for layout, listed in ((each, at) for each, at in batch.layouts.items() if each):
-        notes[Note(NoteKind.SCHEMALESS)] += 0 if layout.schema else len(listed)
+        notes[Remark(NoteKind.SCHEMALESS)] += 0 if layout.schema else len(listed)
         present = {columns.get(name, columns.get(name.lower())) for name in layout.converts}
-        notes.update(Note(NoteKind.ABSENT, each) for each in {*columns.values()} - present)
+        notes.update(Remark(NoteKind.ABSENT, each) for each in {*columns.values()} - present)
     columns[WHOLE_ROW] = WHOLE_ROW
     marks: list[Any] = [None] * len(records)
     altered = np.zeros(len(records), bool)
@@ -472,9 +473,9 @@ def _changed(
         if at not in reasons and (known := [each for each in named if each[0] is not None]):
             marks[at] = known
             unavailable = sum(why.startswith(UNAVAILABLE) for _, why in known)
-            notes[Note(NoteKind.INCOMPLETE)] += unavailable > 0
+            notes[Remark(NoteKind.INCOMPLETE)] += unavailable > 0
             altered[at] = unavailable < len(known)
-    notes[Note(NoteKind.ALTERED)] = int(altered.sum())
+    notes[Remark(NoteKind.ALTERED)] = int(altered.sum())
     kept = np.delete(np.arange(len(records)), list(reasons))
     lossy = fields["_raw"].is_valid().to_numpy() | altered[kept]
     raw = records["value"].take(pa.array(kept, mask=~lossy))
@@ -483,7 +484,7 @@ def _changed(
     events = pc.if_else(deleted, None, records["value"])
     records = records.set_column(records.schema.get_field_index("value"), "value", events)
     records = records.append_column(INEXACT, pa.array(marks, INEXACT.type))
-    rows = Rows(
+    rows = DecodedRows(
         fields=fields.set_column(fields.num_columns - 1, "_raw", raw),
         records=records.append_column(CHANGE, pa.array(batch.changes, CHANGE.type)),
         types=[*types],

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 import pyarrow as pa
 
 from orderwire.pipeline.decoding import kinds
-from orderwire.pipeline.decoding.formats.base import PayloadFormat, Rows
-from orderwire.pipeline.decoding.formats.debezium.events import Changes
+from orderwire.pipeline.decoding.formats.base import DecodedRows, PayloadFormat
+from orderwire.pipeline.decoding.formats.debezium.events import ChangeDecoder
 from orderwire.pipeline.decoding.formats.debezium.marks import CHANGE, INEXACT
 
 
@@ -21,8 +21,10 @@ class Debezium(PayloadFormat):
         if not self.key_framing and self.value_framing == "confluent":
             self.key_framing = "confluent"
         declared = kinds.declared_part(kinds.as_frozen(self.decoder.kind, frozen=False))
-        self._changes = Changes(declared, self.value_framing, self.key_framing, mirrors=self.upsert)
+        self._changes = ChangeDecoder(
+            declared, self.value_framing, self.key_framing, mirrors=self.upsert
+        )
 
-    def decode(self, records: pa.RecordBatch) -> Rows | None:
+    def decode(self, records: pa.RecordBatch) -> DecodedRows | None:
         """See `PayloadFormat.decode`. Raises LakeError if an upsert is a truncation."""
         return self._changes(records, self.grouper, self.decoder)

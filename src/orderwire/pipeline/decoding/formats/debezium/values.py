@@ -71,30 +71,30 @@ _OUT_OF_RANGE, _ROUNDED = "out of range", "rounded"
 _EXACT = Context(MAX_PREC)
 
 Convert = Callable[[Any], Any]
-"""Takes a value other than null. Raises InexactError, or one of `INVALID`."""
+"""Takes a value other than null. Raises InexactValueError, or one of `INVALID`."""
 INVALID = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError)
 
 
-class Field(msgspec.Struct):
+class ConnectField(msgspec.Struct):
     """A schema of Kafka Connect, as its JSON converter writes it."""
 
     type: str
     name: str | None = None
     field: str = ""
     parameters: dict[str, str] = {}
-    fields: "list[Field]" = []
-    items: "Field | None" = None
-    values: "Field | None" = None
+    fields: "list[ConnectField]" = []
+    items: "ConnectField | None" = None
+    values: "ConnectField | None" = None
 
 
-class Column(NamedTuple):
+class ChangeColumn(NamedTuple):
     """The type of a column, and how a record's values become its own."""
 
     kind: Kind
     convert: Convert
 
 
-class InexactError(Exception):
+class InexactValueError(Exception):
     """The column cannot hold a value."""
 
     def __init__(self, reason: str, nearest: Any = None) -> None:
@@ -107,34 +107,36 @@ def declared_field(struct: Kind, name: str) -> Kind:
     return (struct.fields.get(name) or next(spelled, ("", UNKNOWN)))[1]
 
 
-def column_of(field: Field, declared: Kind) -> Column:
+def column_of(field: ConnectField, declared: Kind) -> ChangeColumn:
     """Translate a schema. Raises one of `INVALID`."""
     if field.name in _TIMES:
         name, unit = _TIMES[field.name]
-        return Column(Kind(name), partial(_time, name, unit))
+        return ChangeColumn(Kind(name), partial(_time, name, unit))
     if field.name in (DECIMAL, _VARIABLE_DECIMAL):
         return _decimal_column(field, declared)
     if field.items:
         item = column_of(field.items, declared.element or UNKNOWN)
-        return Column(Kind("array", item.kind), partial(_array, item.convert))
+        return ChangeColumn(Kind("array", item.kind), partial(_array, item.convert))
     if field.values:
         item = column_of(field.values, declared.element or UNKNOWN)
-        return Column(Kind("map", item.kind), partial(_map, item.convert))
+        return ChangeColumn(Kind("map", item.kind), partial(_map, item.convert))
     if field.fields:
         parts = {f.field: column_of(f, declared_field(declared, f.field)) for f in field.fields}
         kind = kinds.struct_of((name, each.kind) for name, each in parts.items())
-        return Column(kind, partial(_struct, {name: each.convert for name, each in parts.items()}))
+        return ChangeColumn(
+            kind, partial(_struct, {name: each.convert for name, each in parts.items()})
+        )
     match field.type:
         case "float" | "float32":
-            return Column(Kind("float"), float)
+            return ChangeColumn(Kind("float"), float)
         case "double" | "float64":
-            return Column(Kind("double"), float)
+            return ChangeColumn(Kind("double"), float)
         case "bytes":
-            return Column(Kind("binary"), _bytes)
+            return ChangeColumn(Kind("binary"), _bytes)
         case "string" if declared.name == "decimal":
-            return Column(Kind("string"), _finite)
+            return ChangeColumn(Kind("string"), _finite)
     name, python = _PLAIN[field.type]
-    return Column(Kind(name), partial(_checked, python))
+    return ChangeColumn(Kind(name), partial(_checked, python))
 
 
 def as_plain_json(declared: Kind) -> Convert | None:
@@ -150,7 +152,7 @@ def as_plain_json(declared: Kind) -> Convert | None:
     return None
 
 
-def as_key(field: Field, declared: Kind) -> Convert:
+def as_key(field: ConnectField, declared: Kind) -> Convert:
     """Return what makes a key's value independent of its encoding, scale and unit."""
     if field.name in _TIMES:
         return partial(_key_time, *_TIMES[field.name])
@@ -171,7 +173,7 @@ def _finite_key(value: float) -> float | str:
 def _key_time(name: str, unit: int, value: Any) -> Any:
     try:
         nanos = _nanoseconds(unit, value)
-    except InexactError as error:
+    except InexactValueError as error:
         return value if error.reason == _OUT_OF_RANGE else error.reason
     return nanos // _DAY if name == "date" else _normalized(Decimal(nanos).scaleb(-3, _EXACT))
 
@@ -194,7 +196,7 @@ def _bytes(value: bytes | str) -> bytes:
 
 def _finite(value: Any) -> Any:
     if type(value) is str and value in _NOT_FINITE:
-        raise InexactError(_NOT_FINITE[value])
+        raise InexactValueError(_NOT_FINITE[value])
     return value
 
 
@@ -204,11 +206,11 @@ def _each(converts: Any, values: Any, collect: Convert) -> Any:
     for convert, value in zip(converts, values, strict=True):
         try:
             converted.append(None if value is None else convert(value))
-        except InexactError as error:
+        except InexactValueError as error:
             converted.append(error.nearest)
             reason = error.reason
     if reason:
-        raise InexactError(reason, collect(converted))
+        raise InexactValueError(reason, collect(converted))
     return collect(converted)
 
 
@@ -226,7 +228,7 @@ def _struct(fields: dict[str, Convert], value: Any) -> Any:
     return _each(fields.values(), parts, lambda v: dict(zip(fields, v, strict=True)))
 
 
-def _decimal_column(field: Field, declared: Kind) -> Column:
+def _decimal_column(field: ConnectField, declared: Kind) -> ChangeColumn:
     scale = int(field.parameters["scale"]) if field.name == DECIMAL else 0
     precision = int(field.parameters.get(PRECISION, DECIMAL_DIGITS))
     # Debezium reads PostgreSQL's negative scales as large ones, and pads the value to match.
@@ -235,18 +237,18 @@ def _decimal_column(field: Field, declared: Kind) -> Column:
     else:
         precision, places = max(precision - min(scale, 0), scale), max(scale, 0)
     if precision > DECIMAL_DIGITS or declared.name == "string":
-        return Column(Kind("string"), lambda value: format(_exact(scale, value), "f"))
+        return ChangeColumn(Kind("string"), lambda value: format(_exact(scale, value), "f"))
     context, unit = Context(precision, traps=[]), Decimal(1).scaleb(-places)
 
     def convert(value: Any) -> Decimal:
         nearest = context.quantize(exact := _exact(scale, value), unit)
         if nearest.is_nan():
-            raise InexactError(_OUT_OF_RANGE)
+            raise InexactValueError(_OUT_OF_RANGE)
         if nearest != exact:
-            raise InexactError(_ROUNDED, nearest)
+            raise InexactValueError(_ROUNDED, nearest)
         return nearest
 
-    return Column(Kind("decimal", digits=(precision, places)), convert)
+    return ChangeColumn(Kind("decimal", digits=(precision, places)), convert)
 
 
 def _exact(scale: int, value: Any) -> Decimal:
@@ -264,10 +266,10 @@ def _time(name: str, unit: int, value: Any) -> int:
     """Return days for a date, and otherwise microseconds."""
     nanos = _nanoseconds(unit, value)
     if name != "long" and not _FIRST <= nanos < _END:
-        raise InexactError(_OUT_OF_RANGE)
+        raise InexactValueError(_OUT_OF_RANGE)
     count, rest = divmod(nanos, _DAY if name == "date" else 1_000)
     if rest:
-        raise InexactError(_ROUNDED, count)
+        raise InexactValueError(_ROUNDED, count)
     return count
 
 
@@ -281,18 +283,18 @@ def _nanoseconds(unit: int, value: Any) -> int:
     """Return the time since 1970 or midnight of a number, of text, or of a struct of its parts."""
     if type(value) is int and unit:
         if abs(value) > _INFINITE_COUNT:
-            raise InexactError("infinity" if value > 0 else "-infinity")
+            raise InexactValueError("infinity" if value > 0 else "-infinity")
         if unit == _DAY and value in _INFINITE_DAYS:
-            raise InexactError(_INFINITE_DAYS[value])
+            raise InexactValueError(_INFINITE_DAYS[value])
         return value * unit
     parts = value if type(value) is dict else _iso_parts(_finite(value))
     _finite(parts.get("specialValue"))
     days = 0
     if (year := parts.get("year")) is not None:
         if abs(year) in _INFINITE_YEARS:
-            raise InexactError("infinity" if year > 0 else "-infinity")
+            raise InexactValueError("infinity" if year > 0 else "-infinity")
         if not date.min.year <= year <= date.max.year:
-            raise InexactError(_OUT_OF_RANGE)
+            raise InexactValueError(_OUT_OF_RANGE)
         days = date(year, parts["month"], parts["day"]).toordinal() - _EPOCH
     hour, minute, second, nanos, offset = (
         parts.get(name) or 0 for name in ("hour", "minute", "second", "nanos", "offsetSeconds")

@@ -21,7 +21,7 @@ import msgspec
 
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.persistence.records import HEADER, correction_of, decode_header
-from orderwire.persistence.sparkplug import MODULUS, NEAR, ORDER_HEADER, REORDER_S, Order
+from orderwire.persistence.sparkplug import MODULUS, NEAR, ORDER_HEADER, REORDER_S, SparkplugOrder
 from orderwire.pipeline.decoding.formats.sparkplug.order import WINDOW_NS, Arrival, precedes
 from orderwire.pipeline.decoding.formats.sparkplug.payloads import parse
 from orderwire.pipeline.decoding.values import UndecodableError
@@ -33,7 +33,7 @@ _MESSAGE_TYPES = (*LIFECYCLE, "NDATA", "DDATA", "NCMD", "DCMD")
 _AT = attrgetter("at")
 
 
-class Origin(NamedTuple):
+class TopicLevels(NamedTuple):
     """The levels of a Sparkplug topic, as Orderwire spells them."""
 
     prefix: str
@@ -50,17 +50,17 @@ class Origin(NamedTuple):
         return "/".join(filter(None, (self.prefix, self.group, message_type, self.node, device)))
 
 
-def origin_of(topic: str) -> Origin | None:
+def origin_of(topic: str) -> TopicLevels | None:
     """Parse a topic's name; None if it is not Sparkplug's."""
     before, namespace, rest = f"/{topic}".rpartition(f"/{NAMESPACE}/")
     prefix = (before + namespace).strip("/")
     match rest.split("/") if namespace else ():
         case ["STATE", host]:
-            return Origin(prefix, None, "STATE", host, None)
+            return TopicLevels(prefix, None, "STATE", host, None)
         case [group, kind, node] if kind in _MESSAGE_TYPES and kind.startswith("N"):
-            return Origin(prefix, group, kind, node, None)
+            return TopicLevels(prefix, group, kind, node, None)
         case [group, kind, node, device] if kind in _MESSAGE_TYPES and kind.startswith("D"):
-            return Origin(prefix, group, kind, node, device)
+            return TopicLevels(prefix, group, kind, node, device)
     return None
 
 
@@ -72,7 +72,7 @@ def arrival(header: bytes | None, timestamp_ms: int | None, sent_ms: int) -> Arr
     return (timestamp_ms or 0) * NS_PER_MS, 0, sent_ms
 
 
-class Definition(msgspec.Struct, frozen=True, array_like=True):
+class MetricDefinition(msgspec.Struct, frozen=True, array_like=True):
     """A metric in a birth message."""
 
     template: str
@@ -89,51 +89,53 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     is_definition: bool = False
 
 
-class Event(msgspec.Struct, frozen=True, array_like=True):
+class NodeEvent(msgspec.Struct, frozen=True, array_like=True):
     """A birth or a death, or the record that is compared with these."""
 
     at: Arrival
     session: int | None = None
     """The metric `bdSeq`, which ties a node's death to its birth."""
     metrics: str = ""
-    """The key in `History.metrics`. Empty for a birth that is unreadable or was deleted."""
+    """The key in `BirthHistory.metrics`. Empty for a birth that is unreadable or was deleted."""
     seq: int | None = None
     order: str | None = None
-    """The bridge's `Order`."""
+    """The bridge's `SparkplugOrder`."""
 
 
-def event_at(payload: Any, headers: Mapping[str, bytes | None], timestamp_ms: int | None) -> Event:
+def event_at(
+    payload: Any, headers: Mapping[str, bytes | None], timestamp_ms: int | None
+) -> NodeEvent:
     """Return what places a record among the messages of its node."""
     seq = payload.seq % MODULUS if payload.HasField("seq") else None
     order = (headers.get(ORDER_HEADER) or b"").decode(errors="replace") or None
-    return Event(
+    return NodeEvent(
         arrival(headers.get(HEADER), timestamp_ms, payload.timestamp), None, "", seq, order
     )
 
 
-class History(msgspec.Struct):
+class BirthHistory(msgspec.Struct):
     """The events of one topic, also those that the broker has deleted since they were read."""
 
     version: int = 1
     topic_id: str | None = None
     ends: dict[int, int] = {}
     """The next offset to read, per partition."""
-    events: list[Event] = []
+    events: list[NodeEvent] = []
     """In the order of arrival."""
-    metrics: dict[str, list[Definition]] = {}
+    metrics: dict[str, list[MetricDefinition]] = {}
     """By digest, because most births repeat the previous one."""
     reads_latin1: bool = False
     """False if release 0.4.0 saved it, to which a birth with such text was unreadable."""
     reads_parameters: bool = False
     """False if release 0.5.0 or earlier saved it, without the types of template parameters."""
 
-    def event_of(self, value: bytes, headers: Iterable[Any], timestamp_ms: int) -> Event:
+    def event_of(self, value: bytes, headers: Iterable[Any], timestamp_ms: int) -> NodeEvent:
         """Describe a record, and add its metrics."""
         named = dict(headers)
         try:
             payload, _ = parse(value)
         except UndecodableError:
-            return Event(arrival(named.get(HEADER), timestamp_ms, 0))
+            return NodeEvent(arrival(named.get(HEADER), timestamp_ms, 0))
         defined = list(_definitions(payload.metrics, ""))
         digest = hashlib.sha256(msgspec.json.encode(defined)).hexdigest()[:32]
         self.metrics[digest] = defined
@@ -141,7 +143,7 @@ class History(msgspec.Struct):
         event = event_at(payload, named, timestamp_ms)
         return msgspec.structs.replace(event, session=next(sessions, None), metrics=digest)
 
-    def count_before(self, message: Event) -> int:
+    def count_before(self, message: NodeEvent) -> int:
         """Return how many events were sent before a message. One topic keeps its order."""
         arrived_ns = message.at[0]
         count = bisect_left(self.events, (arrived_ns + WINDOW_NS + 1,), key=_AT)
@@ -149,7 +151,7 @@ class History(msgspec.Struct):
             count -= 1
         return count
 
-    def precedes(self, index: int, message: Event) -> bool:
+    def precedes(self, index: int, message: NodeEvent) -> bool:
         """Return whether an event was sent before a message."""
         event = self.events[index]
         # A clock that stands still, or counts whole seconds, gives equal times to distant messages.
@@ -158,13 +160,13 @@ class History(msgspec.Struct):
             return True  # no earlier event could describe the message
         return precedes(event, message, trusts_seq=bool(is_fine) or index == 0)
 
-    def between(self, after: Arrival, before: Arrival) -> list[Event]:
+    def between(self, after: Arrival, before: Arrival) -> list[NodeEvent]:
         """Return the events that arrived strictly between two times."""
         start = bisect_right(self.events, after, key=_AT)
         return self.events[start : bisect_left(self.events, before, key=_AT)]
 
 
-def _definitions(metrics: Iterable[Any], template: str) -> Iterator[Definition]:
+def _definitions(metrics: Iterable[Any], template: str) -> Iterator[MetricDefinition]:
     for each in metrics:
         if each.name:
             name = f"{template}/{each.name}" if template else each.name
@@ -173,7 +175,7 @@ def _definitions(metrics: Iterable[Any], template: str) -> Iterator[Definition]:
             alias = each.alias if each.HasField("alias") else None
             own = each.template
             parameters = {parameter.name: parameter.datatype for parameter in own.parameters}
-            yield Definition(
+            yield MetricDefinition(
                 *(template, name, alias, each.datatype, types),
                 *(parameters, own.template_ref, own.is_definition),
             )
@@ -188,13 +190,13 @@ class Birth:
     problem: str
     """Why an alias or a name is not among them."""
     sent_ms: int | None = None
-    by_name: dict[str, Definition] = field(default_factory=dict)
-    by_alias: dict[tuple[str, int], Definition | None] = field(default_factory=dict)
+    by_name: dict[str, MetricDefinition] = field(default_factory=dict)
+    by_alias: dict[tuple[str, int], MetricDefinition | None] = field(default_factory=dict)
     """By template instance and alias; None if several metrics have it."""
-    templates: dict[str, Definition] = field(default_factory=dict)
+    templates: dict[str, MetricDefinition] = field(default_factory=dict)
     """The template definitions of the node's birth."""
 
-    def parameter_types(self, instance: Definition | None, reference: str) -> dict[str, int]:
+    def parameter_types(self, instance: MetricDefinition | None, reference: str) -> dict[str, int]:
         """Return the data types of a template instance's parameters."""
         template = self.templates.get(reference or (instance.reference if instance else ""))
         sources = (each.parameters.items() for each in (template, instance) if each)
@@ -205,17 +207,17 @@ class Birth:
 class Lifecycle:
     """The births and deaths of one node or device."""
 
-    origin: Origin
-    histories: dict[str, History]
+    origin: TopicLevels
+    histories: dict[str, BirthHistory]
     """By message type."""
-    _latest: tuple[Event, Birth] | None = None
+    _latest: tuple[NodeEvent, Birth] | None = None
     """The birth that was last looked up, kept because consecutive records mostly share one."""
 
-    def birth_of(self, record: Event) -> Birth:
+    def birth_of(self, record: NodeEvent) -> Birth:
         """Return the birth that was in effect when a record was sent."""
         is_command = self.origin.message_type.endswith("CMD")
         if is_command:  # its number and time are those of a host application
-            record = Event(record.at)
+            record = NodeEvent(record.at)
         kind = "NBIRTH" if self.origin.device is None else "DBIRTH"
         nodes, births = self.histories["NBIRTH"], self.histories[kind]
         sessions = self._session_of(record)
@@ -249,15 +251,15 @@ class Lifecycle:
             self._latest = event, birth
         return self._latest[1]
 
-    def _session_of(self, message: Event) -> int:
+    def _session_of(self, message: NodeEvent) -> int:
         """Return how many NBIRTH messages were sent before a message."""
         nodes = self.histories["NBIRTH"]
         count = nodes.count_before(message)
-        if message.order == Order.OLD:
+        if message.order == SparkplugOrder.OLD:
             return min(count, max(0, bisect_right(nodes.events, message.at, key=_AT) - 1))
         return count
 
-    def _end(self, index: int, sessions: int, record: Event) -> str | None:
+    def _end(self, index: int, sessions: int, record: NodeEvent) -> str | None:
         """Return the type of a message that has made a birth obsolete before a record."""
         nodes = self.histories["NBIRTH"].events
         if self.origin.device is None:
@@ -269,7 +271,7 @@ class Lifecycle:
             if self._session_of(birth) < sessions:
                 return "NBIRTH"
         # The will of an earlier connection can arrive after the new birth.
-        node = nodes[sessions - 1] if sessions else Event(record.at)
+        node = nodes[sessions - 1] if sessions else NodeEvent(record.at)
         for death in self.histories["NDEATH"].between(birth.at, record.at):
             is_own = None in (node.session, death.session) or node.session == death.session
             if is_own and not _was_overtaken(record, death, node):
@@ -277,16 +279,16 @@ class Lifecycle:
         return None
 
 
-def _was_overtaken(record: Event, will: Event, birth: Event) -> bool:
+def _was_overtaken(record: NodeEvent, will: NodeEvent, birth: NodeEvent) -> bool:
     """Return whether a record after a will continues its session, and not one without a birth."""
     if record.seq is None or record.at[0] - will.at[0] > REORDER_S * NS_PER_S:
         return False
-    if birth.order is not None and record.order != Order.EARLY:
+    if birth.order is not None and record.order != SparkplugOrder.EARLY:
         return True
     return birth.order is None and record.seq >= NEAR
 
 
-def lifecycle_of(topic: str, history_of: Callable[[str], History]) -> Lifecycle | None:
+def lifecycle_of(topic: str, history_of: Callable[[str], BirthHistory]) -> Lifecycle | None:
     """Return the births and deaths that concern a topic; None if it is not Sparkplug's."""
     if (origin := origin_of(topic)) is None:
         return None

@@ -8,7 +8,7 @@ millisecond by `seq`. The bridge sees all of a node's numbers, so its verdict li
 from typing import Protocol
 
 from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.sparkplug import CLOCK_STEP_MS, MODULUS, NEAR, Order
+from orderwire.persistence.sparkplug import CLOCK_STEP_MS, MODULUS, NEAR, SparkplugOrder
 
 WINDOW_NS = CLOCK_STEP_MS * NS_PER_MS
 """Messages that arrive further apart were sent in that order."""
@@ -17,7 +17,7 @@ Arrival = tuple[int, int, int]
 """The log's time in nanoseconds, the number within a bridge's burst, and the payload's time."""
 
 
-class Sent(Protocol):
+class NodeMessage(Protocol):
     """A message of a node or of one of its devices."""
 
     @property
@@ -30,10 +30,10 @@ class Sent(Protocol):
 
     @property
     def order(self) -> str | None:
-        """The bridge's `Order`, if it gave one."""
+        """The bridge's `SparkplugOrder`, if it gave one."""
 
 
-def precedes(event: Sent, message: Sent, *, trusts_seq: bool) -> bool:
+def precedes(event: NodeMessage, message: NodeMessage, *, trusts_seq: bool) -> bool:
     """Return whether a birth or a death was sent before another message.
 
     `trusts_seq` lets `seq` decide between equal times even if no bridge has checked the order.
@@ -41,7 +41,7 @@ def precedes(event: Sent, message: Sent, *, trusts_seq: bool) -> bool:
     arrived_first = event.at <= message.at
     if event.seq is None or message.seq is None or abs(event.at[0] - message.at[0]) > WINDOW_NS:
         return arrived_first
-    if event.order == Order.NEXT and message.order in (None, Order.NEXT):
+    if event.order == SparkplugOrder.NEXT and message.order in (None, SparkplugOrder.NEXT):
         return arrived_first
     if event.at[2] and message.at[2] and 0 < abs(event.at[2] - message.at[2]) <= CLOCK_STEP_MS:
         return event.at[2] < message.at[2]
@@ -49,9 +49,12 @@ def precedes(event: Sent, message: Sent, *, trusts_seq: bool) -> bool:
         return arrived_first
     ahead = (message.seq - event.seq) % MODULUS
     if arrived_first:
-        return message.order == Order.EARLY or ahead < MODULUS - NEAR
+        return message.order == SparkplugOrder.EARLY or ahead < MODULUS - NEAR
     if event.order is None:
         return 0 < ahead < MODULUS // 2
-    if event.order == Order.EARLY or message.order not in (Order.EARLY, Order.LATE):
+    if event.order == SparkplugOrder.EARLY or message.order not in (
+        SparkplugOrder.EARLY,
+        SparkplugOrder.LATE,
+    ):
         return False
-    return 0 < ahead < (NEAR if message.order == Order.LATE else MODULUS // 2)
+    return 0 < ahead < (NEAR if message.order == SparkplugOrder.LATE else MODULUS // 2)

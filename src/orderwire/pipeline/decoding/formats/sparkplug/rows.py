@@ -19,9 +19,9 @@ from orderwire.pipeline.decoding.formats.fixed import Expanded
 from orderwire.pipeline.decoding.formats.sparkplug.births import (
     NAMESPACE,
     Birth,
-    Definition,
-    History,
+    BirthHistory,
     Lifecycle,
+    MetricDefinition,
     event_at,
     lifecycle_of,
 )
@@ -89,7 +89,7 @@ class MetricRows:
     """Decodes the records of one topic, which is not Sparkplug's if it has no `lifecycle`."""
 
     lifecycle: Lifecycle | None
-    shared: dict[str, History] | None = None
+    shared: dict[str, BirthHistory] | None = None
     """Instead, by name, the births and deaths in a Kafka topic that is keyed by name."""
     _by_name: dict[str, Lifecycle | None] = field(default_factory=dict)
 
@@ -97,7 +97,9 @@ class MetricRows:
         if (shared := self.shared) is None:
             return self.lifecycle
         if (name := split_key(key)[0]) not in self._by_name:
-            self._by_name[name] = lifecycle_of(name, lambda each: shared.get(each) or History())
+            self._by_name[name] = lifecycle_of(
+                name, lambda each: shared.get(each) or BirthHistory()
+            )
         return self._by_name[name]
 
     def __call__(self, records: pa.RecordBatch) -> Expanded:
@@ -245,7 +247,7 @@ class _Message:
             if members:
                 yield from self.rows(members, name, row["timestamp"], own)
 
-    def _type_parameters(self, template: Any, defined: Definition | None) -> None:
+    def _type_parameters(self, template: Any, defined: MetricDefinition | None) -> None:
         """Fill in the missing data types of a template's parameters from the birth.
 
         Only a birth has to give them.

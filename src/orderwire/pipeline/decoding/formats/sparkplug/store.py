@@ -21,16 +21,16 @@ from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.names import kafka_name, split_key, topic_name
 from orderwire.pipeline.decoding.formats.sparkplug.births import (
     LIFECYCLE,
-    Event,
-    History,
+    BirthHistory,
     Lifecycle,
+    NodeEvent,
     lifecycle_of,
     origin_of,
 )
 from orderwire.pipeline.decoding.formats.sparkplug.payloads import DATATYPES
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.client import ReadLimits, TopicClient
-from orderwire.pipeline.log.names import Catalog
+from orderwire.pipeline.log.names import TopicCatalog
 from orderwire.pipeline.log.offsets import OffsetRange, refuse_unanswered
 from orderwire.tabular.locations import Location, put
 
@@ -39,13 +39,13 @@ EVENTS_MAX = 100_000
 """Per topic. Records that are older than all of them cannot be resolved."""
 
 
-class SharedHistory(History):
+class SharedHistory(BirthHistory):
     """The position in a Kafka topic that is keyed by name, and the events of its topics."""
 
-    topics: dict[str, History] = msgspec.field(default_factory=dict)
+    topics: dict[str, BirthHistory] = msgspec.field(default_factory=dict)
 
 
-H = TypeVar("H", bound=History)
+H = TypeVar("H", bound=BirthHistory)
 
 
 def read_lifecycle(client: TopicClient, table: Location, topic: str) -> Lifecycle | None:
@@ -54,16 +54,18 @@ def read_lifecycle(client: TopicClient, table: Location, topic: str) -> Lifecycl
     They are saved in the table's folder. They describe the log, so a restore needs no other ones.
     """
 
-    def history_of(name: str) -> History:
-        history = _load(file := history_file(table, name), History)
+    def history_of(name: str) -> BirthHistory:
+        history = _load(file := history_file(table, name), BirthHistory)
         if _update(client, kafka_name(name), history, {name: history}, lambda _: name):
             put(file, msgspec.json.encode(history), sync=True)
         return history
 
-    return lifecycle_of(topic_name(topic) or Catalog(client).names.get(topic) or "", history_of)
+    return lifecycle_of(
+        topic_name(topic) or TopicCatalog(client).names.get(topic) or "", history_of
+    )
 
 
-def read_shared(client: TopicClient, table: Location, topic: str) -> dict[str, History]:
+def read_shared(client: TopicClient, table: Location, topic: str) -> dict[str, BirthHistory]:
     """Like `read_lifecycle`, for all the topics in a shared Kafka topic."""
 
     def name_of(key: bytes | None) -> str:
@@ -86,8 +88,8 @@ def history_file(table: Location, name: str) -> Location:
 def _update(
     client: TopicClient,
     topic: str,
-    position: History,
-    histories: dict[str, History],
+    position: BirthHistory,
+    histories: dict[str, BirthHistory],
     name_of: Callable[[bytes | None], str],
 ) -> bool:
     """Add a Kafka topic's new records to the histories of their names; return if there are any."""
@@ -100,17 +102,19 @@ def _update(
     reread = any(_is_outdated(each, position) for each in histories.values())
     if ends == known and not reread:
         return False
-    added: dict[str, list[Event]] = defaultdict(list)
+    added: dict[str, list[NodeEvent]] = defaultdict(list)
     for where, (low, high) in bounds.items():
         start = known.get(where.partition, 0)
         for name, history in histories.items() if start < low else ():
             if history.events and (origin := origin_of(name)) and "BIRTH" in origin.message_type:
                 stamp, number, sent_ms = history.events[-1].at
-                added[name].append(Event((stamp, number, sent_ms + 1)))  # before the deleted ones
+                added[name].append(
+                    NodeEvent((stamp, number, sent_ms + 1))
+                )  # before the deleted ones
         wanted = OffsetRange(*where, start if low <= start <= high and not reread else low, high)
         for each in chain.from_iterable(client.read(wanted, ReadLimits())):
             if (name := name_of(each.key())) and (value := each.value()):
-                history = histories.setdefault(name, History())
+                history = histories.setdefault(name, BirthHistory())
                 added[name].append(
                     history.event_of(value, each.headers() or (), each.timestamp()[1])
                 )
@@ -126,7 +130,7 @@ def _update(
     return True
 
 
-def _is_outdated(history: History, position: History) -> bool:
+def _is_outdated(history: BirthHistory, position: BirthHistory) -> bool:
     """Return whether an earlier release has left out a part of these births."""
     if not position.reads_latin1 and not all(event.metrics for event in history.events):
         return True
@@ -134,7 +138,7 @@ def _is_outdated(history: History, position: History) -> bool:
     return not position.reads_parameters and "Template" in map(DATATYPES.get, types)
 
 
-def _newest(events: Iterable[Event]) -> list[Event]:
+def _newest(events: Iterable[NodeEvent]) -> list[NodeEvent]:
     return sorted(dict.fromkeys(events), key=lambda each: each.at)[-EVENTS_MAX:]
 
 

@@ -12,10 +12,10 @@ from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.formats.fixed import Expanded
 from orderwire.pipeline.decoding.formats.tags.bulk import Leaves
 from orderwire.pipeline.decoding.formats.tags.columns import READING
-from orderwire.pipeline.decoding.formats.tags.readings import REPLAYED, Message, Reading
+from orderwire.pipeline.decoding.formats.tags.readings import REPLAYED, TagMessage, TagReading
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.topics import spelt_topics
-from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
+from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
 from orderwire.pipeline.decoding.source_columns import Sourced, has_replay_mark, recorded_times
 
 _ATTRIBUTES = {
@@ -26,10 +26,10 @@ _ATTRIBUTES = {
     "quality": pa.string(),
     "time_us": pa.int64(),
 }
-"""Those of a `Reading`, in the order of the columns after `topic`."""
+"""Those of a `TagReading`, in the order of the columns after `topic`."""
 
 
-class Batch:
+class TagBatch:
     """Collects the readings of records that have the columns of `with_names`.
 
     Each record must be added or refused once.
@@ -45,7 +45,7 @@ class Batch:
         """Which records have been neither added nor refused."""
         self._settings = settings
         self._leaves: Leaves | None = None
-        self._readings: list[Reading] = []
+        self._readings: list[TagReading] = []
         self._record_of_reading: list[int] = []
         self._reasons: dict[int, str] = {}
         """By row, why a record was refused."""
@@ -56,18 +56,18 @@ class Batch:
         results: np.ndarray = distinct[self.topics.indices.to_numpy()]
         return results
 
-    def new_message(self, row: int) -> Message:
+    def new_message(self, row: int) -> TagMessage:
         """Return an empty message for a record."""
         settings = self._settings.for_topic(self.topics[row].as_py())
-        return Message(settings, int(self.recorded_us[row]), bool(self.is_replayed[row]))
+        return TagMessage(settings, int(self.recorded_us[row]), bool(self.is_replayed[row]))
 
-    def add(self, row: int, message: Message) -> None:
+    def add(self, row: int, message: TagMessage) -> None:
         """Take a record's readings."""
         self.is_left[row] = False
         self._readings += message.readings
         self._record_of_reading += [row] * len(message.readings)
         for name in message.wrong_times:
-            self.notes[Note(NoteKind.WRONG_TIME, name)] += 1
+            self.notes[Remark(NoteKind.WRONG_TIME, name)] += 1
 
     def add_leaves(self, leaves: Leaves) -> None:
         """Take the readings of all records that were read in bulk."""

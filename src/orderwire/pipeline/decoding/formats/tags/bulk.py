@@ -17,14 +17,14 @@ import pyarrow.compute as pc
 from orderwire.pipeline.decoding.formats.tags import documents
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.decoding.formats.tags.payloads import named_reader
-from orderwire.pipeline.decoding.formats.tags.readings import Message
+from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.values import (
     EXACT_CHARACTERS_MAX,
     NUMERAL,
     number_and_text,
 )
-from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes
+from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
 from orderwire.pipeline.decoding.time_fields import (
     MISSING,
     Zones,
@@ -64,7 +64,7 @@ class Leaves(NamedTuple):
     """`MISSING` where the payload states no usable time."""
 
 
-class BulkReader:
+class TagBulkReader:
     """Reads ordinary JSON payloads in bulk, and caches the tags of recent layouts."""
 
     def __init__(self, settings: TagSettings) -> None:
@@ -115,7 +115,7 @@ class BulkReader:
         return Leaves(records, tags, *self._values(tokens), times_us[records])
 
     def _parse_layout(self, layout: str) -> list[str] | None:
-        message = Message(self._settings)
+        message = TagMessage(self._settings)
         try:
             document = documents.parse(layout)
             if named_reader(document, topic="", settings=self._settings):
@@ -141,7 +141,7 @@ class BulkReader:
             times_us[row] = read_time(text, zone, unit, int(recorded_us[row]))
         is_usable = are_plausible(times_us, recorded_us)
         if wrong := int((is_stated & ~is_usable).sum()):
-            notes[Note(NoteKind.WRONG_TIME, name)] += wrong
+            notes[Remark(NoteKind.WRONG_TIME, name)] += wrong
         return np.where(is_usable, times_us, MISSING)
 
     def _values(self, tokens: pa.Array) -> tuple[pa.Array, pa.Array]:

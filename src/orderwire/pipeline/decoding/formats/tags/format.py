@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from orderwire.persistence.names import topic_name
 from orderwire.persistence.records import SCHEMA_HEADER
-from orderwire.pipeline.decoding.formats.base import Rows
+from orderwire.pipeline.decoding.formats.base import DecodedRows
 from orderwire.pipeline.decoding.formats.by_schema import value_groups
 from orderwire.pipeline.decoding.formats.fixed import Expanded, FixedColumns
 from orderwire.pipeline.decoding.formats.sparkplug import store
@@ -18,8 +18,8 @@ from orderwire.pipeline.decoding.formats.sparkplug.births import NAMESPACE, orig
 from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
 from orderwire.pipeline.decoding.formats.sparkplug.payloads import ForeignPayloadError
 from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
-from orderwire.pipeline.decoding.formats.tags.batches import Batch
-from orderwire.pipeline.decoding.formats.tags.bulk import BulkReader
+from orderwire.pipeline.decoding.formats.tags.batches import TagBatch
+from orderwire.pipeline.decoding.formats.tags.bulk import TagBulkReader
 from orderwire.pipeline.decoding.formats.tags.columns import READING, STORED
 from orderwire.pipeline.decoding.formats.tags.metrics import read_metrics
 from orderwire.pipeline.decoding.formats.tags.payloads import read_payload
@@ -29,7 +29,7 @@ from orderwire.pipeline.decoding.formats.tags.topics import with_names
 from orderwire.pipeline.decoding.formats.tags.typed import read_typed
 from orderwire.pipeline.decoding.kinds import Kind, Notation
 from orderwire.pipeline.decoding.name_columns import header_arrays
-from orderwire.pipeline.decoding.notes import Note, NoteKind
+from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.log.client import TopicClient
@@ -49,7 +49,7 @@ class Tags(FixedColumns):
 
     def __post_init__(self) -> None:
         self._settings = TagSettings.of(self.decoder.kind.notation)
-        self._bulk = BulkReader(self._settings)
+        self._bulk = TagBulkReader(self._settings)
 
     @classmethod
     def with_options(cls, declared: Kind, options: PayloadOptions) -> Kind:
@@ -80,16 +80,16 @@ class Tags(FixedColumns):
         """See `Sparkplug.read_contexts`."""
         return Sparkplug.read_contexts(client, folder, topics, shared)
 
-    def decode(self, records: pa.RecordBatch) -> Rows | None:
+    def decode(self, records: pa.RecordBatch) -> DecodedRows | None:
         """See `PayloadFormat.decode`."""
         return super().decode(with_names(records, shared=self.shared))
 
     def expand(self, records: pa.RecordBatch) -> Expanded | None:
         """See `FixedColumns.expand`. Each step takes some of the records that are left."""
-        batch = Batch(records, self._settings, self.decoder.notes)
+        batch = TagBatch(records, self._settings, self.decoder.notes)
         is_sparkplug = batch.by_topic(lambda topic: NAMESPACE in topic and bool(origin_of(topic)))
         if is_sparkplug.any() and not self.contexts:
-            self.decoder.notes[Note(NoteKind.NO_CONTEXT)] += 1
+            self.decoder.notes[Remark(NoteKind.NO_CONTEXT)] += 1
             return None
         self._read_sparkplug(batch, np.flatnonzero(is_sparkplug))
         self._read_typed(batch)
@@ -104,7 +104,7 @@ class Tags(FixedColumns):
         self._read_singly(batch, np.flatnonzero(batch.is_left))
         return batch.expanded()
 
-    def _read_sparkplug(self, batch: Batch, rows: np.ndarray) -> None:
+    def _read_sparkplug(self, batch: TagBatch, rows: np.ndarray) -> None:
         records = batch.records.select(["topic", "timestamp_ms", "key", "headers", "value"])
         for row, record in zip(rows.tolist(), records.take(rows).to_pylist(), strict=True):
             if not record["value"]:
@@ -120,7 +120,7 @@ class Tags(FixedColumns):
             else:
                 batch.add(row, message)
 
-    def _read_typed(self, batch: Batch) -> None:
+    def _read_typed(self, batch: TagBatch) -> None:
         records = batch.records
         if not len(header_arrays(records, SCHEMA_HEADER)[0]):
             return
@@ -136,7 +136,7 @@ class Tags(FixedColumns):
                     read_typed(message, payload, reader.definitions or [reader.schema], reader.fit)
                     batch.add(row, message)
 
-    def _read_singly(self, batch: Batch, rows: np.ndarray) -> None:
+    def _read_singly(self, batch: TagBatch, rows: np.ndarray) -> None:
         for row, topic, payload, recorded_us, is_replayed in zip(
             rows.tolist(),
             batch.topics.take(rows).cast(pa.string()).to_numpy(False),
@@ -151,7 +151,7 @@ class Tags(FixedColumns):
             batch.add(row, message)
 
 
-def _needs_topic(batch: Batch) -> np.ndarray:
+def _needs_topic(batch: TagBatch) -> np.ndarray:
     """Return a mask of the payloads whose tags may depend on their topic, which `bulk` ignores."""
     mask = batch.by_topic(is_device_topic)
     if mask.any():

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.decoding.formats.tags.paths import is_name, member
-from orderwire.pipeline.decoding.formats.tags.readings import Message
+from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 from orderwire.pipeline.decoding.formats.tags.values import bare_value
 
 TIME = "time"
@@ -77,7 +77,7 @@ def tag_of(measurement: str, tags: Iterable[tuple[str, str]], field: str) -> str
     return f"{path}{{{labels}}}" if labels else path
 
 
-def read(message: Message, text: str) -> None:
+def read(message: TagMessage, text: str) -> None:
     """Add a reading per field. Raises ValueError and LimitError."""
     unit = message.settings.unit_of(TIME)
     for point in points(text):

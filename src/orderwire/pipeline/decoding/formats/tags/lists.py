@@ -4,7 +4,7 @@ from typing import Any
 
 from orderwire.pipeline.decoding.formats.tags.documents import at, has_members
 from orderwire.pipeline.decoding.formats.tags.paths import element, is_name
-from orderwire.pipeline.decoding.formats.tags.readings import Message
+from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 from orderwire.pipeline.decoding.formats.tags.settings import Keys, TagList
 from orderwire.pipeline.decoding.formats.tags.values import GOOD, quality_of
 
@@ -24,7 +24,7 @@ def matches(shape: TagList, document: Any) -> bool:
     )
 
 
-def read(shapes: list[TagList], message: Message, document: Any) -> None:
+def read(shapes: list[TagList], message: TagMessage, document: Any) -> None:
     """Add the readings of the lists, and the rest of the document by its paths."""
     is_kepware = KEPWARE in shapes
     sent_us = message.time_of("timestamp", document.get("timestamp")) if is_kepware else None
@@ -38,7 +38,7 @@ def read(shapes: list[TagList], message: Message, document: Any) -> None:
     message.add_members("", document, sent_us)
 
 
-def _read_list(shape: TagList, message: Message, document: Any, sent_us: int | None) -> None:
+def _read_list(shape: TagList, message: TagMessage, document: Any, sent_us: int | None) -> None:
     time_name = ".".join(shape.time)
     unit = "" if shape is KEPWARE else message.settings.unit_of(time_name)
     items = _items(_take(document, shape.path) if shape.path else document)

@@ -6,7 +6,11 @@ from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
 from orderwire.pipeline.decoding.formats.tags import documents
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.decoding.formats.tags.paths import WHOLE, is_name
-from orderwire.pipeline.decoding.formats.tags.readings import NAMED_READINGS_MAX, REPLAYED, Message
+from orderwire.pipeline.decoding.formats.tags.readings import (
+    NAMED_READINGS_MAX,
+    REPLAYED,
+    TagMessage,
+)
 from orderwire.pipeline.decoding.formats.tags.typed import UNDECODED, as_document
 from orderwire.pipeline.decoding.formats.tags.values import quality_of
 
@@ -20,7 +24,7 @@ _COMMAND = "command"
 """The quality of a value that was sent to a device, and is therefore none of its readings."""
 
 
-def read_metrics(message: Message, decoder: MetricRows, record: dict[str, Any]) -> None:
+def read_metrics(message: TagMessage, decoder: MetricRows, record: dict[str, Any]) -> None:
     """Add a reading per metric.
 
     Raises:
@@ -40,7 +44,7 @@ def read_metrics(message: Message, decoder: MetricRows, record: dict[str, Any]) 
     message.finish()
 
 
-def _add_metric(message: Message, row: dict[str, Any]) -> None:
+def _add_metric(message: TagMessage, row: dict[str, Any]) -> None:
     if not is_name(tag := row.get("name", WHOLE)):
         raise LimitError
     others: dict[str, Any] = {

@@ -12,7 +12,7 @@ from typing import Any
 
 from orderwire.pipeline.decoding.formats.tags.documents import Numeral, has_members, is_objects
 from orderwire.pipeline.decoding.formats.tags.paths import is_name
-from orderwire.pipeline.decoding.formats.tags.readings import Message
+from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 from orderwire.pipeline.decoding.formats.tags.values import quality_of
 
 _WRITERS = ("DataSetWriterName", "DataSetWriterId")
@@ -80,7 +80,7 @@ def _is_bare_payload(members: dict[str, Any]) -> bool:
     )
 
 
-def read(topic: str, message: Message, document: Any) -> None:
+def read(topic: str, message: TagMessage, document: Any) -> None:
     """Add each field as `PUBLISHER.WRITER.FIELD`, and the headers' other members by their names."""
     for each in _objects(document):
         publisher = _publisher_of(each, topic)
@@ -101,7 +101,7 @@ def _publisher_of(header: dict[str, Any], topic: str) -> str:
     return str(stated) if is_name(stated) and stated != owner else _NO_PUBLISHER
 
 
-def _read_sample(message: Message, sample: dict[str, Any]) -> None:
+def _read_sample(message: TagMessage, sample: dict[str, Any]) -> None:
     """Add the readings of a sample from Azure's OPC Publisher.
 
     Servers of one model have the same node ids, so a tag names the server.
@@ -113,7 +113,7 @@ def _read_sample(message: Message, sample: dict[str, Any]) -> None:
     message.add_members(_tag_of(server, node), sample, sent_us)
 
 
-def _read_data_set(message: Message, publisher: str, header: dict[str, Any]) -> None:
+def _read_data_set(message: TagMessage, publisher: str, header: dict[str, Any]) -> None:
     has_payload = type(header.get("Payload")) is dict
     if not has_payload and header.keys().isdisjoint(_WRITERS):
         _read_fields(message, publisher, header, _NO_TIME, _NO_STATUS)
@@ -131,7 +131,11 @@ def _read_data_set(message: Message, publisher: str, header: dict[str, Any]) -> 
 
 
 def _read_fields(
-    message: Message, writer: str, fields: dict[str, Any], sent_us: int | None, status: str | None
+    message: TagMessage,
+    writer: str,
+    fields: dict[str, Any],
+    sent_us: int | None,
+    status: str | None,
 ) -> None:
     """Add the readings of a writer's fields.
 

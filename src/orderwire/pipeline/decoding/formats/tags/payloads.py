@@ -16,7 +16,7 @@ from orderwire.pipeline.decoding.formats.tags import (
     thingsboard,
 )
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
-from orderwire.pipeline.decoding.formats.tags.readings import NAMED_READINGS_MAX, Message
+from orderwire.pipeline.decoding.formats.tags.readings import NAMED_READINGS_MAX, TagMessage
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.values import bare_value
 from orderwire.pipeline.decoding.time_fields import MISSING
@@ -34,7 +34,7 @@ def read_payload(
     recorded_us: int = MISSING,
     *,
     is_replayed: bool = False,
-) -> Message:
+) -> TagMessage:
     """Return at least one reading, whatever the payload. Sparkplug needs `metrics` instead.
 
     Args:
@@ -46,7 +46,7 @@ def read_payload(
         is_replayed: Whether it is a retained value that a server has replayed.
     """
     settings = settings.for_topic(topic)
-    message = Message(settings, recorded_us, is_replayed)
+    message = TagMessage(settings, recorded_us, is_replayed)
     text = _text_of(payload or b"", settings.charset)
     if text is None:
         message.add_whole("", payload)
@@ -54,7 +54,7 @@ def read_payload(
         try:
             _read_structure(message, topic, text)
         except (ValueError, LimitError):
-            message = Message(settings, recorded_us, is_replayed)
+            message = TagMessage(settings, recorded_us, is_replayed)
         if not message.readings:
             message.add_whole("", bare_value(text))
     message.finish()
@@ -99,7 +99,7 @@ def _is_object(text: str) -> bool:
     return False
 
 
-def _read_structure(message: Message, topic: str, text: str) -> None:
+def _read_structure(message: TagMessage, topic: str, text: str) -> None:
     """Add the readings of JSON or line protocol. Raises ValueError and LimitError."""
     if len(text) > DIVIDED_CHARACTERS_MAX:
         raise LimitError
@@ -116,7 +116,7 @@ def _read_structure(message: Message, topic: str, text: str) -> None:
     message.check_expansion(text)
 
 
-def _read_leaves(message: Message, document: Any, text: str) -> None:
+def _read_leaves(message: TagMessage, document: Any, text: str) -> None:
     try:
         message.add("", document)
     except LimitError:
@@ -131,7 +131,7 @@ def _read_leaves(message: Message, document: Any, text: str) -> None:
 
 def named_reader(
     document: Any, topic: str, settings: TagSettings
-) -> Callable[[Message, Any], None] | None:
+) -> Callable[[TagMessage, Any], None] | None:
     """Return the reader of a document that names its readings. It takes the document apart.
 
     Only keys and nesting may decide this, because `bulk` replaces each leaf with 0.

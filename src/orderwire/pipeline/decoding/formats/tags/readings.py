@@ -30,7 +30,7 @@ REPLAYED = "replayed"
 """The quality of a value that is older than its record, and valid only at a time of its own."""
 
 
-class Reading(msgspec.Struct, gc=False):
+class TagReading(msgspec.Struct, gc=False):
     """A row of a tag table, without its topic."""
 
     tag: str
@@ -43,14 +43,14 @@ class Reading(msgspec.Struct, gc=False):
 
 
 @dataclass(slots=True)
-class Message:
+class TagMessage:
     """The readings of one payload. They are complete after `finish`."""
 
     settings: TagSettings
     recorded_us: int = MISSING
     is_replayed: bool = False
     readings_max: int = LEAVES_MAX
-    readings: list[Reading] = field(default_factory=list)
+    readings: list[TagReading] = field(default_factory=list)
     wrong_times: dict[str, str] = field(default_factory=dict)
     """The first unreadable or implausible value of each field that should have held a time."""
 
@@ -99,10 +99,10 @@ class Message:
             raise LimitError
         tag = storable(path) or WHOLE
         if type(value) is bytes:
-            self.readings.append(Reading(tag, None, None, time_us, quality, value))
+            self.readings.append(TagReading(tag, None, None, time_us, quality, value))
         else:
             number, text = number_and_text(value, comma=self.settings.decimal_comma)
-            self.readings.append(Reading(tag, number, text, time_us, quality))
+            self.readings.append(TagReading(tag, number, text, time_us, quality))
 
     def check_expansion(self, payload: str) -> None:
         """Raise LimitError if many readings repeat a long name."""
@@ -145,7 +145,7 @@ class Message:
             for each in self.readings:
                 each.quality = each.quality or REPLAYED
 
-    def _use_as_time(self, stated: Reading, name: str) -> bool:
+    def _use_as_time(self, stated: TagReading, name: str) -> bool:
         if stated.time_us is not None:
             return False
         time_us = self.time_of(name, as_sent(stated), self.settings.unit_of(name))
@@ -159,7 +159,7 @@ class Message:
         return True
 
 
-def as_sent(reading: Reading) -> str | None:
+def as_sent(reading: TagReading) -> str | None:
     """Return a reading's exact value as text."""
     if reading.text is not None or reading.number is None:
         return reading.text
@@ -170,7 +170,7 @@ def _is_waveform(elements: list[Any]) -> bool:
     return len(elements) >= WAVEFORM_ELEMENTS_MIN and dict not in map(type, elements)
 
 
-def _number_repeats(readings: list[Reading]) -> None:
+def _number_repeats(readings: list[TagReading]) -> None:
     """Append `#2`, `#3` and so on to the tag of a reading whose tag and time are taken.
 
     A reading without a time will get its record's, which may equal any other.

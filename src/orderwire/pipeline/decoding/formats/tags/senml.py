@@ -5,7 +5,7 @@ from typing import Any
 
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError, Numeral, is_objects
 from orderwire.pipeline.decoding.formats.tags.paths import WHOLE, element, is_name
-from orderwire.pipeline.decoding.formats.tags.readings import Message
+from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 from orderwire.pipeline.decoding.time_fields import SECOND
 
 _VALUES = ("v", "vs", "vb", "vd")
@@ -32,7 +32,7 @@ def _has_value(record: dict[str, Any]) -> bool:
     return "s" in record or not record.keys().isdisjoint(_VALUES)
 
 
-def read(message: Message, pack: list[dict[str, Any]]) -> None:
+def read(message: TagMessage, pack: list[dict[str, Any]]) -> None:
     """Add each value under its full name, and its unit and sum as `NAME.u` and `NAME.s`.
 
     One name may have several quantities. Those in another unit than the usual one, which is the
@@ -80,7 +80,7 @@ def _resolve(record: dict[str, Any], bases: dict[str, Any]) -> None:
             record[key] = Numeral(_DECIMALS.add(*terms))
 
 
-def _take_time(message: Message, record: dict[str, Any]) -> int | None:
+def _take_time(message: TagMessage, record: dict[str, Any]) -> int | None:
     stated = record.get("t", Numeral("0"))
     if type(stated) is not Numeral or not abs(float(stated)) < _RELATIVE_S_MAX:
         return message.take_time(record, "t")

@@ -4,7 +4,7 @@ from typing import Any
 
 from orderwire.pipeline.decoding.formats.tags.documents import has_members, is_objects
 from orderwire.pipeline.decoding.formats.tags.paths import is_name, member
-from orderwire.pipeline.decoding.formats.tags.readings import Message
+from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 
 GATEWAY_TOPIC = "v1/gateway/telemetry"
 """Here a sample may lack `ts`, or consist only of its values."""
@@ -39,7 +39,7 @@ def _is_timed(sample: dict[str, Any]) -> bool:
     return "ts" in sample and has_members(sample.get("values"))
 
 
-def read_device(message: Message, samples: Any, device: str = "") -> None:
+def read_device(message: TagMessage, samples: Any, device: str = "") -> None:
     """Add each value under its key."""
     for sample in samples if type(samples) is list else [samples]:
         time_us = message.take_time(sample, "ts")
@@ -50,7 +50,7 @@ def read_device(message: Message, samples: Any, device: str = "") -> None:
             message.add(device, sample, time_us)
 
 
-def read_gateway(topic: str, message: Message, document: dict[str, Any]) -> None:
+def read_gateway(topic: str, message: TagMessage, document: dict[str, Any]) -> None:
     """Add each value as `DEVICE.KEY`."""
     for device, samples in document.items():
         if is_name(device) and matches_gateway({device: samples}, topic):

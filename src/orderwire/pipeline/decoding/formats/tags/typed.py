@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError, Numeral, at
-from orderwire.pipeline.decoding.formats.tags.readings import Message
+from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 from orderwire.pipeline.decoding.time_fields import SECOND, is_plausible
 from orderwire.pipeline.decoding.values import UndecodableError, parse
 from orderwire.schemas import Schema, SchemaError, jsonable
@@ -18,7 +18,9 @@ UNDECODED = "(payload)"
 """The tag of a binary payload that the message's other readings do not hold completely."""
 
 
-def read_typed(message: Message, payload: bytes, definitions: Sequence[Schema], fit: Fit) -> None:
+def read_typed(
+    message: TagMessage, payload: bytes, definitions: Sequence[Schema], fit: Fit
+) -> None:
     """Add a reading per leaf, with the first definition that fits best; or else the bytes."""
     fits = (Fit.EXACT, Fit.ESTIMATED) if len(definitions) > 1 else (fit,)
     for each, schema in product(fits, definitions):

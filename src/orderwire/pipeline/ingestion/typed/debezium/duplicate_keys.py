@@ -112,7 +112,7 @@ def _displaces(event: _Event, previous: _Event) -> bool:
 
 
 @dataclass(frozen=True)
-class Mark:
+class MarkTask:
     """The task that writes staged files again, with some rows marked as `displacing`."""
 
     folder: Location

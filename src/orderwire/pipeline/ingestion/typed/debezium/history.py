@@ -10,7 +10,7 @@ from orderwire.pipeline.decoding.formats.debezium.marks import MOVED, OR_NULL, U
 
 
 @dataclass(eq=False, slots=True)
-class Version:
+class RowVersion:
     """A row at one time. A dead letter has no file, and counts as a delete."""
 
     file: str
@@ -20,25 +20,25 @@ class Version:
     offset: int = 0
     timestamp_ms: int = 0
     deleted: bool = False
-    previous: "Version | None" = None
+    previous: "RowVersion | None" = None
     """The key's row before this one, if it existed and is known."""
     last: bool = True
 
-    def follows(self, other: "Version") -> bool:
+    def follows(self, other: "RowVersion") -> bool:
         """Return whether this is the other's record or a later one."""
         if self.partition == other.partition:
             return self.offset >= other.offset
         return self.timestamp_ms > other.timestamp_ms
 
 
-class Origin(NamedTuple):
+class ValueOrigin(NamedTuple):
     """The version that holds a value, if any, and the mark that goes with the value."""
 
-    holder: Version | None
+    holder: RowVersion | None
     mark: str
 
 
-def link(versions: Iterable[Version], stored: Collection[str]) -> None:
+def link(versions: Iterable[RowVersion], stored: Collection[str]) -> None:
     """Chain the versions of a key: by offset in a partition, and by time between partitions.
 
     Rows of the `stored` files must be listed first. They outdate older dead letters.
@@ -49,7 +49,7 @@ def link(versions: Iterable[Version], stored: Collection[str]) -> None:
             first.append(each)
         elif each.file or not any(row.follows(each) for row in first):
             partitions[each.partition].append(each)
-    timed: list[tuple[int, Version]] = []
+    timed: list[tuple[int, RowVersion]] = []
     for listed in partitions.values():
         listed.sort(key=lambda each: each.offset)
         timed += zip(accumulate((each.timestamp_ms for each in listed), max), listed, strict=True)
@@ -60,17 +60,17 @@ def link(versions: Iterable[Version], stored: Collection[str]) -> None:
 
 
 @dataclass
-class History:
+class RowHistory:
     """Follows linked versions, also through key changes."""
 
-    moves: dict[str, Version] = field(default_factory=dict)
+    moves: dict[str, RowVersion] = field(default_factory=dict)
     """By the mark of a key change, its delete or the row that was saved for it."""
-    _origins: dict[tuple[Version, str], Origin] = field(default_factory=dict)
+    _origins: dict[tuple[RowVersion, str], ValueOrigin] = field(default_factory=dict)
 
-    def origin(self, version: Version, column: str) -> Origin:
+    def origin(self, version: RowVersion, column: str) -> ValueOrigin:
         """Follow a value back to the version that has it."""
-        passed, found = set(), Origin(None, UNAVAILABLE)
-        at: Version | None = version
+        passed, found = set(), ValueOrigin(None, UNAVAILABLE)
+        at: RowVersion | None = version
         while at and at not in passed:
             if (at, column) in self._origins:
                 found = self._origins[at, column]
@@ -82,7 +82,7 @@ class History:
             elif mark in self.moves:
                 at = self.moves[mark]
             else:
-                found = Origin(None if mark.startswith(MOVED) else at, mark)
+                found = ValueOrigin(None if mark.startswith(MOVED) else at, mark)
                 break
         self._origins.update(((each, column), found) for each in passed)
         return found

@@ -22,13 +22,13 @@ from orderwire.pipeline.decoding.formats.by_schema import BySchema
 from orderwire.pipeline.decoding.formats.debezium.format import Debezium
 from orderwire.pipeline.decoding.formats.debezium.marks import CHANGE, INEXACT
 from orderwire.pipeline.decoding.kinds import Kind
-from orderwire.pipeline.decoding.notes import Note, NoteKind, Notes, of_kind
+from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark, of_kind
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
 from orderwire.pipeline.ingestion.typed.debezium import duplicate_keys, key_columns
 from orderwire.pipeline.ingestion.typed.debezium.unchanged import Complete, Fill, Find
 from orderwire.pipeline.ingestion.typed.rewrites import StoredFile, added_files
-from orderwire.pipeline.ingestion.typed.target import Target
+from orderwire.pipeline.ingestion.typed.target import TargetTable
 from orderwire.pipeline.ingestion.typed.task import Decoded, DecodeTask
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.parts import dataset
@@ -43,7 +43,9 @@ SAVED_MS = 7 * 86_400_000
 """How much later than its delete, by the records' timestamps, a key change's insert may be."""
 
 
-def mirror_of(target: Target, chosen: type[PayloadFormat], *, transform: bool) -> "Mirror | None":
+def mirror_of(
+    target: TargetTable, chosen: type[PayloadFormat], *, transform: bool
+) -> "Mirror | None":
     """Return a mirror if the format or the table is one. Raises OptionError."""
     name = target.name
     columns = target.columns
@@ -89,8 +91,8 @@ def advise_format(table: str, kind: Kind) -> bool:
 class Mirror:
     """A table with the rows of a source table."""
 
-    target: Target
-    _warned: set[Note] = field(default_factory=set)
+    target: TargetTable
+    _warned: set[Remark] = field(default_factory=set)
     """The notes of earlier batches, so that a lasting condition is reported only once."""
     _key_columns: dict[str, set[key_columns.KeyColumns]] = field(default_factory=dict)
     """By topic, those that the last batch had."""
@@ -130,13 +132,13 @@ class Mirror:
         dead = [str(task.dead_letter_folder / file) for each in done for file in each.dead_letters]
         with lake.files_lock(name):
             self._check_key_columns(topic, notes)
-            if notes[Note(NoteKind.KEYLESS)] and not retried:
+            if notes[Remark(NoteKind.KEYLESS)] and not retried:
                 keyed = self._stored_files() + [(str(file), {}) for file in files]
                 key_columns.check_not_dropped(name, topic, dead, keyed)
             if files and not retried:
                 files = self._check_duplicate_keys(task, kind, topic, files)
         self._report(topic, notes, task.kind, kind)
-        if not notes[Note(NoteKind.INCOMPLETE)]:
+        if not notes[Remark(NoteKind.INCOMPLETE)]:
             return files
         staged = tuple(map(str, files))
         folder = task.folder / "unchanged"
@@ -194,32 +196,32 @@ class Mirror:
         del self._displacing[topic]  # the next batch reads which marks were committed
         positions = frozenset((event["partition"], event["offset"]) for event in marked)
         folder = task.folder / "marked"
-        reports = run(duplicate_keys.Mark(folder, task.schema(kind), positions), staged)
+        reports = run(duplicate_keys.MarkTask(folder, task.schema(kind), positions), staged)
         return reported_files(folder, {name: n for each in reports for name, n in each.items()})
 
     def _report(self, topic: str, notes: Notes, before: Kind, after: Kind) -> None:
         table = self.target.name
-        if notes[Note(NoteKind.SCHEMALESS)] and Note(NoteKind.SCHEMALESS) not in self._warned:
+        if notes[Remark(NoteKind.SCHEMALESS)] and Remark(NoteKind.SCHEMALESS) not in self._warned:
             _LOG.warning(
                 "the events of %s have no schemas. Dates, times and decimals that --schema does "
                 "not declare stay as Debezium encodes them, and a change of a column's scale or "
                 "time unit cannot be detected. Set schemas.enable=true, or use Avro",
                 topic,
             )
-        if notes[Note(NoteKind.ALTERED)]:
+        if notes[Remark(NoteKind.ALTERED)]:
             _LOG.warning(
                 "%d events of %s have a value that its column cannot hold, such as infinity; see "
                 "columns %s and _raw of table %s",
-                *(notes[Note(NoteKind.ALTERED)], topic, INEXACT.name, table),
+                *(notes[Remark(NoteKind.ALTERED)], topic, INEXACT.name, table),
             )
         absent = {each for each in notes if each.kind is NoteKind.ABSENT}
         added = {
-            Note(NoteKind.ABSENT, c)
+            Remark(NoteKind.ABSENT, c)
             for name, (c, _) in after.fields.items()
             if name not in before.fields
         }
         # Without schemas, a column that was always null is not remembered.
-        if added and not notes[Note(NoteKind.SCHEMALESS)] and self.target.lake.rows(table):
+        if added and not notes[Remark(NoteKind.SCHEMALESS)] and self.target.lake.rows(table):
             absent |= added
         if changed := sorted(each.subject for each in absent - self._warned):
             _LOG.warning(

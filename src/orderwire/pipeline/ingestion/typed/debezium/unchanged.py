@@ -27,7 +27,12 @@ from orderwire.pipeline.decoding.formats.debezium.marks import (
     WHOLE_ROW,
 )
 from orderwire.pipeline.decoding.kinds import KEY_JSON, RECORD_METADATA, source_names
-from orderwire.pipeline.ingestion.typed.debezium.history import History, Origin, Version, link
+from orderwire.pipeline.ingestion.typed.debezium.history import (
+    RowHistory,
+    RowVersion,
+    ValueOrigin,
+    link,
+)
 from orderwire.pipeline.ingestion.typed.rewrites import Rewrite, Rewritten, StoredFile
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
 from orderwire.pipeline.log.arrow import sliced
@@ -47,7 +52,7 @@ _INDEX = ["_topic", "_key", KEY_JSON.name, *_POSITION, "_tombstone", INEXACT.nam
 _SAVED = pa.schema([("_key", pa.string()), INEXACT])
 """A saved row has the mark of its key change, its own marks, and the columns that can be large."""
 
-_Plan = dict[Version, dict[str, Origin]]
+_Plan = dict[RowVersion, dict[str, ValueOrigin]]
 """The origins of the values that some versions lack, by column."""
 
 
@@ -109,7 +114,7 @@ class Fill:
         by_file, report = self._versions(files), Filled()
         versions = [each for listed in by_file.values() for each in listed]
         # A saved row wins, because a connector that restarts sends key changes again.
-        history = History(_saved_rows(self.saved, versions))
+        history = RowHistory(_saved_rows(self.saved, versions))
         for each in sorted(versions, key=lambda v: (v.timestamp_ms, v.offset)):
             if WHOLE_ROW in each.marks:
                 report.moves = True
@@ -124,7 +129,7 @@ class Fill:
                 report.files[file] = writer.close()
         return report
 
-    def _versions(self, own: list[str]) -> dict[str, list[Version]]:
+    def _versions(self, own: list[str]) -> dict[str, list[RowVersion]]:
         """Return by file the linked versions of the keys that these files or key changes need."""
         indexes = {file: _index((file, {}), self.schema) for file in (*self.found, *self.staged)}
         wanted = _keys(
@@ -138,7 +143,7 @@ class Fill:
             names = ("key", "_key", "row", INEXACT.name, *_POSITION, "_tombstone")
             chosen = rows.filter(pc.is_in(rows["key"], wanted)).select(names)
             for key, raw, row, marks, *rest in _tuples(chosen):
-                by_file[file].append(version := Version(file, row, dict(marks or ()), *rest))
+                by_file[file].append(version := RowVersion(file, row, dict(marks or ()), *rest))
                 by_key[key].append(version)
                 identities[raw] = key
         ours = pc.field("key").isin(pa.array(list(identities), pa.binary()))
@@ -146,12 +151,12 @@ class Fill:
             ["key", "partition", "offset", "timestamp_ms"], ours & (pc.field("topic") == self.topic)
         )
         for raw, partition, offset, time_ms in _tuples(letters):
-            by_key[identities[raw]].append(Version("", 0, {}, partition, offset, time_ms, True))
+            by_key[identities[raw]].append(RowVersion("", 0, {}, partition, offset, time_ms, True))
         for versions in by_key.values():
             link(versions, () if self.retried else self.found)
         return by_file
 
-    def _save(self, moves: list[Version], history: History) -> None:
+    def _save(self, moves: list[RowVersion], history: RowHistory) -> None:
         metadata = {*RECORD_METADATA.names, *source_names(self.schema)}
         columns = [
             each
@@ -187,8 +192,8 @@ class Complete(Rewrite):
         for file in files:
             rows = _numbered(dataset([file[0]], _SAVED).to_table([INEXACT.name]))
             waiting = _tuples(rows.filter(_marked(rows, MOVED)))
-            versions = [Version(file[0], row, dict(marks)) for marks, row in waiting]
-            plan = _plan(versions, History(_saved_rows(self.saved, versions)), MOVED)
+            versions = [RowVersion(file[0], row, dict(marks)) for marks, row in waiting]
+            plan = _plan(versions, RowHistory(_saved_rows(self.saved, versions)), MOVED)
             if any(
                 origin.mark != version.marks[name].removesuffix(OR_NULL)
                 for version, origins in plan.items()
@@ -227,23 +232,23 @@ def _tuples(rows: pa.Table) -> Iterator[tuple[Any, ...]]:
     return zip(*(column.to_pylist() for column in rows.columns), strict=True)
 
 
-def _saved_rows(files: Sequence[str], versions: Iterable[Version]) -> dict[str, Version]:
+def _saved_rows(files: Sequence[str], versions: Iterable[RowVersion]) -> dict[str, RowVersion]:
     """Return the saved rows that these versions refer to, also through other saved rows."""
     given = (mark for each in versions for mark in each.marks.values())
     wanted = {mark.removesuffix(OR_NULL) for mark in given if mark.startswith(MOVED)}
-    seen, found = set(wanted), dict[str, Version]()
+    seen, found = set(wanted), dict[str, RowVersion]()
     while wanted:
         marks, wanted = pa.array(wanted), set()
         for file in files:
             rows = _numbered(dataset([file], _SAVED).to_table())
             for move, own, row in _tuples(rows.filter(pc.is_in(rows["_key"], marks))):
-                found.setdefault(move, Version(file, row, dict(own)))
+                found.setdefault(move, RowVersion(file, row, dict(own)))
                 wanted |= {mark for _, mark in own if mark.startswith(MOVED)} - seen
         seen |= wanted
     return found
 
 
-def _plan(versions: Iterable[Version], history: History, prefix: str) -> _Plan:
+def _plan(versions: Iterable[RowVersion], history: RowHistory, prefix: str) -> _Plan:
     return {
         each: {name: history.origin(each, name) for name in names}
         for each in versions
@@ -252,14 +257,14 @@ def _plan(versions: Iterable[Version], history: History, prefix: str) -> _Plan:
     }
 
 
-def _values(plan: _Plan, schema: pa.Schema) -> dict[tuple[Version | None, str], pa.Array]:
+def _values(plan: _Plan, schema: pa.Schema) -> dict[tuple[RowVersion | None, str], pa.Array]:
     """Read the values of these origins; return them by holder and column, without nulls."""
     wanted, names = defaultdict(set), set(schema.names)
     for origins in plan.values():
         for name, (holder, _) in origins.items():
             if holder and name in names:
                 wanted[holder.file, name].add(holder)
-    held: dict[tuple[Version | None, str], pa.Array] = {}
+    held: dict[tuple[RowVersion | None, str], pa.Array] = {}
     for (file, name), holders in wanted.items():
         ordered = sorted(holders, key=lambda each: each.row)
         found = _read(file, schema.field(name), np.array([each.row for each in ordered]))

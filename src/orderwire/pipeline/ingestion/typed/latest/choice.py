@@ -21,9 +21,9 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.ingestion.typed.latest.index import Comparison
+from orderwire.pipeline.ingestion.typed.latest.index import ComparisonTask
 from orderwire.pipeline.ingestion.typed.latest.ranking import CANDIDATES, Ranking
-from orderwire.pipeline.ingestion.typed.target import Target
+from orderwire.pipeline.ingestion.typed.target import TargetTable
 from orderwire.pipeline.ingestion.typed.upsert_tasks import Reread
 from orderwire.pipeline.journal.key_order import KEYS, VERSION, KeyOrder
 from orderwire.pipeline.journal.records import APPLICATION
@@ -81,7 +81,7 @@ class Chosen(NamedTuple):
 class Chooser:
     """Chooses for the next batch of a topic."""
 
-    target: Target
+    target: TargetTable
     last: IngestCommit
     """The topic's state before the batch."""
     batch: int
@@ -136,7 +136,7 @@ class Chooser:
         (ranked,) = target.run(task, [None])
         candidates = [str(file) for file in reported_files(folder, ranked.candidates)]
         stored = [(str(root / file), rows) for file, rows in state.index.items()]
-        reports = target.run(Comparison(folder, candidates), stored) if candidates else []
+        reports = target.run(ComparisonTask(folder, candidates), stored) if candidates else []
         added = {name: rows for each in reports for name, rows in each.added.items()}
         reported_files(folder, ranked.window | added)
         removed = {file for each in reports for file in each.removed}

@@ -29,7 +29,7 @@ class Compared:
 
 
 @dataclass(frozen=True)
-class Comparison:
+class ComparisonTask:
     """Drops the entries that candidates replace. The candidates' files then join the index."""
 
     folder: Location

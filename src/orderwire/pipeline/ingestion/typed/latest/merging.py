@@ -10,8 +10,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.merge import Entry, Merge, MergeLimits, Partition
-from orderwire.persistence.records import Cause, Spread
+from orderwire.persistence.merge import Entry, Merge, MergeLimits, ReadState
+from orderwire.persistence.records import Cause, StreamSpread
 from orderwire.pipeline.log.generations import changes, running_max
 from orderwire.tabular.arrays import I64, integers, whole
 
@@ -60,7 +60,7 @@ class _Entries:
     """Numbers each stream's records without gaps, so that none waits for one that is absent."""
 
     def __init__(self, rows: pa.Table, partitions: int) -> None:
-        self._rows, self._spreads = rows, (None, Spread(0, 0, partitions, 0))
+        self._rows, self._spreads = rows, (None, StreamSpread(0, 0, partitions, 0))
         self._causes = whole(rows, "causes").fill_null([])
         stream, sequence = integers(rows, "stream"), integers(rows, "sequence")
         self._streams, self._used = np.unique(stream), np.unique(sequence)
@@ -78,7 +78,7 @@ class _Entries:
         )
         return np.asarray((high - low) * np.isin(stream, self._streams))
 
-    def of(self, partition: Partition, end: int) -> list[Entry]:
+    def of(self, partition: ReadState, end: int) -> list[Entry]:
         """Return the partition's next entries. Their offsets are their indexes."""
         at = np.arange(start := partition.fetched, end)
         rows, lists = self._rows[start:end], self._causes.take(at)
