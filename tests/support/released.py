@@ -314,7 +314,7 @@ _SPARK = contextlib.ExitStack()
 
 
 def _share_spark():
-    from orderwire.pipeline import session
+    from orderwire.pipeline.spark import session
 
     spark = _SPARK.enter_context(session.spark_session())
     session.spark_session = lambda _: contextlib.nullcontext(spark)
@@ -334,10 +334,10 @@ def spark_commands():
 
 def run_inline(*arguments, status=0):
     """Like `run`, for an ingest whose tasks can run in this process instead of on Spark."""
-    from orderwire.pipeline.source.kafka_client import CLIENTS
+    from orderwire.pipeline.log.kafka_client import CLIENTS
 
     session = contextlib.nullcontext(inline_spark())
-    with mock.patch("orderwire.pipeline.session.spark_session", return_value=session):
+    with mock.patch("orderwire.pipeline.spark.session.spark_session", return_value=session):
         try:
             return run(*arguments, status=status)
         finally:

@@ -4,6 +4,7 @@ import socket
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from certificates import Authority
@@ -15,6 +16,8 @@ from view_cluster import until
 from web_harness.console import Api, console
 
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.aio.net.kafka_connection import KafkaConnection
+from orderwire.aio.net.kafka_groups import fetch_commits
 from orderwire.cli.main import main
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
 from orderwire.kafka.error_codes import ErrorCode
@@ -23,7 +26,6 @@ from orderwire.kafka.generated.offset_fetch import (
     OffsetFetchResponsePartition,
     OffsetFetchResponseTopic,
 )
-from orderwire.web.direct_requests import committed_offsets
 from orderwire.web.guard import FAILURES_MAX
 
 pytestmark = pytest.mark.network
@@ -146,7 +148,7 @@ def test_binary_huge_and_null_payloads(api):
     assert (body, headers["Content-Disposition"]) == (HUGE, "attachment")
 
 
-def test_offsets_are_requested_in_a_pipeline_and_refused_groups_are_left_out():
+def test_offsets_are_requested_in_a_pipeline_and_refused_groups_are_marked():
     def serve(peer):
         with peer, peer.makefile("rb") as requests:
             while frame := requests.read(int.from_bytes(requests.read(4))):
@@ -159,7 +161,13 @@ def test_offsets_are_requested_in_a_pipeline_and_refused_groups_are_left_out():
     api = API_BY_KEY[ApiKey.OFFSET_FETCH]
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
         pool.submit(lambda: serve(server.accept()[0]))
-        found = committed_offsets({}, *server.getsockname(), [str(each) for each in range(120)])
+        with closing(KafkaConnection({}, *server.getsockname())) as connection:
+            responses = list(fetch_commits(connection, [str(each) for each in range(120)]))
+    found = {
+        group: {partition: commit.offset for partition, commit in commits.items()}
+        for group, error_code, commits in responses
+        if not error_code
+    }
     assert found == {str(each): {("t", 0): each} for each in range(0, 120, 2)}
 
 

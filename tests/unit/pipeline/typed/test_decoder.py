@@ -22,7 +22,7 @@ from orderwire.pipeline.decoding.kinds import (
     as_declared,
     declare,
     from_arrow,
-    from_json_schema,
+    of_json,
     settled,
     shadowed,
     split_key,
@@ -238,7 +238,7 @@ class Reading(msgspec.Struct):
 def test_the_schema_of_a_typed_topic_gives_the_columns():
     at = datetime(2024, 1, 1, tzinfo=UTC)
     reading = Reading(at, 1, "m", b"\xff", {"a": 1}, "x", (1, 2.5))
-    kind = from_json_schema(msgspec.json.schema(Reading))
+    kind = of_json(Schema.from_type(Reading))
     ((row,), _) = decode([msgspec.json.encode(reading)], kind)
     assert list(row.values()) == [at, 1.0, "m", b"\xff", [("a", 1)], '"x"', [1.0, 2.5]]
     assert from_arrow(arrow_type(kind)) == kind
