@@ -41,7 +41,7 @@ from pyspark.sql.protobuf.functions import from_protobuf
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.analysis.audit.jobs import audit_files
 from orderwire.pipeline.decoding.encodings import proto_files
-from orderwire.pipeline.ingestion.builtin import TopicSource
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import ingest_table
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
 from orderwire.pipeline.storage.lake import Lake

@@ -41,8 +41,9 @@ import sql_service
 from harness import arguments, report
 
 from orderwire.pipeline.decoding.formats.tags.columns import STORED
+from orderwire.pipeline.storage.encodings import COMPRESSION
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.parts import COMPRESSION, ROW_GROUP_ROWS
+from orderwire.pipeline.storage.parts import ROW_GROUP_ROWS
 
 ROWS, DAYS, DAY_MS, START_MS = 10_000_000, 30, 86_400_000, 1_767_225_600_000
 DEVICES = [f"plant/hall{number % 2 + 1}/boiler{number:02}" for number in range(20)]

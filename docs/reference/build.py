@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import click
 
-from orderwire.aio.server.server import BrokerLimits
+from orderwire.aio.server.limits import BrokerLimits
 from orderwire.broker.metadata.dynamic_config import BROKER_KEYS
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS, ConfigKey, Support
 from orderwire.broker.quotas import QUOTA_KEYS, REFUSED_QUOTA_KEYS

@@ -9,9 +9,10 @@ from registry_harness.sparkplug_sessions import REORDERINGS, delayed, sessions, 
 
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.mqtt.packets import MqttMessage
-from orderwire.bridges.mqtt.sparkplug import FILE, REORDER_S, NodeSequences
+from orderwire.bridges.mqtt.sparkplug import FILE, NodeSequences
 from orderwire.bridges.mqtt.subscription import MqttSubscription
 from orderwire.bridges.report import Report
+from orderwire.persistence.sparkplug import REORDER_S
 
 
 class Node:

@@ -21,7 +21,8 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
-from orderwire.cli.bridge.running import BridgeFlow, _warn_of_download
+from orderwire.cli.bridge.flow import BridgeFlow
+from orderwire.cli.bridge.running import _warn_of_download
 from orderwire.cli.bridge.spooling import default_spool
 from orderwire.cli.main import main
 

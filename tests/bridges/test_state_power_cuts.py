@@ -10,7 +10,7 @@ from spool_harness.store import restore
 from view_cluster import until
 
 from orderwire.bridges.dds import known_topics
-from orderwire.bridges.dds.cyclone import Profile
+from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.dds.progress import WriterProgress
 from orderwire.bridges.mqtt.packets import MqttMessage
 from orderwire.bridges.mqtt.sessions import MqttSessions

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.persistence.merge import Entry, Merge, MergeLimits
+from orderwire.persistence.entries import Entry, MergeLimits
+from orderwire.persistence.merge import Merge
 from orderwire.persistence.records import (
     Cause,
     correction_of,

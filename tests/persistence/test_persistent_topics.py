@@ -49,7 +49,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kernel.errors import TopicRecreatedError
 from orderwire.participant.persistent import endpoints, tail
 from orderwire.participant.persistent.reader import yield_while_busy
-from orderwire.persistence.merge import MergeLimits
+from orderwire.persistence.entries import MergeLimits
 from orderwire.persistence.records import (
     HEADER,
     decode_header,

@@ -3,7 +3,8 @@
 from copy import copy
 from random import Random
 
-from orderwire.persistence.merge import Entry, Merge, MergeLimits
+from orderwire.persistence.entries import Entry, MergeLimits
+from orderwire.persistence.merge import Merge
 from orderwire.persistence.records import Cause
 from orderwire.persistence.routing import Router
 

@@ -14,7 +14,7 @@ from pyspark.sql import SparkSession
 from orderwire.pipeline import Lake, causal_past, gaps, replay_order
 from orderwire.pipeline.analysis.audit.jobs import audit_frame
 from orderwire.pipeline.analysis.audit.live import LiveAudit, start_live_audit
-from orderwire.pipeline.ingestion.builtin import TopicSource
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 
 
 def typed_rows(

@@ -22,11 +22,8 @@ from orderwire.pipeline.errors import (
 )
 from orderwire.pipeline.log.offsets import TopicPartition
 from orderwire.pipeline.source.options import parse_options
-from orderwire.pipeline.source.readers import (
-    MISSING_ANSWERS_MAX,
-    OrderwireReader,
-    OrderwireStreamReader,
-)
+from orderwire.pipeline.source.readers import OrderwireReader, OrderwireStreamReader
+from orderwire.pipeline.source.tracking import MISSING_ANSWERS_MAX
 
 LEAST = {
     "kafka.bootstrap.servers": "memory:1",

@@ -22,17 +22,11 @@ from pyspark.sql.readwriter import DataFrameWriter
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kernel import stream
 from orderwire.pipeline.errors import LakeError, WriterConflictError
-from orderwire.pipeline.ingestion.builtin import (
-    CHECKPOINTS,
-    Ingested,
-    Recovery,
-    TopicSource,
-    application_of,
-    follow_ingest,
-    ingest,
-    land_trace,
-    start_ingest,
-)
+from orderwire.pipeline.ingestion.builtin import Ingested, follow_ingest, ingest, start_ingest
+from orderwire.pipeline.ingestion.checkpoints import CHECKPOINTS, application_of
+from orderwire.pipeline.ingestion.resume import Recovery
+from orderwire.pipeline.ingestion.topic_source import TopicSource
+from orderwire.pipeline.ingestion.traces import land_trace
 from orderwire.pipeline.journal.records import APPLICATION
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.trace.events import Event, EventKind
@@ -365,7 +359,8 @@ def test_rounds_of_kill_and_restart(spark, lake, traces, monkeypatch, rounds):
 
 _DOOMED = """
 import os, signal, sys
-from orderwire.pipeline.ingestion.builtin import TopicSource, ingest
+from orderwire.pipeline.ingestion.topic_source import TopicSource
+from orderwire.pipeline.ingestion.builtin import ingest
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.spark.session import spark_session
 Lake._commit = lambda *_: os.kill(os.getpid(), signal.SIGKILL)

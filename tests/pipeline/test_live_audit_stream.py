@@ -15,7 +15,7 @@ from pyspark.sql import SparkSession
 from orderwire.cli.audit import command
 from orderwire.pipeline.analysis.audit.live import LiveAudit, start_live_audit
 from orderwire.pipeline.errors import PipelineError
-from orderwire.pipeline.ingestion.builtin import TopicSource
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.research.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,

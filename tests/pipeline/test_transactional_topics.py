@@ -13,7 +13,8 @@ from orderwire.persistence.names import topic_name
 from orderwire.pipeline import find_gaps, replay_order
 from orderwire.pipeline.errors import PipelineError, TopicChangedError
 from orderwire.pipeline.ingestion import resume
-from orderwire.pipeline.ingestion.builtin import TopicSource, ingest
+from orderwire.pipeline.ingestion.builtin import ingest
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import ingest_table
 from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.storage.lake import Lake

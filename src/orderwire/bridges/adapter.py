@@ -8,7 +8,6 @@ from orderwire.bridges.report import Report
 from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Sample
 from orderwire.participant.transient.history import META, TAG, origin_of
-from orderwire.persistence.bridged import VIA as VIA
 
 FROM_LOG = META.pack(TAG, 0, 0)
 """The `Sample.meta` of what `--position` sends. It makes `is_last_value` true."""

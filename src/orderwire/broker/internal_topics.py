@@ -20,8 +20,13 @@ from orderwire.broker.log import LogAppended, LogDamaged, Refused, StorageError,
 from orderwire.broker.log.holes import clipped
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.space import DiskSpace
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
-from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, KafkaTopic, TopicStore
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
+from orderwire.broker.metadata.topics import (
+    INTERNAL_CONFIGS,
+    INTERNAL_TOPICS,
+    KafkaTopic,
+    TopicStore,
+)
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.parked import ParkedRequests
 from orderwire.broker.partitions import LEADER_EPOCH, Partition

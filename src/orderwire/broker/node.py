@@ -29,7 +29,7 @@ from orderwire.broker.log import (
     SyncJob,
 )
 from orderwire.broker.log.partition import RECOVERY_BATCHES
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
+from orderwire.broker.metadata.topics import INTERNAL_TOPICS
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replication.replica import SyncWork
@@ -38,7 +38,8 @@ from orderwire.broker.requests import HANDLERS, unsupported_version
 from orderwire.broker.requests.holding import holds
 from orderwire.broker.requests.produce import body_at, produce_single
 from orderwire.broker.security.guard import UNAUTHENTICATED_BYTES_MAX
-from orderwire.broker.state import BrokerState, OpenLog, RemoveLogs, log_config
+from orderwire.broker.standalone_logs import OpenLog
+from orderwire.broker.state import BrokerState, RemoveLogs, log_config
 from orderwire.broker.wire.produce_run import ProduceShape, produce_shape
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
 from orderwire.kafka.codec import skip_tags

@@ -36,12 +36,12 @@ from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.parked import ParkedRequests
 from orderwire.broker.partitions import Partition
-from orderwire.broker.ports import Loggers
+from orderwire.broker.ports import DoAside, Loggers
 from orderwire.broker.quotas import Quotas
 from orderwire.broker.repair.repairs import Repairs
 from orderwire.broker.replica_manager.flush_gate import FlushGate
 from orderwire.broker.replica_manager.refused_producers import RefusedProducers
-from orderwire.broker.replica_manager.replicas import DoAside, OpenReplica, Replicas
+from orderwire.broker.replica_manager.replicas import OpenReplica, Replicas
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.settings import Mode
@@ -50,8 +50,7 @@ from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.scrub import Scrub
 from orderwire.broker.security.guard import Guard
 from orderwire.broker.settings import BrokerSettings
-from orderwire.broker.standalone_logs import OpenLog as OpenLog
-from orderwire.broker.standalone_logs import StandaloneLogs
+from orderwire.broker.standalone_logs import OpenLog, StandaloneLogs
 from orderwire.broker.stream_fences import StreamFences
 from orderwire.broker.transactions.service import TransactionService
 from orderwire.broker.wire.batch import HEADER_BYTES

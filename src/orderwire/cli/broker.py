@@ -14,8 +14,9 @@ import msgspec
 from orderwire.aio.monitoring.families import MetricSource
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.aio.server.cluster_member import ClusterJoining
+from orderwire.aio.server.limits import BrokerLimits
 from orderwire.aio.server.metrics import BrokerMetrics
-from orderwire.aio.server.server import BrokerLimits, BrokerServer
+from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.consumer_groups.group_model import GroupSettings
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.broker.flush import Flush

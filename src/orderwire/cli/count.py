@@ -84,7 +84,8 @@ def command(
     windows: list[TextWindow] | None = None
     with session("count", master) as spark:
         from orderwire.pipeline.analysis.text import count_stream, count_topic
-        from orderwire.pipeline.ingestion.builtin import TopicSource, landed_messages
+        from orderwire.pipeline.ingestion.builtin import landed_messages
+        from orderwire.pipeline.ingestion.topic_source import TopicSource
         from orderwire.pipeline.storage.lake import Lake
 
         if found is not None:

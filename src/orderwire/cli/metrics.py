@@ -111,7 +111,7 @@ def _follow(events: Any, lake: "Lake", source: Any, window_ms: int | None) -> No
     """Run the stream of windows until it fails or is interrupted."""
     from orderwire.pipeline.analysis.event_source import topic_source
     from orderwire.pipeline.analysis.metrics_stream import start_window_metrics
-    from orderwire.pipeline.ingestion.builtin import CHECKPOINTS
+    from orderwire.pipeline.ingestion.checkpoints import CHECKPOINTS
 
     checkpoint = lake.root / CHECKPOINTS / f"metrics.{source.topic}"
     window = f"{window_ms or 1_000} milliseconds"

@@ -26,8 +26,7 @@ from orderwire.kernel.names import topic_name
 from orderwire.participant import Fifo, Order, Participant, SelectiveTotal, Topic, Writer
 from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE
 from orderwire.participant.discovery.adoption import order_from_key
-from orderwire.participant.services.exchange import REQUESTS
-from orderwire.participant.subscriptions import ANY_DOMAIN
+from orderwire.participant.subscriptions import ANY_DOMAIN, REQUESTS
 from orderwire.persistence.durability import Persistent, TransientLocal, Volatile
 from orderwire.schemas import Schema
 

@@ -48,7 +48,8 @@ from orderwire.pipeline.analysis.excerpts import delay_histogram, excerpt, news_
 from orderwire.pipeline.analysis.metrics import run_metrics
 from orderwire.pipeline.analysis.metrics_model import metric_rows
 from orderwire.pipeline.analysis.text import TextResult, count_topic
-from orderwire.pipeline.ingestion.builtin import TopicSource, ingest, landed_messages
+from orderwire.pipeline.ingestion.builtin import ingest, landed_messages
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.spark.failures import cause_of
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
 from orderwire.pipeline.storage.lake import Lake

@@ -21,7 +21,8 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.participant.persistent.decoding import entries_of
 from orderwire.participant.samples import Sample
 from orderwire.persistence.bridged import is_latched, latched_writer
-from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge, MergeLimits
+from orderwire.persistence.entries import Entry, MergeLimits
+from orderwire.persistence.merge import ENTRY_BYTES, Merge
 from orderwire.persistence.records import SCHEMA_HEADER, RecordHeader
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.status.records import StreamStatus

@@ -12,7 +12,8 @@ from orderwire.incidents.presence import LatchHolder
 from orderwire.kernel import Instant
 from orderwire.participant.samples import Sample
 from orderwire.persistence.bridged import number_of
-from orderwire.persistence.merge import Entry, Merge, MergeLimits, ReadState
+from orderwire.persistence.entries import Entry, MergeLimits, ReadState
+from orderwire.persistence.merge import Merge
 from orderwire.persistence.records import PARTITION, Cause
 from orderwire.pipeline.log.offsets import TopicPartition
 from orderwire.schemas import Schema

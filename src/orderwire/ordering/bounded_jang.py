@@ -34,6 +34,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from orderwire.kernel import Destinations, Effects, Instant, ProcessId, Send, members_of, probe
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.bounded_jang_codec import (
     NO_FLOOR,
     BoundedJangPdu,
@@ -49,7 +50,7 @@ from orderwire.ordering.bounded_jang_entries import BoundedUndelivered, floors_w
 from orderwire.ordering.causal_node import CausalNode, Wait
 from orderwire.ordering.pdu import DiscardReason
 from orderwire.ordering.settings import TAG_BYTES_LEAST, OrderingSettings
-from orderwire.ordering.wire import encode_head, encode_varint
+from orderwire.ordering.wire import encode_head
 
 STEER_MESSAGES = 64
 """The number of received messages per adjustment of the budget."""

@@ -29,6 +29,7 @@ from collections.abc import Sequence
 from typing import TypeAlias
 
 from orderwire.kernel import Destinations, ProcessId, RemoteProtocolError, members_of, read_varint
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.causal_node import CausalPdu, Wait
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.ordering.wire import (
@@ -38,7 +39,6 @@ from orderwire.ordering.wire import (
     decode_set,
     encode_head,
     encode_set,
-    encode_varint,
     payload_of,
 )
 

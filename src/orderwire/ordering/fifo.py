@@ -37,6 +37,7 @@ from orderwire.kernel import (
     probe,
     read_varint,
 )
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.pdu import (
     Burst,
     ClockStepped,
@@ -51,13 +52,7 @@ from orderwire.ordering.pdu import (
 )
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.ordering.stamps import StampClock
-from orderwire.ordering.wire import (
-    HeadedCodec,
-    decode_head,
-    encode_head,
-    encode_varint,
-    payload_of,
-)
+from orderwire.ordering.wire import HeadedCodec, decode_head, encode_head, payload_of
 
 GAPS_REMEMBERED = 1_024
 """Per sender: ranges of copies that were skipped, and ranges that the link has reported lost."""

@@ -27,6 +27,7 @@ from types import MappingProxyType
 from typing import TypeAlias
 
 from orderwire.kernel import ProcessId, RemoteProtocolError, read_varint
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.causal_node import CausalPdu, Wait
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.ordering.wire import (
@@ -35,7 +36,6 @@ from orderwire.ordering.wire import (
     decode_head,
     decode_set,
     encode_set,
-    encode_varint,
     payload_of,
 )
 

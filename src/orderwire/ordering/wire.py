@@ -23,7 +23,7 @@ from orderwire.kernel import (
     varint_bytes,
     write_varint,
 )
-from orderwire.kernel.wire import encode_varint as encode_varint
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.settings import OrderingSettings
 
 INTEGER_BYTES = 4

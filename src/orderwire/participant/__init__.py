@@ -3,7 +3,7 @@
 from orderwire.aio.net.impairment import Impairment
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.endpoint import EndpointSettings
-from orderwire.aio.total.member import TotalMessage
+from orderwire.aio.total.pack import TotalMessage
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.kernel import (
     BufferFullError,
@@ -24,6 +24,7 @@ from orderwire.kernel.errors import ForeignRecordError, UnknownOrderError
 from orderwire.ordering.clock_sync import PeerClock
 from orderwire.ordering.total.pdu import Installed
 from orderwire.ordering.total.settings import Delivery
+from orderwire.participant.bursts.writing import DATA_BYTES_MAX
 from orderwire.participant.discovery.backbone import Backbone, GatewayState
 from orderwire.participant.discovery.peers import ForeignPeer, Peer
 from orderwire.participant.drops import Dropped
@@ -51,7 +52,7 @@ from orderwire.participant.topics import Topic
 from orderwire.participant.total.group import TotalGroup
 from orderwire.participant.total.settings import TotalGroupSettings
 from orderwire.participant.tracing import Trace
-from orderwire.participant.writer import DATA_BYTES_MAX, Writer
+from orderwire.participant.writer import Writer
 from orderwire.persistence.durability import (
     Durability,
     Persistent,

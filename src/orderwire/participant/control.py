@@ -12,7 +12,7 @@ import msgspec
 
 from orderwire.aio.pubsub.version import IncompleteVersionError
 from orderwire.kernel import RemoteProtocolError, parsed
-from orderwire.participant.topics import NAME_BYTES_MAX
+from orderwire.kernel.names import NAME_BYTES_MAX
 from orderwire.schemas import Schema
 
 PROTOCOL_VERSION = 2

@@ -40,11 +40,7 @@ from orderwire.kernel import (
 from orderwire.ordering.clock_sync import PeerClock
 from orderwire.participant.clocks import Clocks
 from orderwire.participant.discovery.backbone import Backbone, checked
-from orderwire.participant.discovery.discovering import (
-    AddressInUseError,
-    Discovering,
-    JoinRefusedError,
-)
+from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.domain_settings import JOIN_S, DomainSettings
 from orderwire.participant.discovery.late_join import FIRST_ATTEMPT_S, LateJoin, offline_settings
 from orderwire.participant.discovery.locating import (
@@ -53,6 +49,7 @@ from orderwire.participant.discovery.locating import (
     zookeeper_access_of,
 )
 from orderwire.participant.discovery.peers import Peer
+from orderwire.participant.discovery.refusals import AddressInUseError, JoinRefusedError
 from orderwire.participant.discovery.renumbering import Renumbering
 from orderwire.participant.discovery.seeking import CONNECT_S
 from orderwire.participant.domains import Domains, Surroundings
@@ -77,9 +74,10 @@ from orderwire.participant.reporting import Reporter
 from orderwire.participant.routing.control_plane import ControlPlane
 from orderwire.participant.routing.outbox import MemberOutbox
 from orderwire.participant.samples import Counters, add_counters, add_rejected
-from orderwire.participant.services.exchange import REQUESTS, ServiceExchange
+from orderwire.participant.services.exchange import ServiceExchange
 from orderwire.participant.services.requesting import Requesting
 from orderwire.participant.subscriber.subscribing import Subscribing
+from orderwire.participant.subscriptions import REQUESTS
 from orderwire.participant.topics import Topic
 from orderwire.participant.total.group_domain import GroupDomain
 from orderwire.participant.tracing import Trace

@@ -6,7 +6,7 @@ from functools import lru_cache
 
 from orderwire.aio.net.identity import Identity
 from orderwire.kernel import LocalProtocolError, PermissionDeniedError, ProcessId
-from orderwire.kernel.names import overlap as overlap
+from orderwire.kernel.names import overlap
 from orderwire.kernel.patterns import Pattern
 
 

@@ -23,10 +23,6 @@ from orderwire.kernel import (
     ReaderStoppedError,
 )
 from orderwire.kernel.patterns import Pattern
-from orderwire.participant.bursts.queue import BACKLOG_BYTES as BACKLOG_BYTES
-from orderwire.participant.bursts.queue import BACKLOG_SAMPLES as BACKLOG_SAMPLES
-from orderwire.participant.bursts.queue import RUN_NS as RUN_NS
-from orderwire.participant.bursts.queue import RUN_SAMPLES_MAX as RUN_SAMPLES_MAX
 from orderwire.participant.control import DURABILITIES, VOLATILE, Declare
 from orderwire.participant.flow.gaps import WritingMember
 from orderwire.participant.matching import Matching
@@ -35,11 +31,13 @@ from orderwire.participant.routing.gate import Gate
 from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.route_table import WriterState
 from orderwire.participant.samples import MemberChange, Sample
-from orderwire.participant.subscriber.callbacks import FULL_TURN_S as FULL_TURN_S
-from orderwire.participant.subscriber.callbacks import TURN_S as TURN_S
-from orderwire.participant.subscriber.callbacks import Callback as Callback
-from orderwire.participant.subscriber.callbacks import CallbackRunner
-from orderwire.participant.subscriber.callbacks import ErrorHandler as ErrorHandler
+from orderwire.participant.subscriber.callbacks import (
+    FULL_TURN_S,
+    TURN_S,
+    Callback,
+    CallbackRunner,
+    ErrorHandler,
+)
 from orderwire.participant.subscriber.status import ReaderStatus, WriterEvent
 from orderwire.participant.subscriptions import ANY_DOMAIN
 from orderwire.participant.topics import Decode

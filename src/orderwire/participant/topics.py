@@ -6,8 +6,6 @@ from typing import Any, Literal
 import msgspec
 
 from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.names import LEVELS_MAX as LEVELS_MAX
-from orderwire.kernel.names import NAME_BYTES_MAX as NAME_BYTES_MAX
 from orderwire.kernel.patterns import Pattern, split_levels
 from orderwire.participant.qos import Order, SelectiveTotal
 from orderwire.participant.serialization import codec_for, schema_for

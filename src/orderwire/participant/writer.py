@@ -9,7 +9,6 @@ from weakref import WeakKeyDictionary
 
 from orderwire.kernel import BufferFullError, ClosedError, LocalProtocolError, MembershipLostError
 from orderwire.participant.bursts.sending import Coalescer
-from orderwire.participant.bursts.writing import DATA_BYTES_MAX as DATA_BYTES_MAX
 from orderwire.participant.bursts.writing import WriterBase
 from orderwire.participant.control import DURABILITIES
 from orderwire.participant.envelopes import HeaderValues, Key

@@ -18,11 +18,14 @@ from math import inf
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.caches import trim
 from orderwire.persistence.enrolled import covering_alias
-from orderwire.persistence.entries import Entry as Entry
-from orderwire.persistence.entries import HeldRecords, waits_in_series
-from orderwire.persistence.entries import MergeLimits as MergeLimits
-from orderwire.persistence.entries import ReaderCheckpoint as ReaderCheckpoint
-from orderwire.persistence.entries import ReadState as ReadState
+from orderwire.persistence.entries import (
+    Entry,
+    HeldRecords,
+    MergeLimits,
+    ReaderCheckpoint,
+    ReadState,
+    waits_in_series,
+)
 from orderwire.persistence.marks import LOST_CAUSE, LOST_CAUSES_MAX
 from orderwire.persistence.partition_scan import (
     has_scanned_history,

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 
-from orderwire.persistence.merge import Entry
+from orderwire.persistence.entries import Entry
 from orderwire.persistence.records import Cause, encode_header
 
 STREAMS_MAX = 1_024

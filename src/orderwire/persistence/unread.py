@@ -6,7 +6,7 @@ skip it. Only each stream's oldest queued entry matters for that.
 
 from collections import deque
 
-from orderwire.persistence.merge import Entry
+from orderwire.persistence.entries import Entry
 
 
 class Unread:

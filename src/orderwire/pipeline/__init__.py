@@ -35,19 +35,15 @@ if TYPE_CHECKING:
         TopicChangedError,
     )
     from orderwire.pipeline.ingestion.bags.ingest import FilesIngested, ingest_files
-    from orderwire.pipeline.ingestion.builtin import (
-        Ingested,
-        Recovery,
-        TopicSource,
-        follow_ingest,
-        start_ingest,
-    )
+    from orderwire.pipeline.ingestion.builtin import Ingested, follow_ingest, start_ingest
     from orderwire.pipeline.ingestion.fleet.ingest import FleetIngested, ingest_fleet
     from orderwire.pipeline.ingestion.history.ingest import HistoryImported, import_history
     from orderwire.pipeline.ingestion.progress import Progress
+    from orderwire.pipeline.ingestion.resume import Recovery
+    from orderwire.pipeline.ingestion.topic_source import TopicSource
     from orderwire.pipeline.ingestion.typed.ingest import TableIngested, ingest_table
     from orderwire.pipeline.maintenance.operations import optimize, repair, status, vacuum
-    from orderwire.pipeline.maintenance.upkeep import Maintenance
+    from orderwire.pipeline.maintenance.settings import Maintenance
     from orderwire.pipeline.queries.alignment import align
     from orderwire.pipeline.queries.causality.query import causes
     from orderwire.pipeline.queries.completeness.query import gaps

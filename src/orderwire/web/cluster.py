@@ -9,12 +9,8 @@ from typing import Any, TypeAlias
 
 from orderwire.kernel import OrderwireError
 from orderwire.persistence.names import ALIASES_TOPIC
-from orderwire.web.admin import GROUPS_MAX as GROUPS_MAX
 from orderwire.web.admin import AdminRequests, kafka_admin
-from orderwire.web.admin import K as K
-from orderwire.web.client import REQUEST_S as REQUEST_S
-from orderwire.web.client import ConsoleBrokers as ConsoleBrokers
-from orderwire.web.client import ConsoleClient as ConsoleClient
+from orderwire.web.client import REQUEST_S, ConsoleBrokers, ConsoleClient
 from orderwire.web.direct_requests import log_sizes
 from orderwire.web.log import opened
 from orderwire.web.messages import MessageSelection, names_of

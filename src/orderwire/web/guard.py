@@ -15,8 +15,6 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from orderwire.web.logins import FAILURE_WINDOW_S as FAILURE_WINDOW_S
-from orderwire.web.logins import FAILURES_MAX as FAILURES_MAX
 from orderwire.web.logins import FailedLogins
 
 _EMPTY_STYLE = "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='"

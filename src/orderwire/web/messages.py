@@ -12,14 +12,15 @@ import msgspec
 from orderwire.kernel import LocalProtocolError
 from orderwire.persistence.names import parse_shared, split_key, topic_name
 from orderwire.persistence.shared_topics import SharedName
-from orderwire.web.log import READ_S as READ_S
 from orderwire.web.log import LogConsumer, Partition, opened
 from orderwire.web.numbers import numeric_fields
 from orderwire.web.polling import Row, UnavailableError
-from orderwire.web.rows import FIELD_BYTES_MAX as FIELD_BYTES_MAX
-from orderwire.web.rows import HEADERS_MAX as HEADERS_MAX
-from orderwire.web.rows import VALUE_BYTES_MAX as VALUE_BYTES_MAX
-from orderwire.web.rows import SchemaOf, content_of, record_row, shared_topic_of
+from orderwire.web.rows import (
+    SchemaOf,
+    content_of,
+    record_row,
+    shared_topic_of,
+)
 
 PAGE_MESSAGES = 25
 SEARCH_S = 2.0

@@ -15,7 +15,6 @@ from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.reporting import EndpointReport, Latency, MemberReport
 from orderwire.participant.routing.order_keys import order_name
-from orderwire.web.observer import RESPONSE_S as RESPONSE_S
 from orderwire.web.observer import ObservedMember, Observer
 from orderwire.web.polling import PollResult, Row
 from orderwire.web.topology import PlacedEndpoint, topology

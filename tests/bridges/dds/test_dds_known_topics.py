@@ -5,7 +5,8 @@ from polling import NEVER_S
 from view_cluster import until
 
 from orderwire.bridges.dds import known_topics, readers
-from orderwire.bridges.dds.cyclone import DdsNode, Profile
+from orderwire.bridges.dds.cyclone import DdsNode
+from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.dds.known_topics import FILE, TOPICS_MAX, KnownTopics
 from orderwire.bridges.report import Report
 

@@ -16,7 +16,8 @@ from view_cluster import until
 
 from orderwire import Fifo
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds.cyclone import DdsNode, Profile
+from orderwire.bridges.dds.cyclone import DdsNode
+from orderwire.bridges.dds.endpoints import Profile
 
 pytestmark = pytest.mark.needs("root")
 

@@ -10,8 +10,9 @@ from polling import NEVER_S
 from view_cluster import until
 
 from orderwire.bridges.dds import successor
-from orderwire.bridges.dds.cyclone import DdsNode, Profile
+from orderwire.bridges.dds.cyclone import DdsNode
 from orderwire.bridges.dds.domain import WRITERS
+from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.dds.interfaces import DdsNetwork
 
 

@@ -9,7 +9,7 @@ from robot_harness import jazzy
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds.cyclone import DdsEndpoint, Profile
+from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
 from orderwire.bridges.dds.node_starts import NodeStarts, is_discovery_delay
 from orderwire.chaos.processes import suspended
 

@@ -1,7 +1,7 @@
 """The limit of a DDS bridge counts topics, not their writers."""
 
 from orderwire.bridges.dds import topic_limit
-from orderwire.bridges.dds.cyclone import DdsEndpoint, Profile
+from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
 from orderwire.bridges.report import Report
 
 

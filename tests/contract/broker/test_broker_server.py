@@ -15,7 +15,8 @@ from broker_harness.logs import batch
 from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
-from orderwire.aio.server.server import BrokerLimits, BrokerServer
+from orderwire.aio.server.limits import BrokerLimits
+from orderwire.aio.server.server import BrokerServer
 from orderwire.aio.storage.files import DataDirectoryInUse
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import StorageError

@@ -16,7 +16,8 @@ from orderwire.aio.cluster import link as cluster_link
 from orderwire.aio.cluster import links as cluster_links
 from orderwire.aio.cluster.links import UNIDENTIFIED_MAX
 from orderwire.aio.server import listener
-from orderwire.aio.server.server import BrokerLimits, BrokerServer
+from orderwire.aio.server.limits import BrokerLimits
+from orderwire.aio.server.server import BrokerServer
 
 pytestmark = pytest.mark.network
 

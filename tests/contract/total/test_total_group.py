@@ -13,7 +13,8 @@ from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
 from orderwire import LocalProtocolError, TotalGroup, TotalGroupSettings
 from orderwire.aio.net.addresses import join_address
-from orderwire.aio.total.frames import RelayCall, Up, encode_join, encode_pdu, encode_up
+from orderwire.aio.total.frames import RelayCall, Up, encode_join, encode_up
+from orderwire.aio.total.pdus import encode_pdu
 from orderwire.aio.total.port import Deaf
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
 from orderwire.kernel import Destinations

@@ -9,7 +9,7 @@ from discovered import in_a_loop, until
 from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
 from orderwire.aio.discovery.host import monotonic_now
-from orderwire.aio.total.frames import (
+from orderwire.aio.total.pdus import (
     RELAY_ID,
 )
 from orderwire.aio.total.port import ChannelPort, PortSettings

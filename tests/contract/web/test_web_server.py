@@ -26,7 +26,7 @@ from orderwire.kafka.generated.offset_fetch import (
     OffsetFetchResponsePartition,
     OffsetFetchResponseTopic,
 )
-from orderwire.web.guard import FAILURES_MAX
+from orderwire.web.logins import FAILURES_MAX
 
 pytestmark = pytest.mark.network
 HUGE = bytes(range(256)) * 3_000

@@ -6,7 +6,8 @@ import pytest
 from order_harness.series import SimulatedBridge
 
 from orderwire.persistence import merge as merging
-from orderwire.persistence.merge import Entry, Merge, MergeLimits
+from orderwire.persistence.entries import Entry, MergeLimits
+from orderwire.persistence.merge import Merge
 from orderwire.persistence.records import decode_header, series_marker, series_of
 
 SEEDS = range(20)

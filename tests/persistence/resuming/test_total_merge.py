@@ -7,9 +7,9 @@ import pytest
 
 from orderwire.kernel import NS_PER_S
 from orderwire.participant.persistent.agreed import recent
+from orderwire.persistence.entries import Entry, MergeLimits
 from orderwire.persistence.journal import RECENT_STREAMS, ReaderJournal
 from orderwire.persistence.marks import LOST_CAUSE, Needed, decode_marks, encode_marks
-from orderwire.persistence.merge import Entry, MergeLimits
 from orderwire.persistence.past import Past
 from orderwire.persistence.records import StreamSpread
 from orderwire.persistence.tokens import decode_token

@@ -16,7 +16,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from orderwire.cli.main import main
 from orderwire.pipeline import causal_past, ingest_fleet, replay_order
-from orderwire.pipeline.ingestion.builtin import TopicSource
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import ingest_table
 from orderwire.pipeline.log import shares
 from orderwire.pipeline.maintenance import compaction

@@ -17,7 +17,8 @@ from lake_harness.foreign_tables import Cities
 from orderwire import Trace
 from orderwire.cli.main import main
 from orderwire.pipeline.errors import InterferenceError, LakeError, WriterConflictError
-from orderwire.pipeline.journal.log import CommitPosition, IngestCommit, IngestLog
+from orderwire.pipeline.journal.log import IngestLog
+from orderwire.pipeline.journal.state import CommitPosition, IngestCommit
 from orderwire.pipeline.maintenance.operations import optimize, vacuum
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES

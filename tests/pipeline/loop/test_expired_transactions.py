@@ -9,7 +9,8 @@ from lake_harness.plant import Plant
 
 from orderwire.pipeline import Lake, optimize
 from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.storage import commits, delta_log
+from orderwire.pipeline.storage import delta_log
+from orderwire.pipeline.storage.checkpoints import checkpoint
 
 RETENTION = "delta.setTransactionRetentionDuration"
 
@@ -37,7 +38,7 @@ def ingest_and_expire(plant, monkeypatch, *, crashed, compacted):
         if compacted:
             optimize(lake, name)
         lake.create(name, lake.schema(name), properties={RETENTION: "interval 0 seconds"})
-        commits.checkpoint(lake.path(name), version := lake.version(name))
+        checkpoint(lake.path(name), version := lake.version(name))
         for number in range(version):
             delta_log.log_file(lake.path(name), number).unlink()
         assert lake.delta(name).transaction_version("ingest") is None

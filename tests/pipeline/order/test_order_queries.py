@@ -24,7 +24,8 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.total.relay import ChannelRelay
 from orderwire.aio.total.views import RelayPlace
 from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.persistence.merge import Entry, Merge, MergeLimits
+from orderwire.persistence.entries import Entry, MergeLimits
+from orderwire.persistence.merge import Merge
 from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
 from orderwire.pipeline import (
     Lake,

@@ -11,7 +11,7 @@ from orderwire.pipeline import Lake, ingest_files, optimize, vacuum
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.journal import bag_removals
-from orderwire.pipeline.storage import commits
+from orderwire.pipeline.storage.checkpoints import checkpoint
 from orderwire.pipeline.storage.delta_log import log_file
 
 pytestmark = pytest.mark.spark
@@ -48,7 +48,7 @@ class Bags:
         optimize(self.lake, table)
         for _ in range(2):
             version = self.lake.rewrite(table, self.lake.existing(table), [], "other", 0).version
-            commits.checkpoint(self.lake.path(table), version)
+            checkpoint(self.lake.path(table), version)
         vacuum(self.lake, table, 0)
         assert self.lake.commit_info(table, 1) is None
 

@@ -30,7 +30,8 @@ from orderwire.pipeline.errors import (
     TopicChangedError,
     WriterConflictError,
 )
-from orderwire.pipeline.ingestion.builtin import Recovery, TopicSource
+from orderwire.pipeline.ingestion.resume import Recovery
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import TableIngested, ingest_table
 from orderwire.pipeline.maintenance.operations import optimize, status, vacuum
 from orderwire.pipeline.storage.lake import Lake

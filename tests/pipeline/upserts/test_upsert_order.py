@@ -19,7 +19,7 @@ from pyspark.sql.types import StructType
 from orderwire import DeltaCausal, SelectiveTotal
 from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
 from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.ingestion.builtin import TopicSource
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import TableIngested, ingest_table
 from orderwire.pipeline.ingestion.typed.latest import choice, index
 from orderwire.pipeline.journal.key_order import KeyOrder

@@ -2,8 +2,9 @@
 
 from itertools import count
 
-from orderwire.bridges.dds.cyclone import DdsEndpoint, Profile
-from orderwire.bridges.dds.graph import NodeGraph, TopicRole
+from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
+from orderwire.bridges.dds.graph import NodeGraph
+from orderwire.bridges.dds.graph_edges import TopicRole
 from orderwire.bridges.report import Report
 from orderwire.persistence.node_graph import decode_graph
 

@@ -19,8 +19,9 @@ from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import KafkaTopic, TopicSettings
 from orderwire.broker.node import Broker
 from orderwire.broker.partitions import Partition
+from orderwire.broker.ports import DoAside
 from orderwire.broker.replica_manager.metadata_wait import HOLD_NS, Settling
-from orderwire.broker.replica_manager.replicas import DoAside, ReplicaOf
+from orderwire.broker.replica_manager.replicas import ReplicaOf
 from orderwire.broker.replication.effects import (
     Answer,
     Effect,

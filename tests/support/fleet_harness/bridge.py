@@ -20,7 +20,8 @@ from orderwire.bridges.bridge import Bridge
 from orderwire.bridges.dds.graph import HeaderSchedule
 from orderwire.bridges.dds.origins import participant_origin
 from orderwire.cli.bridge.config import BridgeCommand
-from orderwire.cli.bridge.running import _settings, carries_topics
+from orderwire.cli.bridge.flow import carries_topics
+from orderwire.cli.bridge.running import _settings
 from orderwire.cli.options.joining import joins_group
 from orderwire.persistence.bridged import DDS, VIA
 from orderwire.persistence.durability import Volatile

@@ -7,12 +7,21 @@ import msgspec
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.total import frames
 from orderwire.aio.total.pack import decode_pack, encode_pack
-from orderwire.aio.total.pdus import Resequencer, common_destinations, cut_for, framed_pdus
+from orderwire.aio.total.pdus import (
+    Resequencer,
+    common_destinations,
+    cut_for,
+    decode_pdus,
+    encode_pdu,
+    framed_pdus,
+    read_route,
+    with_route,
+)
 
 
 def seeds():
     pack = encode_pack(300, [b"a", b"b" * 130])
-    pdus = b"".join(frames.encode_pdu(1, frames.with_route(pack, 0b101, size)) for size in (0, 2))
+    pdus = b"".join(encode_pdu(1, with_route(pack, 0b101, size)) for size in (0, 2))
     yield frames.encode_join(frames.RelayCall(1, 2, 3), 7)
     yield frames.encode_welcome(frames.RelayWelcome(1, ("239.1.2.3", 7), 0.5, 2, 0b101))
     yield frames.encode_refused(frames.RelayRefusal(1, "reason"))
@@ -39,6 +48,6 @@ def parse(data):
         if common_destinations(data, pdus_at) & 1:
             assert cut_for(data, pdus_at, [0]) == {0: data}
     pdus = Resequencer(Counter())
-    pdus.add(1, data, frames.decode_pdus(data, pdus_at))
+    pdus.add(1, data, decode_pdus(data, pdus_at))
     for _, _, routed in pdus.ready():
-        decode_pack(routed[frames.read_route(routed, 0, len(routed))[1] :])
+        decode_pack(routed[read_route(routed, 0, len(routed))[1] :])

@@ -23,7 +23,8 @@ from orderwire import Fifo, Persistent, Topic
 from orderwire.persistence.past import Past
 from orderwire.persistence.records import HEADER, RecordHeader, SpreadHeader, encode_header
 from orderwire.persistence.routing import Router
-from orderwire.pipeline.ingestion.builtin import Recovery, TopicSource
+from orderwire.pipeline.ingestion.resume import Recovery
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import ingest_table
 from orderwire.pipeline.maintenance.operations import optimize, vacuum
 from orderwire.pipeline.storage.lake import Lake

@@ -10,7 +10,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.merge import Entry, Merge, MergeLimits, ReadState
+from orderwire.persistence.entries import Entry, MergeLimits, ReadState
+from orderwire.persistence.merge import Merge
 from orderwire.persistence.records import Cause, StreamSpread
 from orderwire.verify.kernels.columns import I64, integers, whole
 

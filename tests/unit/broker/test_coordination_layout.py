@@ -6,7 +6,6 @@ import pytest
 from orderwire.broker.coordination.layout import (
     BrokerData,
     IsrData,
-    Malformed,
     OriginalData,
     PartitionPaths,
     decode_isr,
@@ -17,7 +16,7 @@ from orderwire.broker.coordination.partition import Seen, change_isr, create_top
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import ChangeIsr, RecordLoss, Replace
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel.znodes import CheckVersion, Set
+from orderwire.kernel.znodes import CheckVersion, Malformed, Set
 
 TOPIC = KafkaTopic("t", bytes(range(16)), 2, {"a": "b"}, ((2, 0), (0, 1, 2)), 3)
 

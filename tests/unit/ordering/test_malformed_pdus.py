@@ -25,12 +25,13 @@ from orderwire.kernel import (
     ms,
     us,
 )
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.bounded_jang_codec import NO_FLOOR, BoundedJangPdu
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.fifo import FifoPdu
 from orderwire.ordering.jang_delta_codec import JangDeltaPdu
 from orderwire.ordering.pdu import Multicast, Sent
-from orderwire.ordering.wire import encode_head, encode_varint
+from orderwire.ordering.wire import encode_head
 from orderwire.research.baselines.causal.adelstein_singhal import AdelsteinSinghalPdu
 from orderwire.research.baselines.causal.predecessor_sets import PredecessorSetsPdu
 from orderwire.research.baselines.causal.rodrigues_deadline import RodriguesDeadlinePdu

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orderwire.kernel import Destinations, ProcessId, RemoteProtocolError, destinations
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.fifo import FifoCodec, FifoPdu, incarnation_of
 from orderwire.ordering.jang_delta_codec import (
@@ -18,14 +19,7 @@ from orderwire.ordering.jang_delta_codec import (
     printed_bytes,
 )
 from orderwire.ordering.unordered import UnorderedCodec, UnorderedPdu
-from orderwire.ordering.wire import (
-    FRONT_BYTES,
-    decode_head,
-    decode_set,
-    encode_head,
-    encode_set,
-    encode_varint,
-)
+from orderwire.ordering.wire import FRONT_BYTES, decode_head, decode_set, encode_head, encode_set
 
 MEMBERS = 4_096
 ME = ProcessId(0)

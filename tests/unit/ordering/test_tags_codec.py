@@ -16,9 +16,10 @@ from orderwire.kernel import (
     Send,
     destinations,
 )
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.pdu import Multicast
-from orderwire.ordering.wire import FRONT_BYTES, encode_head, encode_varint
+from orderwire.ordering.wire import FRONT_BYTES, encode_head
 from orderwire.research.baselines.causal.tags_codec import (
     Entries,
     EntriesCodec,

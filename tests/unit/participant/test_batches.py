@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orderwire.kernel import RemoteProtocolError
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.bursts import BURST_SAMPLES_MAX
-from orderwire.ordering.wire import encode_varint
 from orderwire.participant.envelopes import pack_envelopes, unpack_envelopes
 from orderwire.persistence.samples import Envelope
 

@@ -5,7 +5,7 @@ import pytest
 from click.testing import CliRunner
 
 from orderwire.cli.options.client_config import CLIENT_CONFIG
-from orderwire.pipeline.ingestion.builtin import TopicSource
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 
 JAAS = 'PlainLoginModule required username="ann" password="hunter2";'
 

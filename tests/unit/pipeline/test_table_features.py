@@ -15,7 +15,8 @@ from lake_filters import append, write
 
 from orderwire.pipeline import Lake
 from orderwire.pipeline.errors import InterferenceError, LakeError
-from orderwire.pipeline.storage import commits, delta_log, statistics
+from orderwire.pipeline.storage import delta_log, statistics
+from orderwire.pipeline.storage.checkpoints import checkpoint
 
 VECTOR = {
     "storageType": "i",
@@ -92,7 +93,7 @@ def test_rows_in_a_deletion_vector_are_never_returned_or_written_again(lake, log
     (file,) = lake.files("t")
     delete_by_vector(lake)
     if log != "commits":
-        commits.checkpoint(lake.path("t"), version := lake.version("t"))
+        checkpoint(lake.path("t"), version := lake.version("t"))
         for number in range(version + 1):
             delta_log.log_file(lake.path("t"), number).unlink()
     if log == "checkpoint in parts":
@@ -184,7 +185,7 @@ def test_a_transaction_has_its_time_and_counts_after_it_has_expired(lake):
     assert transaction["lastUpdated"] == pytest.approx(time.time() * 1_000, abs=3_600_000)
     commit(lake, {"txn": transaction | {"version": 1, "lastUpdated": 1}})
     lake.create("t", lake.schema("t"), properties={RETENTION: "interval 1 days"})
-    commits.checkpoint(lake.path("t"), lake.version("t"))
+    checkpoint(lake.path("t"), lake.version("t"))
     assert lake.delta("t").transaction_version("test") is None
     append(Lake(lake.root), "t", MORE, 1)
     assert lake.rows("t") == 40

@@ -52,7 +52,7 @@ from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.view import PartitionView
 from orderwire.kernel.file_identity import file_identity
-from orderwire.kernel.znodes import CheckVersion, Set
+from orderwire.kernel.znodes import CheckVersion, Malformed, Set
 
 _LOG = logging.getLogger(__name__)
 CHECKPOINT_S = 30.0
@@ -157,7 +157,7 @@ class LocalMetadata:
         topics: dict[str, KafkaTopic] = {}
         with contextlib.suppress(NoZnode):
             for name in await client.children(layout.TOPICS):
-                with contextlib.suppress(NoZnode, layout.Malformed):
+                with contextlib.suppress(NoZnode, Malformed):
                     znode = await client.get(layout.topic_path(name))
                     topic = layout.decode_topic(name, znode.data)
                     topics[topic.topic_id.hex()] = topic
@@ -215,7 +215,7 @@ class LocalMetadata:
     ) -> bool:
         """Whether the partition has waited for this log, as when its disk was not mounted."""
         paths = layout.PartitionPaths(topic.name, index)
-        with contextlib.suppress(NoZnode, layout.Malformed):
+        with contextlib.suppress(NoZnode, Malformed):
             isr = layout.decode_isr(paths.isr, (await client.get(paths.isr)).data).isr
             return isr == (self.record.node_id,) and await read_number(client, paths.epoch) == epoch
         return False
@@ -254,7 +254,7 @@ class LocalMetadata:
         if index >= topic.partitions or not (me in topic.replicas[index] or removed):
             return f"it does not assign the stored partition {name} to --node-id {me}"
         path = layout.PartitionPaths(topic.name, index).epoch
-        with contextlib.suppress(NoZnode, layout.Malformed):  # Such a partition is never opened.
+        with contextlib.suppress(NoZnode, Malformed):  # Such a partition is never opened.
             found = layout.decode_number(path, (await client.get(path)).data)
             if found < epoch:
                 return f"its leader epoch {found} for {name} is older than the log's epoch {epoch}"

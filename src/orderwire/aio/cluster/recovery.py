@@ -33,7 +33,7 @@ from orderwire.broker.coordination.recovery_plan import (
     plan_recovery,
 )
 from orderwire.broker.security.acls import decode_rules
-from orderwire.kernel.znodes import CheckVersion, Create, Delete, Operation, Set, Znode
+from orderwire.kernel.znodes import CheckVersion, Create, Delete, Malformed, Operation, Set, Znode
 
 _LOG = logging.getLogger(__name__)
 SESSION_WAIT_S = 45.0
@@ -144,14 +144,14 @@ def _as_record(tree: Mapping[str, Znode]) -> DirectoryRecord:
         security={p: znode.data for p, znode in tree.items() if p.startswith(layout.CONFIG)},
     )
     for name, znode in _children(tree, layout.TOPICS):
-        with contextlib.suppress(layout.Malformed):
+        with contextlib.suppress(Malformed):
             topic = layout.decode_topic(name, znode.data)
             record.topics[topic.topic_id.hex()] = topic
     for key, topic in record.topics.items():
         states = record.partitions[key] = {}
         for index, replicas in enumerate(topic.replicas):
             at = layout.PartitionPaths(topic.name, index)
-            with contextlib.suppress(KeyError, layout.Malformed):
+            with contextlib.suppress(KeyError, Malformed):
                 if state := seen(at, tree[at.epoch], None, tree[at.isr], None, tree.get(at.lost)):
                     states[index] = PartitionState.of(state.view(replicas))
     return record

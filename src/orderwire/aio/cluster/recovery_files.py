@@ -27,9 +27,15 @@ from orderwire.broker.coordination.recovery import RecoveryRefused, summarize_re
 from orderwire.broker.coordination.recovery_plan import DirectorySummary
 from orderwire.broker.internal_topics import standalone_topic
 from orderwire.broker.log import DiskStorage, LogConfig, MemoryStorage, PartitionLog, Refused
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS, group_partition
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
 from orderwire.broker.metadata.dynamic_config import DYNAMIC_FILE
-from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, KafkaTopic, TopicSettings, TopicStore
+from orderwire.broker.metadata.topics import (
+    INTERNAL_CONFIGS,
+    INTERNAL_TOPICS,
+    KafkaTopic,
+    TopicSettings,
+    TopicStore,
+)
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId

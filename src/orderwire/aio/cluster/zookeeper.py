@@ -55,7 +55,6 @@ from orderwire.broker.coordination.layout import (
     PRODUCER_IDS,
     USERS,
     BrokerData,
-    Malformed,
     ProtocolMismatch,
     broker_path,
     decode,
@@ -68,6 +67,7 @@ from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import SetSync
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError, OrderwireError
+from orderwire.kernel.znodes import Malformed
 
 _LOG = logging.getLogger(__name__)
 _CLUSTER_ID_BYTES = 16

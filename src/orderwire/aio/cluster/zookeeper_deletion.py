@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import MultiRefused, NoZnode, ZookeeperUnavailable
 from orderwire.aio.zookeeper.folder import READ_AT_ONCE
-from orderwire.broker.coordination.layout import DELETED, Malformed, decode_topic, topic_path
+from orderwire.broker.coordination.layout import DELETED, decode_topic, topic_path
 from orderwire.broker.metadata.topics import KafkaTopic
-from orderwire.kernel.znodes import CheckVersion, Create, Delete, Operation, Set
+from orderwire.kernel.znodes import CheckVersion, Create, Delete, Malformed, Operation, Set
 
 BATCH_BYTES = 128 << 10
 """Size of one transaction, well below ZooKeeper's default jute.maxbuffer."""

@@ -21,12 +21,12 @@ from orderwire.aio.zookeeper.errors import (
 )
 from orderwire.aio.zookeeper.folder import ZnodeFolder
 from orderwire.aio.zookeeper.scope import SessionScope
-from orderwire.broker.coordination.layout import TOPICS, Malformed, decode_topic, topic_path
+from orderwire.broker.coordination.layout import TOPICS, decode_topic, topic_path
 from orderwire.broker.coordination.partition import change_topic, create_topic
 from orderwire.broker.coordination.reassignment import merge_changes
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.kernel import NS_PER_S, LocalProtocolError, OrderwireError
-from orderwire.kernel.znodes import Operation, ZkFailure
+from orderwire.kernel.znodes import Malformed, Operation, ZkFailure
 
 TRANSACTION_BYTES_MAX = 900_000
 """ZooKeeper's own limit is 1 MiB unless it is set higher."""

@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator
 from typing import cast
 
 from orderwire.aio.net.addresses import family_of, join_address, unmapped
-from orderwire.aio.net.addresses import is_assigned as is_assigned
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.turn import RECEIVE_NS, LoopTurn, add_input
 from orderwire.kernel import Instant

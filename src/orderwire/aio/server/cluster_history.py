@@ -20,7 +20,7 @@ from orderwire.aio.server.history_options import HistoryOptions
 from orderwire.aio.server.history_publisher import HistoryPublisher, Job, RowSink, topic_sink
 from orderwire.aio.server.history_spool import Advanced, HistoryRow, HistorySpool, Told
 from orderwire.broker.log import LogDamaged, Refused, StorageError
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
+from orderwire.broker.metadata.topics import INTERNAL_TOPICS
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication import effects
 from orderwire.broker.replication.view import BrokerId

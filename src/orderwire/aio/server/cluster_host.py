@@ -23,7 +23,6 @@ from orderwire.aio.cluster.frames import (
     ReplicationCodec,
 )
 from orderwire.aio.cluster.links import BrokerPeer, ClusterLinks
-from orderwire.aio.cluster.links import peer_of as peer_of
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.tls import Credentials

@@ -27,8 +27,7 @@ from orderwire.aio.net.tls_listener import TlsListener
 from orderwire.aio.server.cluster_host import ClusterHost
 from orderwire.aio.server.connection import ClientConnection, ReplySlot
 from orderwire.aio.server.disk_watch import SLOW_S, DiskWatch, disconnect_clients
-from orderwire.aio.server.limits import BrokerFailed as BrokerFailed
-from orderwire.aio.server.limits import BrokerLimits as BrokerLimits
+from orderwire.aio.server.limits import BrokerFailed, BrokerLimits
 from orderwire.aio.server.listener import Listener
 from orderwire.aio.server.loggers import ProcessLoggers
 from orderwire.aio.server.loop_lag import LoopLag
@@ -56,6 +55,7 @@ from orderwire.broker.settings import BrokerSettings
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.errors import OrderwireError, RemoteProtocolError
 from orderwire.kernel.files import is_readable_by_all, make_private_directory
+from orderwire.kernel.open_files import limit, raise_limit
 
 _LOG = logging.getLogger(__name__)
 _TICK_S = 1.0
@@ -311,7 +311,7 @@ class BrokerServer:
         """
         if security is None and any(listener.mechanisms for listener in listeners):
             security = SecuritySettings()
-        descriptors.raise_limit()
+        raise_limit()
         retain_freed_memory(_RETAINED_BYTES)
         with suppress(OSError):  # `BrokerFiles` reports an unusable directory
             make_private_directory(data)
@@ -546,7 +546,7 @@ class BrokerServer:
         if count >= descriptors.for_connections() // (1 if all_tls else 2):
             self._refuse(
                 host,
-                f"{count} connections are open, the most that a limit of {descriptors.limit()} open"
+                f"{count} connections are open, the most that a limit of {limit()} open"
                 " files allows; raise the hard limit (ulimit -Hn, LimitNOFILE)",
             )
             return False

@@ -24,12 +24,6 @@ import msgspec
 
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.identity import Identity
-from orderwire.aio.total.pdus import PDU_HEAD_BYTES as PDU_HEAD_BYTES
-from orderwire.aio.total.pdus import RELAY_ID as RELAY_ID
-from orderwire.aio.total.pdus import decode_pdus as decode_pdus
-from orderwire.aio.total.pdus import encode_pdu as encode_pdu
-from orderwire.aio.total.pdus import read_route as read_route
-from orderwire.aio.total.pdus import with_route as with_route
 from orderwire.kernel import GROUP_SIZE_MAX, RemoteProtocolError, parsed
 
 MAGIC = b"O1"

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, assert_never
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.timer import DeadlineTimer
-from orderwire.aio.total.pack import PACK_MESSAGES_MAX, encode_pack
-from orderwire.aio.total.pack import PackLimits as PackLimits
-from orderwire.aio.total.pack import TotalMessage as TotalMessage
-from orderwire.aio.total.pack import unpack as unpack
+from orderwire.aio.total.pack import (
+    PACK_MESSAGES_MAX,
+    PackLimits,
+    encode_pack,
+)
 from orderwire.aio.total.port import ChannelPort
 from orderwire.kernel import (
     NS_PER_MS,

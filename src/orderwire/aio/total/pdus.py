@@ -5,7 +5,8 @@ from collections import Counter
 from collections.abc import Iterator
 
 from orderwire.kernel import GROUP_SIZE_MAX, ProcessId, RemoteProtocolError, read_varint
-from orderwire.ordering.wire import decode_set, encode_set, encode_varint
+from orderwire.kernel.wire import encode_varint
+from orderwire.ordering.wire import decode_set, encode_set
 
 RELAY_ID = ProcessId(GROUP_SIZE_MAX)
 """The relay's id on the transport, and the source of its own PDUs. The lower id dials."""

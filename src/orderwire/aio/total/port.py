@@ -25,21 +25,23 @@ from orderwire.aio.total.frames import (
     DOWN_HEAD_BYTES,
     DROPPED,
     PDU_BYTES_MAX,
-    RELAY_ID,
     UP_HEAD_BYTES,
     RelayCall,
     RelayRoster,
     RelayWelcome,
     Up,
     decode_down,
-    decode_pdus,
     decode_roster,
-    encode_pdu,
     encode_up,
+)
+from orderwire.aio.total.pdus import (
+    RELAY_ID,
+    Resequencer,
+    decode_pdus,
+    encode_pdu,
     read_route,
     with_route,
 )
-from orderwire.aio.total.pdus import Resequencer
 from orderwire.aio.total.relay import limit_receive_buffer
 from orderwire.aio.total.transport import RelayEndpoint, batch_bytes
 from orderwire.kernel import (

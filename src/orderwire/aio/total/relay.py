@@ -32,8 +32,6 @@ from orderwire.aio.total.frames import (
     DOWN_HEAD_BYTES,
     DROPPED,
     PDU_BYTES_MAX,
-    PDU_HEAD_BYTES,
-    RELAY_ID,
     UP_HEAD_BYTES,
     VERSION,
     RelayCall,
@@ -43,18 +41,20 @@ from orderwire.aio.total.frames import (
     decode_join,
     decode_up,
     encode_down,
-    encode_pdu,
     encode_refused,
     encode_welcome,
-    read_route,
-    with_route,
 )
 from orderwire.aio.total.pdus import (
     BACKLOG_BYTES_MAX,
+    PDU_HEAD_BYTES,
+    RELAY_ID,
     Resequencer,
     common_destinations,
     cut_for,
+    encode_pdu,
     framed_pdus,
+    read_route,
+    with_route,
 )
 from orderwire.aio.total.transport import (
     RelayEndpoint,

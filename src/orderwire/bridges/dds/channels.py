@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from orderwire.bridges.dds.cyclone import DdsEndpoint
+from orderwire.bridges.dds.endpoints import DdsEndpoint
 from orderwire.bridges.inbound import Inbound, InboundChannel
 from orderwire.persistence.durability import TransientLocal, Volatile
 from orderwire.schemas import Schema

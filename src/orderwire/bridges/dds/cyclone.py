@@ -19,17 +19,18 @@ from orderwire.bridges.dds.domain import (
     EndpointPlan,
     array,
 )
-from orderwire.bridges.dds.endpoints import BRIDGE as BRIDGE
-from orderwire.bridges.dds.endpoints import INFINITE_NS, ORIGINS
-from orderwire.bridges.dds.endpoints import TYPE_HASH as TYPE_HASH
-from orderwire.bridges.dds.endpoints import DdsEndpoint as DdsEndpoint
-from orderwire.bridges.dds.endpoints import Profile as Profile
+from orderwire.bridges.dds.endpoints import (
+    BRIDGE,
+    INFINITE_NS,
+    ORIGINS,
+    DdsEndpoint,
+    Profile,
+)
 from orderwire.bridges.dds.interfaces import DdsNetwork
 from orderwire.bridges.dds.internals import Lease
 from orderwire.bridges.dds.presence import DdsPresence
 from orderwire.bridges.dds.receiver import ANY_STATE, TRAILER, DdsReceiver, Taken
 from orderwire.bridges.dds.settings import CycloneSettings
-from orderwire.bridges.dds.settings import configuration as configuration
 from orderwire.bridges.dds.successor import Successor
 from orderwire.persistence.node_graph import participant_of
 

@@ -8,12 +8,19 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from orderwire.bridges.dds.endpoints import BRIDGE, INFINITE_NS, TYPE_HASH, BuiltinReader, Profile
+from orderwire.bridges.dds.endpoints import (
+    BRIDGE,
+    INFINITE_NS,
+    TYPE_HASH,
+    BuiltinReader,
+    Profile,
+    writer_id,
+)
 from orderwire.bridges.dds.heartbeats import Heartbeats
 from orderwire.bridges.dds.interfaces import DdsNetwork
 from orderwire.bridges.dds.internals import Internals
 from orderwire.bridges.dds.lost_addresses import Loopback, lost_addresses
-from orderwire.bridges.dds.receiver import ANY_STATE, DdsReceiver, WriterCounters, writer_id
+from orderwire.bridges.dds.receiver import ANY_STATE, DdsReceiver, WriterCounters
 from orderwire.bridges.dds.sertypes import Sertypes, domain_address
 from orderwire.bridges.dds.settings import CycloneSettings
 from orderwire.bridges.dds.versions import VERSION

@@ -14,9 +14,14 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from orderwire.bridges.dds.cyclone import DdsEndpoint, Profile
-from orderwire.bridges.dds.graph_edges import IGNORED, GraphEdges, GraphMember, WriterOrigin
-from orderwire.bridges.dds.graph_edges import TopicRole as TopicRole
+from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
+from orderwire.bridges.dds.graph_edges import (
+    IGNORED,
+    GraphEdges,
+    GraphMember,
+    TopicRole,
+    WriterOrigin,
+)
 from orderwire.bridges.report import Report
 from orderwire.kernel.caches import trim
 from orderwire.persistence.node_graph import REPEAT_NS, REVISION, Graph, GraphNode, encode_graph

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from orderwire.bridges.dds import ros_nodes
-from orderwire.bridges.dds.cyclone import DdsEndpoint, Profile
+from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
 from orderwire.persistence.heartbeats import is_heartbeat
 from orderwire.persistence.node_graph import LatchedWriter, NodeInput, participant_of
 

@@ -15,8 +15,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from orderwire.bridges.dds.cyclone import DdsNode, Local, Profile
-from orderwire.bridges.dds.endpoints import FAST_DDS
+from orderwire.bridges.dds.cyclone import DdsNode, Local
+from orderwire.bridges.dds.endpoints import FAST_DDS, Profile
 from orderwire.bridges.dds.source import DdsSource
 from orderwire.persistence.bridged import LATCHED_DEPTH_MAX
 from orderwire.persistence.node_graph import participant_of

@@ -18,12 +18,13 @@ from msgspec.structs import replace
 
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.dds.backlog import BacklogShares
-from orderwire.bridges.dds.channels import DEPTH_MAX as DEPTH_MAX
 from orderwire.bridges.dds.channels import Channels, history_depth
-from orderwire.bridges.dds.cyclone import MATCH_S, DdsEndpoint, DdsNode, Profile, policy_name
+from orderwire.bridges.dds.cyclone import MATCH_S, DdsNode, policy_name
 from orderwire.bridges.dds.definitions.last_values import PendingValues
 from orderwire.bridges.dds.definitions.lookups import TypeLookups
-from orderwire.bridges.dds.graph import NodeGraph, TopicRole
+from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
+from orderwire.bridges.dds.graph import NodeGraph
+from orderwire.bridges.dds.graph_edges import TopicRole
 from orderwire.bridges.dds.known_topics import KnownTopics
 from orderwire.bridges.dds.latched import LatchedWriters
 from orderwire.bridges.dds.losses import DdsLosses
@@ -32,8 +33,6 @@ from orderwire.bridges.dds.naming import Naming
 from orderwire.bridges.dds.node_starts import DISCOVERY_S, NodeStarts
 from orderwire.bridges.dds.origins import participant_origin
 from orderwire.bridges.dds.progress import WriterProgress, Writers
-from orderwire.bridges.dds.readers import READER_LARGE_SAMPLES_MAX as READER_LARGE_SAMPLES_MAX
-from orderwire.bridges.dds.readers import READER_SAMPLES_MAX as READER_SAMPLES_MAX
 from orderwire.bridges.dds.readers import Readers
 from orderwire.bridges.dds.receiver import Taken, sequence_of
 from orderwire.bridges.dds.ros_nodes import RosNodes

@@ -14,7 +14,7 @@ from typing import Literal
 
 import msgspec
 
-from orderwire.bridges.dds.cyclone import Profile
+from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.report import Report
 from orderwire.bridges.state_files import CheckedFile, StateFile
 from orderwire.kernel.caches import remember

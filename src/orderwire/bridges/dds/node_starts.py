@@ -12,7 +12,7 @@ may have published on any topic.
 
 from collections import OrderedDict
 
-from orderwire.bridges.dds.cyclone import DdsEndpoint
+from orderwire.bridges.dds.endpoints import DdsEndpoint
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.caches import remember
 from orderwire.persistence.node_graph import participant_of

@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from orderwire.bridges.adapter import Selection, is_last_value, is_transient_local
-from orderwire.bridges.dds.cyclone import MATCH_S, DdsEndpoint, DdsNode, Profile, policy_name
+from orderwire.bridges.dds.cyclone import MATCH_S, DdsNode, policy_name
+from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
 from orderwire.bridges.dds.freshness import Freshness
 from orderwire.bridges.dds.naming import Naming, schema_name
 from orderwire.bridges.dds.origins import Origins, participant_origin

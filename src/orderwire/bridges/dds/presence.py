@@ -6,8 +6,8 @@ DDS reports both departures alike. Only the time of the participant's last packe
 import time
 from collections.abc import Callable, Collection
 
+from orderwire.bridges.dds.endpoints import writer_id
 from orderwire.bridges.dds.internals import Lease
-from orderwire.bridges.dds.receiver import writer_id
 
 _PARTICIPANT_ENTITY = "000001c1"
 _EARLY_S = 0.05

@@ -6,7 +6,8 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from orderwire.bridges.dds.cyclone import DdsNode, Local, Profile
+from orderwire.bridges.dds.cyclone import DdsNode, Local
+from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.dds.known_topics import TOPICS_MAX, KnownTopics
 from orderwire.bridges.report import Report
 from orderwire.persistence.node_graph import participant_of

@@ -21,8 +21,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from orderwire.bridges.dds import fast_path
-from orderwire.bridges.dds.endpoints import Profile, handle_of
-from orderwire.bridges.dds.endpoints import writer_id as writer_id
+from orderwire.bridges.dds.endpoints import Profile, handle_of, writer_id
 from orderwire.bridges.dds.versions import VERSION, installed_layout
 from orderwire.kernel.caches import trim
 

@@ -4,7 +4,8 @@ import contextlib
 import struct
 from collections.abc import Iterator
 
-from orderwire.bridges.dds.cyclone import DdsNode, Local, Profile
+from orderwire.bridges.dds.cyclone import DdsNode, Local
+from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.dds.readers import READER_SAMPLES_MAX
 from orderwire.bridges.report import Report
 

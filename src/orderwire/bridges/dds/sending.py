@@ -12,7 +12,8 @@ from abc import ABC, abstractmethod
 from collections import deque
 from concurrent.futures import Executor
 
-from orderwire.bridges.dds.cyclone import TIMEOUT, DdsNode, Local, Profile
+from orderwire.bridges.dds.cyclone import TIMEOUT, DdsNode, Local
+from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.report import Report
 
 RETRY_S, STALLED_RETRY_S = 0.001, 0.05

@@ -3,11 +3,12 @@
 import time
 from typing import TypeAlias
 
-from orderwire.bridges.dds.cyclone import MATCH_S, DdsEndpoint
+from orderwire.bridges.dds.cyclone import MATCH_S
+from orderwire.bridges.dds.endpoints import DdsEndpoint, writer_id
 from orderwire.bridges.dds.graph import HeaderSchedule
 from orderwire.bridges.dds.naming import WriterType
 from orderwire.bridges.dds.readers import DdsReader
-from orderwire.bridges.dds.receiver import Taken, writer_id
+from orderwire.bridges.dds.receiver import Taken
 from orderwire.bridges.inbound import InboundChannel, Shortcut
 from orderwire.kernel import NS_PER_S
 

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from orderwire.bridges.dds.cyclone import DdsEndpoint
+from orderwire.bridges.dds.endpoints import DdsEndpoint
 from orderwire.bridges.report import Report
 
 TOPICS_MAX = 4_096

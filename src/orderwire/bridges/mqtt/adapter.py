@@ -23,8 +23,6 @@ from orderwire.bridges.mqtt.connection import (
     Protocol,
     UnsupportedError,
 )
-from orderwire.bridges.mqtt.echoes import ECHO_S as ECHO_S
-from orderwire.bridges.mqtt.echoes import ECHOES_MAX as ECHOES_MAX
 from orderwire.bridges.mqtt.echoes import Echoes
 from orderwire.bridges.mqtt.names import is_shortened, unshared
 from orderwire.bridges.mqtt.pacing import Pacer
@@ -37,10 +35,11 @@ from orderwire.bridges.mqtt.properties import (
     TOPIC,
     headers_of,
 )
-from orderwire.bridges.mqtt.publishing import ATTEMPTS_MAX as ATTEMPTS_MAX
-from orderwire.bridges.mqtt.publishing import SEND_WINDOW as SEND_WINDOW
-from orderwire.bridges.mqtt.publishing import SEND_WINDOW_MAX as SEND_WINDOW_MAX
-from orderwire.bridges.mqtt.publishing import MqttPublisher, Publication, topic_of
+from orderwire.bridges.mqtt.publishing import (
+    MqttPublisher,
+    Publication,
+    topic_of,
+)
 from orderwire.bridges.mqtt.retained import FILE, QUEUE_DEFAULT, Retained
 from orderwire.bridges.mqtt.server_queue import ServerQueue
 from orderwire.bridges.mqtt.sessions import MqttSessions

@@ -16,8 +16,7 @@ from orderwire.kernel.files import write_atomically
 from orderwire.kernel.names import topic_name
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.records import SPARKPLUG_SEQ_HEADER
-from orderwire.persistence.sparkplug import MODULUS, ORDER_HEADER, SparkplugOrder
-from orderwire.persistence.sparkplug import REORDER_S as REORDER_S
+from orderwire.persistence.sparkplug import MODULUS, ORDER_HEADER, REORDER_S, SparkplugOrder
 
 _LOG = logging.getLogger(__name__)
 

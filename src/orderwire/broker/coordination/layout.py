@@ -15,7 +15,7 @@ import msgspec
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId, Loss, Move
 from orderwire.kernel import parsed
-from orderwire.kernel.znodes import Malformed as Malformed
+from orderwire.kernel.znodes import Malformed
 
 ROOT = "/orderwire"
 BROKERS = f"{ROOT}/brokers"

@@ -12,8 +12,12 @@ from orderwire.broker.coordination.recovery import (
     ReplicaSummary,
     rebuild_partition,
 )
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
-from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, KafkaTopic, name_error
+from orderwire.broker.metadata.topics import (
+    INTERNAL_CONFIGS,
+    INTERNAL_TOPICS,
+    KafkaTopic,
+    name_error,
+)
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId, Move
 

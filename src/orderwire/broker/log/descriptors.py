@@ -13,8 +13,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
 
-from orderwire.kernel.open_files import limit as limit
-from orderwire.kernel.open_files import raise_limit as raise_limit
+from orderwire.kernel.open_files import limit
 
 _OTHER_USES = 48
 """The event loop, listeners, links between brokers, ZooKeeper, temporary files and the spares."""

@@ -14,7 +14,6 @@ import msgspec
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.racks import Racks, alternated, next_replica
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import INTERNAL_TOPICS as INTERNAL_TOPICS
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import Effect
 from orderwire.broker.replication.view import BrokerId, PartitionView

@@ -14,13 +14,12 @@ from typing import Protocol, TypeAlias
 import msgspec
 
 from orderwire.broker.log import LogAppended, LogConfig, LogDamaged, Refused, StorageFull
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS, Cluster, Done, Question
+from orderwire.broker.metadata.cluster import Cluster, Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
+from orderwire.broker.metadata.topics import INTERNAL_TOPICS, KafkaTopic, TopicStore
 from orderwire.broker.partitions import Partition
-from orderwire.broker.ports import DoAside as DoAside
-from orderwire.broker.ports import Fits as Fits
 from orderwire.broker.ports import (
+    Fits,
     ReplicaHost,
 )
 from orderwire.broker.replica_manager.disk_health import DiskHealth, DiskState

@@ -7,14 +7,9 @@ from zlib import crc32
 
 import msgspec
 
-from orderwire.broker.metadata.cluster import (
-    INTERNAL_TOPICS,
-    Done,
-    eligible_brokers,
-    placed,
-)
+from orderwire.broker.metadata.cluster import Done, eligible_brokers, placed
 from orderwire.broker.metadata.topic_config import Refusal
-from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, KafkaTopic
+from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, INTERNAL_TOPICS, KafkaTopic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.state import BrokerState

@@ -14,9 +14,7 @@ from orderwire.broker.consumer_groups.group_model import (
     SyncGroup,
     SyncResult,
 )
-from orderwire.broker.consumer_groups.responses import group_response as group_response
-from orderwire.broker.consumer_groups.responses import join_response as join_response
-from orderwire.broker.consumer_groups.responses import sync_response as sync_response
+from orderwire.broker.consumer_groups.responses import join_response, sync_response
 from orderwire.broker.coordinators import Coordinator, kept_by_all
 from orderwire.broker.log import Refused
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply

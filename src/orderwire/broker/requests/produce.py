@@ -7,8 +7,8 @@ belongs in `produce` and in `fast_path_partition`, which decides whether a reque
 from functools import partial
 
 from orderwire.broker.log import LogAppended, Refused, StorageError
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.metadata.topic_config import Refusal
+from orderwire.broker.metadata.topics import INTERNAL_TOPICS
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.replies import RETRY_DELAY_NS, Client, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import made_by_itself

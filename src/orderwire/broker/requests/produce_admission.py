@@ -5,7 +5,7 @@ which applies the rule in question and chooses the error code. So when `produce`
 about topics or clients, `fast_path_partition` must return None wherever that rule applies.
 """
 
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
+from orderwire.broker.metadata.topics import INTERNAL_TOPICS
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Client
 from orderwire.broker.requests.permission import Operation, ResourceType, may

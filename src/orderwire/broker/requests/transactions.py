@@ -5,8 +5,9 @@ from functools import partial
 
 from orderwire.broker.internal_topics import Failed
 from orderwire.broker.log import Refused
-from orderwire.broker.metadata.cluster import GROUPS_TOPIC, INTERNAL_TOPICS
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.metadata.topic_config import Refusal
+from orderwire.broker.metadata.topics import INTERNAL_TOPICS
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import Operation, may_group, may_topic, may_transaction

@@ -10,7 +10,8 @@ import click
 
 from orderwire.bridges.dds.adapter import DdsAdapter
 from orderwire.cli.bridge.config import BridgeCommand
-from orderwire.cli.bridge.running import BridgeFlow, carries_topics, run_bridge
+from orderwire.cli.bridge.flow import BridgeFlow, carries_topics
+from orderwire.cli.bridge.running import run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.names import reader_pattern
 

@@ -14,10 +14,10 @@ from orderwire.bridges.mqtt.names import pattern_of
 from orderwire.bridges.mqtt.retained import QUEUE_DEFAULT, random_client_id
 from orderwire.bridges.mqtt.sessions import MqttSessions
 from orderwire.cli.bridge.config import BridgeCommand
-from orderwire.cli.bridge.running import BridgeFlow, carries_topics, run_bridge
+from orderwire.cli.bridge.flow import BridgeFlow, carries_topics
+from orderwire.cli.bridge.running import run_bridge
 from orderwire.cli.options import mqtt_login
 from orderwire.cli.options.joining import Joining, joins_group
-from orderwire.cli.options.mqtt_login import PASSWORD_VARIABLE as PASSWORD_VARIABLE
 
 SESSION_S = 7 * 24 * 3_600
 _YOUNG_OBJECTS = 30_000

@@ -19,10 +19,7 @@ from orderwire.bridges.bridge import Bridge, BridgeSettings
 from orderwire.bridges.inbound import shared_pattern
 from orderwire.bridges.report import Report
 from orderwire.cli.bridge.config import ANNOUNCES, IS_TIED
-from orderwire.cli.bridge.flow import DURABILITIES
-from orderwire.cli.bridge.flow import PREFIX_BYTES_MAX as PREFIX_BYTES_MAX
-from orderwire.cli.bridge.flow import BridgeFlow as BridgeFlow
-from orderwire.cli.bridge.flow import carries_topics as carries_topics
+from orderwire.cli.bridge.flow import DURABILITIES, BridgeFlow
 from orderwire.cli.bridge.naming import default_name
 from orderwire.cli.bridge.spooling import source_options, with_default_spool
 from orderwire.cli.bridge.supervision import run_supervised

@@ -22,7 +22,7 @@ from orderwire.aio.monitoring.families import MetricSource
 from orderwire.aio.net.addresses import is_bindable, split_address
 from orderwire.aio.server.history_options import HISTORY_TOPIC
 from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.broker.coordination.layout import REPLICAS_MAX, Malformed
+from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster.recovery import command as recover
 from orderwire.cli.cluster.rotation import rotate_credentials
@@ -38,6 +38,7 @@ from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, 
 from orderwire.cli.shell.running import run_until_stopped
 from orderwire.cli.zookeeper import heap_option
 from orderwire.kernel import OrderwireError
+from orderwire.kernel.znodes import Malformed
 from orderwire.persistence.names import any_name
 
 _LONG_S = 10.0

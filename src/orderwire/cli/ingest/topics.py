@@ -17,7 +17,7 @@ from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
 from orderwire.pipeline.ingestion.typed.ingest import run_table
-from orderwire.pipeline.journal.log import Skipped
+from orderwire.pipeline.journal.state import Skipped
 from orderwire.pipeline.maintenance.settings import Maintenance
 from orderwire.pipeline.storage.lake import Lake
 

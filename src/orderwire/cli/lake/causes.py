@@ -165,7 +165,7 @@ def _totals(gaps: Iterable[Gap]) -> Iterator[Gap]:
 
 def _lake_with(location: str, table: str) -> Lake:
     """Open a lake and check that it has the table, to find a wrong name before Spark starts."""
-    from orderwire.pipeline.queries.statements import table_names
+    from orderwire.pipeline.queries.names import table_names
 
     try:
         lake = Lake(location)

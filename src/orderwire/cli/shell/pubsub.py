@@ -9,7 +9,6 @@ from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.participant import Participant, Reader, Writer
 from orderwire.participant.metrics import start_monitor
 from orderwire.participant.subscriber.commands import opened
-from orderwire.participant.subscriber.following import ORDERS_MAX as ORDERS_MAX
 from orderwire.persistence.names import kafka_name, topic_name
 from orderwire.recorder.upload.brokers import REQUEST_S, kafka
 

@@ -71,9 +71,10 @@ from orderwire.participant.discovery.peers import (
     is_responder,
     means,
 )
-from orderwire.participant.discovery.refusals import AddressInUseError as AddressInUseError
-from orderwire.participant.discovery.refusals import JoinRefusals
-from orderwire.participant.discovery.refusals import JoinRefusedError as JoinRefusedError
+from orderwire.participant.discovery.refusals import (
+    JoinRefusals,
+    JoinRefusedError,
+)
 from orderwire.participant.discovery.settling import await_announcements, settle_id
 from orderwire.participant.discovery.trace import DiscoveryJournal, DiscoveryRecorder, run_settings
 from orderwire.participant.samples import DiscoveryCounters

@@ -17,11 +17,11 @@ from typing import Annotated
 import msgspec
 
 from orderwire.kernel import Instant
+from orderwire.kernel.names import NAME_BYTES_MAX
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.discovery.peers import means
 from orderwire.participant.permissions import allows
 from orderwire.participant.routing.outlet import Outlet
-from orderwire.participant.topics import NAME_BYTES_MAX
 from orderwire.participant.writer import Writer
 from orderwire.persistence.samples import Envelope
 

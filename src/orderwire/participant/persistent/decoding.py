@@ -8,7 +8,8 @@ from typing import Any, Protocol
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.participant.samples import NO_HEADERS, TOMBSTONE, Headers, Sample
 from orderwire.persistence.enrolled import alias_of, believed_stream_name, is_own, owner_of
-from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge
+from orderwire.persistence.entries import Entry
+from orderwire.persistence.merge import ENTRY_BYTES, Merge
 from orderwire.persistence.names import split_key
 from orderwire.persistence.records import (
     CORRECTED_END,

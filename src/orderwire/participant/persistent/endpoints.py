@@ -24,8 +24,9 @@ from orderwire.participant.transient.history import TransientHistory
 from orderwire.participant.transient.keeper import HistoryKeeper
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.persistence.durability import Durability, Persistent, Position, SpoolSettings, Start
+from orderwire.persistence.entries import MergeLimits
 from orderwire.persistence.journal import ReaderJournal
-from orderwire.persistence.merge import Merge, MergeLimits
+from orderwire.persistence.merge import Merge
 from orderwire.persistence.names import kafka_name, parse_shared, shared_name
 from orderwire.persistence.records import Cause
 from orderwire.persistence.tokens import decode_token, is_token

@@ -25,7 +25,8 @@ from orderwire.participant.reader import Reader
 from orderwire.participant.samples import JournalCursor, MemberChange, Sample
 from orderwire.participant.subscriber.callbacks import placeholder
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge, ReaderCheckpoint
+from orderwire.persistence.entries import Entry, ReaderCheckpoint
+from orderwire.persistence.merge import ENTRY_BYTES, Merge
 from orderwire.persistence.one_history import NO_STREAM, Stop
 from orderwire.persistence.total_merge import MergeHole
 from orderwire.persistence.unread import Unread

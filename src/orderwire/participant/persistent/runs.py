@@ -12,8 +12,9 @@ from msgspec.structs import force_setattr
 
 from orderwire.participant.persistent.decoding import Schemas
 from orderwire.participant.samples import JournalCursor, Sample
+from orderwire.persistence.entries import Entry
 from orderwire.persistence.journal import PendingRun, ReaderJournal
-from orderwire.persistence.merge import Entry, Merge
+from orderwire.persistence.merge import Merge
 from orderwire.persistence.records import (
     HEADER,
     SCHEMA_HEADER,

@@ -38,6 +38,7 @@ from orderwire.participant.persistent.resuming import Resumption
 from orderwire.participant.persistent.runs import decode_runs
 from orderwire.participant.persistent.schemas import SchemaResolver
 from orderwire.persistence.decompression import describe_failure
+from orderwire.persistence.entries import Entry, ReaderCheckpoint, ReadState
 from orderwire.persistence.epochs import EpochVerdict
 from orderwire.persistence.journal import ReaderJournal
 from orderwire.persistence.lost_offsets import RepairPendingError
@@ -49,7 +50,7 @@ from orderwire.persistence.marks import (
     encode_marks,
     has_all_marks,
 )
-from orderwire.persistence.merge import Entry, Merge, ReaderCheckpoint, ReadState
+from orderwire.persistence.merge import Merge
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.one_history import OneHistoryMerge
 from orderwire.persistence.records import PARTITION

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from orderwire.kernel import Destinations, MembershipLostError, ProcessId
-from orderwire.ordering.wire import encode_varint
+from orderwire.kernel.wire import encode_varint
 from orderwire.participant.bursts.sending import OutletState
 from orderwire.participant.control import VOLATILE
 from orderwire.participant.flow.audience import Audience

@@ -26,7 +26,6 @@ from orderwire.participant.services.calls import Address, CallRequest, ServiceCa
 from orderwire.participant.services.messages import META, CallKind, Courier, Meta
 from orderwire.participant.services.responder import Handler, Responder
 from orderwire.participant.services.service import NoRespondersError, Service, topics_of
-from orderwire.participant.subscriptions import REQUESTS as REQUESTS
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.persistence.samples import Envelope
 

@@ -11,9 +11,9 @@ from orderwire.kernel import (
     OrderwireError,
     PayloadTypeError,
 )
+from orderwire.participant.bursts.writing import DATA_BYTES_MAX
 from orderwire.participant.qos import Unordered
 from orderwire.participant.topics import Topic
-from orderwire.participant.writer import DATA_BYTES_MAX
 
 
 class RequestError(OrderwireError):

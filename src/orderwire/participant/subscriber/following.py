@@ -17,8 +17,9 @@ from orderwire.participant.control import Declare
 from orderwire.participant.flow.gaps import WritingMember
 from orderwire.participant.matching import Matching
 from orderwire.participant.qos import Order, Unordered
-from orderwire.participant.reader import TURN_S, Reader
+from orderwire.participant.reader import Reader
 from orderwire.participant.samples import ReaderCounters, Sample
+from orderwire.participant.subscriber.callbacks import TURN_S
 from orderwire.participant.subscriptions import ANY_DOMAIN
 
 _LOG = logging.getLogger(__name__)

@@ -23,15 +23,9 @@ from orderwire.participant.permissions import (
 from orderwire.participant.persistent.endpoints import PersistentEndpoints, reads_log
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.qos import Order, SelectiveTotal
-from orderwire.participant.reader import (
-    QUEUE_BYTES_MAX,
-    QUEUE_SAMPLES_MAX,
-    Callback,
-    ErrorHandler,
-    Overflow,
-    Reader,
-)
+from orderwire.participant.reader import QUEUE_BYTES_MAX, QUEUE_SAMPLES_MAX, Overflow, Reader
 from orderwire.participant.serialization import decoder_of_views
+from orderwire.participant.subscriber.callbacks import Callback, ErrorHandler
 from orderwire.participant.subscriber.following import (
     ANY_ORDER,
     FollowingDomain,

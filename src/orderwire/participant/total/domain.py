@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.total.member import EVERYBODY, TotalMessage
+from orderwire.aio.total.member import EVERYBODY
+from orderwire.aio.total.pack import TotalMessage
 from orderwire.kernel import ClosedError, Instant, MembershipLostError, ProcessId
 from orderwire.ordering.total.pdu import Member
 from orderwire.participant.bursts.sending import count_written
@@ -35,10 +36,8 @@ from orderwire.participant.total.durable.splitting import (
 from orderwire.participant.total.founding import FoundingDomain
 from orderwire.participant.total.fragments import fragments
 from orderwire.participant.total.group import TotalGroup
-from orderwire.participant.total.group_domain import HOLD_PAUSE_S as HOLD_PAUSE_S
 from orderwire.participant.total.groups import Group
-from orderwire.participant.total.joining import TotalPlace as TotalPlace
-from orderwire.participant.total.joining import join_group
+from orderwire.participant.total.joining import TotalPlace, join_group
 from orderwire.participant.total.payload import (
     HANDOVER_TOPIC,
     HOLDS_SAMPLES,
@@ -46,10 +45,9 @@ from orderwire.participant.total.payload import (
     encode_stamp,
     head,
 )
-from orderwire.participant.total.receiving import ROUTES_MAX as ROUTES_MAX
 from orderwire.participant.total.receiving import sample_at, with_causes
 from orderwire.participant.total.seats import Seat
-from orderwire.participant.total.sending import BATCH_BYTES as BATCH_BYTES
+from orderwire.participant.total.sending import BATCH_BYTES
 from orderwire.participant.transient.history import origin_of
 from orderwire.persistence.records import Cause
 from orderwire.persistence.samples import Envelope

@@ -8,7 +8,7 @@ import struct
 from collections.abc import Iterable, Iterator
 
 from orderwire.aio.pubsub.streaming import Reassembly
-from orderwire.aio.total.member import PackLimits
+from orderwire.aio.total.pack import PackLimits
 from orderwire.kernel import ProcessId, RemoteProtocolError
 
 FRAGMENT_BYTES = 16_000

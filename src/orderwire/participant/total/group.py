@@ -36,14 +36,8 @@ from orderwire.aio.net.addresses import (
 from orderwire.aio.net.clock import GroupClock, shared_origin_ns
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.identity import Identity
-from orderwire.aio.total.member import (
-    EVERYBODY,
-    MemberIndication,
-    PackLimits,
-    TotalMember,
-    TotalMessage,
-    unpack,
-)
+from orderwire.aio.total.member import EVERYBODY, MemberIndication, TotalMember
+from orderwire.aio.total.pack import PackLimits, TotalMessage, unpack
 from orderwire.aio.total.port import ChannelPort, PortSettings
 from orderwire.aio.total.relay import new_incarnation
 from orderwire.aio.total.view_service import ViewService

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.total.member import TotalMessage
+from orderwire.aio.total.pack import TotalMessage
 from orderwire.kernel import (
     LocalProtocolError,
     MembershipLostError,
@@ -30,8 +30,8 @@ from orderwire.participant.control import PERSISTENT
 from orderwire.participant.matching import Matching
 from orderwire.participant.persistent.writer import PersistentWriter
 from orderwire.participant.qos import SelectiveTotal
-from orderwire.participant.reader import TURN_S
 from orderwire.participant.samples import Counters, add_rejected
+from orderwire.participant.subscriber.callbacks import TURN_S
 from orderwire.participant.total.durable.log_access import LogAccess
 from orderwire.participant.total.groups import Group
 from orderwire.participant.total.joining import TotalPlace, check_place

@@ -24,10 +24,10 @@ from orderwire.kernel import (
     RemoteProtocolError,
     parsed,
 )
+from orderwire.kernel.names import NAME_BYTES_MAX
 from orderwire.kernel.patterns import Pattern
 from orderwire.participant.reader import Reader
 from orderwire.participant.samples import Sample
-from orderwire.participant.topics import NAME_BYTES_MAX
 
 _LOG = logging.getLogger(__name__)
 

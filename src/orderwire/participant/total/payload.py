@@ -24,10 +24,10 @@ from orderwire.kernel import (
     parsed,
     read_varint,
 )
-from orderwire.ordering.wire import encode_varint
+from orderwire.kernel.names import NAME_BYTES_MAX
+from orderwire.kernel.wire import encode_varint
 from orderwire.participant.control import SequenceStart, Subscribe
 from orderwire.participant.envelopes import pack_envelopes, unpack_envelopes
-from orderwire.participant.topics import NAME_BYTES_MAX
 from orderwire.persistence.samples import Envelope
 
 BURST = b"\x05**"

@@ -7,7 +7,7 @@ from typing import cast
 
 import msgspec
 
-from orderwire.aio.total.member import TotalMessage
+from orderwire.aio.total.pack import TotalMessage
 from orderwire.kernel import (
     Instant,
     ProcessId,

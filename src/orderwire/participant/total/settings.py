@@ -3,7 +3,7 @@
 import msgspec
 
 from orderwire.aio.net.tls import Credentials
-from orderwire.aio.total.member import PackLimits
+from orderwire.aio.total.pack import PackLimits
 from orderwire.aio.total.port import Deaf
 from orderwire.aio.total.relay import (
     refuse_datagram_bytes,

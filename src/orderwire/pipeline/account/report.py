@@ -2,7 +2,6 @@
 
 import msgspec
 
-from orderwire.persistence.status.gaps import Explanation as Explanation  # for old pickles
 from orderwire.persistence.status.gaps import Gap, State, TopicScope
 
 INTENDED: tuple[State, ...] = "stopped", "kept", "overwritten"

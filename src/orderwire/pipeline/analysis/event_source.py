@@ -3,8 +3,9 @@
 from pyspark.sql import DataFrame, SparkSession
 
 from orderwire.pipeline.analysis.named_source import EVENTS, Named, NamedTopic, named_source
-from orderwire.pipeline.ingestion.builtin import TopicSource, decoded_events, event_rows
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.trace_records import read_trace_files
+from orderwire.pipeline.ingestion.traces import decoded_events, event_rows
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake, spark_schema
 from orderwire.tabular.locations import Location

@@ -23,13 +23,13 @@ from pyspark.sql import SparkSession
 
 from orderwire.kernel.files import replacing
 from orderwire.kernel.pipes import wait_readable
-from orderwire.pipeline.source import executors
 from orderwire.pipeline.spark import compat
+from orderwire.pipeline.spark.shipping import SHIPPED, prepare_executors
 
 JOB_SECONDS = 5.0
 """Target duration of a job of cheap rows. Spark's overhead per job is a few tenths of a second."""
 ROWS_PER_JOB_MAX = 64
-SHIPPED = executors.SHIPPED
+SHIPPED = SHIPPED
 ORPHAN_SECONDS = 1.0
 """How often a row's process checks whether its worker has exited."""
 PROGRESS_SECONDS = 2.0
@@ -94,7 +94,7 @@ def sweep(
     row is killed after `limit_s` seconds. `tell` receives progress messages.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    executors.prepare_executors(spark, "scipy")
+    prepare_executors(spark, "scipy")
     replays = {each.key: each.replay for each in work}
     cores = max(1, spark.sparkContext.defaultParallelism)
     left = _left(spark, work, folder)

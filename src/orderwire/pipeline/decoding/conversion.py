@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import evolution, kinds
 from orderwire.pipeline.decoding.encodings import columns
+from orderwire.pipeline.decoding.json_text import to_json
 from orderwire.pipeline.decoding.kinds import (
     INTEGERS,
     JSON,
@@ -22,7 +23,7 @@ from orderwire.pipeline.decoding.kinds import (
     arrow_fields,
     arrow_type,
 )
-from orderwire.pipeline.decoding.values import Converter, UndecodableError, parse, to_json
+from orderwire.pipeline.decoding.values import Converter, UndecodableError, parse
 
 ColumnPath = tuple[str, ...]
 """The column names from the table down to a nested field."""

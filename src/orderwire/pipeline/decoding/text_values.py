@@ -8,8 +8,9 @@ from typing import Any
 
 from orderwire.kernel.text import encoding_of
 from orderwire.pipeline.decoding import csv_lines, spellings
+from orderwire.pipeline.decoding.json_text import to_json
 from orderwire.pipeline.decoding.kinds import NUMBERS, Kind, Notation
-from orderwire.pipeline.decoding.values import CHARSET_ADVICE, UndecodableError, to_json
+from orderwire.pipeline.decoding.values import CHARSET_ADVICE, UndecodableError
 
 
 def parse_text(payload: bytes, kind: Kind) -> tuple[Any, bool]:

@@ -19,7 +19,7 @@ from orderwire.pipeline.decoding.inference.layouts import RecordLayout
 from orderwire.pipeline.decoding.inference.places import is_earlier
 from orderwire.pipeline.decoding.inference.rules import NOT_TEXT, Inference
 from orderwire.pipeline.decoding.json_repair import repaired
-from orderwire.pipeline.decoding.json_text import to_json as to_json
+from orderwire.pipeline.decoding.json_text import to_json
 from orderwire.pipeline.decoding.kinds import (
     ANY_DECIMAL,
     BASE64,

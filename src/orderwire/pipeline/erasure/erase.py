@@ -33,11 +33,12 @@ from orderwire.pipeline.sequences.arrivals import Arrivals, Parcel, gathered
 from orderwire.pipeline.sequences.numbering import Collector
 from orderwire.pipeline.sequences.scans import as_records, needed_columns
 from orderwire.pipeline.sequences.spans import without
-from orderwire.pipeline.storage import commits
+from orderwire.pipeline.storage.features import check_removable
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.masks import as_mask
 from orderwire.pipeline.storage.parts import PartWriter, file_batches
+from orderwire.pipeline.storage.retention import Retention
 from orderwire.pipeline.storage.tables import TABLES, UPSERT, is_undecoded
 from orderwire.tabular.locations import Location, remove_folder
 
@@ -247,7 +248,7 @@ class _Erasure:
                 self.files.append(file)
         self.keys |= keys
         if self.files:
-            commits.check_removable(self.name, table)
+            check_removable(self.name, table)
 
         self._find_numbers(table.columns)
 
@@ -316,7 +317,7 @@ class _Erasure:
                 applications = self._forgotten_applications()
                 history.discard(lake, name, applications)
                 copies.drop_earlier_accounts(lake, name)
-            keep_nothing = operations.Retention(seconds=0, uncommitted_seconds=0)
+            keep_nothing = Retention(seconds=0, uncommitted_seconds=0)
             operations.remove_expired(lake, name, keep_nothing)
             if self.forget_offsets:
                 copies.forget_in_table(lake, name, self.device, applications)

@@ -14,33 +14,21 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from orderwire.persistence.names import any_name
 from orderwire.pipeline.errors import OptionError
-from orderwire.pipeline.ingestion.checkpoints import CHECKPOINTS as CHECKPOINTS
-from orderwire.pipeline.ingestion.checkpoints import application_of as application_of
 from orderwire.pipeline.ingestion.checkpoints import release_after
-from orderwire.pipeline.ingestion.failures import ATTEMPTS_MAX as ATTEMPTS_MAX
-from orderwire.pipeline.ingestion.failures import restarting as restarting
 from orderwire.pipeline.ingestion.loop import Destination, IngestLoop
 from orderwire.pipeline.ingestion.options import IngestOptions
 from orderwire.pipeline.ingestion.progress import Progress
 from orderwire.pipeline.ingestion.raw import RawMessages
-from orderwire.pipeline.ingestion.raw import raw_rows as raw_rows
-from orderwire.pipeline.ingestion.resume import Recovery as Recovery
-from orderwire.pipeline.ingestion.selection import NO_MATCH as NO_MATCH
+from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.ingestion.selection import WantedTopics
-from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT as OWN_FORMAT
-from orderwire.pipeline.ingestion.topic_source import TopicSource as TopicSource
-from orderwire.pipeline.ingestion.traces import REJECTED as REJECTED
-from orderwire.pipeline.ingestion.traces import Land as Land
-from orderwire.pipeline.ingestion.traces import Traces
-from orderwire.pipeline.ingestion.traces import decoded_events as decoded_events
-from orderwire.pipeline.ingestion.traces import dest_rows as dest_rows
-from orderwire.pipeline.ingestion.traces import event_rows as event_rows
-from orderwire.pipeline.ingestion.traces import land_trace as land_trace
-from orderwire.pipeline.ingestion.traces import new_events as new_events
+from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
+from orderwire.pipeline.ingestion.traces import (
+    Traces,
+)
 from orderwire.pipeline.journal.journal import RAW
-from orderwire.pipeline.journal.log import Skipped
+from orderwire.pipeline.journal.state import Skipped
 from orderwire.pipeline.log import names
-from orderwire.pipeline.maintenance.upkeep import Maintenance
+from orderwire.pipeline.maintenance.settings import Maintenance
 from orderwire.pipeline.spark.intervals import interval_seconds
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import spark_path

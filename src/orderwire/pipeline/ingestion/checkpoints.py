@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 from orderwire.pipeline.errors import LakeError, TopicChangedError
 from orderwire.pipeline.log.topic_probe import TopicProbe
-from orderwire.pipeline.storage.lake import COMMIT_KEY, Lake
+from orderwire.pipeline.storage.delta_log import COMMIT_KEY
+from orderwire.pipeline.storage.lake import Lake
 from orderwire.tabular.locations import Location, put
 
 if TYPE_CHECKING:

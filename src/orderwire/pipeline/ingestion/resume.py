@@ -23,15 +23,16 @@ from orderwire.pipeline.ingestion.checkpoints import (
 )
 from orderwire.pipeline.journal.journal import RAW, CommitJournal
 from orderwire.pipeline.journal.lineage import EXPIRED, effective_own_commit, effective_removals
-from orderwire.pipeline.journal.log import (
+from orderwire.pipeline.journal.log import IngestLog
+from orderwire.pipeline.journal.rows import stored_digests, tally_topics
+from orderwire.pipeline.journal.state import (
     CommitPosition,
     IngestCommit,
-    IngestLog,
     PartitionTally,
     Skipped,
+    named,
+    replaced_logs,
 )
-from orderwire.pipeline.journal.rows import stored_digests, tally_topics
-from orderwire.pipeline.journal.state import named, replaced_logs
 from orderwire.pipeline.log import offsets
 from orderwire.pipeline.log.offsets import TopicPartition, Watermarks
 from orderwire.pipeline.log.surveys import TopicSurvey

@@ -22,8 +22,8 @@ from orderwire.pipeline.ingestion.trace_records import (
     destination_rows,
 )
 from orderwire.pipeline.journal.journal import DESTS, EVENTS, RAW
-from orderwire.pipeline.journal.log import Skipped
 from orderwire.pipeline.journal.records import APPLICATION
+from orderwire.pipeline.journal.state import Skipped
 from orderwire.pipeline.spark.jobs import described
 from orderwire.pipeline.storage.lake import Lake, spark_schema
 from orderwire.pipeline.storage.lake_files import read_parquet, write_parquet

@@ -7,7 +7,7 @@ import msgspec
 
 from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.lineage import effective_own_commit
-from orderwire.pipeline.journal.log import IngestCommit, decode_commit
+from orderwire.pipeline.journal.log import decode_commit
 from orderwire.pipeline.journal.records import (
     APPLICATION,
     FLEET_VERSION,
@@ -18,6 +18,7 @@ from orderwire.pipeline.journal.records import (
     decode_record,
     decode_versioned,
 )
+from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.sequences.segments import Account, Segments
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.tabular.locations import Location

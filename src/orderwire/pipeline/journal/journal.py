@@ -39,7 +39,8 @@ from orderwire.pipeline.journal.rows import tally_topics
 from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.sequences.segments import Account
 from orderwire.pipeline.storage.batches import Guarded
-from orderwire.pipeline.storage.lake import COMMIT_KEY, Appended, Lake
+from orderwire.pipeline.storage.delta_log import COMMIT_KEY
+from orderwire.pipeline.storage.lake import Appended, Lake
 from orderwire.tabular.locations import Location, remove_folder
 
 RAW = "raw_messages"

@@ -5,8 +5,9 @@ from itertools import chain, pairwise
 from typing import Any, NamedTuple, TypeVar
 
 from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.journal.log import IngestCommit, IngestLog
+from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.journal.records import CommitRecord, CommitRecords, batch_in
+from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.storage import delta_log
 from orderwire.pipeline.storage.lake import Lake
 

@@ -14,15 +14,13 @@ from typing import Any
 import msgspec
 
 from orderwire.pipeline.errors import OptionError
-from orderwire.pipeline.journal.records import RECORDS as RECORDS
-from orderwire.pipeline.journal.records import CommitRecords, decode_versioned
-from orderwire.pipeline.journal.state import FORMAT_VERSION as FORMAT_VERSION
-from orderwire.pipeline.journal.state import CommitPosition as CommitPosition
-from orderwire.pipeline.journal.state import IngestCommit as IngestCommit
-from orderwire.pipeline.journal.state import PartitionTally as PartitionTally
-from orderwire.pipeline.journal.state import Skipped as Skipped
-from orderwire.pipeline.journal.state import TypedBatch as TypedBatch
-from orderwire.pipeline.storage.lake import COMMIT_KEY, Lake
+from orderwire.pipeline.journal.records import RECORDS, CommitRecords, decode_versioned
+from orderwire.pipeline.journal.state import (
+    FORMAT_VERSION,
+    IngestCommit,
+)
+from orderwire.pipeline.storage.delta_log import COMMIT_KEY
+from orderwire.pipeline.storage.lake import Lake
 from orderwire.tabular.locations import Location, S3Path, put
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")

@@ -22,7 +22,8 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.state import IngestCommit, Skipped
 from orderwire.pipeline.sequences.segments import Account
 from orderwire.pipeline.storage.conditional_put import put_if_absent
-from orderwire.pipeline.storage.lake import COMMIT_KEY, Lake
+from orderwire.pipeline.storage.delta_log import COMMIT_KEY
+from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.objects import read_file
 from orderwire.pipeline.storage.snapshot import TRANSACTION_RETENTION, Snapshot
 from orderwire.tabular.locations import Location

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.account.horizon import Horizon
-from orderwire.pipeline.maintenance.compaction import DAY_MS
+from orderwire.pipeline.maintenance.tasks import DAY_MS
 
 STEP_MAX_MS = 7 * DAY_MS
 SCHEDULE_MAX_MS = 93 * DAY_MS

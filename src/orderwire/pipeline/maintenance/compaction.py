@@ -14,7 +14,6 @@ from functools import partial
 import pyarrow.parquet as pq
 
 from orderwire.pipeline.maintenance import jobs, sorting
-from orderwire.pipeline.maintenance.tasks import DAY_MS as DAY_MS
 from orderwire.pipeline.maintenance.tasks import Written, merge_files
 from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.commits import Action

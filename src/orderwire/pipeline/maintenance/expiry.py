@@ -24,7 +24,6 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.journal import RAW, CommitJournal
 from orderwire.pipeline.maintenance import jobs, operations
 from orderwire.pipeline.maintenance.clock import MaintenanceClock, host_uptime
-from orderwire.pipeline.maintenance.compaction import DAY_MS
 from orderwire.pipeline.maintenance.old_rows import (
     SURVEY_SHARE,
     OldRows,
@@ -33,7 +32,7 @@ from orderwire.pipeline.maintenance.old_rows import (
     time_columns,
     why_timeless,
 )
-from orderwire.pipeline.maintenance.tasks import Cutoff, distinct_times
+from orderwire.pipeline.maintenance.tasks import DAY_MS, Cutoff, distinct_times
 from orderwire.pipeline.sequences.spans import EARLIEST_MS
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX, TABLES

@@ -31,7 +31,9 @@ from orderwire.pipeline.maintenance.tasks import (
     UnknownTopics,
 )
 from orderwire.pipeline.storage import commits, features
-from orderwire.pipeline.storage.lake import COMMIT_KEY, EXPIRY, Lake
+from orderwire.pipeline.storage.catalog import EXPIRY
+from orderwire.pipeline.storage.delta_log import COMMIT_KEY
+from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.snapshot import DELETED, Snapshot
 from orderwire.pipeline.storage.tables import TABLES, UPSERT, is_undecoded
 

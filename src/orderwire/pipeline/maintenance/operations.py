@@ -16,16 +16,21 @@ from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.journal import fleet_files, fleet_layout, ingest_records
 from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.key_order import KEYS
-from orderwire.pipeline.journal.log import RECORDS, Skipped
-from orderwire.pipeline.journal.records import APPLICATION
+from orderwire.pipeline.journal.records import APPLICATION, RECORDS
+from orderwire.pipeline.journal.state import Skipped
 from orderwire.pipeline.maintenance import compaction, jobs, settings
 from orderwire.pipeline.maintenance.map_evolution import outdated_files
 from orderwire.pipeline.maintenance.repair import correct_all
 from orderwire.pipeline.storage import retention
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import FILES_LOCK_SECONDS, Lake
-from orderwire.pipeline.storage.retention import CLOCK_SLACK_S, LogListing, delete, time_before
-from orderwire.pipeline.storage.retention import Retention as Retention
+from orderwire.pipeline.storage.retention import (
+    CLOCK_SLACK_S,
+    LogListing,
+    Retention,
+    delete,
+    time_before,
+)
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.tables import UPSERT
 from orderwire.tabular.locations import FileInfo, Location, locate, remove_folder, walk_files

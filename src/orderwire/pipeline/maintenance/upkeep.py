@@ -27,7 +27,7 @@ from deltalake.exceptions import CommitFailedError
 
 from orderwire.pipeline.errors import WriterConflictError
 from orderwire.pipeline.maintenance import compaction, jobs, operations, repair, settings
-from orderwire.pipeline.maintenance.settings import Maintenance as Maintenance
+from orderwire.pipeline.maintenance.settings import Maintenance
 from orderwire.pipeline.storage import retention
 from orderwire.pipeline.storage.commits import CHECKPOINT_INTERVAL
 from orderwire.pipeline.storage.concurrency import TABLES_AT_ONCE, concurrently

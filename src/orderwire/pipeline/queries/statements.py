@@ -19,9 +19,9 @@ from orderwire.pipeline.queries.names import (
     DATABASE,
     SHOW_TABLES,
     find_table,
+    table_names,
     unknown_table,
 )
-from orderwire.pipeline.queries.names import table_names as table_names
 from orderwire.pipeline.queries.plans import ParsedQuery, PlanOutline, TableReference
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.user_settings import user_settings

@@ -8,8 +8,7 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.source.datasource import OrderwireDataSource
 from orderwire.pipeline.spark import compat
-from orderwire.pipeline.spark.shipping import SHIPPED as SHIPPED
-from orderwire.pipeline.spark.shipping import prepare_executors as prepare_executors
+from orderwire.pipeline.spark.shipping import prepare_executors
 
 
 class _ShippedSource(OrderwireDataSource):

@@ -16,15 +16,18 @@ from orderwire.pipeline.errors import OffsetsWentBackError, OptionError
 from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log import offsets as plan
 from orderwire.pipeline.log.offsets import Offsets
-from orderwire.pipeline.log.offsets import refuse_unanswered as refuse_unanswered
 from orderwire.pipeline.log.outages import despite_outages
 from orderwire.pipeline.source.column_changes import check_columns
 from orderwire.pipeline.source.open_ends import OpenEnds, has_open_end, open_ends, resolve
 from orderwire.pipeline.source.options import SourceOptions
 from orderwire.pipeline.source.positions import StreamPosition
-from orderwire.pipeline.source.reading import Connect, SourceReading, Work, connect, task_of
-from orderwire.pipeline.source.reading import RangePartition as RangePartition
-from orderwire.pipeline.source.tracking import MISSING_ANSWERS_MAX as MISSING_ANSWERS_MAX
+from orderwire.pipeline.source.reading import (
+    Connect,
+    SourceReading,
+    Work,
+    connect,
+    task_of,
+)
 from orderwire.pipeline.source.tracking import Tracker
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.compat import ReadAllAvailable, ReadLimit, ReadMaxRows

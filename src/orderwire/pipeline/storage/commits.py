@@ -21,11 +21,9 @@ from deltalake.transaction import AddAction, RemoveAction
 
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.storage import features
-from orderwire.pipeline.storage.checkpoints import checkpoint as checkpoint
-from orderwire.pipeline.storage.checkpoints import repair_log
+from orderwire.pipeline.storage.checkpoints import checkpoint, repair_log
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.pipeline.storage.delta_log import COMMIT_KEY, commit_content, log_file, log_json
-from orderwire.pipeline.storage.features import check_removable as check_removable
 from orderwire.pipeline.storage.objects import Tag
 from orderwire.pipeline.storage.retention import MAINTAINED, allows_cleanup, respelled
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments

@@ -36,13 +36,12 @@ from orderwire.pipeline.storage import (
     parts,
     statistics,
 )
-from orderwire.pipeline.storage.batches import Describe as Describe
-from orderwire.pipeline.storage.catalog import EXPIRY as EXPIRY
+from orderwire.pipeline.storage.batches import Describe
 from orderwire.pipeline.storage.catalog import TableCatalog
-from orderwire.pipeline.storage.delta_log import COMMIT_KEY as COMMIT_KEY
+from orderwire.pipeline.storage.delta_log import COMMIT_KEY
+from orderwire.pipeline.storage.encodings import COMPRESSION
 from orderwire.pipeline.storage.lease import leased
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.pipeline.storage.statistics import file_statistics as file_statistics
 from orderwire.pipeline.storage.tables import TABLES, TableSettings
 from orderwire.tabular.locations import Location, S3Path, put
 
@@ -225,7 +224,7 @@ class Lake(TableCatalog):
             file = folder / f"part-{uuid.uuid4().hex}.parquet"
             output = pa.BufferOutputStream()
             pq.write_table(
-                rows, output, compression=parts.COMPRESSION, row_group_size=parts.ROW_GROUP_ROWS
+                rows, output, compression=COMPRESSION, row_group_size=parts.ROW_GROUP_ROWS
             )
             put(file, output.getvalue().to_pybytes(), sync=False)
             return lake_files.reported_files(folder, {file.name: rows.num_rows})

@@ -18,9 +18,9 @@ from orderwire.kernel.files import make_directories, sync_data, sync_directory
 from orderwire.kernel.locks import try_lock
 from orderwire.pipeline.errors import LakeError, WriterConflictError
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE
+from orderwire.pipeline.storage.encodings import COMPRESSION
 from orderwire.pipeline.storage.objects import open_at_footer
 from orderwire.pipeline.storage.parts import (
-    COMPRESSION,
     ROW_GROUP_ROWS,
     PartitionValues,
     read_batches,

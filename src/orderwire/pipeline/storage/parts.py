@@ -16,8 +16,6 @@ from orderwire.pipeline.log.arrays import used_entries
 from orderwire.pipeline.log.arrow import sliced
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
 from orderwire.pipeline.storage import encodings
-from orderwire.pipeline.storage.encodings import COMPRESSION as COMPRESSION
-from orderwire.pipeline.storage.encodings import DICTIONARY_BYTES as DICTIONARY_BYTES
 from orderwire.tabular.locations import (
     INT96_UNIT,
     Location,

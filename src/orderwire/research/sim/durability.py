@@ -8,8 +8,9 @@ from functools import partial
 import msgspec
 
 from orderwire.kernel import NS_PER_MS, stream
+from orderwire.persistence.entries import Entry, MergeLimits, ReadState
 from orderwire.persistence.marks import Needed
-from orderwire.persistence.merge import Entry, Merge, MergeLimits, ReadState
+from orderwire.persistence.merge import Merge
 from orderwire.persistence.past import STREAMS_MAX, Past
 from orderwire.persistence.routing import Router
 from orderwire.persistence.sightings import Sightings

@@ -31,8 +31,6 @@ from orderwire.trace.replication_events import (
     StoredEvent,
 )
 from orderwire.trace.replication_rows import EVENT_COLUMNS, noted_batches
-from orderwire.trace.replication_rows import PART_ITEMS_MAX as PART_ITEMS_MAX  # released here
-from orderwire.trace.replication_rows import rows_of as rows_of  # released here
 from orderwire.trace.replication_schema import (
     LISTS,
     PARTITION_COLUMNS,

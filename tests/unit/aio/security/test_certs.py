@@ -9,7 +9,8 @@ from click.testing import CliRunner
 from orderwire import Credentials, LocalProtocolError, Participant
 from orderwire.aio.net.identity import Identity
 from orderwire.cli.main import main
-from orderwire.participant.permissions import allows, overlap
+from orderwire.kernel.names import overlap
+from orderwire.participant.permissions import allows
 
 
 def certs(*arguments):

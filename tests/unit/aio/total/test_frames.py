@@ -21,19 +21,18 @@ from orderwire.aio.total.frames import (
     Up,
     decode_down,
     decode_join,
-    decode_pdus,
     decode_refused,
     decode_up,
     decode_welcome,
     encode_down,
     encode_join,
-    encode_pdu,
     encode_refused,
     encode_up,
     encode_welcome,
     kind_of,
 )
 from orderwire.aio.total.pack import decode_pack, encode_pack
+from orderwire.aio.total.pdus import decode_pdus, encode_pdu
 from orderwire.kernel import RemoteProtocolError
 
 

@@ -8,7 +8,7 @@ from broker_harness.logs import batch
 from msgspec.structs import replace
 
 from orderwire.aio.storage.files import BrokerFiles
-from orderwire.broker.coordination.layout import Malformed, decode_topic, encode_topic
+from orderwire.broker.coordination.layout import decode_topic, encode_topic
 from orderwire.broker.coordination.reassignment import finish_moves, merge_changes, start_moves
 from orderwire.broker.log import DiskStorage, MemoryStorage
 from orderwire.broker.metadata.topics import KafkaTopic
@@ -22,6 +22,7 @@ from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.broker.replication.leadership import FIRST_PRECEDENCE_NS, PRECEDENCE_NS, Leadership
 from orderwire.broker.replication.view import Move, PartitionView
 from orderwire.kernel import NS_PER_S
+from orderwire.kernel.znodes import Malformed
 
 TOPIC = KafkaTopic("t", b"t" * 16, 2, {}, ((0, 1), (1, 0)), 2)
 STORED = (Path(__file__).parents[1] / "data" / "topic-reassigned.json").read_bytes().strip()

@@ -7,7 +7,8 @@ import pytest
 
 from orderwire.pipeline.decoding.kinds import arrow_type
 from orderwire.pipeline.errors import LakeError, OptionError
-from orderwire.pipeline.journal.log import IngestLog, PartitionTally, decode_commit
+from orderwire.pipeline.journal.log import IngestLog, decode_commit
+from orderwire.pipeline.journal.state import PartitionTally
 from orderwire.pipeline.log.topic_probe import RecordDigest
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES

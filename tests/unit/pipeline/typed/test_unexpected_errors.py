@@ -11,9 +11,9 @@ from orderwire.pipeline.decoding.formats.base import RefusedRecords
 from orderwire.pipeline.decoding.formats.by_schema import BySchema
 from orderwire.pipeline.decoding.formats.debezium.format import Debezium
 from orderwire.pipeline.decoding.formats.text import Text
+from orderwire.pipeline.decoding.json_text import to_json
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
-from orderwire.pipeline.decoding.values import to_json
 from orderwire.pipeline.errors import SchemaLookupError
 
 

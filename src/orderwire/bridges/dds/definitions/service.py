@@ -12,7 +12,8 @@ rmw_cyclonedds puts a client id and a number before it. Nodes on other middlewar
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 
-from orderwire.bridges.dds.cyclone import DdsEndpoint, DdsNode, Profile
+from orderwire.bridges.dds.cyclone import DdsNode
+from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
 from orderwire.bridges.dds.naming import TypeId, type_id
 from orderwire.bridges.dds.readers import READER_SAMPLES_MAX
 from orderwire.bridges.report import Report

@@ -51,7 +51,6 @@ from orderwire.broker.replication.lanes.messages import (
 )
 from orderwire.broker.replication.lanes.order import PlacedSlice
 from orderwire.broker.replication.lanes.producers import LaneProducers
-from orderwire.broker.replication.lanes.sender import PUSH_BYTES as PUSH_BYTES
 from orderwire.broker.replication.lanes.sender import LaneSender
 from orderwire.broker.replication.lanes.store import LaneStore, LaneSync
 from orderwire.broker.replication.lanes.waiting import WaitingRequests

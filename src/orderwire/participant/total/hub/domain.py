@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 
 from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.total.member import TotalMessage
+from orderwire.aio.total.pack import TotalMessage
 from orderwire.kernel import PersistenceError, ProcessId
 from orderwire.ordering.total.pdu import Member
 from orderwire.ordering.total.voting.service import QUARANTINE_SESSIONS

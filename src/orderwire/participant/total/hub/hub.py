@@ -30,7 +30,7 @@ from orderwire.kernel.backoff import Backoff
 from orderwire.ordering.total.pdu import Installed, Member
 from orderwire.ordering.total.voting.service import QUARANTINE_SESSIONS
 from orderwire.participant.qos import SelectiveTotal
-from orderwire.participant.reader import TURN_S
+from orderwire.participant.subscriber.callbacks import TURN_S
 from orderwire.participant.total.fragments import Defragmenter, fragments
 from orderwire.participant.total.group import TotalGroup
 from orderwire.participant.total.hub.appender import Appending, Appointment

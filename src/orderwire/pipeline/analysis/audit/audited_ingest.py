@@ -3,13 +3,13 @@
 from pyspark.sql import DataFrame
 
 from orderwire.pipeline.analysis.audit.live import LiveAudit, RunningAudit
-from orderwire.pipeline.ingestion.builtin import land_trace
 from orderwire.pipeline.ingestion.checkpoints import (
     CHECKPOINTS,
     application_of,
     check_topic,
     start_checked,
 )
+from orderwire.pipeline.ingestion.traces import land_trace
 from orderwire.pipeline.log.topic_probe import TopicProbe
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.hadoop import hadoop_path

@@ -52,7 +52,7 @@ from orderwire.pipeline.analysis.audit.tasks import (
 from orderwire.pipeline.analysis.audit.topic_trace import read_topic
 from orderwire.pipeline.analysis.event_source import file_events, topic_source
 from orderwire.pipeline.analysis.named_source import EVENTS, Named, NamedTopic, named_source
-from orderwire.pipeline.ingestion.builtin import decoded_events
+from orderwire.pipeline.ingestion.traces import decoded_events
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake

@@ -14,7 +14,7 @@ from pyspark.sql import functions as F
 
 from orderwire.pipeline.analysis.audit.replication_source import one_run
 from orderwire.pipeline.analysis.named_source import Named, NamedTopic, named_source
-from orderwire.pipeline.ingestion.builtin import TopicSource
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake_files import read_parquet
 from orderwire.tabular.locations import Location, S3Path

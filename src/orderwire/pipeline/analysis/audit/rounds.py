@@ -21,7 +21,6 @@ from orderwire.pipeline.analysis.audit.tasks import (
     SliceResult,
     Task,
     counts_table,
-    examples_of,
     unpack,
 )
 from orderwire.trace.events import RunSettings
@@ -43,6 +42,7 @@ from orderwire.verify.report import (
     combine,
     conclude,
     example_rows,
+    examples_of,
 )
 from orderwire.verify.settle import SettledRun, join_parts, settle
 from orderwire.verify.split.run import SplitFindings

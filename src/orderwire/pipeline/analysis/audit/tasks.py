@@ -27,9 +27,7 @@ from orderwire.verify.kernels.discovery_share import ProcessShare, audit_share, 
 from orderwire.verify.kernels.lives import NO_LIVES, Lives, lined_up
 from orderwire.verify.kernels.slices import Slice, audit_slice
 from orderwire.verify.kernels.survey import SURVEYED, Survey, survey
-from orderwire.verify.report import EXAMPLES as EXAMPLES
-from orderwire.verify.report import AuditReport
-from orderwire.verify.report import examples_of as examples_of
+from orderwire.verify.report import AuditReport, examples_of
 
 FOUND_DDL = "run_id string, low bigint, part string, payload binary"
 FOUND = pa.schema(

@@ -17,10 +17,11 @@ from orderwire.pipeline.decoding.encodings.columns import PayloadReader, ValueRo
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.inference import screening
 from orderwire.pipeline.decoding.inference.places import Places
+from orderwire.pipeline.decoding.json_text import to_json
 from orderwire.pipeline.decoding.kinds import Kind, Notation
 from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.text_values import normalized
-from orderwire.pipeline.decoding.values import UndecodableError, to_json
+from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.errors import OptionError
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.fields import Fit

@@ -24,7 +24,6 @@ from orderwire.pipeline.decoding.encodings.framing import Framing, SchemaReferen
 from orderwire.pipeline.decoding.encodings.keys import defaults_of
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.encodings.ros2_types import SUFFIXES, SuppliedTypes, paths_of
-from orderwire.pipeline.decoding.options import File as File
 from orderwire.pipeline.decoding.options import SchemaFiles, TypeFiles
 from orderwire.pipeline.decoding.remembered import KeyDecoding
 from orderwire.pipeline.errors import OptionError, SchemaLogUnavailableError

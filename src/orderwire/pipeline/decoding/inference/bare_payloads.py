@@ -6,9 +6,10 @@ from typing import Any
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.advice import INVALID_JSON
 from orderwire.pipeline.decoding.inference.rules import Inference, is_placeholder, suits
+from orderwire.pipeline.decoding.json_text import to_json
 from orderwire.pipeline.decoding.kinds import NUMBERS, VALUE, VALUE_TEXT, Kind
 from orderwire.pipeline.decoding.spellings import is_non_finite, is_number
-from orderwire.pipeline.decoding.values import UndecodableError, to_json
+from orderwire.pipeline.decoding.values import UndecodableError
 
 _PLAIN_TEXT = re.compile(rb"\s*[^{\0-\x20][^\0-\x08\x0e-\x1f]*\0*")
 _DELIMITER = re.compile(rb"[,;\t|]\S")

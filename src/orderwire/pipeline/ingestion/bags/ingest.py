@@ -45,7 +45,6 @@ from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.jobs import described
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE, groups_of
-from orderwire.pipeline.spark.sizes import T as T
 from orderwire.pipeline.spark.steps import Steps, run_together
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reset_folder

@@ -8,14 +8,14 @@ import msgspec
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.decoding.options import TypeFiles
-from orderwire.pipeline.ingestion.builtin import TopicSource
 from orderwire.pipeline.ingestion.fleet.destination import FleetDestination
 from orderwire.pipeline.ingestion.loop import IngestLoop
 from orderwire.pipeline.ingestion.options import IngestOptions
 from orderwire.pipeline.ingestion.progress import Progress
 from orderwire.pipeline.ingestion.resume import Recovery
-from orderwire.pipeline.journal.log import Skipped
-from orderwire.pipeline.maintenance.upkeep import Maintenance
+from orderwire.pipeline.ingestion.topic_source import TopicSource
+from orderwire.pipeline.journal.state import Skipped
+from orderwire.pipeline.maintenance.settings import Maintenance
 from orderwire.pipeline.storage.lake import Lake
 
 

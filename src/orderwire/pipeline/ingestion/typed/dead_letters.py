@@ -17,8 +17,9 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
 from orderwire.pipeline.journal import fleet_files
 from orderwire.pipeline.journal.journal import CommitJournal
-from orderwire.pipeline.journal.log import IngestCommit, IngestLog
+from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.journal.records import APPLICATION
+from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.storage import delegated
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reported_files

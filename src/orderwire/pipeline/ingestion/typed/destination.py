@@ -38,8 +38,8 @@ from orderwire.pipeline.ingestion.typed.transforms import with_trimmed_headers
 from orderwire.pipeline.ingestion.typed.upserts import Upserts
 from orderwire.pipeline.journal.journal import Append
 from orderwire.pipeline.journal.key_order import KeyOrder
-from orderwire.pipeline.journal.log import TypedBatch
 from orderwire.pipeline.journal.records import APPLICATION
+from orderwire.pipeline.journal.state import TypedBatch
 from orderwire.pipeline.log import shares
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange, Offsets

@@ -11,19 +11,15 @@ from pyspark.sql.types import StructType
 
 from orderwire.pipeline.decoding import assembly
 from orderwire.pipeline.decoding.options import SchemaFiles, TypeFiles
-from orderwire.pipeline.ingestion.builtin import TopicSource
-from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE as BATCH_ROWS_PER_CORE
 from orderwire.pipeline.ingestion.loop import IngestLoop
-from orderwire.pipeline.ingestion.options import IngestOptions
-from orderwire.pipeline.ingestion.options import Transform as Transform
+from orderwire.pipeline.ingestion.options import IngestOptions, Transform
 from orderwire.pipeline.ingestion.progress import Progress
 from orderwire.pipeline.ingestion.resume import Recovery
-from orderwire.pipeline.ingestion.typed.destination import UPSERT_ROWS as UPSERT_ROWS
+from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.destination import TypedTable
 from orderwire.pipeline.ingestion.typed.landing import check_table_name
-from orderwire.pipeline.journal.log import Skipped
-from orderwire.pipeline.log.shares import TASK_ROWS_MIN as TASK_ROWS_MIN
-from orderwire.pipeline.maintenance.upkeep import Maintenance
+from orderwire.pipeline.journal.state import Skipped
+from orderwire.pipeline.maintenance.settings import Maintenance
 from orderwire.pipeline.storage.lake import Lake
 
 

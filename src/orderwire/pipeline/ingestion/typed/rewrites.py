@@ -18,8 +18,8 @@ from orderwire.pipeline.decoding.conversion import (
     with_strays,
 )
 from orderwire.pipeline.decoding.encodings import columns
+from orderwire.pipeline.decoding.json_text import to_json
 from orderwire.pipeline.decoding.kinds import Kind
-from orderwire.pipeline.decoding.values import to_json
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.parts import PartitionValues, PartitionWriter, file_batches
 from orderwire.tabular.locations import Location

@@ -20,7 +20,7 @@ from orderwire.pipeline.errors import InterferenceError, LakeError, OptionError
 from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.ingestion.typed.rewrites import Rewritten, StoredFile, Widen, added_files
 from orderwire.pipeline.log.order_columns import CAUSAL
-from orderwire.pipeline.storage import commits
+from orderwire.pipeline.storage.features import check_removable
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.tables import UPSERT
@@ -385,7 +385,7 @@ class TargetTable:
                 "cannot change; keep its type, or pass --no-freeze-types to rewrite the table"
             )
         try:
-            commits.check_removable(self.name, self.lake.existing(self.name))
+            check_removable(self.name, self.lake.existing(self.name))
         except LakeError as error:
             raise LakeError(f"{error}. With --freeze-types, no record changes a type") from None
         if self.remembered.own is not None:

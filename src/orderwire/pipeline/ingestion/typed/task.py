@@ -23,7 +23,6 @@ from orderwire.pipeline.decoding.rows import RowMaker
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.exclusion import all_records
 from orderwire.pipeline.log.offsets import OffsetRange
-from orderwire.pipeline.log.shares import CLIENT_IDLE_MS as CLIENT_IDLE_MS
 from orderwire.pipeline.log.shares import Share
 from orderwire.pipeline.log.trimmed_headers import trimmed
 from orderwire.pipeline.sequences.arrivals import Parcel

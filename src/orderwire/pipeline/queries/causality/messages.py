@@ -19,8 +19,8 @@ from orderwire.persistence.records import HEADER, PREFIX_HEADER
 from orderwire.pipeline.decoding.kinds import source_names
 from orderwire.pipeline.log.order_columns import ORDER
 from orderwire.pipeline.log.trimmed_headers import ABSENT, PUBLISHER_PATTERN
+from orderwire.pipeline.queries.names import table_names
 from orderwire.pipeline.queries.results import json_object
-from orderwire.pipeline.queries.statements import table_names
 from orderwire.pipeline.storage.delta_log import logged_field
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.snapshot import Snapshot

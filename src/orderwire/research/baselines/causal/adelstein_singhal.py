@@ -24,16 +24,10 @@ from orderwire.kernel import (
     members_of,
     read_varint,
 )
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.causal_node import CausalNode, CausalPdu, Wait
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.ordering.wire import (
-    INTEGER_BYTES,
-    HeadedCodec,
-    decode_head,
-    encode_head,
-    encode_varint,
-    payload_of,
-)
+from orderwire.ordering.wire import INTEGER_BYTES, HeadedCodec, decode_head, encode_head, payload_of
 
 Stamps: TypeAlias = tuple[tuple[int, int], ...]
 """(process, stamp), ascending."""

@@ -11,9 +11,10 @@ published algorithm would deadlock on it. Assumes clocks within ε.
 from collections.abc import Iterable
 
 from orderwire.kernel import Destinations, Effects, ProcessId, Send, members_of
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.causal_node import CausalNode, Wait
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.ordering.wire import INTEGER_BYTES, encode_head, encode_varint
+from orderwire.ordering.wire import INTEGER_BYTES, encode_head
 from orderwire.research.baselines.causal.tags_codec import MatrixPdu, Row, encode_cells, join_parts
 
 

@@ -39,17 +39,11 @@ from orderwire.kernel import (
     probe,
     read_varint,
 )
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.causal_node import READY, CausalNode, HeldBack, Wait
 from orderwire.ordering.pdu import Delivered, DiscardReason, Multicast, OrderingCommand
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.ordering.wire import (
-    INTEGER_BYTES,
-    HeadedCodec,
-    decode_head,
-    encode_head,
-    encode_varint,
-    payload_of,
-)
+from orderwire.ordering.wire import INTEGER_BYTES, HeadedCodec, decode_head, encode_head, payload_of
 from orderwire.research.baselines.causal.predecessor_sets import (
     PredecessorSets,
     PredecessorSetsPdu,

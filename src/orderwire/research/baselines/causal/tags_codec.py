@@ -28,16 +28,10 @@ from orderwire.kernel import (
     members_of,
     read_varint,
 )
+from orderwire.kernel.wire import encode_varint
 from orderwire.ordering.causal_node import CausalPdu, Wait
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.ordering.wire import (
-    HeadedCodec,
-    decode_head,
-    decode_set,
-    encode_set,
-    encode_varint,
-    payload_of,
-)
+from orderwire.ordering.wire import HeadedCodec, decode_head, decode_set, encode_set, payload_of
 
 Entry: TypeAlias = tuple[int, int]
 """(stamp, destinations) of a message."""

@@ -37,12 +37,12 @@ from orderwire.pipeline.decoding.formats.debezium.values import (
     Convert,
     InexactValueError,
 )
-from orderwire.pipeline.decoding.json_text import to_sorted_json
+from orderwire.pipeline.decoding.json_text import to_json, to_sorted_json
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.name_columns import header_arrays
 from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.source_columns import Sourced
-from orderwire.pipeline.decoding.values import UndecodableError, to_json
+from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.arrow import UNREADABLE_HEADERS
 from orderwire.schemas import Schema

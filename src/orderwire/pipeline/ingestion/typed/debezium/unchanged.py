@@ -36,13 +36,8 @@ from orderwire.pipeline.ingestion.typed.debezium.history import (
 from orderwire.pipeline.ingestion.typed.rewrites import Rewrite, Rewritten, StoredFile
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
 from orderwire.pipeline.log.arrow import sliced
-from orderwire.pipeline.storage.parts import (
-    COMPRESSION,
-    PartitionWriter,
-    PartWriter,
-    dataset,
-    file_batches,
-)
+from orderwire.pipeline.storage.encodings import COMPRESSION
+from orderwire.pipeline.storage.parts import PartitionWriter, PartWriter, dataset, file_batches
 from orderwire.tabular.locations import Location, locate, open_input, put
 
 SMALL_BYTES = 256
